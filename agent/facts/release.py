@@ -63,6 +63,11 @@ class NodeSettings(NamedTuple):
     unknown: Mapping[str, Any] = {}
 
     @property
+    def times(self) -> tuple[float, float, float]:
+        """Period, look and pause, from which all other times follow."""
+        return self.period_seconds, self.look_seconds, self.pause_seconds
+
+    @property
     def failback_seconds(self) -> int:
         """How long a node that comes back leaves the role to a healthy active one."""
         return self.failback if isinstance(self.failback, int) else 0
@@ -198,7 +203,7 @@ def parse_release(data: bytes, where: str = "release.json") -> Release:
     if wrong:
         raise BadInput(f"{where}: {wrong}.")
     check_nodes(release.nodes, where, release.settings.peer_address)
-    timing(*release.settings[:3])
+    timing(*release.settings.times)
     return release
 
 

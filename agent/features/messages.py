@@ -119,7 +119,7 @@ def why_overdue(members: Members, markers: Mapping[str, Marker]) -> dict[str, st
 def sentences_of(members: Members, outcome: Outcome, last: str) -> dict[str, str]:
     """What is so at this moment, by a name for each; `last`: who was active before."""
     me, state, markers = members.me, outcome.state, outcome.seen.markers
-    so = {OUTAGE: outcome.outage and f"{outcome.outage}."}
+    so = {OUTAGE: outcome.unserved and f"{outcome.unserved}."}
     if state.role == "serving":
         before = f", after {last}" if last not in ("", me) else ""
         weak = why_weak(members, markers)

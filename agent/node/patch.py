@@ -106,7 +106,7 @@ def with_updates(members: Members, now: Patched, release: Release) -> Members:
     )
 
 
-def patch(paths: Paths, release: Release, outcome: Outcome, unfit: str) -> None:
+def patch(paths: Paths, release: Release, outcome: Outcome, unable: str) -> None:
     """Begin the step that is next, if this node may now. Raises `OSError`.
 
     Each node lists its updates at once: where there are none, nobody has to hand over for them.
@@ -121,10 +121,10 @@ def patch(paths: Paths, release: Release, outcome: Outcome, unfit: str) -> None:
     pending = members.condition.pending
     turn = pending and not outcome.state.role and why_next(members, seen, active=False)
     # A check that asks the service fails on every passive node, before its updates, too.
-    is_usual = any(unfit == one.outage for one in seen.values() if unfit and not one.active)
+    is_usual = any(unable == one.outage for one in seen.values() if unable and not one.active)
     if is_usual or (release.application and not members.condition.application):
-        unfit = ""  # of a version that has not served yet, or has failed: not for the updates
-    is_well = not unfit and outcome.state.good_looks >= READY_LOOKS
+        unable = ""  # of a version that has not served yet, or has failed: not for the updates
+    is_well = not unable and outcome.state.good_looks >= READY_LOOKS
     if now.is_on_trial and is_well:
         note(paths, Patched(now.since, "done", now.detail.partition(" ")[2]))
     elif now.step in ("lists", "waits") and now.has_time and not (installs or is_ordered):

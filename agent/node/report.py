@@ -152,9 +152,9 @@ def status_of(machine: Machine, outcome: Outcome) -> dict[str, Any]:
         **{name: round(getattr(times, name), 1) for name in (*FIXED, "fresh_seconds")},
         "host_clock": False,  # for readers of earlier versions
         "version": __version__,
-        "generation": members.condition.build,
+        "generation": members.condition.build,  # programs read the build by this name
         "unfit": why_unable(outcome),
-        "outage": outcome.outage,
+        "outage": outcome.unserved,
         "disk_used_percent": used_percent(disk) if state.role and os.path.ismount(disk) else None,
         "private_ip": identity.private_ip,
         "public_ip": identity.public_ip,
@@ -191,7 +191,7 @@ def report(machine: Machine, outcome: Outcome, more: Mapping[str, Any], last: An
     paths, state, seen, warning = machine.paths, outcome.state, outcome.seen, more["warning"]
     votes = {name: marker.vote and marker.vote.candidate for name, marker in seen.markers.items()}
     own = state.vote and state.vote.candidate
-    failures = why_unable(outcome), bool(outcome.outage)
+    failures = why_unable(outcome), bool(outcome.unserved)
     now = (state.role, seen.answered, votes, own, warning, failures)
     status = {**status_of(machine, outcome), **more}
     status["codes"] |= codes_in(status)

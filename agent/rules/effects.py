@@ -83,8 +83,8 @@ class Outcome(NamedTuple):
     reason: str
 
     @property
-    def outage(self) -> str:
-        """Why clients get nothing, "" if they get what they want."""
+    def unserved(self) -> str:
+        """Why clients get nothing from the cluster, or "". An outage is that of one node."""
         return why_unserved(self.members, self.state, self.seen, self.reason)
 
 

@@ -47,7 +47,7 @@ def begun_anew(monkeypatch, seen=2, **state):
     monkeypatch.setattr(loader, "time", clock)
     order, times, ended = ("node1", "node2", "node3"), loader.timing(20, 2, 5), []
     began = dict.fromkeys(order, 0.0)
-    own = loader.first_state("epoch", 0, times)._replace(**state)
+    own = loader.State("epoch", 0, **state)
     view = loader.View(None, markers=dict.fromkeys(range(seen)))
     for now in range(0, 7200, 20):
         clock.time = clock.monotonic = lambda now=now: float(now)

@@ -93,7 +93,7 @@ class Mixed(Rollout):
         self.rooms.pop(node.name, None)
         if node.state:
             state = json.loads(json.dumps(node.state._asdict()))
-            node.state = AGENT.typed(AGENT.State, state, bounded=False)
+            node.state = AGENT.parse_state(state)
 
 
 class Newest(Last):

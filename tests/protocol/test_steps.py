@@ -89,7 +89,7 @@ def decided(last, situation, agent=AGENT):
         AGENT.Moment(9.0, 1000.0, True, service=service),
         {name: marker(name, **what) for name, what in nodes.items()},
     )
-    state = AGENT.first_state("", 0.0, members.times)._replace(role="serving", term=TERM)
+    state = AGENT.State("", 0.0, role="serving", term=TERM)
     wanted = AGENT.Application("two", "")
     known = release(2, application=wanted, **of_release)
     outcome = AGENT.Outcome(state, members, view, "")
@@ -257,14 +257,14 @@ BROKEN = {
         "if 0 and not",
     ),
     "what fails later reaches all": ("if last.node and node else spread", "if 0 else spread"),
-    "it begins beside an old agent": ('get the new agent first": others', 'get": False'),
+    "it begins beside an old agent": ('yield "all nodes get the new agent first"', "pass"),
     "a small witness is the first": ("outage), order.", "outage), -order."),
     "a setup.sh may hang for ever": ("SETUP_SECONDS = 3600.0", "SETUP_SECONDS = 1e9"),
     "a node may be away for ever": ("AWAY_SECONDS = 600.0", "AWAY_SECONDS = 1e9"),
     "a setup.sh may fail for ever": ("RETRY_SECONDS = 60.0", "RETRY_SECONDS = 1e9"),
     "another node gets what one has begun with": ('if last.node in ("",', 'if last.node or ("",'),
     "each order is another try": ("prefer.until != last.switchover", "True"),
-    "a restored service starts elsewhere": ('somebody has stopped the service": (', 'x": 0 and ('),
+    "a restored service starts elsewhere": ('yield "somebody has stopped the service"', "pass"),
 }
 
 
