@@ -4,7 +4,7 @@ import re
 import shutil
 
 from deploy.checkout import CHECKOUT
-from deploy.release.join import joined
+from deploy.release.one_file import one_file
 
 AWAY = '''"""An administrator works on this machine."""
 
@@ -38,7 +38,7 @@ def test_the_agent_runs_without_any_of_its_features_and_with_a_new_one(world, tm
     program.write_text(text.replace("...] = (\n", "...] = (\n    Away,\n"))
     world.saw_its_peers()
     world.leads("node2")
-    world.paths.loader.write_text(world.installed(joined(tmp_path)))
+    world.paths.loader.write_text(world.installed(one_file(tmp_path)))
     (world.paths.etc / "away").touch()
     assert world.run().code == 0
     reason = "node1 leaves the role to others: somebody works on it; node2 is active"

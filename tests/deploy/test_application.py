@@ -256,6 +256,17 @@ def test_nodes_whose_agent_knows_no_application_get_that_first(company):
     assert company.application
 
 
+def test_while_a_version_waits_for_an_agent_the_rest_comes_and_the_last_one_stays_whole(company):
+    company.publishes()
+    before, files = company.application, company.served()
+    old = {"node2": {"version": "0.5.0"}}
+    company.cluster.tells = lambda name: old.get(name) or company.node_tells(name)
+    company.writes({"setup.sh": "#!/bin/sh\n"}, "pause_seconds = 0")
+    company.publishes(code=1)
+    assert (company.application, company.served()) == (before, files)
+    assert company.cluster.release().settings.pause_seconds == 0
+
+
 def test_people_who_installed_a_version_by_hand_say_so(company):
     company.publishes("--installed")
     assert company.application.installed

@@ -16,10 +16,10 @@ import pytest
 
 from deploy.azure.state import state_of_cluster
 from deploy.cluster.settings import Settings
+from deploy.join import script
 from deploy.release.publish import Folder, publish
 from deploy.release.rules import first_release
 from deploy.release.signing import public_key, signers_text
-from deploy.running import script
 from tests.agent.loader import SOURCE
 from tests.agent.world import installed
 from tests.deploy.test_publish import listing

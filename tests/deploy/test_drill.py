@@ -15,7 +15,7 @@ from deploy.cluster.settings import Settings
 from deploy.orders import drill, sampler
 from deploy.orders.drill import Drill, successor_of
 from deploy.orders.drill_page import Move, Report, page
-from deploy.orders.order import Order
+from deploy.orders.order import Caller
 from deploy.orders.sampler import Sample, answers_of_two, gaps, holders, longest_silence
 from deploy.release.rules import first_release
 from deploy.release.signing import signers_text
@@ -211,7 +211,7 @@ def test_a_machine_that_was_switched_off_is_asked_to_take_the_role_once_it_is_ba
         pages["/status.json"] = turns(NOT_FOUND, NOT_FOUND, is_back)
 
     monkeypatch.setattr(drill, "switch", switch)  # the power of a booted machine
-    order = Order(served.state, key="", as_json=False)
+    order = Caller(key="", as_json=False, folder=served.state)
     assert Drill(order, served.release(), "node1", crash=True).put_back().active == "node1"
     assert found[0] is None
 

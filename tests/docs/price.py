@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from deploy.release.join import joined
+from deploy.release.one_file import one_file
 from tests.deploy.test_floors import defined
 
 CHECKOUT = Path(__file__).parents[2]
@@ -40,7 +40,7 @@ PROMISES = {
 
 def definitions() -> Iterator[tuple[str, int, set[str]]]:
     """Each name that the agent defines, with its lines and what it needs."""
-    for node in ast.parse(joined(CHECKOUT)).body:
+    for node in ast.parse(one_file(CHECKOUT)).body:
         names = [*defined([node])]
         words = {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
         lines = (node.end_lineno or 0) - node.lineno + 1

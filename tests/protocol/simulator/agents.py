@@ -16,7 +16,7 @@ CHECKOUT = Path(__file__).resolve().parents[3]
 def statements():
     """The agent as nodes run it, cut between its top-level statements; each on its own lines."""
     # Of this checkout, wherever else Python would import one from.
-    source = runpy.run_path(str(CHECKOUT / "deploy/release/join.py"))["joined"](CHECKOUT)
+    source = runpy.run_path(str(CHECKOUT / "deploy/release/one_file.py"))["one_file"](CHECKOUT)
     lines = source.splitlines(keepends=True)
     linecache.cache["loader.py"] = len(source), None, lines, "loader.py"  # for tracebacks
     ends = [0, *(node.end_lineno for node in ast.parse(source).body)]

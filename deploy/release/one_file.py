@@ -21,7 +21,7 @@ RULE = "# " + "-" * 48
 parsed = functools.cache(ast.parse)
 
 
-def joined(checkout: Path, start: str = START) -> str:
+def one_file(checkout: Path, start: str = START) -> str:
     """The one file; the same modules give the same text."""
     texts: dict[str, str] = {}
     bring(start, checkout, texts)
@@ -38,7 +38,7 @@ def joined(checkout: Path, start: str = START) -> str:
 def told_parts(checkout: Path) -> str:
     """The texts themselves, in place of where they are read."""
     parts = runpy.run_path(str(checkout / TEXTS))["NODE_TEXTS"]
-    parts["disk.py"] = joined(checkout, DISK_PROGRAM)
+    parts["disk.py"] = one_file(checkout, DISK_PROGRAM)
     texts = (f"    {name!r}: r'''{text}'''," for name, text in parts.items())
     return "\n".join(["# The texts of a node's other files.\n\n\nNODE_TEXTS = {", *texts, "}"])
 

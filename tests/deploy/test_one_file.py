@@ -12,13 +12,13 @@ from agent import __version__
 from agent.software.node_texts import NODE_TEXTS
 from deploy.checkout import CHECKOUT
 from deploy.cluster.plan import Probe
-from deploy.release.join import DISK_PROGRAM, joined
+from deploy.release.one_file import DISK_PROGRAM, one_file
 from deploy.release.rules import agent
 from tests.deploy.test_floors import defined
 from tests.package import run
 
 SOURCE = agent().decode()
-DISK_SOURCE = joined(CHECKOUT, DISK_PROGRAM)
+DISK_SOURCE = one_file(CHECKOUT, DISK_PROGRAM)
 AGENT = CHECKOUT / "agent"
 FILES = {path.relative_to(AGENT).as_posix(): path for path in AGENT.glob("**/*.py")}
 MODULES = {

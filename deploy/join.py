@@ -26,9 +26,9 @@ from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.settings import Settings, settings_of
 from deploy.cluster.traffic_manager import DOMAIN, template
 from deploy.files import json_text, text_in, write_whole
-from deploy.orders.order import Order, key_option
+from deploy.orders.order import Signer, key_option
 from deploy.orders.publish import publish_to_folder
-from deploy.release.publish import seen_release
+from deploy.release.publish import Folder, seen_release
 from deploy.userdata import JOIN_DISK, MODES, files_of_node
 
 SCRIPT = CHECKOUT / "deploy" / "cluster" / "join.sh"
@@ -73,8 +73,8 @@ def join_command(nodes_file: Path, balancer: str, config: Path | None, *, key: s
         )
     endpoints = plan.endpoints(address, settings.web_site)
     state.key_made_if_missing()  # `notify` needs it
-    order = Order(state.site, key, as_json=False)
-    signers = publish_to_folder(order, state.folder, nodes_file, config).allowed_signers
+    signer, site = Signer(key, as_json=False), Folder(state.site)
+    signers = publish_to_folder(signer, site, state.folder, nodes_file, config).allowed_signers
     state.write_cluster(nodes, endpoints)
     scripts = {name: script(name, nodes, settings, state, signers) for name in nodes}
     folder = state.folder / "join"
