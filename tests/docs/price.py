@@ -25,6 +25,7 @@ PROMISES = {
         "node/patch.sh",
     ),
     "messages to a web hook": ("Messages",),
+    "people hear of a job that was missed": ("MissedJobs",),
     "`history`": ("History", "note_failure"),
     "people hear what is overdue": ("Overdue",),
     "a node sees whether its own Apache serves it": ("OwnPages",),

@@ -1,0 +1,77 @@
+"""Jobs whose time came while no node served. Nothing starts them later, so people are told.
+
+Only the active node's systemd knows which timers have not fired yet. Its marker tells the others.
+"""
+
+import contextlib
+import json
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from agent.facts.service import Service
+from agent.node.feature import Feature
+from agent.promises.members import Condition
+from agent.rules.effects import Outcome
+from agent.tools.clocks import utc
+from agent.tools.files import read_json, write_atomic
+
+TOLD_SECONDS = 86_400
+
+
+class Schedule(NamedTuple):
+    """When timers are due, in seconds of the wall clock."""
+
+    term: int = 0  # of the last node that served
+    due: Mapping[str, int] = {}  # by its word
+    missed: Mapping[str, tuple[int, int]] = {}  # when it was due, and until when that is told
+
+
+def due_here(service: Service) -> Iterator[tuple[str, int]]:
+    """When this node's timers are due. systemd says it in local time, or not at all."""
+    for timer, text in service.due:
+        with contextlib.suppress(ValueError):
+            yield timer, int(time.mktime(time.strptime(text, "%a %Y-%m-%d %H:%M:%S %Z")))
+
+
+def schedule_after(last: Schedule, outcome: Outcome) -> Schedule:
+    """What a look says. A node that begins to serve finds what the one before it has left."""
+    state, moment = outcome.state, outcome.seen.moment
+    for marker in outcome.seen.markers.values():
+        if marker.active and marker.serving and not state.role:
+            return last._replace(term=marker.term or 0, due=marker.due)
+    if (state.role, moment.service.state) != ("serving", "running"):
+        return last
+    due, now = dict(due_here(moment.service)), int(moment.wall_seconds)
+    missed = {timer: times for timer, times in last.missed.items() if now < times[1]}
+    for timer, at in last.due.items() if last.term != state.term else ():
+        if at <= now:  # told until its next time here: that makes up for it
+            missed[timer] = at, min(due.get(timer, now), now + TOLD_SECONDS)
+    return Schedule(state.term, due, missed)
+
+
+class MissedJobs(Feature):
+    """Keeps the schedule on the disk: all nodes may be off when a job is due."""
+
+    @property
+    def schedule(self) -> Schedule:
+        """As of the last look."""
+        return read_json(self.paths.schedule, Schedule) or Schedule()
+
+    def before(self, condition: Condition) -> Condition:
+        """Tell whoever is active next."""
+        return condition._replace(due=self.schedule.due)
+
+    def after(self, outcome: Outcome) -> Mapping[str, Any]:
+        """Note what is due, and say what was missed."""
+        last = self.schedule
+        now = schedule_after(last, outcome)
+        if (now.due or last.due) and now != last:
+            with contextlib.suppress(OSError):  # the next look tries again
+                write_atomic(self.paths.schedule, json.dumps(now._asdict()))
+        self.warning = "; ".join(
+            f"the job of {timer} was due at {utc(at)}, and no node is known to have finished it"
+            for timer, (at, until) in now.missed.items()
+            if outcome.seen.moment.wall_seconds < until
+        )
+        return {}
