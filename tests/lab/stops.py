@@ -1,0 +1,102 @@
+"""Planned stops and moves on a busy machine: none may kill the service, or come to nothing.
+
+    python -m tests.lab.stops --stops 20 --reboots 10 --undrains 10
+
+Needs root. Ends with 1 if a service that needs 4 s to stop was killed, if nobody was active for
+more than 10 s after `undrain`, or if two nodes were active.
+"""
+
+import argparse
+import functools
+import os
+import sys
+import time
+
+from deploy.lab.demo import UNIT
+from deploy.release.rules import drained, undrained
+from tests.lab.cluster import BootedLab, busy_cores, lab, publish_changed
+from tests.lab.writes import overlaps
+
+MOVE_SECONDS, ROUND_SECONDS = 10, 300
+CLOSED = "var/lib/closed"
+CLOSES_ITS_FILES = f"""
+mkdir -p /etc/systemd/system/{UNIT}.d
+printf '[Service]\\nExecStop=/bin/sh -c "sleep 4; touch /{CLOSED}"\\n' \\
+    > /etc/systemd/system/{UNIT}.d/closes.conf
+systemctl daemon-reload
+"""
+
+
+def is_active(cluster, name):
+    return cluster.active() == {name}
+
+
+def stops_in_peace(cluster, *command):
+    """Whether the service of node1 gets to its end when this stops the node, or its timer."""
+    closed = cluster.root("node1") / CLOSED
+    closed.unlink(missing_ok=True)
+    cluster.shell("node1", *command)
+    cluster.wait("node2 active", functools.partial(is_active, cluster, "node2"), ROUND_SECONDS)
+    return closed.exists()
+
+
+def stop(cluster):
+    is_right = stops_in_peace(cluster, "systemctl", "stop", "loader.timer")
+    cluster.shell("node1", "systemctl", "start", "loader.timer")
+    return is_right
+
+
+def reboot(cluster):
+    return stops_in_peace(cluster, "systemd-run", "--quiet", "--on-active=1", "systemctl", "reboot")
+
+
+def undrain(cluster):
+    """Whether node1 gets the role back in time."""
+    publish_changed(lambda release: drained(release, "node1"))
+    cluster.settles_on("node2")
+    publish_changed(lambda release: undrained(release, "node1"))
+    began = time.time()
+    cluster.wait("node1 active", functools.partial(is_active, cluster, "node1"), ROUND_SECONDS)
+    print(f"undrain: until the next node is active,{time.time() - began:.2f}")
+    return cluster.gap_seconds(began) < MOVE_SECONDS
+
+
+def rounds(cluster, act, count):
+    """How many of so many went wrong."""
+    wrong = 0
+    for _ in range(count):
+        cluster.wait("node1 active", functools.partial(is_active, cluster, "node1"), ROUND_SECONDS)
+        cluster.settles_on("node1")
+        began = time.time()
+        is_right = act(cluster)
+        print(f"{act.__name__}: no node active,{cluster.gap_seconds(began):.2f}")
+        print(f"load {os.getloadavg()[0]:.0f}", "" if is_right else cluster.dump(), flush=True)
+        wrong += not is_right
+    return wrong
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    for name in ("--stops", "--reboots", "--undrains"):
+        parser.add_argument(name, type=int, default=0)
+    parser.add_argument("--busy", type=int, default=30, help="processes beside the nodes")
+    asked, cluster = parser.parse_args(), BootedLab(3, 20, 2, demo=True)
+    most_seconds = ROUND_SECONDS * (asked.stops + asked.reboots + asked.undrains)
+    try:
+        cluster.up()
+        cluster.watch()
+        with busy_cores(most_seconds, asked.busy):
+            wrong = rounds(cluster, undrain, asked.undrains)
+            cluster.shell("node1", "sh", "-c", CLOSES_ITS_FILES)
+            wrong += rounds(cluster, stop, asked.stops) + rounds(cluster, reboot, asked.reboots)
+        cluster.stop_watching()
+        cluster.assert_never_two()
+        assert not overlaps(cluster.writes())
+    finally:
+        lab("down")
+    print(f"{wrong} went wrong")
+    return bool(wrong)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
