@@ -44,9 +44,8 @@ def azure() -> None:
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -> None:
     """Create the cluster, or apply changed settings."""
-    verbs = azure_verbs()
-    place, settings = place_and_settings(verbs, config, options)
-    verbs.up(place, settings, plain_console(), adopt=adopt, yes=yes)
+    place, settings = place_and_settings(config, options)
+    azure_verbs().up(place, settings, plain_console(), adopt=adopt, yes=yes)
 
 
 @azure.command("plan")
@@ -55,9 +54,8 @@ def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -
 @click.option("--adopt", is_flag=True, help="As for `azure up`.")
 def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
     """Print what `azure up` would do; exits 0 for nothing, else 3."""
-    verbs = azure_verbs()
-    place, settings = place_and_settings(verbs, config, options)
-    if verbs.plan(place, settings, plain_console(), adopt=adopt):
+    place, settings = place_and_settings(config, options)
+    if azure_verbs().plan(place, settings, plain_console(), adopt=adopt):
         click.get_current_context().exit(3)  # 2 is an error
 
 
@@ -66,8 +64,7 @@ def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
 @place_options
 def template_command(config: Path | None, **options: Any) -> None:
     """Print the cluster as an ARM template, for a pipeline."""
-    verbs = azure_verbs()
-    template, key_file = verbs.template(*place_and_settings(verbs, config, options))
+    template, key_file = azure_verbs().template(*place_and_settings(config, options))
     click.echo(json.dumps(template, indent=2))
     click.echo(f"template: its parameter clusterKey is the text of {key_file}.", err=True)
 
@@ -82,9 +79,8 @@ def down_command(
     config: Path | None, *, name: str | None, disk: bool, yes: bool, **options: Any
 ) -> None:
     """Delete the cluster, if nothing else is in its resource group."""
-    verbs = azure_verbs()
-    place, settings = place_and_settings(verbs, config, {"name": name, **options})
-    verbs.down(place, settings.name, plain_console(), disk=disk, yes=yes)
+    place, settings = place_and_settings(config, {"name": name, **options})
+    azure_verbs().down(place, settings.name, plain_console(), disk=disk, yes=yes)
 
 
 def plain_console() -> Console:
@@ -108,14 +104,13 @@ def azure_verbs() -> Any:
         gc.enable()
 
 
-def place_and_settings(
-    verbs: Any, config: Path | None, options: dict[str, Any]
-) -> tuple[Any, Settings]:
+def place_and_settings(config: Path | None, options: dict[str, Any]) -> tuple[Any, Settings]:
     """Which Azure, and the settings.
 
     A cluster that is there has its subscription in `endpoints.json`. That of `az` may have changed
     since, and would get a second cluster with the same key.
     """
+    verbs = azure_verbs()  # missing packages are told first
     subscription = options.pop("subscription")
     endpoint, authority = options.pop("arm_endpoint"), options.pop("authority")
     for option, url in (("--arm-endpoint", endpoint), ("--authority", authority)):

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from deploy.azure.cli import azure_verbs, place_and_settings, place_options, plain_console
+from deploy.azure.cli import place_and_settings, place_options, plain_console
 from deploy.cluster.options import path, setting_options
 
 
@@ -24,7 +24,7 @@ def prove_command(config: Path | None, file: Path | None, *, yes: bool, **option
 
     Exit code 0: all is as expected; 1: not so; 2: error.
     """
-    place, settings = place_and_settings(azure_verbs(), config, options)
+    place, settings = place_and_settings(config, options)
     prove = importlib.import_module("deploy.prove.run").prove
     file = file or Path(f"prove-{time.strftime('%Y-%m-%dT%H%MZ', time.gmtime())}.html")
     if not prove(place, settings, plain_console(), file, yes=yes):
