@@ -140,8 +140,5 @@ def _groups() -> Path:
 
 
 def _remove_tree(path: Path) -> None:
-    if not path.exists():
-        return
-    folders = [folder for folder in path.rglob("*") if folder.is_dir()]
-    for folder in [*sorted(folders, reverse=True), path]:
-        folder.rmdir()
+    for folder, _, _ in os.walk(path, topdown=False):
+        Path(folder).rmdir()

@@ -248,10 +248,10 @@ def resume(box: Container) -> None:
 
 
 @contextmanager
-def monitor(box: Container) -> Iterator[Callable[..., None]]:
+def monitor(box: Container) -> Iterator[Callable[[str], None]]:
     """Commands to QEMU: https://www.qemu.org/docs/master/interop/qmp-spec.html.
 
-    A command's arguments go by their names. Raises `Refusal` where it does not answer, or refuses.
+    Raises `Refusal` where it does not answer, or refuses.
     """
     try:
         with socket.socket(socket.AF_UNIX) as connection:
@@ -259,9 +259,8 @@ def monitor(box: Container) -> Iterator[Callable[..., None]]:
             connection.connect(str(_monitor(box)))
             with connection.makefile("rw", encoding="utf-8") as lines:
 
-                def tell(command: str, **arguments: object) -> None:
-                    asked = {"execute": command, "arguments": arguments}
-                    lines.write(json.dumps(asked) + "\n")
+                def tell(command: str) -> None:
+                    lines.write(json.dumps({"execute": command}) + "\n")
                     lines.flush()
                     while "return" not in (said := json.loads(lines.readline() or "{}")):
                         if "event" not in said and "QMP" not in said:
