@@ -25,7 +25,7 @@ from deploy.cluster.plan import Plan, plan_of
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.settings import Settings, settings_of
 from deploy.cluster.traffic_manager import DOMAIN, template
-from deploy.files import json_text, text_in, write_whole
+from deploy.files import text_in, write_json, write_whole
 from deploy.orders.order import Signer, key_option
 from deploy.orders.publish import publish_to_folder
 from deploy.release.publish import Folder, seen_release
@@ -84,7 +84,7 @@ def join_command(nodes_file: Path, balancer: str, config: Path | None, *, key: s
     more = "3"
     if settings.frontend == "dns" and address.endswith(DOMAIN):
         file = folder / "traffic-manager.json"
-        write_whole(file, json_text(template(plan, address)).encode())
+        write_json(file, template(plan, address))
         more = NEXT_NAME.format(file=file)
     where = {"site": state.site, "web_site": settings.web_site, "name": settings.name}
     click.echo(NEXT.format(scripts=names, more=more, **where))
