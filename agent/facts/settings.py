@@ -155,5 +155,7 @@ def settings_here(paths: Paths, release: "Release | None") -> LoaderConf:
     period, look, pause = (getattr(settings.times, name) for name in FIXED)
     if "Type=oneshot" in (read_mark(paths.unit) or ""):  # an old unit kills a run of several looks
         look = period
-    stop = settings.stop_seconds if joined_units(paths) else 0
+    # The first node that gets an application needs the others' votes for as long as a service does.
+    is_for_service = joined_units(paths) or (release and release.application)
+    stop = settings.stop_seconds if is_for_service else 0
     return replace(settings, times=timing(period, look, pause, stop))
