@@ -18,7 +18,7 @@ import requests
 
 from deploy.checkout import CHECKOUT
 from deploy.lab import LOAD_BALANCER, STATE
-from tests.lab.cluster import BootedLab, again_and_again, lab, verb
+from tests.lab.cluster import BootedLab, again_and_again, verb
 from tests.lab.test_lab_verbs import without_a_lab
 
 BILLING = CHECKOUT / "docs/applications/billing"
@@ -188,8 +188,9 @@ def test_a_good_version_reaches_all_nodes_and_a_bad_one_only_the_first(tmp_path)
 @pytest.mark.long  # tests/agent/test_application.py has what the others promise
 @without_a_lab
 def test_a_cluster_that_runs_without_a_service_gets_its_first_one():
-    """`publish` ends with 0 once all nodes have it, and clients are served."""
-    lab("up", "--nodes=3", "--look-seconds=2")
+    cluster = BootedLab(3, 20, 2)
+    cluster.up()
     config = f"--config={BILLING / 'cluster.toml'}"
     command = [sys.executable, "-m", "deploy", "publish", f"--cluster={STATE}", config]
     subprocess.run(command, cwd=CHECKOUT, timeout=600, check=True)
+    assert all(cluster.status(name)["application"] for name in cluster.nodes)
