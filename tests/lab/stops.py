@@ -13,6 +13,8 @@ import sys
 import time
 
 from deploy.lab.demo import UNIT
+from deploy.lab.node import box
+from deploy.lab.state import require_lab
 from deploy.release.rules import drained, undrained
 from tests.lab.cluster import BootedLab, busy_cores, lab, publish_changed
 from tests.lab.writes import overlaps
@@ -47,7 +49,11 @@ def stop(cluster):
 
 
 def reboot(cluster):
-    return stops_in_peace(cluster, "systemd-run", "--quiet", "--on-active=1", "systemctl", "reboot")
+    is_right = stops_in_peace(cluster, "systemctl", "--no-block", "reboot")
+    node = box(require_lab().node("node1"))
+    cluster.wait("node1 off", lambda: not node.is_running, ROUND_SECONDS)
+    cluster.on("node1")  # in the lab, a node that reboots stays off
+    return is_right
 
 
 def undrain(cluster):
