@@ -7,7 +7,6 @@ more than 10 s after `undrain`, or if two nodes were active.
 """
 
 import argparse
-import functools
 import os
 import sys
 import time
@@ -29,16 +28,12 @@ systemctl daemon-reload
 """
 
 
-def is_active(cluster, name):
-    return cluster.active() == {name}
-
-
 def stops_in_peace(cluster, *command):
     """Whether the service of node1 gets to its end when this stops the node, or its timer."""
     closed = cluster.root("node1") / CLOSED
     closed.unlink(missing_ok=True)
     cluster.shell("node1", *command)
-    cluster.wait("node2 active", functools.partial(is_active, cluster, "node2"), ROUND_SECONDS)
+    cluster.wait("another active", lambda: cluster.active() - {"node1"}, ROUND_SECONDS)
     return closed.exists()
 
 
@@ -59,10 +54,10 @@ def reboot(cluster):
 def undrain(cluster):
     """Whether node1 gets the role back in time."""
     publish_changed(lambda release: drained(release, "node1"))
-    cluster.settles_on("node2")
+    cluster.wait("another active", lambda: cluster.active() - {"node1"}, ROUND_SECONDS)
     publish_changed(lambda release: undrained(release, "node1"))
     began = time.time()
-    cluster.wait("node1 active", functools.partial(is_active, cluster, "node1"), ROUND_SECONDS)
+    cluster.wait("node1 active", lambda: cluster.active() == {"node1"}, ROUND_SECONDS)
     print(f"undrain: until the next node is active,{time.time() - began:.2f}")
     return cluster.gap_seconds(began) < MOVE_SECONDS
 
@@ -71,7 +66,7 @@ def rounds(cluster, act, count):
     """How many of so many went wrong."""
     wrong = 0
     for _ in range(count):
-        cluster.wait("node1 active", functools.partial(is_active, cluster, "node1"), ROUND_SECONDS)
+        cluster.wait("node1 active", cluster.is_as_it_was, ROUND_SECONDS)
         cluster.settles_on("node1")
         began = time.time()
         is_right = act(cluster)

@@ -21,6 +21,8 @@ CALM_PERIODS, ROUGH_PERIODS, WELL_PERIODS = 3, 30, 6
 
 def plain(value):
     """Values alone, in their order: what a class or a field is called makes no difference."""
+    if dataclasses.is_dataclass(value):
+        return plain([*vars(value).values()])
     if isinstance(value, Mapping):
         return [[key, plain(value[key])] for key in sorted(value)]
     if isinstance(value, (list, tuple, set, frozenset)):
