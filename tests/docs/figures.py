@@ -1,7 +1,7 @@
 """The measured figures of the manual: runs what docs/measurements.md names, and writes its tables.
 
     sudo .venv/bin/python -m tests.docs.figures              # some hours; best on a quiet machine
-    sudo .venv/bin/python -m tests.docs.figures "CPU time"   # the commands of that section alone
+    sudo .venv/bin/python -m tests.docs.figures PostgreSQL   # the commands of that section alone
 
 Each command prints what it measures as `WHAT,NUMBER`, and these lines go to docs/measurements.csv.
 A row of a table begins with such a WHAT, here and in the README. Its cells are the median and the

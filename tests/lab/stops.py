@@ -32,23 +32,24 @@ def stops_in_peace(cluster, *command):
     """Whether the service of node1 gets to its end when this stops the node, or its timer."""
     closed = cluster.root("node1") / CLOSED
     closed.unlink(missing_ok=True)
+    began = time.time()
     cluster.shell("node1", *command)
     cluster.wait("another active", lambda: cluster.active() - {"node1"}, ROUND_SECONDS)
-    return closed.exists()
+    return closed.exists(), cluster.gap_seconds(began)
 
 
 def stop(cluster):
-    is_right = stops_in_peace(cluster, "systemctl", "stop", "loader.timer")
+    seen = stops_in_peace(cluster, "systemctl", "stop", "loader.timer")
     cluster.shell("node1", "systemctl", "start", "loader.timer")
-    return is_right
+    return seen
 
 
 def reboot(cluster):
-    is_right = stops_in_peace(cluster, "systemctl", "--no-block", "reboot")
+    seen = stops_in_peace(cluster, "systemctl", "--no-block", "reboot")
     node = box(require_lab().node("node1"))
     cluster.wait("node1 off", lambda: not node.is_running, ROUND_SECONDS)
     cluster.on("node1")  # in the lab, a node that reboots stays off
-    return is_right
+    return seen
 
 
 def undrain(cluster):
@@ -58,19 +59,18 @@ def undrain(cluster):
     publish_changed(lambda release: undrained(release, "node1"))
     began = time.time()
     cluster.wait("node1 active", lambda: cluster.active() == {"node1"}, ROUND_SECONDS)
-    print(f"undrain: until the next node is active,{time.time() - began:.2f}")
-    return cluster.gap_seconds(began) < MOVE_SECONDS
+    gap_seconds = cluster.gap_seconds(began)
+    return gap_seconds < MOVE_SECONDS, gap_seconds
 
 
 def rounds(cluster, act, count):
-    """How many of so many went wrong."""
+    """How many went wrong. `act` says whether it went well, and for how long nobody was active."""
     wrong = 0
     for _ in range(count):
         cluster.wait("node1 active", cluster.is_as_it_was, ROUND_SECONDS)
         cluster.settles_on("node1")
-        began = time.time()
-        is_right = act(cluster)
-        print(f"{act.__name__}: no node active,{cluster.gap_seconds(began):.2f}")
+        is_right, gap_seconds = act(cluster)
+        print(f"{act.__name__}: no node active,{gap_seconds:.2f}")
         print(f"load {os.getloadavg()[0]:.0f}", "" if is_right else cluster.dump(), flush=True)
         wrong += not is_right
     return wrong
