@@ -14,6 +14,10 @@ from tests.azure.test_company import INSIDE
 from tests.azure.test_template import deployed, printed
 
 RELEASED = ("771115e", "d55b3de")
+# They make all VMs in threads, in which the SDK's models may clash: each runs until it waits.
+THEIR_COMMAND = """import runpy, sys
+sys.setswitchinterval(100)
+runpy.run_module("deploy", run_name="__main__", alter_sys=True)"""
 
 
 @pytest.fixture(params=RELEASED)
@@ -30,7 +34,7 @@ def of_release(operator, request):
     azure.is_new_region = True  # 771115e asked in whichever version the SDK had
     azure.closed_regions = ()
     operator.environment = today | {"PYTHONPATH": os.fspath(operator.folder / "released")}
-    operator.execute("-m", "deploy", *operator.arguments("up", "--yes")).done()
+    operator.execute("-c", THEIR_COMMAND, *operator.arguments("up", "--yes")).done()
     operator.environment = today
     azure.is_new_region, azure.closed_regions = False, ("westeurope",)
     azure.log.records.clear()
