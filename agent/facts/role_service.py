@@ -18,38 +18,45 @@ class RoleService:
 
     def __init__(self, paths: Paths, units: tuple[str, ...], times: Timing, systemd: Asker) -> None:
         self.paths, self.units, self.times, self.systemd = paths, units, times, systemd
-        self.now = Service()  # as of the last poll
+        self.now = Service("unknown" if units else "")  # as of the last poll
         self.told = -1, Service()  # systemd's last answer, and `changes` when it was asked
         self.changes = 0  # starts and stops by this run: older answers of systemd don't count
         self.to_start = 0  # a term whose start systemd has not heard of yet
         self.may_start = 0  # the term for which this run wrote `starts`
         self.retried: tuple[str, ...] = ()  # the units that this run has started again
 
-    def ask(self) -> None:
+    def ask(self, *, is_first: bool) -> None:
         """Ask systemd anew, if it has answered. Its last answer counts until the next."""
         self.told = self.systemd.take("service", 0) or self.told
         # Where nothing has joined, once in a run: something may have.
         known = self.units or (() if self.told[1].units is not None else (TARGET,))
-        if known and "service" not in self.systemd.busy:
+        # At rest, once in a look: on a busy machine, each question holds the votes up.
+        is_due = is_first or self.now.state not in ("stopped", "running")
+        if known and is_due and "service" not in self.systemd.busy:
             changes, units = self.changes, (known, self.retried)
             self.systemd.ask("service", lambda _: (changes, service_now(self.paths, *units)))
 
+    @property
+    def patience_seconds(self) -> float:
+        """How long a poll waits for an answer. Votes wait, too, and a lease is running."""
+        is_known = self.now.state != "unknown"
+        return self.times.brief_seconds if is_known else self.times.timeout_seconds
+
     def learn(self, *, has_role: bool) -> None:
         """Wait a moment for the answer, and take it in."""
-        patience_seconds = self.times.timeout_seconds if self.units else 0
+        patience_seconds = self.patience_seconds if self.units else 0
         self.told = changes, service = self.systemd.take("service", patience_seconds) or self.told
-        if not self.units:
-            if service.units is not None:
-                self.now = service._replace(state="" if has_role else service.state)
-            return
-        if self.to_start or changes != self.changes:
-            service = self.now._replace(state="changing" if self.to_start else "unknown")
-        # What ran without the role is soon stopped: `status` names it until this run ends.
-        self.now = service._replace(warning=service.warning or self.now.warning)
+        if not self.units and service.units is not None:
+            self.now = service._replace(state="" if has_role else service.state)
+        elif self.units and changes == self.changes and not self.to_start:
+            # What ran without the role is soon stopped: `status` names it until this run ends.
+            self.now = service._replace(warning=service.warning or self.now.warning)
 
     def note_change(self, to_start: int = 0) -> None:
         """It was stopped, or is started: what systemd said before counts no more."""
         self.to_start, self.changes = to_start, self.changes + 1
+        if self.units:
+            self.now = self.now._replace(state="changing" if to_start else "unknown")
 
     def hold(self, units: Iterable[str]) -> None:
         """Have systemd start all of the service but these units."""
@@ -64,8 +71,6 @@ class RoleService:
         If systemd is busy, the next renewal of the lease tries again.
         """
         self.note_change(to_start=term)
-        # For the next look, which may begin before the next poll.
-        self.now = self.now._replace(state="changing")
         try:
             ask_systemd("systemctl", "set-environment", f"CLUSTER_TERM={term}")
             if self.may_start != term:  # once a tenure, because a stop removes the file, and wins

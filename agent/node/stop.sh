@@ -116,22 +116,23 @@ for unit in $(
 ); do [ -e "$folder/$unit.d/bootstrap.conf" ] || units="$units $unit"; done # each node runs that for the cluster, as Apache
 [ "$units" ] || { kill $killer; leave; }
 : >> stops
-units="active.target $units" list='--all --plain --no-legend --full' before= web=
-failed() { timeout 1 systemctl list-units --state=failed $list $units | cut -d ' ' -f 1; }
-! time_is_left || { before=$(failed) web=$(timeout 1 systemctl list-units --state=active $list apache2*.service | cut -d ' ' -f 1); }
+units="active.target $units" before= web=
+listed() { timeout 2 systemctl list-units --all --plain --no-legend --full --state="$@"; } # on a busy machine, it takes a second
+failed() { listed failed $units | cut -d ' ' -f 1; }
+! time_is_left || before=$(failed) web=$(listed active apache2*.service | cut -d ' ' -f 1)
 timeout "$most" systemctl stop active.slice $units
 # Apache may have to stop with the service, and serves the cluster, too. One of the service's own does not start now.
-[ ! "$web" ] || timeout 1 systemctl start --no-block $web
-for _ in $(seq 20); do # a systemd that stood still has to hear of it before it starts anything again
+[ ! "$web" ] || timeout 2 systemctl start --no-block $web
+for _ in 1 2 3 4; do # a systemd that stood still has to hear of it before it starts anything again
     [ -e stops ] || { kill $killer; leave; } # another stop was quicker, and the next tenure may have begun
     kill_all
-    left=$(timeout 0.3 systemctl list-units --state=active,activating,reloading,deactivating $list $units) || left=unknown
+    left=$(listed active,activating,reloading,deactivating $units) || left=unknown
     [ "$left" ] || break
-    timeout 0.3 systemctl stop active.slice $units
+    timeout 1 systemctl stop active.slice $units
 done
 kill $killer
 # What failed by being stopped counts as stopped; a failure of before stays.
-failed | grep -vxF "$before" | tee -a killed | xargs -r -d '\n' timeout 1 systemctl reset-failed
+failed | grep -vxF "$before" | tee -a killed | xargs -r -d '\n' timeout 2 systemctl reset-failed
 [ ! "$left" ] || exit 0 # killed once more
 [ ! -e stops ] || rm -f lease stops
 leave

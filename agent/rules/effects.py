@@ -17,6 +17,7 @@ class Poll(NamedTuple):
     """Ask all peers for their markers, and wait for the answers of these."""
 
     wait_for: frozenset[str]
+    is_first: bool = True  # of a look
 
 
 class Save(NamedTuple):

@@ -72,17 +72,16 @@ class Questions(Services):
     def _do_poll(self, process, effect):
         knows = not isinstance(process.service, Told)
         if knows:
-            process.service.ask()
+            process.service.ask(is_first=effect.is_first)
         replies = yield from super()._do_poll(process, effect)
         if knows:
-            due, most = process.service.systemd.due, process.service.times.timeout_seconds
+            due, most = process.service.systemd.due, process.service.patience_seconds
             if due is not None:
                 yield max(0.0, min(process.node.real_delay(most), due - self.now)) + 1e-6
             process.service.learn(has_role=bool(process.node.state and process.node.state.role))
         return replies
 
-    def _note_change(self, process, **now):
+    def _note_change(self, process, to_start=0):
         """It was stopped, or is started."""
         if not isinstance(process.service, Told):
-            process.service.note_change()
-            process.service.now = process.service.now._replace(**now)
+            process.service.note_change(to_start)
