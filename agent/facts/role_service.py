@@ -1,6 +1,5 @@
 """The service that runs with the role: starts it, and knows what systemd last said of it."""
 
-import contextlib
 import logging
 import shutil
 from collections.abc import Iterable
@@ -8,7 +7,7 @@ from collections.abc import Iterable
 from agent.facts.service import TARGET, Service, marks_of, service_now
 from agent.tools.clocks import raw_seconds
 from agent.tools.files import Paths, write_atomic
-from agent.tools.programs import ask_systemd
+from agent.tools.programs import ask_systemd, tell_systemd
 from agent.tools.timing import Timing
 from agent.tools.web import Asker
 
@@ -80,8 +79,7 @@ class RoleService:
                 # systemd starts what a timer has missed, though another node may have done that.
                 self.hold((*marks_of(self.paths).by_hand, *self.now.timed.split()))
                 # What failed before is tried again, however often systemd has started it.
-                with contextlib.suppress(OSError):  # a unit that is not loaded has not failed
-                    ask_systemd("systemctl", "reset-failed", *self.units)
+                tell_systemd("reset-failed", *self.units)
                 self.may_start = term
             # If this run has paused, stop.sh may have removed the file.
             if self.paths.starts.exists() and raw_seconds() < until_seconds:
@@ -98,6 +96,5 @@ class RoleService:
             return
         self.retried = tuple(units.split(", "))
         logging.info("Starting again: %s", units)
-        for verb in (["reset-failed"], ["start", "--no-block"]):
-            with contextlib.suppress(OSError):  # a unit that is not loaded
-                ask_systemd("systemctl", *verb, *self.retried)
+        tell_systemd("reset-failed", *self.retried)
+        tell_systemd("start", "--no-block", *self.retried)

@@ -1,6 +1,7 @@
 """Reports each look: in the log, in `status.json` and in `metrics`."""
 
 import contextlib
+import difflib
 import json
 import logging
 import os
@@ -223,8 +224,6 @@ def public_cause(paths: Paths, error: Exception) -> str:
     file = next(files, paths.conf)
     if file != paths.conf:
         return f"{file} is missing or wrong"
-    import difflib  # noqa: PLC0415 - for a misspelt name alone
-
     words = re.findall(r"\w+", sentence.removeprefix(f"{file}: ").lower())[:2]  # unknown 'perod'
     near = [name for word in words for name in difflib.get_close_matches(word, SETTING_NAMES, 1)]
     return f"{file} is wrong" + (f": look at {near[0]}" if near else "")

@@ -15,7 +15,7 @@ from pathlib import Path
 from agent.facts.release import Release
 from agent.software.manifest import MARKS_UNTIL_0_5_0, why_in_the_way, write_down
 from agent.tools.files import Paths, read_mark, write_atomic
-from agent.tools.programs import ask_systemd
+from agent.tools.programs import ask_systemd, tell_systemd
 
 MOST_TRIES = 3  # of a build on a node
 NEWS_SECONDS = 600  # how long a trial waits until it hears of others
@@ -63,8 +63,7 @@ def replace_loader(release: Release, paths: Paths) -> None:
     """Replace the agent. After each step, the node has one that runs. Raises `OSError`."""
     code = (paths.releases / str(release.generation) / "loader.py").read_bytes()
     save_for_undo(paths, [paths.loader], "undo.timer", f"{release.build}\n")
-    with contextlib.suppress(OSError):  # three runs that crash end a trial, too
-        ask_systemd("systemctl", "restart", "undo.timer")
+    tell_systemd("restart", "undo.timer")  # three runs that crash end a trial, too
     write_atomic(paths.loader, code, sync=True)
     paths.undo_ready.touch()
     logging.warning("File loader.py is replaced by that of release %d.", release.generation)
