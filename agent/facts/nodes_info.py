@@ -52,14 +52,7 @@ def name_in(nodes: Nodes, azures_name: str) -> str:
     return names.get(azures_name) or next(alike, "")
 
 
-def parse_nodes_info(
-    text: str, path: str = "nodes_info.json", peer_address: str = "public"
-) -> Nodes:
-    """The nodes in a text. Raises `BadInput`."""
-    return check_nodes(parse_json(text, path), path, peer_address)
-
-
 def read_nodes(paths: Paths) -> Nodes:
     """The nodes in this node's file. Raises `BadInput`."""
     text = read_text(paths.nodes_info, "put the nodes in order of preference there")
-    return parse_nodes_info(text, str(paths.nodes_info))
+    return check_nodes(parse_json(text, str(paths.nodes_info)), str(paths.nodes_info))

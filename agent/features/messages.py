@@ -12,7 +12,6 @@ import requests
 
 from agent.facts.keys import read_keys
 from agent.node.feature import Feature
-from agent.node.machine import Machine
 from agent.promises.marker import Marker
 from agent.promises.members import Condition, Members
 from agent.promises.rank import UNFIT
@@ -21,7 +20,7 @@ from agent.rules.why import what_failed
 from agent.software.update import decrypted
 from agent.tools.answer import Unanswered
 from agent.tools.files import Paths, read_json, write_atomic
-from agent.tools.web import Asker, by_proxy, fetch
+from agent.tools.web import by_proxy, fetch
 
 LASTING_SECONDS = 60.0  # a failover or the restart of a node is over by then
 SENT_AGAIN_SECONDS = 86_400.0  # at the latest, after it was refused
@@ -185,8 +184,8 @@ def refused(news: News, period_seconds: float) -> News:
 class Messages(Feature):
     """Sees after each look whether there is news. A thread sends it: no look waits for that."""
 
-    def __init__(self, machine: Machine, background: Asker, until: float) -> None:
-        super().__init__(machine, background, until)
+    def recall(self) -> None:
+        """Read the news, and send what is still due."""
         self.file = self.paths.run / "news.json"
         self.news: News = read_json(self.file, News) or News("", {}, [], {})
         self.sent: list[str] = []  # what the message on its way says

@@ -14,7 +14,7 @@ from agent.node.feature import Feature
 from agent.promises.members import Condition
 from agent.rules.effects import Outcome
 from agent.tools.clocks import utc
-from agent.tools.files import read_json, write_atomic
+from agent.tools.files import read_json, write_if_possible
 
 TOLD_SECONDS = 86_400
 
@@ -53,10 +53,9 @@ def schedule_after(last: Schedule, outcome: Outcome) -> Schedule:
 class MissedJobs(Feature):
     """Keeps the schedule on the disk: all nodes may be off when a job is due."""
 
-    @property
-    def schedule(self) -> Schedule:
-        """As of the last look."""
-        return read_json(self.paths.schedule, Schedule) or Schedule()
+    def recall(self) -> None:
+        """Read the schedule."""
+        self.schedule: Schedule = read_json(self.paths.schedule, Schedule) or Schedule()
 
     def before(self, condition: Condition) -> Condition:
         """Tell whoever is active next."""
@@ -64,11 +63,10 @@ class MissedJobs(Feature):
 
     def after(self, outcome: Outcome) -> Mapping[str, Any]:
         """Note what is due, and say what was missed."""
-        last = self.schedule
-        now = schedule_after(last, outcome)
-        if (now.due or last.due) and now != last:
-            with contextlib.suppress(OSError):  # the next look tries again
-                write_atomic(self.paths.schedule, json.dumps(now._asdict()))
+        now = schedule_after(self.schedule, outcome)
+        if (now.due or self.schedule.due) and now != self.schedule:
+            write_if_possible(self.paths.schedule, json.dumps(now._asdict()))
+            self.schedule = now
         self.warning = "; ".join(
             f"the job of {timer} was due at {utc(at)}, and no node is known to have finished it"
             for timer, (at, until) in now.missed.items()

@@ -1,6 +1,5 @@
 """What should happen again and again, and has not for too long: people are told."""
 
-import contextlib
 import json
 import re
 import time
@@ -16,8 +15,7 @@ from agent.promises.members import Condition
 from agent.rules.effects import Outcome
 from agent.software.update import ASKED_AGAIN_SECONDS
 from agent.tools.clocks import utc
-from agent.tools.files import read_json, read_mark, write_atomic
-from agent.tools.web import Asker
+from agent.tools.files import read_json, read_mark, write_if_possible
 
 HOUR_SECONDS, DAY_SECONDS = 3600.0, 86_400.0
 SUPPORTED_UNTIL = {
@@ -134,8 +132,8 @@ def failing_now(last: Failing, names: Iterable[str], now: float) -> Failing:
 class Overdue(Feature):
     """Looks at all duties once a run. Their times are on the disk: patch days restart nodes."""
 
-    def __init__(self, machine: Machine, background: Asker, until: float) -> None:
-        super().__init__(machine, background, until)
+    def recall(self) -> None:
+        """Read since when what fails."""
         self.file = self.paths.run / "overdue.json"
         self.saved: Failing = read_json(self.paths.overdue, Failing) or Failing()
         self.failing: Failing = read_json(self.file, Failing) or self.saved
@@ -158,8 +156,7 @@ class Overdue(Feature):
         """Look again, for the next run."""
         names = [name for name, duty in DUTIES.items() if duty.fails(self.machine)]
         failing = failing_now(self.failing, names, time.time())
-        with contextlib.suppress(OSError):
-            write_atomic(self.file, json.dumps(failing))
-            if not 0 <= failing.at - self.saved.at < HOUR_SECONDS:
-                write_atomic(self.paths.overdue, json.dumps(failing))
+        write_if_possible(self.file, json.dumps(failing))
+        if not 0 <= failing.at - self.saved.at < HOUR_SECONDS:
+            write_if_possible(self.paths.overdue, json.dumps(failing))
         return True

@@ -3,8 +3,7 @@
 import contextlib
 import shutil
 import time
-
-import requests
+from functools import partial
 
 from agent.facts.keys import read_keys, write_keys
 from agent.facts.release import held_release
@@ -23,11 +22,11 @@ from agent.software.trial import (
     wait_for_news,
     why_failed,
 )
-from agent.software.update import JUDGED, UNCHANGED, ask_newest, take_release
+from agent.software.update import JUDGED, UNCHANGED, take_release
 from agent.tools.clocks import raw_seconds
-from agent.tools.files import Paths, file_sha256, read_json, read_mark
+from agent.tools.files import Paths, file_sha256, read_mark
 from agent.tools.programs import CHECK_SECONDS
-from agent.tools.web import Asker, by_proxy
+from agent.tools.web import Asker
 
 
 class OwnUpdate:
@@ -38,14 +37,15 @@ class OwnUpdate:
     """
 
     def __init__(self, paths: Paths, url: str, background: Asker, until: float) -> None:
-        self.paths, self.url, self.background = paths, url, background
+        self.paths, self.background = paths, background
         self.until = until  # the end of this run, of `time.monotonic()`
         self.may_ask = False  # the last answer came, and there is no other question
         self.trial, self.good = trial_here(paths), read_mark(paths.good_run)
         paths.good_run.unlink(missing_ok=True)
         self.held = held_release(paths)
+        self.take = partial(take_release, url=url, paths=paths, until_seconds=until)
         if url:
-            background.ask("release", lambda link: take_release(link, url, paths, until))
+            background.ask("release", self.take)
 
     def has_come(self) -> bool:
         """Whether there may be another release on this node since the last call."""
@@ -57,16 +57,7 @@ class OwnUpdate:
         """Ask for a newer release, unless the next run does so just as soon."""
         if self.may_ask and time.monotonic() + look_seconds < self.until:
             self.may_ask = False
-            self.background.ask("order", self.newer)
-
-    def newer(self, session: requests.Session) -> str:
-        """What came of it. A web site that can't say "unchanged" is asked once a run."""
-        headers = {"If-None-Match": (read_json(self.paths.last_answer) or {}).get("etag", "")}
-        answer = by_proxy(session, self.url, lambda: ask_newest(session, self.url, headers))
-        if answer.status == 304:
-            return UNCHANGED
-        came = take_release(session, self.url, self.paths, self.until)
-        return "" if came == UNCHANGED else came
+            self.background.ask("order", partial(self.take, is_first=False))
 
     def wait(self) -> None:
         """Give the check of a new agent time to end."""
@@ -96,16 +87,11 @@ class OwnUpdate:
 
 
 def try_out(machine: Machine) -> None:
-    """While something new is on trial, see that this node could serve with it. Raises `OSError`."""
-    paths, on_trial = machine.paths, machine.members.condition.on_trial
-    if on_trial:
-        check_paths(paths, machine.lacking)
-    if on_trial or patched_here(paths).is_on_trial:
-        rehearse(machine)
-
-
-def rehearse(machine: Machine) -> None:
-    """See a keeper end a lease, without a probe. Raises `OSError`."""
+    """While something new is on trial, see that a keeper would end a lease. Raises `OSError`."""
+    if machine.members.condition.on_trial:
+        check_paths(machine.paths, machine.lacking)
+    elif not patched_here(machine.paths).is_on_trial:
+        return
     machine.paths.keeper.unlink(missing_ok=True)  # of the last time
     machine.serve(raw_seconds() + 0.5, time.time() + 0.5, commit=False)
     deadline = time.monotonic() + 3

@@ -82,13 +82,9 @@ def patched_here(paths: Paths) -> Patched:
     """How far this node is."""
     now = parse_patched(read_mark(paths.etc / "patched") or "")
     # Before that restart nothing is tried: it may be what a new systemd needs to work.
-    has_restarted = now.step == "restarts" and now.detail.split(" ")[0] != boot_here(paths)
+    boot = (read_mark(paths.boot_id) or "").strip()
+    has_restarted = now.step == "restarts" and now.detail.split(" ")[0] != boot
     return now._replace(is_on_trial=has_restarted and now.has_time)
-
-
-def boot_here(paths: Paths) -> str:
-    """The kernel's name for this boot."""
-    return (read_mark(paths.boot_id) or "").strip()
 
 
 def with_updates(members: Members, now: Patched, release: Release) -> Members:

@@ -22,7 +22,7 @@ from agent.rules.effects import Outcome
 from agent.rules.ranking import View, why_ailing
 from agent.rules.votes import lease_end_seconds
 from agent.tools.clocks import boot_seconds, utc
-from agent.tools.files import Paths, read_json, read_mark, write_atomic
+from agent.tools.files import Paths, read_json, read_mark, write_atomic, write_if_possible
 from agent.tools.log import tell_role
 from agent.tools.reason import Reason, codes_in
 from agent.tools.timing import FIXED, rest_seconds, worst_failover_seconds
@@ -253,7 +253,6 @@ def report_end(paths: Paths, error: Exception) -> None:
         "fresh_seconds": 0.1,  # the rest is out of date
     }
     status["codes"] = codes_in(status)
-    with contextlib.suppress(OSError):
-        write_atomic(paths.status, json.dumps(status))
+    write_if_possible(paths.status, json.dumps(status))
     with contextlib.suppress(Exception):  # the old page may have been anybody's
         show_metrics(paths.metrics, status)

@@ -293,10 +293,12 @@ def look_at_agent(session: requests.Session, url: str, paths: Paths, last: dict[
             tell_journal(OTHER_AGENT, warning=True)
 
 
-def take_release(session: requests.Session, url: str, paths: Paths, until_seconds: float) -> str:
+def take_release(
+    session: requests.Session, url: str, paths: Paths, until_seconds: float, is_first: bool = True
+) -> str:
     """Keep a newer release if there is one. It runs in a thread: no decision waits for it.
 
-    Returns `UNCHANGED`, `JUDGED` or "".
+    `is_first`: of a run. Returns `UNCHANGED`, `JUDGED` or "".
     """
     # The file of an agent that knew no releases has less in it.
     last, now = {"refused": "", "at": 0} | (read_json(paths.last_answer) or {}), time.time()
@@ -308,9 +310,10 @@ def take_release(session: requests.Session, url: str, paths: Paths, until_second
         digest = hashlib.sha256(answer.body).hexdigest()
         etag = answer.headers.get("ETag", f'"{digest}"')  # not every web server has them
         if answer.status == 304 or etag == known:
-            logging.info("File release.json on the web site is unchanged, no need to take it.")
-            look_at_agent(session, url, paths, last)
-            return UNCHANGED
+            if is_first:
+                logging.info("File release.json on the web site is unchanged, no need to take it.")
+                look_at_agent(session, url, paths, last)
+            return UNCHANGED if answer.status == 304 else ""  # it has sent all of it again
         refused, is_final = ReleaseSite(session, url, paths, until_seconds).why_refused(answer.body)
         result = last | {"etag": etag if is_final else "", "refused": refused, "at": now}
         result["codes"] = codes_in({"refused": refused})

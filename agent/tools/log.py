@@ -1,6 +1,5 @@
 """The log of a run, and its lines in the journal."""
 
-import contextlib
 import json
 import logging
 import os
@@ -8,7 +7,7 @@ import re
 import sys
 from typing import TextIO
 
-from agent.tools.files import Paths, open_plain, read_json, read_mark, write_atomic
+from agent.tools.files import Paths, open_plain, read_json, read_mark, write_if_possible
 
 
 def tell_journal(sentence: str, *, warning: bool = False) -> None:
@@ -24,13 +23,11 @@ def tell_role(
     previous, line = read_json(paths.role) or "passive", f"{role}: {reason}"
     if role != previous:
         logging.warning("Role changed from %s to %s", previous, role)
-        with contextlib.suppress(OSError):
-            write_atomic(paths.role, json.dumps(role))
+        write_if_possible(paths.role, json.dumps(role))
     news = re.sub(r"\d+ s\b", "", line)  # a countdown is no news
     if again or role != previous or news != read_mark(paths.journal_line):
         tell_journal(line, warning=warning or role != previous)
-        with contextlib.suppress(OSError):
-            write_atomic(paths.journal_line, news)
+        write_if_possible(paths.journal_line, news)
 
 
 def start_log(paths: Paths) -> None:
