@@ -8,7 +8,6 @@ import os
 import re
 import sys
 import time
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import requests
@@ -259,9 +258,10 @@ class ReleaseSite(NamedTuple):
         return "", True
 
 
-def ask_newest(session: requests.Session, url: str, headers: Mapping[str, str]) -> Answer:
+def ask_newest(session: requests.Session, url: str, etag: str) -> Answer:
     """The newest `release.json`, or that it is the one from before. Raises `Unanswered`."""
-    headers = {**headers, "Cache-Control": "no-cache"}  # or a cache answers with an old one
+    headers = {"Cache-Control": "no-cache"}  # or a cache answers with an old one
+    headers |= {"If-None-Match": etag} if etag else {}
     answer = fetch(session, f"{url}/release.json", limit_bytes=RELEASE_BYTES, headers=headers)
     if answer.status not in (200, 304):
         raise Unanswered(f"status {answer.status}")
@@ -302,11 +302,9 @@ def take_release(
     """
     # The file of an agent that knew no releases has less in it.
     last, now = {"refused": "", "at": 0} | (read_json(paths.last_answer) or {}), time.time()
-    is_recent = 0 <= now - last["at"] < ASKED_AGAIN_SECONDS
-    known = last.get("etag") if is_recent else ""
+    known = last.get("etag", "") if 0 <= now - last["at"] < ASKED_AGAIN_SECONDS else ""
     try:
-        headers = {"If-None-Match": known} if known else {}
-        answer = by_proxy(session, url, lambda: ask_newest(session, url, headers))
+        answer = by_proxy(session, url, lambda: ask_newest(session, url, known))
         digest = hashlib.sha256(answer.body).hexdigest()
         etag = answer.headers.get("ETag", f'"{digest}"')  # not every web server has them
         if answer.status == 304 or etag == known:

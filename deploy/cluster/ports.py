@@ -22,7 +22,6 @@ NEVER_PROBED = frozenset({19, 21, 25, 70, 110, 119, 143, 220, 993})
 """Azure sends no HTTP probe to these ports."""
 
 ALL = "all"
-PROTOCOLS = {"tcp": "Tcp", "udp": "Udp"}
 PORT = re.compile(r"(?:(tcp|udp)/)?([1-9][0-9]{0,4})", re.ASCII)
 
 
@@ -50,7 +49,7 @@ def port_of(text: str) -> Port:
             f"ports: {text!r} is no port: use a number from 1 to {MOST_PORT} like 443, udp/5060"
             f" for UDP, or {ALL} alone."
         )
-    return Port(PROTOCOLS[match[1] or "tcp"], int(match[2]))
+    return Port((match[1] or "tcp").title(), int(match[2]))
 
 
 def ports_of(settings: Settings) -> tuple[Port, ...]:

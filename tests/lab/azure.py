@@ -129,9 +129,7 @@ def booting_azure(url):
         make_network(lab)
         disk.make_disk(lab)
         cloud.SITE.mkdir(exist_ok=True)
-        cloud.start_metadata(lab.checkout, plan)
-        cloud.start_web_site(lower)
-        cloud.start_load_balancer(lower, plan)
+        cloud.start_services(lab.checkout, plan, lower)
         save_endpoints(lab)
         mirror.start()
         yield azure

@@ -16,6 +16,7 @@ pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extr
 
 from deploy.azure.cli import plain_console
 from deploy.azure.cloud import Place
+from deploy.checkout import CHECKOUT
 from deploy.cluster.settings import settings_of
 from deploy.lab import cloud, container, network, rootfs
 from deploy.prove.checks import CREATION, DELETION
@@ -89,13 +90,13 @@ def balancer_with(azure, change):
     box = container.Container("load-balancer", network.FABRIC)
     container.stop(box)
     with patch.object(cloud, "balancer", lambda plan: change(usual(plan))):
-        cloud.start_load_balancer(lower, plan)
+        cloud.start_services(CHECKOUT, plan, lower)
     try:
         time.sleep(6)  # it asks all nodes once
         yield
     finally:
         container.stop(box)
-        cloud.start_load_balancer(lower, plan)
+        cloud.start_services(CHECKOUT, plan, lower)
         time.sleep(6)
 
 
