@@ -43,8 +43,8 @@ class RoleService:
 
     def learn(self, *, has_role: bool) -> None:
         """Wait a moment for the answer, and take it in."""
-        patience_seconds = self.patience_seconds if self.units else 0
-        self.told = changes, service = self.systemd.take("service", patience_seconds) or self.told
+        self.told = self.systemd.take("service", self.patience_seconds) or self.told
+        changes, service = self.told
         if not self.units and service.units is not None:
             self.now = service._replace(state="" if has_role else service.state)
         elif self.units and changes == self.changes and not self.to_start:
