@@ -4,7 +4,8 @@ import re
 from typing import Any
 
 from agent import BadInput
-from agent.tools.files import Paths, parse_json, read_text
+from agent.tools.files import Paths, read_text
+from agent.tools.json_codec import parse_json
 
 NODE_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,62}[A-Za-z0-9])?")
 ADDRESS = re.compile(r"[0-9a-zA-Z.:-]{1,253}")

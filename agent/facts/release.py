@@ -3,13 +3,13 @@
 import contextlib
 import re
 from collections.abc import Mapping
-from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from agent import BadInput
 from agent.facts.nodes_info import Nodes, check_nodes
 from agent.tools.clocks import utc
-from agent.tools.files import Paths, parse_json, typed
+from agent.tools.files import Paths
+from agent.tools.json_codec import UNKNOWN_KEYS, from_json, json_fields, parse_json
 from agent.tools.timing import timing
 
 NAMESPACE = "azure-active-passive-cluster"
@@ -35,9 +35,9 @@ class AgentFile(NamedTuple):
     Here and below, `unknown` has the fields of newer versions: an operator's older copy keeps them.
     """
 
-    sha256: str  # in hexadecimal digits
-    size: int  # bytes
-    unknown: Mapping[str, Any] = {}
+    sha256: Annotated[str, "sha256"]  # in hexadecimal digits
+    size: Annotated[int, "size"]  # bytes
+    unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
 class NodeSettings(NamedTuple):
@@ -46,21 +46,22 @@ class NodeSettings(NamedTuple):
     A new one needs a default, since older agents ignore it, and a check in `broken_rule`.
     """
 
-    period_seconds: float
-    look_seconds: float
-    pause_seconds: float
-    peer_address: str
-    scheduled_events: bool
-    failback: str | int  # "auto", "never", or a number of seconds
-    patch_window: str = ""  # "Sun 02:00", UTC: updates of the operating system, each week
+    period_seconds: Annotated[float, "period_seconds"]
+    look_seconds: Annotated[float, "look_seconds"]
+    pause_seconds: Annotated[float, "pause_seconds"]
+    peer_address: Annotated[str, "peer_address"]
+    scheduled_events: Annotated[bool, "scheduled_events"]
+    failback: Annotated[str | int, "failback"]  # "auto", "never", or a number of seconds
+    # "Sun 02:00", UTC: updates of the operating system, each week
+    patch_window: Annotated[str, "patch_window"] = ""
     # Of the service; None: as `loader.conf` of each node has it.
-    start_seconds: int | None = None
-    stop_seconds: int | None = None
-    health_seconds: int | None = None
-    unhealthy_after: int | None = None
-    healthy_after: int | None = None
-    unhealthy: str | None = None
-    unknown: Mapping[str, Any] = {}
+    start_seconds: Annotated[int | None, "start_seconds"] = None
+    stop_seconds: Annotated[int | None, "stop_seconds"] = None
+    health_seconds: Annotated[int | None, "health_seconds"] = None
+    unhealthy_after: Annotated[int | None, "unhealthy_after"] = None
+    healthy_after: Annotated[int | None, "healthy_after"] = None
+    unhealthy: Annotated[str | None, "unhealthy"] = None
+    unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
     @property
     def times(self) -> tuple[float, float, float]:
@@ -73,47 +74,57 @@ class NodeSettings(NamedTuple):
         return self.failback if isinstance(self.failback, int) else 0
 
 
-OF_SERVICE = tuple(name for name, value in NodeSettings._field_defaults.items() if value is None)
+OF_SERVICE = tuple(key for key, row in json_fields(NodeSettings).items() if row.default is None)
 
 
 class Application(NamedTuple):
     """The files of the setting `setup`."""
 
-    version: str  # eight digits that other files have not, after the name that people give it
-    files: str  # the text of `setup.sha256`, encrypted with the cluster's key, as base64
-    installed: bool = False  # somebody has installed it on all nodes, by hand
-    publication: int = 0  # grows if a version that has failed is published again
-    unknown: Mapping[str, Any] = {}
+    # eight digits that other files have not, after the name that people give it
+    version: Annotated[str, "version"]
+    # the text of `setup.sha256`, encrypted with the cluster's key, as base64
+    files: Annotated[str, "files"]
+    # somebody has installed it on all nodes, by hand
+    installed: Annotated[bool, "installed"] = False
+    # grows if a version that has failed is published again
+    publication: Annotated[int, "publication"] = 0
+    unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
 class Preferred(NamedTuple):
     """The node that an operator prefers for a while."""
 
-    node: str
-    until: int  # seconds of the wall clock
-    unknown: Mapping[str, Any] = {}
+    node: Annotated[str, "node"]
+    until: Annotated[int, "until"]  # seconds of the wall clock
+    unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
 class Release(NamedTuple):
     """The content of `release.json`."""
 
-    cluster: str
-    generation: int  # only grows
-    files: dict[str, AgentFile]
-    nodes: Nodes  # in order of preference
-    settings: NodeSettings
-    drained: list[str]
-    prefer: Preferred | None
-    maintenance_until: int | None  # seconds of the wall clock
-    allowed_signers: str  # may sign the next release
-    cluster_key: str | None  # a new key, encrypted with the previous one, as base64
-    published: Any = ""  # a time, for people only
-    patch: int = 0  # updates of the operating system once, since then; seconds of the wall clock
-    patch_lists: bool = False  # the nodes only say which ones they would get
-    patch_without: str = ""  # a node that is off: the others don't wait for it this once
-    notify: str = ""  # address of a web hook, encrypted with the cluster's key, as base64
-    application: Application | None = None  # None: each machine keeps the one that it has
-    unknown: Mapping[str, Any] = {}
+    cluster: Annotated[str, "cluster"]
+    generation: Annotated[int, "generation"]  # only grows
+    files: Annotated[dict[str, AgentFile], "files"]
+    nodes: Annotated[Nodes, "nodes"]  # in order of preference
+    settings: Annotated[NodeSettings, "settings"]
+    drained: Annotated[list[str], "drained"]
+    prefer: Annotated[Preferred | None, "prefer"]
+    maintenance_until: Annotated[int | None, "maintenance_until"]  # seconds of the wall clock
+    allowed_signers: Annotated[str, "allowed_signers"]  # may sign the next release
+    # a new key, encrypted with the previous one, as base64
+    cluster_key: Annotated[str | None, "cluster_key"]
+    published: Annotated[Any, "published"] = ""  # a time, for people only
+    # updates of the operating system once, since then; seconds of the wall clock
+    patch: Annotated[int, "patch"] = 0
+    # the nodes only say which ones they would get
+    patch_lists: Annotated[bool, "patch_lists"] = False
+    # a node that is off: the others don't wait for it this once
+    patch_without: Annotated[str, "patch_without"] = ""
+    # address of a web hook, encrypted with the cluster's key, as base64
+    notify: Annotated[str, "notify"] = ""
+    # None: each machine keeps the one that it has
+    application: Annotated[Application | None, "application"] = None
+    unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
     @property
     def loader(self) -> AgentFile:
@@ -194,7 +205,7 @@ def broken_rule(release: Release) -> str:
 def parse_release(data: bytes, where: str = "release.json") -> Release:
     """The release in a text. Raises `BadInput` if it breaks a rule."""
     try:
-        release: Release = typed(Release, parse_json(data, where))
+        release: Release = from_json(Release, parse_json(data, where))
         wrong = broken_rule(release)
     except KeyError as missing:
         raise BadInput(f"{where}: it has no {missing.args[0]}.") from missing
@@ -213,4 +224,4 @@ def held_release(paths: Paths) -> Release | None:
     for path in paths.releases.glob("*/release.json"):
         with contextlib.suppress(BadInput, OSError):
             releases.append(parse_release(path.read_bytes()))
-    return max(releases, key=attrgetter("generation"), default=None)
+    return max(releases, key=lambda release: release.generation, default=None)

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Mapping
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import requests
 
@@ -19,7 +19,8 @@ from agent.rules.effects import Outcome
 from agent.rules.why import what_failed
 from agent.software.update import decrypted
 from agent.tools.answer import Unanswered
-from agent.tools.files import Paths, read_json, write_atomic
+from agent.tools.files import Paths, write_atomic
+from agent.tools.json_codec import read_json, to_json
 from agent.tools.web import by_proxy, fetch
 
 LASTING_SECONDS = 60.0  # a failover or the restart of a node is over by then
@@ -36,15 +37,16 @@ OUTAGE, WEAK, UNPATCHED = "outage", "weak", "unpatched"
 class News(NamedTuple):
     """What this node has seen and said, from run to run."""
 
-    active: str  # who was active last
-    since: dict[str, float]  # what is so, and since when by the wall clock
-    told: list[str]  # what of that people know
-    due: dict[str, str]  # what they are to know now, in words
-    refused: Mapping[str, str] = {}  # what the web hook did not take,
-    refusals: int = 0  # how often in a row,
-    again: float = 0.0  # and when it gets that again, by the wall clock
-    outage_seconds: float = 0.0  # when clients got nothing last, by the same
-    hook: str = ""  # the web hook that all this is about, encrypted
+    active: Annotated[str, "active"]  # who was active last
+    since: Annotated[dict[str, float], "since"]  # what is so, and since when by the wall clock
+    told: Annotated[list[str], "told"]  # what of that people know
+    due: Annotated[dict[str, str], "due"]  # what they are to know now, in words
+    refused: Annotated[Mapping[str, str], "refused"] = {}  # what the web hook did not take,
+    refusals: Annotated[int, "refusals"] = 0  # how often in a row,
+    again: Annotated[float, "again"] = 0.0  # and when it gets that again, by the wall clock
+    # when clients got nothing last, by the same
+    outage_seconds: Annotated[float, "outage_seconds"] = 0.0
+    hook: Annotated[str, "hook"] = ""  # the web hook that all this is about, encrypted
 
 
 def content_for(address: str, text: str) -> str:
@@ -74,9 +76,15 @@ def post_once(
 ) -> None:
     """Send the content. Raises `Unanswered` if nobody got it."""
     headers = {"Content-Type": "application/json"}
-    options: dict[str, Any] = {"limit_bytes": 0, "headers": headers, "content": content}
     try:
-        answer = fetch(session, address, timeout_seconds=timeout_seconds, **options)
+        answer = fetch(
+            session,
+            address,
+            timeout_seconds=timeout_seconds,
+            limit_bytes=0,
+            headers=headers,
+            content=content,
+        )
     except Unanswered as silence:
         if isinstance(silence.__cause__, requests.ReadTimeout):
             return  # it has the message, and would get it twice
@@ -250,6 +258,6 @@ class Messages(Feature):
             return
         self.news = news
         try:
-            write_atomic(self.file, json.dumps(news._asdict()))
+            write_atomic(self.file, json.dumps(to_json(news)))
         except OSError as error:
             logging.error("Can't write %s: %s", error.filename, error.strerror)

@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from agent.facts.release import PATCH_SECONDS
 from agent.node.feature import Feature
@@ -15,7 +15,8 @@ from agent.promises.members import Condition
 from agent.rules.effects import Outcome
 from agent.software.update import ASKED_AGAIN_SECONDS
 from agent.tools.clocks import utc
-from agent.tools.files import read_json, read_mark, write_if_possible
+from agent.tools.files import read_mark, write_if_possible
+from agent.tools.json_codec import json_array, read_json, to_json
 
 HOUR_SECONDS, DAY_SECONDS = 3600.0, 86_400.0
 SUPPORTED_UNTIL = {
@@ -30,11 +31,12 @@ UBUNTU_PRO = "var/lib/ubuntu-advantage/private/machine-token.json"
 """Exists with a subscription, which adds five years."""
 
 
+@json_array
 class Failing(NamedTuple):
     """What fails, and since when, by the wall clock."""
 
-    at: float = 0.0  # when that was so
-    since: Mapping[str, float] = {}
+    at: Annotated[float, "at"] = 0.0  # when that was so
+    since: Annotated[Mapping[str, float], "since"] = {}
 
 
 class Duty(NamedTuple):
@@ -156,7 +158,7 @@ class Overdue(Feature):
         """Look again, for the next run."""
         names = [name for name, duty in DUTIES.items() if duty.fails(self.machine)]
         failing = failing_now(self.failing, names, time.time())
-        write_if_possible(self.file, json.dumps(failing))
+        write_if_possible(self.file, json.dumps(to_json(failing)))
         if not 0 <= failing.at - self.saved.at < HOUR_SECONDS:
-            write_if_possible(self.paths.overdue, json.dumps(failing))
+            write_if_possible(self.paths.overdue, json.dumps(to_json(failing)))
         return True

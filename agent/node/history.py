@@ -5,13 +5,14 @@ import json
 import logging
 import time
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from agent.promises.state import State
 from agent.rules.effects import Outcome
 from agent.rules.votes import lease_end_seconds
 from agent.tools.clocks import utc
-from agent.tools.files import Paths, read_mark, typed, write_atomic
+from agent.tools.files import Paths, read_mark, write_atomic
+from agent.tools.json_codec import from_json, to_json
 from agent.tools.reason import Reason, codes_in
 
 HISTORY_SECONDS, HISTORY_BYTES = 90 * 86_400, 500_000
@@ -20,12 +21,12 @@ HISTORY_SECONDS, HISTORY_BYTES = 90 * 86_400, 500_000
 class Known(NamedTuple):
     """What each line says besides its event, so that the last line has all that is known."""
 
-    node: str = ""  # that wrote the line
-    active: str = ""  # the active node as that node sees it, "" for none
-    term: int = 0  # of its tenure, or of the last one
-    release: int = 0  # in effect on the node
-    refused: str = ""  # the release that it refuses, and why
-    unfit: str = ""  # why it could not serve, "" if it could
+    node: Annotated[str, "node"] = ""  # that wrote the line
+    active: Annotated[str, "active"] = ""  # the active node as that node sees it, "" for none
+    term: Annotated[int, "term"] = 0  # of its tenure, or of the last one
+    release: Annotated[int, "release"] = 0  # in effect on the node
+    refused: Annotated[str, "refused"] = ""  # the release that it refuses, and why
+    unfit: Annotated[str, "unfit"] = ""  # why it could not serve, "" if it could
 
 
 def exact(wall_seconds: float) -> str:
@@ -47,7 +48,7 @@ def with_room(lines: list[str]) -> list[str]:
 def known_by(text: str) -> Known:
     """What the last line of a history says, if it is one of ours."""
     with contextlib.suppress(ValueError, TypeError, KeyError, IndexError):
-        known: Known = typed(Known, json.loads(text.splitlines()[-1]))
+        known: Known = from_json(Known, json.loads(text.splitlines()[-1]))
         return known
     return Known()
 
@@ -84,7 +85,7 @@ class History:
         """Whether the wall clock was set since the last look."""
         last, offset = self._last_state.wall_offset_seconds, state.wall_offset_seconds
         if last is not None and offset is not None and abs(offset - last) >= 1:
-            yield history_line("clock", time.time(), now, step_seconds=round(offset - last, 1))
+            yield history_line("clock", time.time(), now, {"step_seconds": round(offset - last, 1)})
 
     def _role(self, now: Known, status: dict[str, Any], outcome: Outcome) -> Iterator[str]:
         """The tenures that have ended or begun."""
@@ -96,13 +97,15 @@ class History:
             known = now._replace(active="" if why else me, term=known.term if why else term)
             if not why:
                 reason = Reason("active", f"{me} has a majority's votes")
-                yield history_line("role", at_seconds, known, reason=reason, **votes)
+                yield history_line("role", at_seconds, known, {"reason": reason, **votes})
         if (now.node, now.active, now.term) != (known.node, known.active, known.term):
             yield from self._ends(known, now, outcome)
             if now.active:
                 # This node's own tenure began under an agent that wrote no history.
                 late = {"is_late": True} if now.active == me else {}
-                yield history_line("role", time.time(), now, reason=outcome.reason, **votes, **late)
+                yield history_line(
+                    "role", time.time(), now, {"reason": outcome.reason, **votes, **late}
+                )
 
     def _ends(
         self, known: Known, now: Known, outcome: Outcome, at_seconds: float = 0.0, why: str = ""
@@ -123,27 +126,27 @@ class History:
         is_over = lease_end <= outcome.state.began_seconds or (why and not removed_seconds)
         if ended.term == last.term and is_over and 0 < at_seconds <= time.time():
             reason = Reason("lost_role", f"{me} lost the role: {why}", cause=why)
-            return history_line("fence", at_seconds, ended, reason=reason)
+            return history_line("fence", at_seconds, ended, {"reason": reason})
         if removed_seconds:
             reason = Reason("gave_up", f"{me} gave the role up: {why}", cause=why)
-            return history_line("role", removed_seconds, ended, reason=reason)
+            return history_line("role", removed_seconds, ended, {"reason": reason})
         lost = f"{me} lost the role: {why or 'it was switched off or restarted'}"
         reason = Reason("lost_role", lost, cause=why)
-        return history_line("role", time.time(), ended, reason=reason, is_late=True)
+        return history_line("role", time.time(), ended, {"reason": reason, "is_late": True})
 
     def _end(self, ended: Known, outcome: Outcome) -> str:
         """The end of another node's tenure, as this one sees it."""
         name, last, state = self._known.active, self._last_state, outcome.state
         if name in outcome.seen.answered:
             reason = Reason("gave_up", f"{name} gave the role up", node=name)
-            return history_line("role", time.time(), ended, reason=reason)
+            return history_line("role", time.time(), ended, {"reason": reason})
         offset_seconds = state.wall_offset_seconds or 0.0
         # It was lost at some time since it last answered.
         seen_at = exact(last.began_seconds + offset_seconds)
         seen = {"seen_at": seen_at} if name in last.heard else {}
         lost_seconds = state.began_seconds + offset_seconds
         reason = Reason("node_silent", f"{name} does not answer", node=name)
-        return history_line("role", lost_seconds, ended, reason=reason, **seen)
+        return history_line("role", lost_seconds, ended, {"reason": reason, **seen})
 
     def _others(self, now: Known, release: dict[str, Any]) -> Iterator[str]:
         """Changes of the release, and of whether this node could serve."""
@@ -151,16 +154,18 @@ class History:
         if now.release != known.release:
             # For a node without a history, the release is not new.
             request = {name: release[name] for name in ("asked", "signed_by") if known.node}
-            yield history_line("release", time.time(), now, **request)
+            yield history_line("release", time.time(), now, request)
         if now.refused != known.refused:
             yield history_line("refused", time.time(), now)
         if now.unfit != known.unfit:
             yield history_line("check", time.time(), now)
 
 
-def history_line(event: str, at_seconds: float, known: Known, **more: Any) -> str:
+def history_line(
+    event: str, at_seconds: float, known: Known, more: dict[str, Any] | None = None
+) -> str:
     """A line of the history."""
-    fields = {"at": exact(at_seconds), "event": event, **known._asdict(), **more}
+    fields = {"at": exact(at_seconds), "event": event, **to_json(known), **(more or {})}
     codes = codes_in(fields)
     return json.dumps(fields | ({"codes": codes} if codes else {})) + "\n"
 
@@ -184,4 +189,4 @@ def note_failure(paths: Paths, cause: str) -> None:
     if known.node and known.node == known.active:
         why, ended = Reason("run_failed", cause), known._replace(active="")
         reason = Reason("gave_up", f"{known.node} gave the role up: {why}", cause=why)
-        add_lines(paths, [history_line("role", time.time(), ended, reason=reason)])
+        add_lines(paths, [history_line("role", time.time(), ended, {"reason": reason})])

@@ -1,14 +1,18 @@
 """Ranks. Each node states its own, and of all that ask for votes, the lowest gets them."""
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from agent.tools.json_codec import json_array
 
 
+@json_array
 class Rank(NamedTuple):
     """A node's own claim to the role. The lowest wins, and names break ties."""
 
-    tier: int
-    turn: int  # of nodes that are last: the term of its last tenure, so they try in turn
-    place: int  # in the operator's order
+    tier: Annotated[int, "tier"]
+    # of nodes that are last: the term of its last tenure, so they try in turn
+    turn: Annotated[int, "turn"]
+    place: Annotated[int, "place"]  # in the operator's order
 
 
 PREFERRED = 0  # by the operator, for now

@@ -27,15 +27,8 @@ from agent.facts.release import (
     parse_release,
 )
 from agent.tools.answer import Answer, Unanswered
-from agent.tools.files import (
-    Paths,
-    file_sha256,
-    read_json,
-    read_mark,
-    read_text,
-    sync_folder,
-    write_atomic,
-)
+from agent.tools.files import Paths, file_sha256, read_mark, read_text, sync_folder, write_atomic
+from agent.tools.json_codec import read_json
 from agent.tools.log import tell_journal
 from agent.tools.programs import CHECK_SECONDS, run_program
 from agent.tools.reason import Reason, codes_in

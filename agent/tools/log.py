@@ -7,7 +7,8 @@ import re
 import sys
 from typing import TextIO
 
-from agent.tools.files import Paths, open_plain, read_json, read_mark, write_if_possible
+from agent.tools.files import Paths, open_plain, read_mark, write_if_possible
+from agent.tools.json_codec import read_json
 
 
 def tell_journal(sentence: str, *, warning: bool = False) -> None:

@@ -30,9 +30,9 @@ class Book:
         self.known, self.lines = loader.Known(node), []
 
     def says(self, ago, event="role", **parts):
-        names = {name: parts.pop(name) for name in loader.Known._fields if name in parts}
-        self.known = self.known._replace(**names)
-        self.lines.append(loader.history_line(event, NOW - ago, self.known, **parts))
+        known = {key: parts.pop(key) for key in loader.json_fields(loader.Known) if key in parts}
+        self.known = self.known._replace(**loader.keys_to_attributes(loader.Known, known))
+        self.lines.append(loader.history_line(event, NOW - ago, self.known, parts))
         return self
 
 
