@@ -1,0 +1,513 @@
+"""The stored and wire formats of the agent, compared with files that release 0.8.0 wrote.
+
+Nodes of different releases exchange these files, and a node reads its own after an upgrade or a
+rollback. Never edit a recording to make a test pass: see `recorded/README.md`.
+"""
+
+import dataclasses
+import io
+import json
+import os
+import re
+import time
+from pathlib import Path
+
+import pytest
+import requests
+import urllib3
+
+from deploy.release import rules
+from tests.agent import format_examples as examples
+from tests.agent import loader
+
+RECORDED = Path(__file__).parent / "recorded/0.8.0"
+CHECKOUT = Path(__file__).parents[2]
+
+RELEASES = {
+    "release.json": examples.RELEASE,
+    "release-defaults.json": examples.RELEASE_WITH_DEFAULTS,
+    "release-application-defaults.json": examples.RELEASE_WITH_APPLICATION_DEFAULTS,
+}
+
+# Booleans cannot all have distinct values, so a test inverts one at a time.
+INVERTED_MARKERS = {
+    "asks": examples.MARKER._replace(asks=False),
+    "active": examples.MARKER._replace(active=False),
+    "holding": examples.MARKER._replace(holding=False),
+    "proven": examples.MARKER._replace(proven=True),
+    "alerted": examples.MARKER._replace(alerted=False),
+    "serving": examples.MARKER._replace(serving=True),
+    "updating": examples.MARKER._replace(updating=False),
+    "unpatched": examples.MARKER._replace(unpatched=False),
+}
+
+PASSIVE_STATE = dataclasses.replace(examples.STATE, asks=False, role="")
+SERVING_MARKER = examples.MARKER._replace(serving=True)
+
+
+def read_recording(name):
+    return (RECORDED / name).read_bytes()
+
+
+def assert_recorded(name, written):
+    """Assert that the written bytes are those of the recording."""
+    assert written.decode() == read_recording(name).decode()
+
+
+def install_recording(name, path):
+    path.write_bytes(read_recording(name))
+
+
+@pytest.fixture(autouse=True)
+def frozen_clocks(monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: examples.WALL_SECONDS)
+    monkeypatch.setattr(time, "clock_gettime", lambda _: examples.MONOTONIC_SECONDS)
+
+
+@pytest.fixture
+def paths(tmp_path):
+    """Return the paths of a node whose directories are empty."""
+    paths = loader.Paths(str(tmp_path))
+    for folder in (paths.etc, paths.run, paths.html, paths.history.parent, paths.boot_id.parent):
+        folder.mkdir(parents=True)
+    paths.boot_id.write_text("id-of-boot\n")
+    return paths
+
+
+@pytest.fixture
+def machine(paths):
+    """Return node1, which holds the example release."""
+    members = make_members("node1")
+    machine = loader.Machine(
+        examples.IDENTITY, members, examples.SETTINGS, paths, examples.STATE, nodes=examples.NODES
+    )
+    machine.follow(examples.RELEASE)
+    return machine
+
+
+def make_members(name):
+    """Return the cluster as the named node knows it during a key rotation."""
+    return loader.Members(
+        me=name,
+        order=tuple(examples.NODES),
+        keys=(b"old key", b"new key"),
+        times=examples.SETTINGS.times,
+        generation=17,
+        prefer="node1",
+        condition=loader.Condition(
+            build="ba9876543210",
+            unpatched=True,
+            service=("shop.service",),
+            unfit=loader.Reason("service_failed", "its service failed", unit="shop.service"),
+        ),
+    )
+
+
+def make_outcome(machine, state, markers):
+    """Return the outcome of a cycle in which node1 received these markers."""
+    view = loader.View(moment=machine.moment(), markers=markers, answered=frozenset(markers))
+    reason = loader.Reason("active", "the reason for the role")
+    return loader.Outcome(state=state, members=machine.members, seen=view, reason=reason)
+
+
+def make_feature(feature_class, machine):
+    """Return a feature that has read its files and has no time left to send requests."""
+    return feature_class(machine, loader.Asker(), 0)
+
+
+# Markers
+
+
+def write_marker(marker):
+    legacy_fields = loader.for_old_agent(marker.rank, 21, asks=True, defers=False)
+    return loader.format_marker(make_members("node2"), marker, legacy_fields).encode()
+
+
+def read_marker(page):
+    answer = loader.Answer(status=200, body=page, headers={}, whole=True)
+    return loader.parse_marker(make_members("node1"), "node2", answer)
+
+
+def test_marker_is_written():
+    assert_recorded("marker.html", write_marker(examples.MARKER))
+
+
+def test_marker_is_read():
+    assert read_marker(read_recording("marker.html")) == examples.MARKER
+
+
+@pytest.mark.parametrize("key", INVERTED_MARKERS)
+def test_each_boolean_of_a_marker_has_its_own_key(key):
+    members = make_members("node1")
+    expected = loader.signed_fields(members, read_recording("marker.html").decode())
+    expected[key] = not expected[key]
+    page = write_marker(INVERTED_MARKERS[key])
+    assert loader.signed_fields(members, page.decode()) == expected
+    assert read_marker(page) == INVERTED_MARKERS[key]
+
+
+def test_marker_with_default_values_is_written_and_read():
+    marker = loader.Marker(
+        sender="node2",
+        receiver="node1",
+        epoch="epoch-of-sender",
+        stamp=7_000_001,
+        rank=examples.MARKER.rank,
+        asks=False,
+        active=False,
+        holding=False,
+        vote=None,
+        released=0,
+        heard={},
+        build="0123456789ab",
+        cluster=examples.MARKER.cluster,
+    )
+    assert_recorded("marker-defaults.html", write_marker(marker))
+    assert read_marker(read_recording("marker-defaults.html")) == marker
+
+
+# Election state
+
+
+def test_state_and_term_are_written(machine, paths):
+    machine.save(examples.STATE)
+    assert_recorded("state.json", paths.state.read_bytes())
+    assert_recorded("term", paths.term.read_bytes())
+
+
+def test_state_is_read(paths):
+    install_recording("state.json", paths.state)
+    assert loader.load_state(paths, examples.SETTINGS.times) == examples.STATE
+
+
+def test_term_is_read(paths):
+    install_recording("term", paths.term)
+    assert loader.kept_term(paths) == examples.TERM
+
+
+def test_state_with_default_values_is_written_and_read(machine, paths):
+    state = loader.State(epoch="epoch-of-boot", hold_until_seconds=5003.5, boot="id-of-boot")
+    machine.save(state)
+    assert_recorded("state-defaults.json", paths.state.read_bytes())
+    assert loader.load_state(paths, examples.SETTINGS.times) == state
+
+
+@pytest.mark.parametrize(
+    ("state", "is_idle"),
+    [
+        (PASSIVE_STATE, True),
+        (dataclasses.replace(PASSIVE_STATE, asks=True), False),
+        (dataclasses.replace(examples.STATE, asks=False), False),
+    ],
+)
+def test_loader_service_recognizes_an_idle_node_in_the_state_file(machine, paths, state, is_idle):
+    unit = (CHECKOUT / "systemd/loader.service").read_text()
+    pattern = re.search(r'grep -q "([^"]+)" state\.json', unit)[1]
+    machine.save(state)
+    text = paths.state.read_text()
+    assert bool(re.search(pattern, text)) == is_idle
+    assert ('"asks": false, "role": "",' in text) == is_idle
+
+
+def test_promise_duration_is_written_and_read(paths):
+    times = examples.SETTINGS.times._replace(promise_seconds=13.5)
+    loader.keep_promised(paths, examples.STATE, times, examples.MONOTONIC_SECONDS)
+    assert_recorded("promise_seconds", paths.promised.read_bytes())
+    assert loader.promised_seconds(paths) == 13.5
+
+
+def test_lease_is_written(paths):
+    loader.renew(paths, 46, 5007.5, 4.0)
+    assert_recorded("lease", paths.lease.read_bytes())
+
+
+# Releases and settings
+
+
+@pytest.mark.parametrize("name", RELEASES)
+def test_release_is_read(name):
+    release = loader.parse_release(read_recording(name))
+    assert release == RELEASES[name]
+    assert list(release.nodes) == ["node1", "node3", "node2"]
+
+
+@pytest.mark.parametrize("name", RELEASES)
+def test_release_is_written(name):
+    release = rules.release_of(read_recording(name), name)
+    assert_recorded(name, rules.release_text(release))
+
+
+def test_settings_are_read(paths):
+    install_recording("loader.conf", paths.conf)
+    settings = loader.read_conf(paths.conf)
+    assert settings == examples.SETTINGS
+    assert settings.times.period_seconds == 30
+    assert settings.times.look_seconds == 3
+    assert settings.times.pause_seconds == 6
+
+
+def test_each_boolean_setting_has_its_own_key(paths):
+    paths.conf.write_text("[loader]\nscheduled_events = false\nwait_for_stop = true\n")
+    assert loader.read_conf(paths.conf) == loader.LoaderConf(
+        scheduled_events=False, wait_for_stop=True
+    )
+
+
+def test_settings_of_a_release_are_written(paths):
+    paths.conf.write_text(
+        "[loader]\n"
+        "bootstrap_url = https://releases.example/shop\n"
+        "peer_address = private\n"
+        "scheduled_events = false\n"
+        "cluster_port = 8080\n"
+        "wait_for_stop = false\n"
+    )
+    files = loader.files_that_differ(paths, loader.read_conf(paths.conf), examples.RELEASE)
+    assert_recorded("loader.conf", files[paths.conf].encode())
+
+
+# Files that one run leaves for the next
+
+
+def test_identity_is_written(paths):
+    background = loader.Asker()
+    background.ask("identity", lambda _: examples.IDENTITY)
+    loader.who_am_i(background, paths, 1, time.monotonic() + 60)
+    assert_recorded("identity.json", paths.identity.read_bytes())
+
+
+def test_identity_is_read(paths):
+    install_recording("identity.json", paths.identity)
+    assert loader.who_am_i(loader.Asker(), paths, 0, 0) == examples.IDENTITY
+
+
+def test_application_state_is_written(machine, paths):
+    make_feature(loader.Applications, machine).note(examples.APPLICATION)
+    assert_recorded("application.json", paths.application.read_bytes())
+
+
+def test_application_state_is_read(machine, paths):
+    install_recording("application.json", paths.application)
+    assert make_feature(loader.Applications, machine).now == examples.APPLICATION
+
+
+def test_notification_state_is_written(machine, paths):
+    make_feature(loader.Messages, machine).note(examples.NEWS)
+    assert_recorded("news.json", (paths.run / "news.json").read_bytes())
+
+
+def test_notification_state_is_read(machine, paths):
+    install_recording("news.json", paths.run / "news.json")
+    assert make_feature(loader.Messages, machine).news == examples.NEWS
+
+
+def test_schedule_is_written(machine, paths):
+    feature = make_feature(loader.MissedJobs, machine)
+    feature.schedule = loader.Schedule(missed=examples.SCHEDULE.missed)
+    feature.after(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
+    assert_recorded("schedule.json", paths.schedule.read_bytes())
+
+
+def test_schedule_is_read(machine, paths):
+    install_recording("schedule.json", paths.schedule)
+    assert make_feature(loader.MissedJobs, machine).schedule == examples.SCHEDULE
+
+
+def test_overdue_state_is_written(machine, paths):
+    install_recording("news.json", paths.run / "news.json")
+    feature = make_feature(loader.Overdue, machine)
+    feature.failing = examples.OVERDUE
+    feature.end()
+    assert_recorded("overdue.json", paths.overdue.read_bytes())
+    assert_recorded("overdue.json", (paths.run / "overdue.json").read_bytes())
+
+
+def test_overdue_state_is_read(machine, paths):
+    install_recording("overdue.json", paths.overdue)
+    assert make_feature(loader.Overdue, machine).failing == examples.OVERDUE
+
+
+def test_patch_state_is_written(paths):
+    loader.note(paths, examples.PATCH_STATE)
+    assert_recorded("patched", (paths.etc / "patched").read_bytes())
+
+
+def test_patch_state_is_read(paths):
+    install_recording("patched", paths.etc / "patched")
+    assert loader.patched_here(paths) == examples.PATCH_STATE
+
+
+# Pages for operators and monitoring
+
+
+def report_cycle(machine, state, markers):
+    outcome = make_outcome(machine, state, markers)
+    from_features = {"warning": "a warning", "overdue": {"orders": "no orders", "updates": ""}}
+    loader.report(machine, outcome, from_features, None)
+
+
+def read_status(paths):
+    """Return status.json with the version number of the recording in place of the current one."""
+    current = f'"version": "{loader.__version__}"'.encode()
+    return paths.status.read_bytes().replace(current, b'"version": "0.8.0"')
+
+
+@pytest.fixture
+def busy_machine(machine, paths, monkeypatch):
+    """Return a node that has something to say in every field of its status."""
+    disk = os.statvfs_result((4096, 4096, 100, 63, 63, 100, 90, 90, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == paths.disk)
+    install_recording("patched", paths.etc / "patched")
+    install_recording("last-answer.json", paths.last_answer)
+    (paths.releases / "17").mkdir(parents=True)
+    request = {"asked": "drain node3", "signed_by": "alice"}
+    (paths.releases / "17/request.json").write_text(json.dumps(request))
+    machine.edited = "somebody edited loader.service"
+    machine.peers.silent["node3"] = "status 403"
+    machine.peers.round_trips["node2"] = 0.012
+    return machine
+
+
+def test_status_and_metrics_of_an_active_node_are_written(busy_machine, paths):
+    report_cycle(busy_machine, examples.STATE, {"node2": examples.MARKER})
+    assert_recorded("status-active.json", read_status(paths))
+    assert_recorded("metrics", paths.metrics.read_bytes())
+
+
+def test_status_of_a_passive_node_is_written(machine, paths):
+    report_cycle(machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
+    assert_recorded("status-passive.json", read_status(paths))
+
+
+def test_status_and_metrics_are_read_and_updated_after_a_failed_run(paths):
+    install_recording("status-active.json", paths.status)
+    install_recording("metrics", paths.metrics)
+    loader.report_end(paths, ValueError())
+    assert_recorded("status-failed.json", paths.status.read_bytes())
+    assert_recorded("metrics-failed", paths.metrics.read_bytes())
+
+
+def test_history_of_a_failover_is_written(busy_machine, paths):
+    report_cycle(busy_machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
+    # The wall clock is set, a release arrives, and node1 takes over from the silent node2.
+    busy_machine.members = busy_machine.members._replace(generation=18)
+    state = dataclasses.replace(examples.STATE, wall_offset_seconds=1_789_994_900.25)
+    report_cycle(busy_machine, state, {})
+    # The lease of node1 expires.
+    report_cycle(busy_machine, dataclasses.replace(PASSIVE_STATE, began_seconds=5100.5), {})
+    assert_recorded("history.jsonl", paths.history.read_bytes())
+    assert_recorded("history.jsonl", paths.history_page.read_bytes())
+
+
+def test_history_entry_is_written_and_read():
+    line = loader.history_line("check", examples.WALL_SECONDS, examples.HISTORY_ENTRY)
+    assert_recorded("history-entry.jsonl", line.encode())
+    assert loader.known_by(line) == examples.HISTORY_ENTRY
+
+
+# Requests to other services
+
+
+class FakeServer(requests.adapters.HTTPAdapter):
+    """Answers every request of its session with the same body, without using the network."""
+
+    def __init__(self, body):
+        super().__init__()
+        self.body = body
+        self.received = []
+        self.session = requests.Session()
+        self.session.mount("http://", self)
+        self.session.mount("https://", self)
+
+    def send(self, request, *_args, **_options):
+        body = request.body or b""
+        self.received.append(body.encode() if isinstance(body, str) else body)
+        response = urllib3.HTTPResponse(io.BytesIO(self.body), status=200, preload_content=False)
+        return self.build_response(request, response)
+
+
+def test_scheduled_events_are_read():
+    server = FakeServer(read_recording("scheduled-events.json"))
+    assert loader.ask_events(server.session) == [examples.SCHEDULED_EVENT]
+
+
+def test_approval_of_an_event_is_sent_and_remembered(paths):
+    server = FakeServer(b"")
+    for _ in range(2):
+        loader.approve(server.session, [examples.SCHEDULED_EVENT], "node2 is active", paths)
+    (body,) = server.received
+    assert_recorded("approval-request.json", body)
+    assert_recorded("approved.json", (paths.run / "approved.json").read_bytes())
+
+
+def test_answer_of_the_release_site_is_written(paths):
+    server = FakeServer(b"{}")
+    loader.take_release(server.session, "http://releases.example", paths, time.monotonic() + 60)
+    assert_recorded("last-answer.json", paths.last_answer.read_bytes())
+
+
+@pytest.mark.parametrize(
+    ("name", "address"),
+    [
+        ("message.json", "https://hooks.example/shop"),
+        ("message-teams.json", "https://shop.webhook.office.com/shop"),
+    ],
+)
+def test_notification_is_written(name, address):
+    assert_recorded(name, loader.content_for(address, "shop: node1 is active.").encode())
+
+
+# Completeness of the recordings
+
+
+def find_unset_fields(value):
+    """Yield the fields that have their default value, in a record and in those that it contains."""
+    if dataclasses.is_dataclass(value):
+        values = vars(value)
+        defaults = {
+            field.name: field.default_factory()
+            if callable(field.default_factory)
+            else field.default
+            for field in dataclasses.fields(value)
+        }
+    elif hasattr(value, "_fields"):
+        values = value._asdict()
+        defaults = value._field_defaults
+    elif isinstance(value, dict):
+        values = value
+        defaults = {}
+    else:
+        return
+    for name, item in values.items():
+        if name in defaults and item == defaults[name]:
+            yield f"{type(value).__name__}.{name}"
+        yield from find_unset_fields(item)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        examples.MARKER,
+        examples.STATE,
+        examples.RELEASE,
+        examples.SETTINGS,
+        examples.IDENTITY,
+        examples.APPLICATION,
+        examples.NEWS,
+        examples.SCHEDULE,
+        examples.OVERDUE,
+        examples.PATCH_STATE,
+        examples.HISTORY_ENTRY,
+        examples.SCHEDULED_EVENT,
+    ],
+    ids=lambda record: type(record).__name__,
+)
+def test_recording_sets_every_field(record):
+    """The tests above show that each of these examples equals its recording."""
+    assert list(find_unset_fields(record)) == []
+
+
+def test_unset_fields_are_found_in_nested_records():
+    state = dataclasses.replace(examples.STATE, pauses={}, kept=examples.TERM._replace(number=0))
+    assert len(list(find_unset_fields(state))) == 2
