@@ -134,8 +134,14 @@ def script(
     )
 
     site, cluster_key = f"{settings.web_site}/bootstrap", state.key_made_if_missing()
-    own = {"cluster_key": cluster_key, "allowed_signers": allowed_signers}
-    files = files_of_node(node, nodes, settings, bootstrap_url=site, **own)
+    files = files_of_node(
+        node,
+        nodes,
+        settings,
+        bootstrap_url=site,
+        cluster_key=cluster_key,
+        allowed_signers=allowed_signers,
+    )
     written = (
         f"write {name} {'077' if name in MODES else '022'} <<'@END@'\n{text}@END@\n"
         for name, text in files.items()

@@ -110,7 +110,7 @@ def place_and_settings(config: Path | None, options: dict[str, Any]) -> tuple[An
     A cluster that is there has its subscription in `endpoints.json`. That of `az` may have changed
     since, and would get a second cluster with the same key.
     """
-    verbs = azure_verbs()  # missing packages are told first
+    azure_verbs()  # missing packages are told first
     subscription = options.pop("subscription")
     endpoint, authority = options.pop("arm_endpoint"), options.pop("authority")
     for option, url in (("--arm-endpoint", endpoint), ("--authority", authority)):
@@ -120,5 +120,6 @@ def place_and_settings(config: Path | None, options: dict[str, Any]) -> tuple[An
     if not subscription:
         cluster = state_of_cluster(settings.name).last_endpoints()
         subscription = cluster.get("subscription") or subscription_of_az()
-    known = {"arm_endpoint": endpoint, "authority": authority}
-    return verbs.Place(subscription, **{key: url for key, url in known.items() if url}), settings
+    from deploy.azure.cloud import Place  # noqa: PLC0415 - needs Azure's packages
+
+    return Place(subscription, endpoint or Place.arm_endpoint, authority or None), settings

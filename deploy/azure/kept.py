@@ -6,7 +6,9 @@ asks nobody, and reads what `up` wrote.
 
 import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
+
+from agent.tools.json_codec import json_fields, keys_to_attributes
 
 ACCOUNT = re.compile(r"storage account (cluster[0-9a-f]{16,17})")
 """Ours by its name: a policy may give our tags to any resource of the group."""
@@ -25,10 +27,11 @@ WITHOUT_NEW_GATEWAYS = frozenset({"indonesiacentral", "qatarcentral"})
 class Kept(NamedTuple):
     """Each one is written into `endpoints.json`, too."""
 
-    storage_account: str
-    storage_sku: str
-    gateway_sku: str  # also of its public address
-    secure_boot: str  # of machines with Trusted Launch: true or false; empty without that
+    storage_account: Annotated[str, "storage_account"]
+    storage_sku: Annotated[str, "storage_sku"]
+    gateway_sku: Annotated[str, "gateway_sku"]  # also of its public address
+    # of machines with Trusted Launch: true or false; empty without that
+    secure_boot: Annotated[str, "secure_boot"]
 
 
 def kept(
@@ -59,7 +62,9 @@ def kept(
     found = {name: present[key]["sku"]["name"] for name, key in keys.items() if key in present}
     machines = [body for key, body in present.items() if key.startswith("virtual machine ")]
     found["secure_boot"] = min(map(secure_boot_of, machines), default=secure_boot)
-    return Kept(**{name: (known | found)[name] for name in Kept._fields})
+    return Kept(
+        **keys_to_attributes(Kept, {key: (known | found)[key] for key in json_fields(Kept)})
+    )
 
 
 def secure_boot_of(machine: Mapping[str, Any]) -> str:

@@ -6,6 +6,7 @@ https://learn.microsoft.com/azure/load-balancer/load-balancer-custom-probe-overv
 
 import re
 from dataclasses import dataclass
+from typing import Annotated
 
 from deploy import Refusal
 from deploy.cluster.settings import INTERNET, Settings
@@ -29,8 +30,8 @@ PORT = re.compile(r"(?:(tcp|udp)/)?([1-9][0-9]{0,4})", re.ASCII)
 class Port:
     """A port of "Tcp" or "Udp". Number 0 of "All" means every port of both."""
 
-    protocol: str
-    number: int
+    protocol: Annotated[str, "protocol"]
+    number: Annotated[int, "number"]
 
     def __str__(self) -> str:
         """The port as `ports` names it."""

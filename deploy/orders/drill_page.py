@@ -3,7 +3,9 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 from html import escape
+from typing import Annotated, Any
 
+from agent.tools.json_codec import to_json
 from deploy.orders.sampler import Gap
 
 
@@ -11,14 +13,15 @@ from deploy.orders.sampler import Gap
 class Move:
     """What one move of the role cost. `clients_seconds` is None if nobody knows."""
 
-    what: str
-    active: str  # who was active after it
-    last_answer: str
-    next_answer: str
-    clients_seconds: float | None  # the longest of `clients`
-    clients: list[Gap]  # each time in which questions to the load balancer failed
-    nodes_seconds: float  # no node was active for so long
-    holders: list[tuple[str, str]]  # who was active in turn, and since when
+    what: Annotated[str, "what"]
+    active: Annotated[str, "active"]  # who was active after it
+    last_answer: Annotated[str, "last_answer"]
+    next_answer: Annotated[str, "next_answer"]
+    clients_seconds: Annotated[float | None, "clients_seconds"]  # the longest of `clients`
+    # each time in which questions to the load balancer failed
+    clients: Annotated[list[Gap], "clients"]
+    nodes_seconds: Annotated[float, "nodes_seconds"]  # no node was active for so long
+    holders: Annotated[list[tuple[str, str]], "holders"]  # who was active in turn, and since when
 
     @property
     def unasked(self) -> str:
@@ -36,19 +39,20 @@ class Move:
 class Report:
     """A drill, with the promised limits."""
 
-    cluster: str
-    began: str
-    ended: str
-    signed_by: str
-    version: str
-    moves: list[Move]
-    clients_limit_seconds: float
-    nodes_limit_seconds: float
-    answers_of_two: int
-    load_balancer: str  # where clients were asked for
-    questions: int
-    is_as_before: bool
-    answered: dict[str, list[tuple[float, float]]]  # who was there, in seconds since it began
+    cluster: Annotated[str, "cluster"]
+    began: Annotated[str, "began"]
+    ended: Annotated[str, "ended"]
+    signed_by: Annotated[str, "signed_by"]
+    version: Annotated[str, "version"]
+    moves: Annotated[list[Move], "moves"]
+    clients_limit_seconds: Annotated[float, "clients_limit_seconds"]
+    nodes_limit_seconds: Annotated[float, "nodes_limit_seconds"]
+    answers_of_two: Annotated[int, "answers_of_two"]
+    load_balancer: Annotated[str, "load_balancer"]  # where clients were asked for
+    questions: Annotated[int, "questions"]
+    is_as_before: Annotated[bool, "is_as_before"]
+    # who was there, in seconds since it began
+    answered: Annotated[dict[str, list[tuple[float, float]]], "answered"]
 
     @property
     def unmeasured(self) -> str:
@@ -70,6 +74,10 @@ class Report:
             for move in self.moves
         )
         return self.is_as_before and not self.answers_of_two and are_kept
+
+    def as_json(self) -> dict[str, Any]:
+        """Return what `drill --json` prints."""
+        return {**to_json(self), "is_passed": self.is_passed}
 
 
 def lines_of(report: Report) -> Iterator[str]:

@@ -1,6 +1,5 @@
 """`python -m deploy azure prove`: options in, a page out."""
 
-import importlib
 import time
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,8 @@ def prove_command(config: Path | None, file: Path | None, *, yes: bool, **option
     Exit code 0: all is as expected; 1: not so; 2: error.
     """
     place, settings = place_and_settings(config, options)
-    prove = importlib.import_module("deploy.prove.run").prove
+    from deploy.prove.run import prove  # noqa: PLC0415 - needs Azure's packages
+
     file = file or Path(f"prove-{time.strftime('%Y-%m-%dT%H%MZ', time.gmtime())}.html")
     if not prove(place, settings, plain_console(), file, yes=yes):
         click.get_current_context().exit(1)

@@ -16,7 +16,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 ETC, RUN = Path("/etc/bootstrap"), Path("/run/bootstrap")
 STATUS = Path("/var/www/html/status.json")
@@ -66,14 +66,18 @@ def note_events(page: dict[str, Any]) -> None:
 
 def note_disk(page: dict[str, Any]) -> None:
     """Who has the disk reserved; and what comes of a write while another node has it."""
-    disk: Any = importlib.import_module("disk")
+    if TYPE_CHECKING:
+        from agent.disk import disk, reservation  # noqa: PLC0415
+    else:
+        # On a node, both modules are bundled into disk.py.
+        disk = reservation = importlib.import_module("disk")
     disk.ATTACHED_SECONDS = 1  # we come back
     try:
         page["disk"] = device = disk.attached()
         with open(device, "rb", buffering=0) as file:  # noqa: PTH123 - a device
-            kind = disk.NvmeDisk if "/nvme" in device else disk.ScsiDisk
+            kind = reservation.NvmeDisk if "/nvme" in device else reservation.ScsiDisk
             page["reserved"] = key = kind(file.fileno()).holder()
-    except disk.DiskError as error:
+    except reservation.DiskError as error:
         page["disk"] = str(error)
         return
     if is_anothers(key):

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from html import escape
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from deploy.orders.drill_page import STYLE
 
@@ -40,12 +40,12 @@ class Finding(NamedTuple):
 class Row:
     """A line of the page."""
 
-    question: str
-    expected: str
-    came: str
-    verdict: str
-    seconds: float
-    raw: Any = None
+    question: Annotated[str, "question"]
+    expected: Annotated[str, "expected"]
+    came: Annotated[str, "came"]
+    verdict: Annotated[str, "verdict"]
+    seconds: Annotated[float, "seconds"]
+    raw: Annotated[Any, "raw"] = None
 
 
 class Nameless:

@@ -10,10 +10,11 @@ import re
 import shlex
 import signal
 import time
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import pytest
 
+from agent.tools.json_codec import to_json
 from deploy.azure import cloud
 from deploy.azure.cli import plain_console
 from deploy.azure.cloud import Place
@@ -96,14 +97,14 @@ def test_a_load_balancer_that_waits_longer_on_purpose_breaks_no_promise_of_the_n
     told = {"cluster": "", "began": "", "ended": "", "signed_by": "", "version": "", "answered": {}}
     limits = {"clients_limit_seconds": 18.3, "nodes_limit_seconds": 13.3}
     counts = {"answers_of_two": 0, "questions": 1, "is_as_before": True, "load_balancer": ""}
-    answer = {"moves": [asdict(move)], "is_passed": False, **told, **limits, **counts}
+    answer = {"moves": [to_json(move)], "is_passed": False, **told, **limits, **counts}
     assert moves.report_of_nodes(answer).is_passed
     words = "clients waited 60.0 s; the load balancer followed 50.5 s late"
     assert moves.drill_in_words(answer, set()) == words
     slow = answer | {"nodes_limit_seconds": 9.0}
     assert not moves.report_of_nodes(slow).is_passed
     assert moves.drill_in_words(slow, set()) == f"{words}; no node was active for 9.5 s"
-    back = answer | {"moves": [asdict(replace(move, holders=[*path, ("node1", "")]))]}
+    back = answer | {"moves": [to_json(replace(move, holders=[*path, ("node1", "")]))]}
     assert not moves.report_of_nodes(back).is_passed
     assert "the role moved from node1 to node2 to node1" in moves.drill_in_words(back, set())
 

@@ -1,0 +1,385 @@
+"""Compare what `deploy` prints, stores and reads with files that version 0.8.0 wrote.
+
+The files in recorded/0.8.0 never change. Each field has a value of its own that is not its default,
+so a test fails if a key is renamed, dropped, moved or swapped with another one.
+"""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.tools.json_codec import to_json, values_by_key
+from deploy.azure.kept import Kept, kept
+from deploy.azure.state import StateFolder
+from deploy.cluster.nodes_info import nodes_info
+from deploy.cluster.plan import FirewallRule, Node, Plan, Probe
+from deploy.cluster.ports import Port
+from deploy.cluster.settings import Settings
+from deploy.lab import state as lab_state
+from deploy.orders import drill_page
+from deploy.orders.order import result_of
+from deploy.orders.sampler import Gap
+from deploy.prove.page import Row
+from deploy.release.publish import Newest, Publication
+from deploy.release.rules import first_release
+from deploy.watch import history
+from deploy.watch.ask import Fetched, Watched, read_cluster
+from deploy.watch.status import Holding, NodeView, VoteView, node_view
+from deploy.watch.view import ClusterView, Writes, writes_of
+
+RECORDED = Path(__file__).parent / "recorded" / "0.8.0"
+
+NODES = (
+    Node(name="node1", zone=1, private_ip="10.0.0.4", public_ip="192.0.2.4", size="Standard_A"),
+    Node(name="node2", zone=2, private_ip="10.0.0.5", public_ip="192.0.2.5", size="Standard_B"),
+    Node(name="node3", zone=3, private_ip="10.0.0.6", public_ip="192.0.2.6", size="Standard_C"),
+)
+PLAN = Plan(
+    settings=Settings(
+        peer_address="private",
+        scheduled_events=False,
+        cluster_port=8080,
+        start_seconds=61,
+        stop_seconds=11,
+        wait_for_stop=False,
+        health_seconds=7,
+        unhealthy_after=8,
+        healthy_after=9,
+        unhealthy="stop",
+        name="shop",
+        region="northeurope",
+        nodes=5,
+        size="Standard_A",
+        witness_size="Standard_C",
+        image="publisher:offer:sku:1",
+        ssh_key="login.pub",
+        http_from=("198.51.100.0/24",),
+        ssh_from=("203.0.113.0/24",),
+        period_seconds=30,
+        look_seconds=3,
+        pause_seconds=6,
+        tags=("team=web",),
+        signing_key="signer",
+        ports=("443", "udp/53"),
+        frontend="internal",
+        idle_minutes=15,
+        tcp_reset=False,
+        public_ips=False,
+        subnet="a-subnet",
+        web_site="https://releases.example.com",
+        disk_gib=16,
+        patch_window="Sun 02:00",
+        notify="https://hooks.example.com/shop",
+        setup=("setup.sh",),
+    ),
+    nodes=NODES,
+    network="10.0.0.0/24",
+    probe=Probe(path="/other.html", port=8081, interval_seconds=12, threshold=2),
+    firewall=(
+        FirewallRule(
+            name="Rule", priority=150, protocol="Tcp", port=8082, source="*", access="Deny"
+        ),
+    ),
+    ports=(Port(protocol="Tcp", number=443), Port(protocol="Udp", number=53)),
+    tags=(("team", "web"),),
+)
+NODE_VIEW = NodeView(
+    node="node1",
+    zone="1",
+    public_ip="192.0.2.4",
+    private_ip="10.0.0.4",
+    role="active",
+    reason="it has a majority",
+    probe_code=200,
+    age_seconds=1.5,
+    clock_seconds=1_767_225_605.0,
+    period_seconds=30.0,
+    look_seconds=3.0,
+    pause_seconds=6.0,
+    host_clock=True,
+    version="0.8.0",
+    generation="a1b2c3",
+    reachable=["node1", "node2"],
+    unseen=["node3"],
+    answers={"node2": "it answers", "node3": "refuses connections"},
+    round_trips={"node2": 0.012, "node3": 0.034},
+    vote=VoteView(candidate="node2", seconds=21.0),
+    lease_seconds=22.0,
+    holding_seconds=23.0,
+    resting_seconds=24.0,
+    worst_case_failover_seconds=25.0,
+    start_seconds=61.0,
+    health_check="down (404)",
+    setup="setup is running",
+    unfit="a check fails",
+    warning="the disk is nearly full",
+    outage="the service is down",
+    term=7,
+    release=Holding(
+        held=9,
+        effective=8,
+        waits_for=["node3"],
+        runs="d4e5f6",
+        proven=True,
+        refused="a bad signature",
+        ignored="not JSON",
+        asked="drain node2",
+        signed_by="alice",
+    ),
+    drained=False,
+    prefer="node3",
+    maintenance_until=1_767_229_200.0,
+    failback="never",
+    role_stays="maintenance",
+    disk_used_percent=91.5,
+    overdue={"updates": "none for 40 days"},
+    updates="installs updates",
+    application="v1",
+    application_due="v2 is being set up",
+    codes={"unfit": {"code": "health_check_failed", "check": "web"}},
+)
+WRITES = Writes(
+    node="node1", term=7, since=1_767_225_000.0, age_seconds=0.1, refused="node2", problem="slow"
+)
+CLUSTER_VIEW = ClusterView(
+    verdict="unserved",
+    sentence="node1 is active, but is not served.",
+    active="node1",
+    answering_200=("node1", "node3"),
+    served="node2",
+    load_balancer="answer 200",
+    nodes=(NODE_VIEW,),
+    writes=WRITES,
+)
+HISTORY_LINE = history.Line(
+    at="2026-01-01T00:00:02Z",
+    event="release",
+    node="node1",
+    active="node2",
+    term=7,
+    release=8,
+    refused="a bad signature",
+    unfit="a check fails",
+    reason="node3 is lost",
+    seen_at="2026-01-01T00:00:01Z",
+    is_late=True,
+    asked="drain node3",
+    signed_by="alice",
+    step_seconds=2.5,
+    codes={"reason": {"code": "drained"}},
+)
+ROLE_CHANGE = history.Move(
+    at=1_767_225_602.0,
+    before="node3",
+    after="node2",
+    why="the operator drained it",
+    asked="drain node3",
+    signed_by="alice",
+    nobody_seconds=1.5,
+    within_seconds=0.25,
+    codes={"why": {"code": "drained"}},
+)
+DRILL_REPORT = drill_page.Report(
+    cluster="shop",
+    began="2026-01-01T00:00:00Z",
+    ended="2026-01-01T00:01:00Z",
+    signed_by="alice",
+    version="0.8.0",
+    moves=[
+        drill_page.Move(
+            what="node1 switched off",
+            active="node2",
+            last_answer="2026-01-01T00:00:10Z",
+            next_answer="2026-01-01T00:00:19Z",
+            clients_seconds=12.5,
+            clients=[
+                Gap(
+                    seconds=12.25,
+                    last_answer="2026-01-01T00:00:09Z",
+                    next_answer="2026-01-01T00:00:21Z",
+                    failed=100,
+                    asked=120,
+                )
+            ],
+            nodes_seconds=9.5,
+            holders=[("node1", "2026-01-01T00:00:01Z"), ("node2", "2026-01-01T00:00:18Z")],
+        )
+    ],
+    clients_limit_seconds=18.3,
+    nodes_limit_seconds=13.3,
+    answers_of_two=2,
+    load_balancer="http://192.0.2.1",
+    questions=600,
+    is_as_before=True,
+    answered={"node1": [(0.0, 10.0)]},
+)
+PROVE_ROW = Row(
+    question="Does the role move?",
+    expected="within 20 s",
+    came="after 25 s",
+    verdict="different",
+    seconds=25.5,
+    raw={"codes": [200, 404]},
+)
+IMMUTABLE_SETTINGS = Kept(
+    storage_account="cluster0123456789abcdef",
+    storage_sku="Standard_GRS",
+    gateway_sku="StandardV3",
+    secure_boot="false",
+)
+LAB_FILES = ("settings.json", "nodes_info.json", "endpoints.json", "setup/setup.sh")
+
+
+def read_recorded(name):
+    return (RECORDED / name).read_text(encoding="utf-8")
+
+
+def format_json(value):
+    return json.dumps(value, indent=2) + "\n"
+
+
+def make_release_result():
+    signers = StateFolder(RECORDED / "state").first_signers()
+    release = first_release(Settings(), nodes_info(PLAN), b"agent", signers, cluster="shop")
+    before = Newest(release, b"", None, b"")
+    after = Newest(release._replace(generation=10, drained=["node2"]), b"", None, b"")
+    return result_of(Publication(before, after, ()), CLUSTER_VIEW, done=True)
+
+
+def read_node_status(date):
+    """Return the view of a node whose status.json of 00:00:00 is served at that time."""
+    body = (RECORDED / "input/status.json").read_bytes()
+    status = Fetched(code=200, date=f"Thu, 01 Jan 2026 {date} GMT", body=body)
+    return node_view(NODES[0], Fetched(code=200), status)
+
+
+def make_lab():
+    plan = lab_state.lab_plan(
+        peer_address="private",
+        scheduled_events=False,
+        cluster_port=8080,
+        start_seconds=61,
+        stop_seconds=11,
+        wait_for_stop=False,
+        health_seconds=7,
+        unhealthy_after=8,
+        healthy_after=9,
+        unhealthy="stop",
+        period_seconds=30,
+        look_seconds=3,
+        pause_seconds=6,
+        ports=("443", "udp/53"),
+        frontend="internal",
+        disk_gib=16,
+        public_ips=False,
+    )
+    return lab_state.Lab(
+        plan=plan,
+        checkout=Path("/srv/checkout"),
+        machines=frozenset({"node3", "node2"}),
+        setup={"setup.sh": b"true\n"},
+        demo=True,
+        suite="forky",
+        commit="808af81b",
+        lived_in=True,
+        packages=("nginx",),
+        bare=True,
+        round_trip_ms=40,
+    )
+
+
+def write_azure_state(folder):
+    endpoints = PLAN.endpoints("192.0.2.1", "https://releases.example.com")
+    state = StateFolder(folder)
+    state.write_cluster(nodes_info(PLAN), endpoints | values_by_key(IMMUTABLE_SETTINGS))
+    state.write_region("northeurope")
+
+
+@pytest.fixture
+def lab_folder(tmp_path):
+    original = lab_state.STATE
+    lab_state.STATE = tmp_path
+    yield tmp_path
+    lab_state.STATE = original
+
+
+def test_status_json_output_is_unchanged():
+    assert format_json(to_json(CLUSTER_VIEW)) == read_recorded("status.json")
+
+
+def test_history_json_output_is_unchanged():
+    events = (values_by_key(HISTORY_LINE),)
+    result = history.RoleHistory(moves=(ROLE_CHANGE,), events=events, unasked={"node3": "silent"})
+    assert format_json(to_json(result)) == read_recorded("history.json")
+
+
+def test_drill_json_output_is_unchanged():
+    assert format_json(DRILL_REPORT.as_json()) == read_recorded("drill.json")
+
+
+def test_plan_json_output_is_unchanged():
+    assert format_json(PLAN.as_json()) == read_recorded("plan.json")
+
+
+def test_json_output_of_commands_that_publish_a_release_is_unchanged():
+    assert format_json(make_release_result()) == read_recorded("release_result.json")
+
+
+def test_checks_in_the_raw_output_of_azure_prove_are_unchanged():
+    recorded = json.loads(read_recorded("prove.json"))["checks"]
+    assert format_json(to_json([PROVE_ROW])) == format_json(recorded)
+
+
+@pytest.mark.parametrize(
+    ("date", "name"), [("00:00:03", "fresh_node.json"), ("00:00:05", "stale_node.json")]
+)
+def test_every_field_of_a_node_status_is_read(date, name):
+    assert format_json(to_json(read_node_status(date))) == read_recorded(name)
+
+
+def test_every_field_of_a_history_line_is_read():
+    body = (RECORDED / "input/history.jsonl").read_bytes()
+    assert list(history.lines_of(body)) == [HISTORY_LINE]
+
+
+def test_every_field_of_the_collector_summary_is_read():
+    body = json.dumps(json.loads(read_recorded("status.json"))["writes"]).encode()
+    assert writes_of(Fetched(code=200, body=body)) == WRITES
+
+
+@pytest.mark.parametrize("name", ["endpoints.json", "nodes_info.json", "region"])
+def test_state_directory_is_written_unchanged(tmp_path, name):
+    write_azure_state(tmp_path)
+    assert (tmp_path / name).read_bytes() == (RECORDED / "state" / name).read_bytes()
+
+
+def test_immutable_settings_are_read_from_endpoints_json():
+    endpoints = StateFolder(RECORDED / "state").last_endpoints()
+    assert kept("northeurope", "other", endpoints, {}, "false") == IMMUTABLE_SETTINGS
+
+
+def test_cluster_addresses_are_read_from_a_state_directory():
+    assert read_cluster(RECORDED / "state") == Watched(
+        nodes=tuple(replace(node, size=Settings.size) for node in NODES),
+        load_balancer="tcp://192.0.2.1:443",
+        load_balancer_stats=None,
+        cluster_port=8080,
+        is_internal=True,
+        web_site="https://releases.example.com",
+    )
+
+
+@pytest.mark.parametrize("name", LAB_FILES)
+def test_lab_state_is_written_unchanged(lab_folder, name):
+    lab_state.save_lab(make_lab())
+    lab_state.save_endpoints(make_lab())
+    assert (lab_folder / name).read_bytes() == (RECORDED / "lab" / name).read_bytes()
+
+
+def test_every_field_of_the_lab_state_is_read(lab_folder):
+    (lab_folder / "setup").mkdir()
+    for name in LAB_FILES:
+        (lab_folder / name).write_bytes((RECORDED / "lab" / name).read_bytes())
+    assert lab_state.running_lab() == make_lab()
