@@ -1,0 +1,100 @@
+"""The codec that converts records to and from JSON."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Annotated, Any, NamedTuple
+
+import pytest
+
+from agent.tools.json_codec import UNKNOWN_KEYS, from_json, json_array, to_json
+
+
+class Color(str, Enum):
+    RED = "red"
+    NONE = ""
+
+
+@json_array
+class Point(NamedTuple):
+    left: Annotated[int, "x"] = 0
+    top: Annotated[int, "y"] = 0
+
+
+class Shape(NamedTuple):
+    name: Annotated[str, "title"]
+    color: Annotated[Color, "fill"] = Color.NONE
+    corners: Annotated[tuple[Point, ...], "points"] = ()
+    extra: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
+
+
+@dataclass
+class Drawing:
+    shapes: Annotated[dict[str, Shape], "items"] = field(default_factory=dict)
+
+
+class Keyless(NamedTuple):
+    count: int
+
+
+def test_records_round_trip_with_their_declared_keys():
+    drawing = Drawing({"a": Shape("line", Color.RED, (Point(1, 2), Point(3, 4)), {"new": 1})})
+    text = (
+        '{"items": {"a": {"title": "line", "fill": "red", "points": [[1, 2], [3, 4]], "new": 1}}}'
+    )
+    assert json.dumps(to_json(drawing)) == text
+    decoded = from_json(Drawing, json.loads(text))
+    assert decoded == drawing
+    assert decoded.shapes["a"].color is Color.RED
+
+
+def test_missing_keys_use_defaults_or_are_reported_by_key():
+    assert from_json(Drawing, {"other": 1}) == Drawing()
+    with pytest.raises(KeyError, match="title"):
+        from_json(Shape, {"name": "line"})
+
+
+def test_sparse_output_omits_defaults_and_sorts_keys():
+    shape = Shape("line", corners=(Point(0, 2),))
+    assert json.dumps(to_json(shape, sparse=True)) == '{"points": [[0, 2]], "title": "line"}'
+
+
+def test_a_field_without_a_key_is_an_error():
+    with pytest.raises(NotImplementedError, match="count declares no JSON key"):
+        to_json(Keyless(1))
+    with pytest.raises(NotImplementedError, match="count declares no JSON key"):
+        from_json(Keyless, {"count": 1})
+    assert from_json(Keyless, {"count": 1}, by_name=True) == Keyless(1)
+
+
+def test_two_fields_cannot_share_a_key():
+    class Twice(NamedTuple):
+        first: Annotated[int, "n"]
+        second: Annotated[int, "n"]
+
+    with pytest.raises(NotImplementedError, match="second needs a JSON key of its own"):
+        to_json(Twice(1, 2))
+
+
+def test_a_union_with_str_accepts_unknown_enum_values():
+    assert from_json(Color | str, "red") is Color.RED
+    assert from_json(Color | str, "blue") == "blue"
+    assert from_json(Color | None, None) is None
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Color, "blue"),
+        (int, True),
+        (int, -1),
+        (float, 1e12),
+        (tuple[str, ...], ["a", 1]),
+        (tuple[str, ...], "ab"),
+        (Drawing, []),
+    ],
+)
+def test_invalid_values_are_rejected(annotation, value):
+    with pytest.raises(TypeError):
+        from_json(annotation, value)
