@@ -137,6 +137,8 @@ def _encode_record(record: Any, *, sparse: bool) -> Any:
         if key == UNKNOWN_KEYS:
             encoded.update(value)
         elif is_array or not sparse or value != member.default:
+            if member.annotation in _ARRAY_RECORDS:
+                value = tuple(value)  # Only the order matters, so any tuple will do.
             encoded[key] = to_json(value, sparse=sparse)
     if is_array:
         return list(encoded.values())

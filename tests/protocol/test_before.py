@@ -136,7 +136,7 @@ def test_the_agent_that_is_brought_back_does_not_read_what_was_promised_since(tm
     paths.run.mkdir(parents=True)
     vote = AGENT.Vote("node1", "an epoch", 1, now + 9, 10.25, 7)
     state = AGENT.State(epoch="mine", hold_until_seconds=0.0, vote=vote)
-    paths.state.write_text(json.dumps(vars(state)))
+    paths.state.write_text(json.dumps(AGENT.to_json(state)))
     old = released(FIRST)
     found = old.load_state(old.Paths(str(tmp_path)), old.timing(20, 2, 5))
     assert (found.epoch != "mine", found.vote) == (True, None)
