@@ -10,6 +10,7 @@ import pytest
 from tests.protocol.simulator.agents import load_agent
 from tests.protocol.simulator.conditions import Conditions
 from tests.protocol.simulator.simulation import Simulation
+from tests.support.patching import ExistingGlobals
 
 AGENT = load_agent()
 CALM = Conditions(slow_share=0, lost_share=0)  # a network without faults of its own
@@ -27,8 +28,12 @@ def surround(monkeypatch, made, agents=(AGENT,)):
     """Give these agents the clock and the systemd of the simulated node whose turn it is."""
     clock = SimpleNamespace(**vars(time) | {"time": made.wall_seconds})
     for agent in agents:
-        monkeypatch.setattr(agent, "time", clock)
-        monkeypatch.setattr(agent, "ask_systemd", made.ask_systemd)
+        patched = ExistingGlobals(agent, monkeypatch)
+        patched.time = clock
+        if agent is AGENT:
+            patched.ask_systemd = made.ask_systemd
+        else:  # An earlier release keeps its names.
+            monkeypatch.setattr(agent, "ask_systemd", made.ask_systemd)
 
 
 def started(conditions=CALM, *, seed=1, agent=AGENT, prepare=lambda _: None):

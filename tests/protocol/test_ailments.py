@@ -14,6 +14,7 @@ from tests.protocol.simulator.agents import load_agent
 from tests.protocol.simulator.laws import TwoActive
 from tests.protocol.simulator.node import Ailment
 from tests.protocol.simulator.simulation import Simulation
+from tests.protocol.support.mutations import BELIEVES_OLD_MARKERS
 
 PERIOD = 20.0
 PACE = replace(CALM, look_seconds=2, pause_seconds=5)
@@ -303,10 +304,7 @@ def answers_with_its_past(agent, seed):
 
 def test_who_answers_in_a_nodes_place_with_its_markers_of_the_past_moves_nobody():
     """Were they not to answer a request, the past would stop the cluster."""
-    lately = (
-        "if began - state.heard_seconds(marker) <= believed_seconds(times, marker.promise_seconds)"
-    )
-    credulous = load_agent((lately, ""))
+    credulous = load_agent(BELIEVES_OLD_MARKERS)
     assert {*(answers_with_its_past(AGENT, seed)[0] for seed in range(1, 4))} == {"node2"}
     assert any(answers_with_its_past(credulous, seed) == [] for seed in range(1, 11))
 

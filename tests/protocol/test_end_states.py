@@ -19,7 +19,7 @@ SEED = next(
 
 def copied(folder, found, replaced):
     """This checkout's agent and simulator, with one text of the agent replaced."""
-    for name in ("agent", "systemd", "tests/protocol"):
+    for name in ("agent", "systemd", "tests/protocol", "tests/support"):
         shutil.copytree(CHECKOUT / name, folder / name)
     (folder / "deploy/release").mkdir(parents=True)
     shutil.copy(CHECKOUT / "deploy/release/one_file.py", folder / "deploy/release")

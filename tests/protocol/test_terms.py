@@ -5,6 +5,11 @@ import pytest
 from tests.protocol.clusters import AGENT, started
 from tests.protocol.simulator.agents import load_agent
 from tests.protocol.simulator.laws import WrongTerm
+from tests.protocol.support.mutations import (
+    EQUAL_TERM_VOTED_TWICE,
+    KEEPS_WHAT_IT_ASKED_WITH,
+    LEARNS_NOTHING,
+)
 
 SLOW_SECONDS = 60 * 20_000
 """So slow that a wall clock gives no term; whole minutes, so that all look at one time."""
@@ -53,15 +58,6 @@ def test_state_that_is_lost_without_a_reboot_repeats_no_term():
 
 # ------------------------------------------------ what voters refuse, and candidates learn
 
-LEARNS_NOTHING = (
-    "known = (state.kept, *(marker.kept for marker in markers.values()))",
-    "known = (state.kept,)",
-)
-EQUAL_TERM_VOTED_TWICE = (
-    "term.number > state.kept.number",
-    "term.number >= state.kept.number",
-)
-
 
 def node2_asked_with_node1s_term(agent):
     """Both began with 1, without a clock; node2 never saw node1, which is gone by now."""
@@ -98,12 +94,6 @@ def node2_asked_in_vain_and_node3_dies(agent):
     simulation.crash("node3")
     simulation.run_for(120)
     return simulation
-
-
-KEEPS_WHAT_IT_ASKED_WITH = (
-    "keeps = request.term and request.sender != members.me",
-    "keeps = request.term",
-)
 
 
 def test_who_asked_in_vain_votes_for_the_active_node_again():

@@ -1,0 +1,49 @@
+"""The registry of mutations fits the agent, and a change that does not fit is an error."""
+
+import ast
+from types import ModuleType
+
+import pytest
+
+from tests.protocol.simulator.agents import compiled, load_agent, statements
+from tests.protocol.support import mutations
+from tests.protocol.support.mutator import Mutation, MutationError
+from tests.support.patching import ExistingGlobals
+
+SOURCE = "def f(a):\n    return g(a,\n  a + 1)  # Comment.\n\ndef h(a):\n    return a + 1"
+
+
+def test_every_mutation_applies_to_the_agent():
+    entries = []
+    for name, value in vars(mutations).items():
+        if name.isupper():
+            entries += value.values() if isinstance(value, dict) else [value]
+    assert len(entries) > 120
+    for mutation in entries:
+        pairs = zip(statements(), mutation.apply(statements()), strict=True)
+        ((before, after),) = [(old, new) for old, new in pairs if old is not new]
+        compiled(after)
+        assert (ast.dump(before) == ast.dump(after)) == (mutation is mutations.CONTROL), mutation
+
+
+def test_the_control_is_a_separate_copy_of_the_agent():
+    assert load_agent(mutations.CONTROL).State is not load_agent().State
+
+
+def test_a_mutation_ignores_formatting_and_stays_in_its_scope():
+    changed = Mutation("f", "a+1", "0", name="example").apply(ast.parse(SOURCE).body)
+    assert [ast.unparse(node.body[0]) for node in changed] == ["return g(a, 0)", "return a + 1"]
+
+
+@pytest.mark.parametrize(
+    ("scope", "original", "message"),
+    [("f", "a", "2 times"), ("f", "a + 2", "0 times"), ("g", "a", "g is defined 0 times")],
+)
+def test_a_mutation_must_match_exactly_once(scope, original, message):
+    with pytest.raises(MutationError, match=message):
+        Mutation(scope, original, "0", name="example").apply(ast.parse(SOURCE).body)
+
+
+def test_replacing_a_global_that_does_not_exist_fails():
+    with pytest.raises(AttributeError, match="no global 'missing'"):
+        ExistingGlobals(ModuleType("example")).missing = 1
