@@ -5,35 +5,41 @@
     python tests/protocol/end_states.py . > after.txt
     diff before.txt after.txt
 
-Each checkout's agent runs on that checkout's own simulator, with three and with five nodes a seed.
+Each checkout's agent runs on that checkout's own simulator, with three and with five nodes a seed,
+and once more with three nodes and a service. Only stored and wire formats are compared.
 The next number that chance would draw is there, too: one draw more, less or elsewhere shows.
 """
 
 import argparse
 import dataclasses
 import importlib
+import json
 import sys
-from collections.abc import Mapping
 from hashlib import sha256
 
 CALM_PERIODS, ROUGH_PERIODS, WELL_PERIODS = 3, 30, 6
 
 
-def plain(value):
-    """Values alone, in their order: what a class or a field is called makes no difference."""
-    if dataclasses.is_dataclass(value):
-        return plain([*vars(value).values()])
-    if isinstance(value, Mapping):
-        return [[key, plain(value[key])] for key in sorted(value)]
-    if isinstance(value, (list, tuple, set, frozenset)):
-        ordered = sorted(value) if isinstance(value, (set, frozenset)) else value
-        return [plain(each) for each in ordered]
-    return value
+def stored_forms_of_d6d4057b(simulation, name):
+    """Stand in for `stored_forms`, which that release's simulator lacks. Its names are fixed."""
+    known = vars(simulation)
+    node = vars(known["nodes"][name])
+    format_page = vars(known["agent"])["format_marker"]
+    pages = {}
+    for peer, marker in node["markers"].items():
+        is_page = isinstance(marker, bytes)
+        pages[peer] = (
+            marker.decode() if is_page else format_page(known["members"][name], marker, {})
+        )
+    state = node["state"] and json.dumps(vars(node["state"]))
+    return state, pages, node["probe"], node["lease_until"]
 
 
-def end_state(simulator, seed, nodes, hours):
+def end_state(simulator, seed, nodes, hours, stop_seconds):
     """What a cluster of that seed comes to; `hours` at a period of 20 s, else as many periods."""
-    conditions = dataclasses.replace(simulator.conditions_of(seed), nodes=nodes)
+    conditions = dataclasses.replace(
+        simulator.conditions_of(seed), nodes=nodes, stop_seconds=stop_seconds
+    )
     period = conditions.period_seconds
     simulation = simulator.Simulation(conditions, seed, simulator.load_agent())
     faults = simulator.Faults(simulation, every_seconds=1.25 * period)
@@ -44,14 +50,16 @@ def end_state(simulator, seed, nodes, hours):
             simulation.run_for(ROUGH_PERIODS * period)
             faults.stop()
             simulation.run_for(WELL_PERIODS * period)
-    except simulator.TwoActive as error:
+    except (simulator.TwoActive, simulator.NotServed) as error:
         yield error
-    yield f"elections {plain(simulation.elections)}"
-    yield f"losses {plain(simulation.losses)}"
+    yield f"elections {json.dumps(simulation.elections)}"
+    yield f"losses {json.dumps(simulation.losses)}"
     yield f"ended at {simulation.now}, next draw {simulation.random.random()}"
-    for name, node in simulation.nodes.items():
-        kept = plain([node.state, node.markers, node.probe, node.lease_until])
-        yield f"{name} {sha256(repr(kept).encode()).hexdigest()}"
+    stored_forms = vars(simulator).get("stored_forms", stored_forms_of_d6d4057b)
+    for name in simulation.nodes:
+        state, *rest = stored_forms(simulation, name)
+        text = json.dumps([state and json.loads(state), *rest], sort_keys=True)
+        yield f"{name} {sha256(text.encode()).hexdigest()}"
 
 
 def main():
@@ -63,9 +71,10 @@ def main():
     sys.path.insert(0, asked.checkout)
     simulator = importlib.import_module("tests.protocol.simulate")
     for seed in asked.seeds:
-        for nodes in (3, 5):
-            for line in end_state(simulator, seed, nodes, asked.hours):
-                print(f"seed {seed}, {nodes} nodes: {line}", flush=True)
+        for nodes, stop_seconds in ((3, 0), (5, 0), (3, 10)):
+            service = " and a service" if stop_seconds else ""
+            for line in end_state(simulator, seed, nodes, asked.hours, stop_seconds):
+                print(f"seed {seed}, {nodes} nodes{service}: {line}", flush=True)
 
 
 if __name__ == "__main__":

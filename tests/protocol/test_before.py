@@ -12,11 +12,14 @@ from tests.protocol.before import (
     LAST,
     THIRD,
     Before,
+    Eighth,
     Last,
     Second,
     Seventh,
     Third,
     cluster,
+    get,
+    make_record,
     released,
     replaced,
 )
@@ -28,7 +31,7 @@ from tests.protocol.simulator.laws import TwoActive
 from tests.protocol.test_releases import release
 
 PACE = replace(OFTEN, pause_seconds=5)
-RELEASES = pytest.mark.parametrize("release", [Before, Second, Third, Last, Seventh])
+RELEASES = pytest.mark.parametrize("release", [Before, Second, Third, Last, Seventh, Eighth])
 
 
 @pytest.mark.parametrize(
@@ -117,7 +120,17 @@ def mixed(seed, seconds, agent=AGENT, release=Before, stop_seconds=0):
 )
 @pytest.mark.parametrize(
     ("release", "stop_seconds"),
-    [(Before, 0), (Second, 0), (Third, 0), (Third, 10), (Last, 0), (Last, 10), (Seventh, 10)],
+    [
+        (Before, 0),
+        (Second, 0),
+        (Third, 0),
+        (Third, 10),
+        (Last, 0),
+        (Last, 10),
+        (Seventh, 10),
+        (Eighth, 0),
+        (Eighth, 10),
+    ],
 )
 def test_under_faults_never_two_are_active_and_always_one_is_again(
     seed, seconds, release, stop_seconds
@@ -138,9 +151,10 @@ def test_the_agent_that_is_brought_back_does_not_read_what_was_promised_since(tm
     state = AGENT.State(epoch="mine", hold_until_seconds=0.0, vote=vote)
     paths.state.write_text(json.dumps(AGENT.to_json(state)))
     old = released(FIRST)
-    found = old.load_state(old.Paths(str(tmp_path)), old.timing(20, 2, 5))
-    assert (found.epoch != "mine", found.vote) == (True, None)
-    assert found.hold_until_seconds - found.clocks.slow_seconds > 10
+    old_paths = get(old, "Paths")(str(tmp_path))
+    found = get(old, "load_state")(old_paths, get(old, "timing")(20, 2, 5))
+    assert (get(found, "epoch") != "mine", get(found, "vote")) == (True, None)
+    assert get(found, "hold_until_seconds") - get(get(found, "clocks"), "slow_seconds") > 10
 
 
 def node3_votes_and_is_brought_back(seed, **how):
@@ -170,12 +184,20 @@ def test_earlier_nodes_take_a_release_with_an_application_and_what_nodes_say_of_
     newest = release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))
     settings = newest.settings._replace(start_seconds=120, unhealthy="stop")
     text = release_text(newest._replace(nodes=nodes, settings=settings))
-    assert old.parse_release(text).generation == 7
+    assert get(get(old, "parse_release")(text), "generation") == 7
     sender = AGENT.Members("node2", tuple(nodes), (bytes(32),), AGENT.timing(20, 2, 5))
-    receiver = old.Members("node1", tuple(nodes), (bytes(32),), old.timing(20, 2, 5))
+    receiver = get(old, "Members")(
+        "node1", tuple(nodes), (bytes(32),), get(old, "timing")(20, 2, 5)
+    )
     for version in ("2.1 3f2a9c01", "", None):
         marker = AGENT.own_marker(sender, AGENT.State("epoch", 0.0), 1.0)
         marker = marker._replace(receiver="node1", application=version)
-        answer = 200, AGENT.format_marker(sender, marker, {}).encode(), {}, True
-        known = old.Answer(*answer[: len(old.Answer._fields)])
-        assert old.parse_marker(receiver, "node2", known).sender == "node2"
+        body = AGENT.format_marker(sender, marker, {}).encode()
+        answer = {"status": 200, "body": body, "headers": {}, "whole": True}
+        known = make_record(get(old, "Answer"), answer)
+        assert get(get(old, "parse_marker")(receiver, "node2", known), "sender") == "node2"
+
+
+def test_a_field_of_an_earlier_release_that_is_not_supplied_is_an_error():
+    with pytest.raises(LookupError, match="needs candidate, epoch"):
+        make_record(get(released(LAST), "Term"), {"number": 1})

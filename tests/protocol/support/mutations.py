@@ -634,8 +634,8 @@ RELEASES = by_name(
     ),
     Mutation(
         "State",
-        "behind_looks: int = 1000",
-        "behind_looks: int = 0",
+        'behind_looks: Annotated[int, "behind_looks"] = 1000',
+        'behind_looks: Annotated[int, "behind_looks"] = 0',
         name="a node that was off has time to take a release",
     ),
     Mutation(

@@ -1,0 +1,171 @@
+"""The update rules and the application feature of a released agent, with today's interface.
+
+As in before.py, names of the released agent are strings, and today's names are not.
+"""
+
+import functools
+import json
+from types import SimpleNamespace
+
+from deploy.release.rules import release_text
+from tests.protocol.before import fields_of, get
+
+
+def namespace(fields):
+    """Return an object with these attributes, for a released agent to read."""
+    return SimpleNamespace(**fields)
+
+
+@functools.cache
+def make_old_paths(old, root):
+    """Return a released agent's paths. They are cached, because the simulator asks very often."""
+    return get(old, "Paths")(root)
+
+
+class ReleasedRules:
+    """Decide by a released agent's rule whose turn it is. Everything else is today's."""
+
+    def __init__(self, adapter):
+        self.adapter = adapter
+
+    def __getattr__(self, name):
+        return getattr(self.adapter.today, name)
+
+    def old_paths(self, paths):
+        """Return the released agent's paths under the same root."""
+        return make_old_paths(self.adapter.old, paths.root)
+
+    def old_release(self, release):
+        """Convert a release by way of its published text."""
+        adapter = self.adapter
+        if release is not adapter.last_release[0]:
+            found = release and json.loads(release_text(release))
+            old = found and adapter.call_old("typed", get(adapter.old, "Release"), found)
+            adapter.last_release = release, old
+        return adapter.last_release[1]
+
+    def why_next(self, members, _markers, *, active):
+        """Ask the released agent, with the markers that it saw last."""
+        adapter = self.adapter
+        markers = get(get(adapter.released_outcome, "seen"), "markers")
+        options = {"active": active}
+        return adapter.call_old("why_next", adapter.old_members(members), markers, **options)
+
+    def why_unable(self, _outcome):
+        """Return nothing: only `patch` would use the answer."""
+        return ""
+
+    def patch(self, *_):
+        """Do nothing: nobody orders updates in these clusters."""
+
+    def old_settings(self):
+        """Return the settings for its application feature, which reads none in 0.6.0."""
+
+    def Applications(self, machine, _background, until):  # noqa: N802 - It stands in for a class.
+        """Return the released agent's application feature."""
+        return ReleasedApplications(self, machine, until)
+
+
+class ReleasedUpdateRules(ReleasedRules):
+    """Go by all the update rules of 0.7.0 or later."""
+
+    def old_settings(self):
+        return self.adapter.call_old("LoaderConf")
+
+    def todays_members(self, old, given):
+        """Convert members back. The rules change neither the name, the keys nor the times."""
+        fields = fields_of(old)
+        return given._replace(
+            order=fields["order"],
+            generation=fields["generation"],
+            drained=fields["drained"],
+            prefer=fields["prefer"],
+            keeps_active=fields["keeps_active"],
+            failback_looks=fields["failback_looks"],
+            condition=self.adapter.todays_condition(fields["condition"], given.condition),
+        )
+
+    def members_by(self, release, members, wall_seconds):
+        arguments = self.old_release(release), self.adapter.old_members(members), wall_seconds
+        return self.todays_members(self.adapter.call_old("members_by", *arguments), members)
+
+    def patched_here(self, paths):
+        old = self.adapter.call_old("patched_here", self.old_paths(paths))
+        fields = {"is_on_trial": False} | fields_of(old)  # 0.7.0 has no trial of updates.
+        return self.adapter.today.Patched(
+            since=fields["since"],
+            step=fields["step"],
+            detail=fields["detail"],
+            is_on_trial=fields["is_on_trial"],
+        )
+
+    def with_updates(self, members, updates, release):
+        adapter = self.adapter
+        patched = adapter.make_old(
+            "Patched",
+            {
+                "since": updates.since,
+                "step": updates.step,
+                "detail": updates.detail,
+                "is_on_trial": updates.is_on_trial,
+            },
+        )
+        arguments = adapter.old_members(members), patched, self.old_release(release)
+        return self.todays_members(adapter.call_old("with_updates", *arguments), members)
+
+    def why_unable(self, _outcome):
+        return self.adapter.call_old("why_unable", self.adapter.released_outcome)
+
+    def patch(self, paths, release, _outcome, unable):
+        arguments = self.old_paths(paths), self.old_release(release), self.adapter.released_outcome
+        self.adapter.call_old("patch", *arguments, unable)
+
+
+class ReleasedApplications:
+    """The application feature of a released agent, for one run."""
+
+    def __init__(self, rules, machine, until):
+        self.rules = rules
+        self.adapter = rules.adapter
+        self.machine = machine
+        self.old_machine = namespace(
+            {
+                "paths": rules.old_paths(machine.paths),
+                "members": self.adapter.old_members(machine.members),
+                "release": rules.old_release(machine.release),
+                "settings": rules.old_settings(),
+            }
+        )
+        answers = {}
+        background = namespace(
+            {
+                "busy": answers,
+                "ask": lambda name, question: answers.update({name: question(None)}),
+                "take": lambda name, _: answers.pop(name, None),
+            }
+        )
+        self.feature = self.adapter.call_old("Applications", self.old_machine, background, until)
+
+    def call_old(self, name, *args):
+        """Call a method of the feature, with the machine as the simulator has left it."""
+        release = self.rules.old_release(self.machine.release)
+        vars(self.old_machine).update({"release": release, "role": self.machine.role})
+        return get(self.feature, name)(*args)
+
+    @property
+    def now(self):
+        """The step that the feature knows. 0.6.0 has none."""
+        step = fields_of(get(self.feature, "now")).get("step")
+        adapter = self.adapter
+        step = adapter.todays_step(fields_of(step)) if step else adapter.today.RolloutStep()
+        return SimpleNamespace(step=step)
+
+    def before(self, condition):
+        changed = self.call_old("before", self.adapter.old_condition(condition))
+        return self.adapter.todays_condition(changed, condition)
+
+    def after(self, _outcome):
+        return self.call_old("after", self.adapter.released_outcome)
+
+    def end(self):
+        return self.call_old("end")
