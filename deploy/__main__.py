@@ -11,19 +11,19 @@ import os
 import subprocess
 import sys
 
-from deploy import Refusal
-from deploy.azure.remedies import as_typed
-from deploy.checkout import CHECKOUT
-from deploy.installed import COMMAND, NeedsRoot, become_root, to_install
+from deploy import CommandError
+from deploy.azure.remedies import expand_hint_commands
+from deploy.checkout import CHECKOUT_DIR
+from deploy.installed import COMMAND_NAME, RootRequiredError, format_install_hint, reexec_as_root
 
-REFUSED = 2
-NOBODY_READS = 141
+EXIT_ERROR = 2
+EXIT_BROKEN_PIPE = 141
 """The usual exit code if nobody reads the output any more: 128 and the number of SIGPIPE."""
 
-LINE = 2000
+MAX_LINE_CHARS = 2000
 """So many characters of a line are told: a value may be a whole file."""
 
-RIGHT = {
+ERRNO_HINTS = {
     errno.EACCES: "run it as a user who may, or name another place",
     errno.EPERM: "run it as a user who may, or name another place",
     errno.EROFS: "name a place that can be written",
@@ -39,71 +39,77 @@ def main() -> int:
     """Run one verb and give its exit code; what it can't do is one sentence on standard error."""
     prepare_streams()
     try:
-        return run_verb()
+        return run_cli()
     except (SystemExit, BrokenPipeError) as end:
         # 0: click has completed a line for a shell. Else nobody reads the output any more.
-        return 0 if getattr(end, "code", None) == 0 else NOBODY_READS
-    except Refusal as refusal:
-        return say(as_typed(str(refusal)))
+        return 0 if getattr(end, "code", None) == 0 else EXIT_BROKEN_PIPE
+    except CommandError as refusal:
+        return report_error(expand_hint_commands(str(refusal)))
     except KeyboardInterrupt:
-        say("stopped at your request.")
+        report_error("stopped at your request.")
         return 130
     except (OSError, subprocess.SubprocessError, UnicodeError, RecursionError) as error:
-        return say(sentence(error))
+        return report_error(format_error(error))
     finally:
-        end_output()
+        flush_stdout()
 
 
-def run_verb() -> int:
+def run_cli() -> int:
     """Run the verb that the command line names."""
     try:
         import click  # noqa: PLC0415 - a package that is missing is told in a sentence, too
 
-        from agent import BadInput  # noqa: PLC0415 - as above
-        from deploy.verbs import deploy  # noqa: PLC0415 - as above
+        from agent import ConfigError  # noqa: PLC0415 - as above
+        from deploy.verbs import root_command  # noqa: PLC0415 - as above
     except ModuleNotFoundError as error:
-        raise Refusal(f"{error.name} is not installed: {to_install()}.") from error
+        raise CommandError(f"{error.name} is not installed: {format_install_hint()}.") from error
     try:
-        code: int = deploy(standalone_mode=False) or 0
+        code: int = root_command(standalone_mode=False) or 0
         sys.stdout.flush()
         return code
-    except NeedsRoot as refusal:
-        become_root(*refusal.words)
+    except RootRequiredError as refusal:
+        reexec_as_root(*refusal.extra_args)
         raise
-    except BadInput as error:
-        return say(str(error))
+    except ConfigError as error:
+        return report_error(str(error))
     except click.ClickException as error:
         error.show()
-        return REFUSED
+        return EXIT_ERROR
     except click.Abort as stop:
         if isinstance(stop.__context__, EOFError):
-            raise Refusal("nobody answers the question: give --yes to go on without.") from stop
+            raise CommandError(
+                "nobody answers the question: give --yes to go on without."
+            ) from stop
         raise KeyboardInterrupt from stop
 
 
-def sentence(error: Exception) -> str:
+def format_error(error: Exception) -> str:
     """What was refused, where and why, and what would be right where that is known."""
     if isinstance(error, subprocess.TimeoutExpired):
         return f"`{error.cmd}` did not end within {error.timeout:g} s."
     if not isinstance(error, OSError) or not error.strerror:
         return " ".join(str(error).split())[:500] or type(error).__name__
     where = [os.fsdecode(error.filename)] if isinstance(error.filename, str | bytes) else []
-    right = [RIGHT[error.errno]] if error.errno in RIGHT else []
+    right = [ERRNO_HINTS[error.errno]] if error.errno in ERRNO_HINTS else []
     return ": ".join([*where, error.strerror, *right]) + "."
 
 
-def say(words: str) -> int:
+def report_error(words: str) -> int:
     """Tell the operator, if there is anywhere to tell it; the exit code of a refusal."""
-    words = "\n".join(shortened(line) for line in words.split("\n"))
+    words = "\n".join(truncate_line(line) for line in words.split("\n"))
     words = "".join(c if c.isprintable() or c == "\n" else "?" for c in words)  # maybe a server's
     with contextlib.suppress(OSError):
-        print(f"{COMMAND}: {words}", file=sys.stderr, flush=True)
-    return REFUSED
+        print(f"{COMMAND_NAME}: {words}", file=sys.stderr, flush=True)
+    return EXIT_ERROR
 
 
-def shortened(line: str) -> str:
+def truncate_line(line: str) -> str:
     """A line of what is wrong: its begin names the file, its end the remedy."""
-    return line if len(line) <= LINE else f"{line[: LINE // 2]} ... {line[-LINE // 2 :]}"
+    return (
+        line
+        if len(line) <= MAX_LINE_CHARS
+        else f"{line[: MAX_LINE_CHARS // 2]} ... {line[-MAX_LINE_CHARS // 2 :]}"
+    )
 
 
 def prepare_streams() -> None:
@@ -119,7 +125,7 @@ def prepare_streams() -> None:
             stream.reconfigure(errors="replace")
 
 
-def end_output() -> None:
+def flush_stdout() -> None:
     """Write the rest of the output. If that fails, discard it, or Python would report an error."""
     try:
         sys.stdout.flush()
@@ -128,5 +134,5 @@ def end_output() -> None:
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(CHECKOUT))  # the current folder may have an agent.py, too
+    sys.path.insert(0, str(CHECKOUT_DIR))  # the current folder may have an agent.py, too
     sys.exit(main())

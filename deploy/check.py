@@ -4,15 +4,15 @@ import subprocess
 
 import click
 
-from deploy import Refusal
-from deploy.lab import STATE
-from deploy.lab.node import command_inside
+from deploy import CommandError
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
-from deploy.watch.ask import read_cluster
-from deploy.watch.view import view_of
+from deploy.watch.ask import load_cluster_endpoints
+from deploy.watch.view import fetch_cluster_view
 
-ON_A_NODE = ("python3", "/etc/bootstrap/loader.py", "check")
-MOST_SECONDS = 1500  # a round of health checks may take 1200
+NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
+CHECK_TIMEOUT_SECONDS = 1500  # a round of health checks may take 1200
 
 
 @click.command("check")
@@ -27,22 +27,24 @@ def check_command(context: click.Context, names: tuple[str, ...]) -> None:
 
     Exit code 0: nothing is wrong; 2: something is, a node can't be asked, or nobody is active.
     """
-    if not STATE.exists():
-        command = f"sudo {' '.join(ON_A_NODE)}"
-        raise Refusal(f"no lab is up here. On a node of another cluster run `{command}`.")
+    if not LAB_STATE_DIR.exists():
+        command = f"sudo {' '.join(NODE_CHECK_ARGV)}"
+        raise CommandError(f"no lab is up here. On a node of another cluster run `{command}`.")
     lab = require_lab()
-    nodes = [lab.node(name) for name in names] or lab.plan.nodes
+    nodes = [lab.get_node(name) for name in names] or lab.plan.nodes
     codes = []
     for node in nodes:
         click.echo(f"{node.name}:")
         try:
-            line = command_inside(node, ON_A_NODE)
-            codes.append(subprocess.run(line, timeout=MOST_SECONDS, check=False).returncode)
-        except Refusal as refusal:
+            line = build_exec_command(node, NODE_CHECK_ARGV)
+            codes.append(
+                subprocess.run(line, timeout=CHECK_TIMEOUT_SECONDS, check=False).returncode
+            )
+        except CommandError as refusal:
             click.echo(str(refusal), err=True)
             codes.append(2)
-    view = view_of(read_cluster(STATE))
+    view = fetch_cluster_view(load_cluster_endpoints(LAB_STATE_DIR))
     if view.active is None:
-        click.echo(view.sentence, err=True)
+        click.echo(view.summary, err=True)
         codes.append(2)
     context.exit(2 if any(codes) else 0)

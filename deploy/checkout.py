@@ -2,5 +2,5 @@
 
 from pathlib import Path
 
-CHECKOUT = Path(__file__).resolve().parent.parent
-NODES_FILE = CHECKOUT / "nodes_info.json"
+CHECKOUT_DIR = Path(__file__).resolve().parent.parent
+DEFAULT_NODES_FILE = CHECKOUT_DIR / "nodes_info.json"

@@ -11,47 +11,47 @@ from urllib.parse import urlsplit
 
 import click
 
-from agent.facts.nodes_info import AZURES_NAME
+from agent.facts.nodes_info import VM_NAME_KEY
 from agent.facts.release import Release
-from agent.software.manifest import state_files
-from agent.software.node_files import OWN_WEB_SERVER, node_files
+from agent.software.manifest import list_state_files
+from agent.software.node_files import DEDICATED_APACHE_SUBSTITUTIONS, render_node_files
 from agent.tools.files import Paths
-from deploy import Refusal
-from deploy.azure.state import StateFolder, state_of_cluster
-from deploy.checkout import CHECKOUT
-from deploy.cluster.nodes_info import NodesInfo, nodes_in, read_nodes_info
-from deploy.cluster.options import path
-from deploy.cluster.plan import Plan, plan_of
+from deploy import CommandError
+from deploy.azure.state import StateDir, get_state_dir
+from deploy.checkout import CHECKOUT_DIR
+from deploy.cluster.nodes_info import NodesInfo, read_nodes, read_nodes_info
+from deploy.cluster.options import parse_path
+from deploy.cluster.plan import Plan, build_plan
 from deploy.cluster.ports import HTTP_PORT
-from deploy.cluster.settings import Settings, settings_of
-from deploy.cluster.traffic_manager import DOMAIN, template
-from deploy.files import text_in, write_json, write_whole
-from deploy.orders.order import Signer, key_option
-from deploy.orders.publish import publish_to_folder
-from deploy.release.publish import Folder, seen_release
-from deploy.userdata import JOIN_DISK, MODES, files_of_node
+from deploy.cluster.settings import Settings, load_settings
+from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
+from deploy.files import read_text_file, write_atomically, write_json
+from deploy.orders.order import OperatorSession, key_option
+from deploy.orders.publish import publish_to_directory
+from deploy.release.publish import DirectorySite, load_cached_release
+from deploy.userdata import ENABLE_DISK_COMMANDS, PRIVATE_FILE_MODES, render_first_boot_files
 
-SCRIPT = CHECKOUT / "deploy" / "cluster" / "join.sh"
+JOIN_SCRIPT_TEMPLATE = CHECKOUT_DIR / "deploy" / "cluster" / "join.sh"
 
-NEXT = """
+NEXT_STEPS_MESSAGE = """
 1. Have your web server serve {site} at {web_site}/.
 2. Copy each script to its machine and run it there as root. The scripts hold the cluster's key:
 {scripts}
 {more}. Run `active-passive status --cluster {name}`.
 The service that runs there already comes last: see docs/running-machines.md."""
 
-NEXT_NAME = """\
+DNS_STEP_MESSAGE = """\
 3. Create the name that leads clients to the active node:
    az deployment group create --resource-group GROUP --template-file {file}
 4"""
 
 
 @click.command("join")
-@click.argument("nodes_file", metavar="NODES_INFO", type=path)
+@click.argument("nodes_file", metavar="NODES_INFO", type=parse_path)
 @click.option(
     *("--load-balancer", "balancer"), required=True, metavar="ADDRESS", help="Of the cluster."
 )
-@click.option("--config", type=path, help="File of settings.  [cluster.toml, if it is there]")
+@click.option("--config", type=parse_path, help="File of settings.  [cluster.toml, if it is there]")
 @key_option
 def join_command(nodes_file: Path, balancer: str, config: Path | None, *, key: str) -> None:
     """Make a cluster of machines that run already.
@@ -60,81 +60,83 @@ def join_command(nodes_file: Path, balancer: str, config: Path | None, *, key: s
     each machine runs a script of its own. If there is a cluster already, it gets the machines'
     new addresses by a release, as with `publish`.
     """
-    settings = settings_of(config, {})
+    settings = load_settings(config, {})
     nodes = read_nodes_info(nodes_file, settings.peer_address)
-    plan = plan_of(settings, nodes_in(nodes_file), network="")
-    state = state_of_cluster(settings.name)
-    refuse_settings_of_new_machines(plan, seen_release(state.folder))
-    address = address_in(balancer)
+    plan = build_plan(settings, read_nodes(nodes_file), network="")
+    state = get_state_dir(settings.name)
+    validate_join_settings(plan, load_cached_release(state.path))
+    address = parse_balancer_address(balancer)
     if settings.frontend == "dns" and not address.strip("0123456789."):
-        raise Refusal(
+        raise CommandError(
             f"--load-balancer {balancer}: with frontend = dns, use the name that clients ask for,"
-            f" such as {settings.name}{DOMAIN}."
+            f" such as {settings.name}{TRAFFIC_MANAGER_DOMAIN}."
         )
-    endpoints = plan.endpoints(address, settings.web_site)
-    state.key_made_if_missing()  # `notify` needs it
-    signer, site = Signer(key, as_json=False), Folder(state.site)
-    signers = publish_to_folder(signer, site, state.folder, nodes_file, config).allowed_signers
-    state.write_cluster(nodes, endpoints)
-    scripts = {name: script(name, nodes, settings, state, signers) for name in nodes}
-    folder = state.folder / "join"
+    endpoints = plan.build_endpoints(address, settings.web_site)
+    state.ensure_key()  # `notify` needs it
+    signer, site = OperatorSession(key, as_json=False), DirectorySite(state.site_dir)
+    signers = publish_to_directory(signer, site, state.path, nodes_file, config).allowed_signers
+    state.write_cluster_files(nodes, endpoints)
+    scripts = {name: render_join_script(name, nodes, settings, state, signers) for name in nodes}
+    folder = state.path / "join"
     for name, text in scripts.items():
-        write_whole(folder / f"{name}.sh", text.encode(), mode=0o600, folder_mode=0o700)
+        write_atomically(folder / f"{name}.sh", text.encode(), mode=0o600, directory_mode=0o700)
     names = "\n".join(f"   {folder / name}.sh" for name in scripts)
     more = "3"
-    if settings.frontend == "dns" and address.endswith(DOMAIN):
+    if settings.frontend == "dns" and address.endswith(TRAFFIC_MANAGER_DOMAIN):
         file = folder / "traffic-manager.json"
-        write_json(file, template(plan, address))
-        more = NEXT_NAME.format(file=file)
-    where = {"site": state.site, "web_site": settings.web_site, "name": settings.name}
-    click.echo(NEXT.format(scripts=names, more=more, **where))
+        write_json(file, build_traffic_manager_template(plan, address))
+        more = DNS_STEP_MESSAGE.format(file=file)
+    where = {"site": state.site_dir, "web_site": settings.web_site, "name": settings.name}
+    click.echo(NEXT_STEPS_MESSAGE.format(scripts=names, more=more, **where))
 
 
-def address_in(balancer: str) -> str:
+def parse_balancer_address(balancer: str) -> str:
     """The load balancer's address, also from a URL. Raises `Refusal`."""
     with suppress(ValueError):
         if address := urlsplit(balancer if "//" in balancer else f"//{balancer}").hostname:
             return address
-    raise Refusal(f"--load-balancer {balancer}: use its address, such as 10.0.0.9.")
+    raise CommandError(f"--load-balancer {balancer}: use its address, such as 10.0.0.9.")
 
 
-def refuse_settings_of_new_machines(plan: Plan, seen: Release | None) -> None:
+def validate_join_settings(plan: Plan, seen: Release | None) -> None:
     """Refuse what would change what a machine runs already, or has no meaning there."""
     settings = plan.settings
     if settings.cluster_port == HTTP_PORT:
-        raise Refusal(
+        raise CommandError(
             f"cluster_port = {HTTP_PORT}: your machines may serve something there: set another"
             " one in cluster.toml, such as 8001."
         )
-    if not plan.web_server:
-        raise Refusal(
+    if not plan.web_server_url:
+        raise CommandError(
             f"web_site = {settings.web_site}: set the address at which your own web server serves"
             " the releases, such as https://releases.example.com."
         )
     if settings.setup and not (seen and seen.application):  # else the machine gets it by a release
-        raise Refusal("setup: is for new machines: install your service on these yourself.")
+        raise CommandError("setup: is for new machines: install your service on these yourself.")
 
 
-def paths_needed(settings: Settings, nodes: NodesInfo) -> list[str]:
+def list_reserved_paths(settings: Settings, nodes: NodesInfo) -> list[str]:
     """Where a node has files of its own, which no machine may have before it joins."""
-    files = node_files(settings.period_seconds, settings.cluster_port, "", nodes)
-    paths, (usual, own) = Paths(), next(iter(OWN_WEB_SERVER.items()))
-    others = [*state_files(paths), paths.run] + [paths.disk] * (settings.disk_gib > 0)
+    files = render_node_files(settings.period_seconds, settings.cluster_port, "", nodes)
+    paths, (usual, own) = Paths(), next(iter(DEDICATED_APACHE_SUBSTITUTIONS.items()))
+    others = [*list_state_files(paths), paths.runtime_dir] + [paths.shared_disk] * (
+        settings.disk_gib > 0
+    )
     return sorted({*files, *(path.as_posix().replace(usual, own) for path in others)})
 
 
-def script(
-    node: str, nodes: NodesInfo, settings: Settings, state: StateFolder, allowed_signers: str
+def render_join_script(
+    node: str, nodes: NodesInfo, settings: Settings, state: StateDir, allowed_signers: str
 ) -> str:
     """What that machine runs to become a node."""
     from agent.facts.identity import (  # noqa: PLC0415 - loads `requests`
         INSTANCE_DOCUMENT,
         METADATA_URL,
-        UUID,
+        PRODUCT_UUID_PATH,
     )
 
-    site, cluster_key = f"{settings.web_site}/bootstrap", state.key_made_if_missing()
-    files = files_of_node(
+    site, cluster_key = f"{settings.web_site}/bootstrap", state.ensure_key()
+    files = render_first_boot_files(
         node,
         nodes,
         settings,
@@ -143,25 +145,25 @@ def script(
         allowed_signers=allowed_signers,
     )
     written = (
-        f"write {name} {'077' if name in MODES else '022'} <<'@END@'\n{text}@END@\n"
+        f"write {name} {'077' if name in PRIVATE_FILE_MODES else '022'} <<'@END@'\n{text}@END@\n"
         for name, text in files.items()
     )
-    commands = JOIN_DISK * (settings.disk_gib > 0)
+    commands = ENABLE_DISK_COMMANDS * (settings.disk_gib > 0)
     address = f"{settings.peer_address}_ip"
     words = {
         "@NODE@": node,
-        "@UUID@": UUID,
-        "@MACHINE@": nodes[node].get(AZURES_NAME, node),
+        "@UUID@": PRODUCT_UUID_PATH,
+        "@MACHINE@": nodes[node].get(VM_NAME_KEY, node),
         "@CLUSTER@": settings.name,
         "@PORT@": str(settings.cluster_port),
         "@METADATA@": f"{METADATA_URL}/{INSTANCE_DOCUMENT}",
         "@SITE@": site,
         "@PEERS@": " ".join(nodes[name][address] for name in nodes if name != node),
-        "@PATHS@": shlex.join(paths_needed(settings, nodes)),
+        "@PATHS@": shlex.join(list_reserved_paths(settings, nodes)),
         "@COMMANDS@": "\n".join(map(shlex.join, commands)),
         "@FILES@": "".join(written),  # last: nothing in them is to be replaced
     }
-    text = text_in(SCRIPT)
+    text = read_text_file(JOIN_SCRIPT_TEMPLATE)
     for word, value in words.items():
         text = text.replace(word, value)
     return text

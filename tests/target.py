@@ -13,7 +13,7 @@ TGT = Path.home() / ".cache/azure-active-passive-cluster/tgt"
 """Unpacked by tests/run.sh: installed, this package starts a daemon."""
 
 
-def daemon():
+def find_target_daemon():
     """Where the program is, None if it is missing. An unpacked one is found from now on."""
     if TGT.exists() and str(TGT) not in os.environ["PATH"]:
         os.environ["PATH"] += f":{TGT}/usr/sbin"
@@ -32,7 +32,7 @@ def serve_disk(folder, size_bytes):
     words = ["env", control, "tgtd", "-f", "--iscsi", f"portal=127.0.0.1:{port}"]
     with subprocess.Popen(words, stderr=subprocess.DEVNULL) as server:
         try:
-            disk.fill(control, folder / "disk")
+            disk.configure_iscsi_target(control, folder / "disk")
             yield port
         finally:
             server.kill()

@@ -36,7 +36,7 @@ SILENT, CLOSES = Page(status=-1), Page(status=0)
 NOT_FOUND = Page("not found", 404)
 
 
-class Asked(NamedTuple):
+class RecordedRequest(NamedTuple):
     """A request as it came in."""
 
     path: str  # without the query
@@ -52,8 +52,8 @@ class Site:
     """One address: what it answers, and what it was asked; a path not in `pages` is a 404."""
 
     url: str
-    pages: dict[str, Page | Callable[[Asked], Page]] = field(default_factory=dict)
-    asked: list[Asked] = field(default_factory=list)
+    pages: dict[str, Page | Callable[[RecordedRequest], Page]] = field(default_factory=dict)
+    asked: list[RecordedRequest] = field(default_factory=list)
     cut_off: list[str] = field(default_factory=list)  # paths whose body the client did not want
 
     def asked_for(self, path):
@@ -61,7 +61,7 @@ class Site:
 
 
 @dataclass
-class Web:
+class WebServers:
     """The running server."""
 
     port: int
@@ -89,7 +89,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.site = self.server.web.site(self.connection.getsockname()[0])
         path, _, query = self.path.partition("?")
         client = dict(self.headers), self.client_address[1], time.time(), content
-        asked = Asked(path, *client, query)
+        asked = RecordedRequest(path, *client, query)
         self.site.asked.append(asked)
         page = self.site.pages.get(asked.path, NOT_FOUND)
         page = page if isinstance(page, Page) else page(asked)
@@ -136,7 +136,7 @@ class _Server(ThreadingHTTPServer):
 
     def __init__(self):
         super().__init__(("", 0), _Handler)
-        self.web = Web(self.server_address[1])
+        self.web = WebServers(self.server_address[1])
 
     def handle_error(self, request, client_address):
         pass  # a client that goes away is what some of the scenarios are about
@@ -148,7 +148,7 @@ class _Server(ThreadingHTTPServer):
 
 
 @contextmanager
-def open_web(*certificate):
+def open_web_servers(*certificate):
     """With the files of a certificate and its key, it speaks HTTPS."""
     server = _Server()
     if certificate:
@@ -168,7 +168,7 @@ def open_web(*certificate):
         thread.join()
 
 
-def status_page(node, role, *, age_seconds=3, clock_seconds=0, **fields):
+def make_status_page(node, role, *, age_seconds=3, clock_seconds=0, **fields):
     """A `status.json` that is always `age_seconds` old; a field given as None is left out."""
 
     def page(_):

@@ -23,58 +23,78 @@ from collections.abc import Iterable, Mapping
 from fcntl import ioctl
 from pathlib import Path
 
-from agent.disk.file_system import claim, has_file_system, make_file_system, run
-from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve
+from agent.disk.file_system import (
+    create_filesystem,
+    has_cluster_filesystem,
+    run_disk_command,
+    write_in_use_tag,
+)
+from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
 
-FOLDER = "/srv/active"
-OWNERS = ".owners"  # in that folder
-IDENTITY = Path("/run/bootstrap/identity.json")  # the agent's: what Azure says of this node
-CHECKS = Path("/run/bootstrap/checks_disk")  # tells the agent to wait for longer than usual
-SAVES = Path("/run/bootstrap/saves_disk")  # tells the agent not to hand over yet
-DEVICES = "/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}"  # SCSI, NVMe
+MOUNT_POINT = "/srv/active"
+OWNERS_FILE_NAME = ".owners"  # in that folder
+IDENTITY_PATH = Path("/run/bootstrap/identity.json")  # the agent's: what Azure says of this node
+DISK_CHECK_FLAG_PATH = Path(
+    "/run/bootstrap/checks_disk"
+)  # tells the agent to wait for longer than usual
+DISK_FLUSH_FLAG_PATH = Path("/run/bootstrap/saves_disk")  # tells the agent not to hand over yet
+DEVICE_PATH_TEMPLATES = (
+    "/dev/disk/azure/scsi1/lun{}",
+    "/dev/disk/azure/data/by-lun/{}",
+)  # SCSI, NVMe
 ATTACHED_SECONDS = 30  # after a boot, until the disk appears
-ANSWER_SECONDS = 10  # then it hangs
-WATCH_SECONDS = 10
-MUCH_BYTES = 64 << 20  # what a planned stop may leave for `umount`
-SAVE_SECONDS = 300  # a planned stop waits for no more
-HANG_SECONDS = 60  # while it is in use: a shorter hang costs less than another node's start
-FLUSH_BUFFERS = 0x1261  # for ioctl(2)
+DISK_TIMEOUT_SECONDS = 10  # then it hangs
+WATCH_INTERVAL_SECONDS = 10
+MAX_DIRTY_BYTES = 64 << 20  # what a planned stop may leave for `umount`
+MAX_FLUSH_WAIT_SECONDS = 300  # a planned stop waits for no more
+MOUNTED_DISK_TIMEOUT_SECONDS = (
+    60  # while it is in use: a shorter hang costs less than another node's start
+)
+BLKFLSBUF = 0x1261  # for ioctl(2)
 
 
-def check(device: str) -> None:
+def repair_filesystem(device: str) -> None:
     """Repair the file system: seconds after a crash, but perhaps hours if it has errors."""
     with Path(device).open("rb") as file:
         (state,) = struct.unpack_from("<H", file.read(2048), 1082)
     if state & 2:
-        print(f"The disk at {FOLDER} has errors: checking all of it. The role waits for that.")
-        CHECKS.touch()
+        print(f"The disk at {MOUNT_POINT} has errors: checking all of it. The role waits for that.")
+        DISK_CHECK_FLAG_PATH.touch()
     try:
-        run("fsck.ext4", "-p", device, most=1)
+        run_disk_command("fsck.ext4", "-p", device, max_exit_code=1)
     finally:
-        CHECKS.unlink(missing_ok=True)
+        DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
 
 
-def users() -> str:
+def describe_disk_users() -> str:
     """Which programs have a file or their working folder on the disk."""
     found = set()
     for pattern in ("cwd", "root", "fd/*"):
         for link in Path("/proc").glob(f"[0-9]*/{pattern}"):
             with contextlib.suppress(OSError):  # it has ended, or closed the file
-                if f"{os.readlink(link)}/".startswith(f"{FOLDER}/"):  # noqa: PTH115
+                if f"{os.readlink(link)}/".startswith(f"{MOUNT_POINT}/"):  # noqa: PTH115
                     name = Path(f"/proc/{link.parts[2]}/comm").read_text(encoding="utf-8").strip()
                     found.add(f"{name} (process {link.parts[2]})")
     return ", ".join(sorted(found)) or "a program"
 
 
-def leave() -> None:
+def unmount_disk() -> None:
     """Unmount the disk. Raises `DiskError` if it is in use, or hangs."""
-    SAVES.unlink(missing_ok=True)
-    if not os.path.ismount(FOLDER):
+    DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
+    if not os.path.ismount(MOUNT_POINT):
         return
-    if run("umount", FOLDER, most=32, seconds=ANSWER_SECONDS):
+    if run_disk_command(
+        "umount", MOUNT_POINT, max_exit_code=32, timeout_seconds=DISK_TIMEOUT_SECONDS
+    ):
         # What the service has written must be there for the next node all the same.
-        run("sync", "--file-system", FOLDER, most=1, seconds=ANSWER_SECONDS)
-        raise DiskError(f"{users()} still uses the disk on this node: end it")
+        run_disk_command(
+            "sync",
+            "--file-system",
+            MOUNT_POINT,
+            max_exit_code=1,
+            timeout_seconds=DISK_TIMEOUT_SECONDS,
+        )
+        raise DiskError(f"{describe_disk_users()} still uses the disk on this node: end it")
 
 
 def attached() -> str:
@@ -82,13 +102,13 @@ def attached() -> str:
     number = ""
     for _ in range(10 * ATTACHED_SECONDS):
         with contextlib.suppress(OSError, ValueError):
-            number = json.loads(IDENTITY.read_text(encoding="utf-8")).get("disk_lun", "")
-        for device in (path.format(number) for path in DEVICES if number):
+            number = json.loads(IDENTITY_PATH.read_text(encoding="utf-8")).get("disk_lun", "")
+        for device in (path.format(number) for path in DEVICE_PATH_TEMPLATES if number):
             if Path(device).exists():
                 return os.path.realpath(device)
         time.sleep(0.1)
     if number:
-        missing = " and ".join(path.format(number) for path in DEVICES)
+        missing = " and ".join(path.format(number) for path in DEVICE_PATH_TEMPLATES)
         raise DiskError(
             f"the disk is attached at LUN {number}, but {missing} are missing: with NVMe disks, the"
             " package azure-vm-utils makes that name, and Debian 12 has none"
@@ -96,13 +116,13 @@ def attached() -> str:
     raise DiskError("Azure has not attached the disk to this node: run `azure up`")
 
 
-def read(device: str, seconds: float) -> None:
+def check_disk_readable(device: str, seconds: float) -> None:
     """Read past all caches: a disk that hangs must not hang this program. Raises `DiskError`."""
     options = "of=/dev/null bs=4096 count=1 iflag=direct status=none"
-    run("dd", f"if={device}", *options.split(), seconds=seconds)
+    run_disk_command("dd", f"if={device}", *options.split(), timeout_seconds=seconds)
 
 
-def unsaved_bytes() -> int:
+def read_dirty_bytes() -> int:
     """What the kernel has yet to write, to all disks."""
     lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
     sizes = {
@@ -111,56 +131,62 @@ def unsaved_bytes() -> int:
     return (sizes["Dirty"] + sizes["Writeback"]) << 10
 
 
-def save_disk(waits_until: float) -> float:
+def flush_disks(waits_until: float) -> float:
     """Have all that was written on the disk. While that is much, the agent does not hand over.
 
     It waits until the given time at most; gives the time for the next call.
     """
-    now, is_much = time.monotonic(), unsaved_bytes() > MUCH_BYTES
-    waits_until = waits_until if is_much else now + SAVE_SECONDS
+    now, is_much = time.monotonic(), read_dirty_bytes() > MAX_DIRTY_BYTES
+    waits_until = waits_until if is_much else now + MAX_FLUSH_WAIT_SECONDS
     if is_much and now < waits_until:
-        SAVES.touch()
+        DISK_FLUSH_FLAG_PATH.touch()
     else:
-        SAVES.unlink(missing_ok=True)
+        DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
     # Of all disks: to sync one alone, a program has it open, and it can't be unmounted.
     with contextlib.suppress(DiskError):
-        run("sync", seconds=max(WATCH_SECONDS, waits_until - now))
+        run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, waits_until - now))
     return waits_until
 
 
-def keep_saved() -> None:
+def flush_disks_forever() -> None:
     """Save every ten seconds, and at once where much was written."""
-    waits_until = time.monotonic() + SAVE_SECONDS
+    waits_until = time.monotonic() + MAX_FLUSH_WAIT_SECONDS
     while True:
-        waits_until = save_disk(waits_until)
-        for _ in range(WATCH_SECONDS):
+        waits_until = flush_disks(waits_until)
+        for _ in range(WATCH_INTERVAL_SECONDS):
             time.sleep(1)
-            if SAVES.exists() or unsaved_bytes() > MUCH_BYTES:
+            if DISK_FLUSH_FLAG_PATH.exists() or read_dirty_bytes() > MAX_DIRTY_BYTES:
                 break
 
 
-def watch() -> None:
+def watch_disk() -> None:
     """Raise `DiskError` when the disk hangs, or takes nothing from this node any more."""
     device = attached()
     names: dict[int, str] = {}
     # A directory of users may hang, so a thread asks it. That thread must not read the disk: if the
     # disk hangs, this program could not end.
-    asking = threading.Thread(target=warn_of_owners, args=(noted_owners(),), daemon=True)
+    asking = threading.Thread(
+        target=warn_about_uid_mismatches, args=(read_file_owners(),), daemon=True
+    )
     asking.start()
     while True:
-        run("touch", FOLDER, seconds=HANG_SECONDS)  # fails if the last one's write was refused
-        read(device, HANG_SECONDS)
+        run_disk_command(
+            "touch", MOUNT_POINT, timeout_seconds=MOUNTED_DISK_TIMEOUT_SECONDS
+        )  # fails if the last one's write was refused
+        check_disk_readable(device, MOUNTED_DISK_TIMEOUT_SECONDS)
         with contextlib.suppress(OSError):  # it may be full
-            unknown = note_owners(names)
+            unknown = record_file_owners(names)
             if unknown and not asking.is_alive():
-                asking = threading.Thread(target=find_names, args=(unknown, names), daemon=True)
+                asking = threading.Thread(
+                    target=resolve_user_names, args=(unknown, names), daemon=True
+                )
                 asking.start()
-        time.sleep(WATCH_SECONDS)
+        time.sleep(WATCH_INTERVAL_SECONDS)
 
 
-def opened(device: str) -> int:
+def open_exclusively(device: str) -> int:
     """The disk for this program alone. Raises `DiskError`, `OSError`."""
-    read(device, ANSWER_SECONDS)
+    check_disk_readable(device, DISK_TIMEOUT_SECONDS)
     try:
         return os.open(device, os.O_RDONLY | os.O_EXCL)
     except OSError as error:
@@ -168,65 +194,65 @@ def opened(device: str) -> int:
             raise
         raise DiskError(
             f"{device} is still in use on this node: end the program that has it mounted"
-            f" (`grep -l {FOLDER} /proc/*/mountinfo`)"
+            f" (`grep -l {MOUNT_POINT} /proc/*/mountinfo`)"
         ) from None
 
 
-def take(term: int) -> None:
+def acquire_disk(term: int) -> None:
     """Reserve the disk with this term, and mount it. Raises `DiskError`, `OSError`."""
-    leave()  # the last stop may have been killed before it came to that
+    unmount_disk()  # the last stop may have been killed before it came to that
     device = attached()
-    file = opened(device)
-    reserve(NvmeDisk(file) if "/nvme" in device else ScsiDisk(file), term)
-    ioctl(file, FLUSH_BUFFERS)  # this node may remember what others have changed since
+    file = open_exclusively(device)
+    reserve_disk(NvmeDisk(file) if "/nvme" in device else ScsiDisk(file), term)
+    ioctl(file, BLKFLSBUF)  # this node may remember what others have changed since
     with contextlib.suppress(OSError):  # writes that the disk refused this node in an earlier term:
         os.fsync(file)  # Linux tells them once, to whoever syncs next
-    is_ready = has_file_system(device, file)
+    is_ready = has_cluster_filesystem(device, file)
     os.close(file)
     if not is_ready:
-        make_file_system(device)
-    claim(device)
-    check(device)
-    Path(FOLDER).mkdir(parents=True, exist_ok=True)
+        create_filesystem(device)
+    write_in_use_tag(device)
+    repair_filesystem(device)
+    Path(MOUNT_POINT).mkdir(parents=True, exist_ok=True)
     # Nobody can write there while the disk is away: the next mount would hide those files.
-    subprocess.run(["chattr", "+i", FOLDER], capture_output=True, check=False)
-    run("mount", "-t", "ext4", "-o", "errors=remount-ro", device, FOLDER)
+    subprocess.run(["chattr", "+i", MOUNT_POINT], capture_output=True, check=False)
+    run_disk_command("mount", "-t", "ext4", "-o", "errors=remount-ro", device, MOUNT_POINT)
     # The disk may be bigger than it was. If this fails, the data is there all the same.
     subprocess.run(["resize2fs", device], capture_output=True, check=False)
 
 
-def noted_owners() -> dict[int, str]:
+def read_file_owners() -> dict[int, str]:
     """The names of those whose files are on the disk, by their number."""
     with contextlib.suppress(OSError, ValueError):
-        lines = Path(FOLDER, OWNERS).read_text(encoding="utf-8").splitlines()
+        lines = Path(MOUNT_POINT, OWNERS_FILE_NAME).read_text(encoding="utf-8").splitlines()
         return {int(number): name for number, name in (line.split(maxsplit=1) for line in lines)}
     return {}
 
 
-def note_owners(names: Mapping[int, str]) -> set[int]:
+def record_file_owners(names: Mapping[int, str]) -> set[int]:
     """Note these names on the disk. On another node, a number may be somebody else's.
 
     Returns the numbers that have no name yet.
     """
-    noted = noted_owners()
-    numbers = {each.stat(follow_symlinks=False).st_uid for each in os.scandir(FOLDER)} - {0}
+    noted = read_file_owners()
+    numbers = {each.stat(follow_symlinks=False).st_uid for each in os.scandir(MOUNT_POINT)} - {0}
     known = {**names, **noted}
     now = {number: known[number] for number in sorted(numbers & known.keys())}
     if now != noted:
-        staged = Path(FOLDER, f"{OWNERS}.new")
+        staged = Path(MOUNT_POINT, f"{OWNERS_FILE_NAME}.new")
         staged.write_text("".join(f"{number} {name}\n" for number, name in now.items()))
-        staged.replace(Path(FOLDER, OWNERS))
+        staged.replace(Path(MOUNT_POINT, OWNERS_FILE_NAME))
     return numbers - now.keys()
 
 
-def find_names(numbers: Iterable[int], names: dict[int, str]) -> None:
+def resolve_user_names(numbers: Iterable[int], names: dict[int, str]) -> None:
     """Add the names that these users have on this node."""
     for number in numbers:
         with contextlib.suppress(KeyError):
             names[number] = pwd.getpwuid(number).pw_name
 
 
-def warn_of_owners(noted: Mapping[int, str]) -> None:
+def warn_about_uid_mismatches(noted: Mapping[int, str]) -> None:
     """Say which users have another number on this node than their files on the disk."""
     for number, name in noted.items():
         own: int | str = "no user"
@@ -234,17 +260,26 @@ def warn_of_owners(noted: Mapping[int, str]) -> None:
             own = pwd.getpwnam(name).pw_uid
         if own != number:
             what = f"files of {name} belong to number {number}, but {name} is {own} here"
-            print(f"The disk at {FOLDER}: {what}: its service may fail.", flush=True)
+            print(f"The disk at {MOUNT_POINT}: {what}: its service may fail.", flush=True)
 
 
-def show(path: str) -> None:
+def print_disk_file(path: str) -> None:
     """Print a file on the disk, also on a node that does not have it; nothing if it is missing."""
-    if os.path.ismount(FOLDER):
+    if os.path.ismount(MOUNT_POINT):
         with contextlib.suppress(OSError):
-            print(Path(FOLDER, path).read_text(encoding="utf-8"), end="")
+            print(Path(MOUNT_POINT, path).read_text(encoding="utf-8"), end="")
         return
     # Past what this node remembers of it.
-    run("debugfs", "-D", "-c", "-R", f"cat {path}", attached(), most=1, seconds=ANSWER_SECONDS)
+    run_disk_command(
+        "debugfs",
+        "-D",
+        "-c",
+        "-R",
+        f"cat {path}",
+        attached(),
+        max_exit_code=1,
+        timeout_seconds=DISK_TIMEOUT_SECONDS,
+    )
 
 
 def main() -> None:
@@ -252,18 +287,18 @@ def main() -> None:
     try:
         match sys.argv[1:]:
             case ["take"]:
-                take(int(os.environ.get("CLUSTER_TERM", "0")))
+                acquire_disk(int(os.environ.get("CLUSTER_TERM", "0")))
             case ["watch"]:
-                threading.Thread(target=keep_saved, daemon=True).start()
-                watch()
+                threading.Thread(target=flush_disks_forever, daemon=True).start()
+                watch_disk()
             case ["leave"]:
-                leave()
+                unmount_disk()
             case ["print", path]:
-                show(path)
+                print_disk_file(path)
             case _:
                 sys.exit("Use: disk.py take | watch | leave | print PATH")
     except (DiskError, OSError) as error:
-        sys.exit(f"The disk at {FOLDER}: {error}.")
+        sys.exit(f"The disk at {MOUNT_POINT}: {error}.")
 
 
 if __name__ == "__main__":

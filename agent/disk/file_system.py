@@ -7,50 +7,67 @@ from typing import NamedTuple
 
 from agent.disk.reservation import DiskError
 
-LABEL = b"cluster-active"  # of a finished file system, at most 16 bytes
-OURS = b"azure-active-passive-cluster has data on this disk\n"  # in the boot block: ext4 leaves it
-MAKING = b"azure-active-passive-cluster has not yet finished the file system "  # and its UUID
-MAKING_BEFORE = b"azure-active-passive-cluster is making a file system on this disk\n"  # 0.4.0
-MARK_BYTES = 1 << 20  # so far before the end it says so
-EDGE_BYTES = 4 << 20  # other file systems, partitions and volumes leave a trace at one of the ends
-GROUP_BYTES = 1 << 27  # of an ext4 with blocks of 4096 bytes
-PARTITION_BYTES = 1 << 20  # so far after the beginning of a disk its first one begins
-MOST_PLACES = 1024  # where a disk is read that seems to be empty: a second or two
+FILESYSTEM_LABEL = b"cluster-active"  # of a finished file system, at most 16 bytes
+IN_USE_TAG = (
+    b"azure-active-passive-cluster has data on this disk\n"  # in the boot block: ext4 leaves it
+)
+FORMATTING_TAG = (
+    b"azure-active-passive-cluster has not yet finished the file system "  # and its UUID
+)
+LEGACY_FORMATTING_TAG = (
+    b"azure-active-passive-cluster is making a file system on this disk\n"  # 0.4.0
+)
+TAG_OFFSET_FROM_END_BYTES = 1 << 20  # so far before the end it says so
+EDGE_SCAN_BYTES = (
+    4 << 20
+)  # other file systems, partitions and volumes leave a trace at one of the ends
+BLOCK_GROUP_BYTES = 1 << 27  # of an ext4 with blocks of 4096 bytes
+FIRST_PARTITION_OFFSET_BYTES = 1 << 20  # so far after the beginning of a disk its first one begins
+MAX_SCAN_SAMPLES = 1024  # where a disk is read that seems to be empty: a second or two
 
 
-def run(*words: str, most: int = 0, seconds: float | None = None) -> int:
+def run_disk_command(
+    *words: str, max_exit_code: int = 0, timeout_seconds: float | None = None
+) -> int:
     """Run a program; gives its exit code, which is `most` at most. Raises `DiskError`."""
     program = subprocess.Popen(words, stdin=subprocess.DEVNULL)
     try:
-        code = program.wait(seconds)
+        code = program.wait(timeout_seconds)
     except subprocess.TimeoutExpired:  # and it can't be killed while it waits for the disk
-        raise DiskError(f"the disk does not answer: `{words[0]}` took {seconds:g} s") from None
-    if not 0 <= code <= most:
+        raise DiskError(
+            f"the disk does not answer: `{words[0]}` took {timeout_seconds:g} s"
+        ) from None
+    if not 0 <= code <= max_exit_code:
         raise DiskError(f"`{' '.join(words)}` ended with exit code {code}")
     return code
 
 
-class Ext4(NamedTuple):
+class Ext4Superblock(NamedTuple):
     """What a superblock says."""
 
-    name: bytes
+    label: bytes
     uuid: bytes
     was_mounted: bool
 
 
-def ext4_on(file: int) -> dict[int, Ext4]:
+def find_ext4_superblocks(file: int) -> dict[int, Ext4Superblock]:
     """The superblock of an ext4, and the copies that are left of it, by their block."""
     groups = sorted({base**power for base in (3, 5, 7) for power in range(12)})
-    places = {0: 1024, **{group * GROUP_BYTES // 4096: group * GROUP_BYTES for group in groups}}
+    places = {
+        0: 1024,
+        **{group * BLOCK_GROUP_BYTES // 4096: group * BLOCK_GROUP_BYTES for group in groups},
+    }
     found = {}
     for block, place in places.items():
         each = os.pread(file, 1024, place)
         if each[56:58] == b"\x53\xef":
-            found[block] = Ext4(each[120:136].rstrip(b"\0"), each[104:120], any(each[44:48]))
+            found[block] = Ext4Superblock(
+                each[120:136].rstrip(b"\0"), each[104:120], any(each[44:48])
+            )
     return found
 
 
-def kinds_on(device: str) -> set[str]:
+def list_disk_signatures(device: str) -> set[str]:
     """The file systems, partition tables, volumes and the like that have a signature there."""
     words = ["wipefs", "--noheadings", "--output", "TYPE", device]  # it only lists them
     listed = subprocess.run(words, capture_output=True, text=True, check=False)
@@ -59,41 +76,50 @@ def kinds_on(device: str) -> set[str]:
     return {*listed.stdout.split()}
 
 
-def is_empty(file: int) -> bool:
+def is_disk_blank(file: int) -> bool:
     """Whether no data can be there: nothing at the ends, where copies would be, or in between."""
     end = os.lseek(file, 0, os.SEEK_END)
-    step = GROUP_BYTES // 2 * (1 + end // GROUP_BYTES * 2 // MOST_PLACES)
-    places = {0: EDGE_BYTES, max(0, end - EDGE_BYTES): EDGE_BYTES}
+    step = BLOCK_GROUP_BYTES // 2 * (1 + end // BLOCK_GROUP_BYTES * 2 // MAX_SCAN_SAMPLES)
+    places = {0: EDGE_SCAN_BYTES, max(0, end - EDGE_SCAN_BYTES): EDGE_SCAN_BYTES}
     quarter = end // 4 & -4096  # where XFS has copies
-    for begin, every in ((step, step), (step + PARTITION_BYTES, step), (quarter, quarter)):
+    for begin, every in (
+        (step, step),
+        (step + FIRST_PARTITION_OFFSET_BYTES, step),
+        (quarter, quarter),
+    ):
         places |= dict.fromkeys(range(begin, end - 4096, every), 4096)
     parts = (os.pread(file, size, place) for place, size in places.items())
-    return not (ext4_on(file) or any(part != bytes(len(part)) for part in parts))
+    return not (find_ext4_superblocks(file) or any(part != bytes(len(part)) for part in parts))
 
 
-def has_file_system(device: str, file: int) -> bool:
+def has_cluster_filesystem(device: str, file: int) -> bool:
     """Whether there is one of ours; False if we may make one, as no data is there.
 
     Whatever else is on the disk stays as it is: `DiskError`.
     """
-    found, kinds = ext4_on(file), kinds_on(device)
-    named = any(each.name == LABEL for each in found.values())
-    if 0 in found and (named or os.pread(file, len(OURS), 0) == OURS):
+    found, kinds = find_ext4_superblocks(file), list_disk_signatures(device)
+    named = any(each.label == FILESYSTEM_LABEL for each in found.values())
+    if 0 in found and (named or os.pread(file, len(IN_USE_TAG), 0) == IN_USE_TAG):
         return True
-    end = os.lseek(file, 0, os.SEEK_END) - MARK_BYTES
-    words, making = os.pread(file, len(MAKING), end), os.pread(file, 16, end + len(MAKING))
-    unfinished = all(each == Ext4(b"", making, was_mounted=False) for each in found.values())
-    if (words == MAKING and unfinished and kinds <= {"ext4"}) or is_empty(file):
+    end = os.lseek(file, 0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
+    words, making = (
+        os.pread(file, len(FORMATTING_TAG), end),
+        os.pread(file, 16, end + len(FORMATTING_TAG)),
+    )
+    unfinished = all(
+        each == Ext4Superblock(b"", making, was_mounted=False) for each in found.values()
+    )
+    if (words == FORMATTING_TAG and unfinished and kinds <= {"ext4"}) or is_disk_blank(file):
         return False
-    raise DiskError(why_kept(device, found, kinds))
+    raise DiskError(describe_unusable_disk(device, found, kinds))
 
 
-def why_kept(device: str, found: dict[int, Ext4], kinds: set[str]) -> str:
+def describe_unusable_disk(device: str, found: dict[int, Ext4Superblock], kinds: set[str]) -> str:
     """Why the cluster does not use this disk, and what an administrator can do."""
     stays = f"and stays as it is: {device}"
     if 0 in found:
-        name = found[0].name.decode("utf-8", "replace") or "nameless"
-        remedy = f"`e2label {device} {LABEL.decode()}`"
+        name = found[0].label.decode("utf-8", "replace") or "nameless"
+        remedy = f"`e2label {device} {FILESYSTEM_LABEL.decode()}`"
         return f"its file system is {name}, {stays}. If it is the cluster's: {remedy}"
     if found:
         remedy = f"`e2fsck -b {min(found)} {device}`"
@@ -102,25 +128,25 @@ def why_kept(device: str, found: dict[int, Ext4], kinds: set[str]) -> str:
     return f"it has data that is not the cluster's, {stays} ({kind})"
 
 
-def make_file_system(device: str) -> None:
+def create_filesystem(device: str) -> None:
     """Make an ext4, and name it when it is complete: without that name it is made again."""
     made = uuid.uuid4()
     with open(device, "r+b", buffering=0) as file:  # noqa: PTH123 - a device
-        end = file.seek(0, os.SEEK_END) - MARK_BYTES
-        os.pwrite(file.fileno(), MAKING + made.bytes, end)
+        end = file.seek(0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
+        os.pwrite(file.fileno(), FORMATTING_TAG + made.bytes, end)
         os.fsync(file.fileno())
     # Without the last MiB, which has these words. The first mount adds it.
     words = ["-q", "-b", "4096", "-E", "nodiscard", "-U", str(made), device, str(end // 4096)]
-    run("mkfs.ext4", *words)
-    run("e2label", device, LABEL.decode())
+    run_disk_command("mkfs.ext4", *words)
+    run_disk_command("e2label", device, FILESYSTEM_LABEL.decode())
 
 
-def claim(device: str) -> None:
+def write_in_use_tag(device: str) -> None:
     """Say on the disk that it has data: so the cluster knows it by any name, and keeps it."""
     with open(device, "r+b", buffering=0) as file:  # noqa: PTH123 - a device
-        os.pwrite(file.fileno(), OURS, 0)
-        end = file.seek(0, os.SEEK_END) - MARK_BYTES
+        os.pwrite(file.fileno(), IN_USE_TAG, 0)
+        end = file.seek(0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
         # Agents of 0.4.0 make a file system again because of their words. A file may begin alike.
-        if os.pread(file.fileno(), 99, end).startswith((MAKING, MAKING_BEFORE)):
-            os.pwrite(file.fileno(), OURS.ljust(99, b"\0"), end)
+        if os.pread(file.fileno(), 99, end).startswith((FORMATTING_TAG, LEGACY_FORMATTING_TAG)):
+            os.pwrite(file.fileno(), IN_USE_TAG.ljust(99, b"\0"), end)
         os.fsync(file.fileno())

@@ -4,10 +4,10 @@ import ctypes
 import struct
 from fcntl import ioctl
 
-TRIES = 10  # each fails only if another node was faster
+MAX_RESERVATION_ATTEMPTS = 10  # each fails only if another node was faster
 WRITE_EXCLUSIVE = 1  # the holder alone writes, and every node may read
-MILLISECONDS = 5000  # for one command
-SG_IO, NVME_ID, NVME_COMMAND = 0x2285, 0x4E40, 0xC0484E43  # for ioctl(2)
+DISK_COMMAND_TIMEOUT_MS = 5000  # for one command
+SG_IO, NVME_IOCTL_ID, NVME_IOCTL_IO_CMD = 0x2285, 0x4E40, 0xC0484E43  # for ioctl(2)
 
 
 class DiskError(Exception):
@@ -22,23 +22,32 @@ class ScsiDisk:
     """
 
     def __init__(self, file: int) -> None:
-        self.file = file
+        self.fd = file
 
-    def command(
-        self, request: bytes, sent: bytes = b"", answer_bytes: int = 0
+    def send_command(
+        self, request: bytes, sent: bytes = b"", response_bytes: int = 0
     ) -> tuple[int, bytes]:
         """Give one command: its status, 0 for success, and the answer. Raises `OSError`."""
-        data = ctypes.create_string_buffer(sent, max(len(sent), answer_bytes))
+        data = ctypes.create_string_buffer(sent, max(len(sent), response_bytes))
         words = ctypes.create_string_buffer(request, len(request))
         sense = ctypes.create_string_buffer(32)
         buffers = (ctypes.addressof(data), ctypes.addressof(words), ctypes.addressof(sense))
-        head = ord("S"), -2 if sent else -3, len(request), 32, 0, len(data), *buffers, MILLISECONDS
-        for _ in range(TRIES):
+        head = (
+            ord("S"),
+            -2 if sent else -3,
+            len(request),
+            32,
+            0,
+            len(data),
+            *buffers,
+            DISK_COMMAND_TIMEOUT_MS,
+        )
+        for _ in range(MAX_RESERVATION_ATTEMPTS):
             block = bytearray(struct.pack("@iiBBHIPPPI44x", *head))
-            ioctl(self.file, SG_IO, block)
+            ioctl(self.fd, SG_IO, block)
             status, host, driver, missing = struct.unpack_from("@B3xHHi", block, 64)
             # Hyper-V's driver may add an error to a refusal, and to an answer of a few bytes.
-            has_answered = status or 0 < missing < answer_bytes
+            has_answered = status or 0 < missing < response_bytes
             if (host or driver & 7) and not has_answered:
                 raise OSError(f"the disk gives no answer (host {host}, driver {driver})")
             # Unit attention: the disk reports an event first, and wants the command once more.
@@ -48,73 +57,78 @@ class ScsiDisk:
 
     def holder(self) -> int:
         """The key that the disk is reserved with, 0 if it is free."""
-        status, answer = self.command(struct.pack(">BB5xHx", 0x5E, 1, 24), answer_bytes=24)
+        status, answer = self.send_command(struct.pack(">BB5xHx", 0x5E, 1, 24), response_bytes=24)
         if status:
             raise DiskError(f"the disk does not say who has it reserved (status {status})")
         length, key = struct.unpack_from(">4xIQ", answer)
         return int(key) if length else 0
 
-    def change(self, action: int, key: int, other: int = 0) -> bool:
+    def change_reservation(self, action: int, key: int, other: int = 0) -> bool:
         """Whether the disk did it."""
         request = struct.pack(">BBBxxIx", 0x5F, action, WRITE_EXCLUSIVE, 24)
-        return self.command(request, struct.pack(">QQ8x", key, other))[0] == 0
+        return self.send_command(request, struct.pack(">QQ8x", key, other))[0] == 0
 
     def register(self, key: int) -> bool:
         """Give this node a key, whichever it had."""
-        return self.change(6, 0, key)
+        return self.change_reservation(6, 0, key)
 
     def reserve(self, key: int) -> bool:
         """Reserve the disk if it is free, or this node's already."""
-        return self.change(1, key)
+        return self.change_reservation(1, key)
 
     def preempt(self, key: int, other: int) -> bool:
         """Take the reservation from who has that other key; and stop its commands, if possible."""
-        return self.change(5, key, other) or self.change(4, key, other)
+        return self.change_reservation(5, key, other) or self.change_reservation(4, key, other)
 
 
 class NvmeDisk:
     """Reservations by the kernel's calls (linux/pr.h), and by one NVMe command to read them."""
 
     def __init__(self, file: int) -> None:
-        self.file = file
+        self.fd = file
 
     def holder(self) -> int:
         """As `ScsiDisk.holder`, by a Reservation Report with long host identifiers."""
         answer = ctypes.create_string_buffer(4096)
-        space, place = ioctl(self.file, NVME_ID), ctypes.addressof(answer)
-        request = struct.pack("@B3xI16xQ4xIII16xI4x", 14, space, place, 4096, 1023, 1, MILLISECONDS)
-        if status := ioctl(self.file, NVME_COMMAND, bytearray(request)):
+        space, place = ioctl(self.fd, NVME_IOCTL_ID), ctypes.addressof(answer)
+        request = struct.pack(
+            "@B3xI16xQ4xIII16xI4x", 14, space, place, 4096, 1023, 1, DISK_COMMAND_TIMEOUT_MS
+        )
+        if status := ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request)):
             raise DiskError(f"the disk does not say who has it reserved (status {status})")
         (count,) = struct.unpack_from("<5xH", answer.raw)
         nodes = (struct.unpack_from("<2xB5xQ", answer.raw, 64 * n) for n in range(1, count + 1))
         return next((int(key) for state, key in nodes if state & 1), 0)
 
-    def change(self, call: int, *keys: int, flags: tuple[int, int]) -> bool:
+    def change_reservation(self, call: int, *keys: int, flags: tuple[int, int]) -> bool:
         """Whether the disk did it."""
         # In a bytearray: else a refusal, which is a positive number, would look like success.
         block = bytearray(struct.pack(f"{len(keys)}QII", *keys, *flags))
         request = 1 << 30 | len(block) << 16 | ord("p") << 8 | call
         try:
-            return bool(ioctl(self.file, request, block) == 0)
+            return bool(ioctl(self.fd, request, block) == 0)
         except OSError:
             return False
 
     def register(self, key: int) -> bool:
         """As `ScsiDisk.register`: a node that has a key can only replace it, whichever it names."""
-        return any(self.change(200, before, key, flags=(1, 0)) for before in (0, 1))
+        return any(self.change_reservation(200, before, key, flags=(1, 0)) for before in (0, 1))
 
     def reserve(self, key: int) -> bool:
         """As `ScsiDisk.reserve`."""
-        return self.change(201, key, flags=(WRITE_EXCLUSIVE, 0))
+        return self.change_reservation(201, key, flags=(WRITE_EXCLUSIVE, 0))
 
     def preempt(self, key: int, other: int) -> bool:
         """As `ScsiDisk.preempt`."""
-        return any(self.change(call, key, other, flags=(WRITE_EXCLUSIVE, 0)) for call in (204, 203))
+        return any(
+            self.change_reservation(call, key, other, flags=(WRITE_EXCLUSIVE, 0))
+            for call in (204, 203)
+        )
 
 
-def reserve(disk: ScsiDisk | NvmeDisk, term: int) -> None:
+def reserve_disk(disk: ScsiDisk | NvmeDisk, term: int) -> None:
     """Reserve the disk with this term as the key, unless a newer term has it."""
-    for _ in range(TRIES):
+    for _ in range(MAX_RESERVATION_ATTEMPTS):
         found = disk.holder()
         if found > term:
             raise DiskError(f"a node with the newer term {found} has the disk")

@@ -9,8 +9,10 @@ from typing import Any
 from agent.promises.marker import read_page
 from agent.tools.files import write_atomic
 
-COUNTED = re.compile(r"^active_passive_(?:active|role_changes_total) (\d{1,9})$", re.MULTILINE)
-HELP = {
+ROLE_METRICS_PATTERN = re.compile(
+    r"^active_passive_(?:active|role_changes_total) (\d{1,9})$", re.MULTILINE
+)
+METRIC_HELP = {
     "active": "1 on the active node",
     "term": "Number of this tenure, or of the greatest one that this node voted for",
     "votes": "Nodes that have promised their vote to this one, itself among them",
@@ -28,7 +30,7 @@ HELP = {
 }
 
 
-def numbers_of(status: Mapping[str, Any], last_page: str) -> dict[str, Any]:
+def compute_metrics(status: Mapping[str, Any], last_page: str) -> dict[str, Any]:
     """The number of each metric, or its numbers by label, rounded so that they change rarely.
 
     `last_page` has the count of role changes so far.
@@ -39,7 +41,7 @@ def numbers_of(status: Mapping[str, Any], last_page: str) -> dict[str, Any]:
     at = datetime.fromisoformat(status["at"].replace("Z", "+00:00")).timestamp()
     used = status.get("disk_used_percent")
     active = status["role"] == "active"
-    counts = COUNTED.findall(last_page)
+    counts = ROLE_METRICS_PATTERN.findall(last_page)
     was_active, changes = map(int, counts if len(counts) == 2 else (active, 0))
     return {
         "active": active,
@@ -61,13 +63,13 @@ def numbers_of(status: Mapping[str, Any], last_page: str) -> dict[str, Any]:
     }
 
 
-def show_metrics(path: Path, status: Mapping[str, Any]) -> None:
+def write_metrics(path: Path, status: Mapping[str, Any]) -> None:
     """Write the page if it has changed. Raises `OSError`."""
     page, last_page = "", read_page(path)
-    for name, value in numbers_of(status, last_page).items():
+    for name, value in compute_metrics(status, last_page).items():
         samples = value if isinstance(value, dict) else {"": value}
         kind = "counter" if "_total" in samples else "gauge"
-        page += f"# TYPE active_passive_{name} {kind}\n# HELP active_passive_{name} {HELP[name]}.\n"
+        page += f"# TYPE active_passive_{name} {kind}\n# HELP active_passive_{name} {METRIC_HELP[name]}.\n"
         for label, number in samples.items():
             page += f"active_passive_{name}{label} {int(number)}\n"
     if (page := f"{page}# EOF\n") != last_page:

@@ -11,14 +11,14 @@ class Rank(NamedTuple):
 
     tier: Annotated[int, "tier"]
     # of nodes that are last: the term of its last tenure, so they try in turn
-    turn: Annotated[int, "turn"]
-    place: Annotated[int, "place"]  # in the operator's order
+    last_active_term: Annotated[int, "turn"]
+    priority: Annotated[int, "place"]  # in the operator's order
 
 
-PREFERRED = 0  # by the operator, for now
-STAYS = 1  # active, and the role should stay where it is
-WELL = 2
-LAST_ACTIVE = 3  # active, and should serve only if no other node can
-LAST = 4  # the same, but passive
-UNFIT_ACTIVE = 5  # active, and can't serve, or must not
-UNFIT = 6  # the same, but passive: it does not ask for votes
+TIER_PREFERRED = 0  # by the operator, for now
+TIER_STICKY = 1  # active, and the role should stay where it is
+TIER_NORMAL = 2
+TIER_LAST_RESORT_ACTIVE = 3  # active, and should serve only if no other node can
+TIER_LAST_RESORT = 4  # the same, but passive
+TIER_UNFIT_ACTIVE = 5  # active, and can't serve, or must not
+TIER_UNFIT = 6  # the same, but passive: it does not ask for votes

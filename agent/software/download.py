@@ -15,11 +15,17 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import IO, Any
 
-FILE_BYTES = (16 << 20) + 32  # `active-passive` refuses larger ones, and openssl adds to them
-RELEASE_BYTES, SIGNATURE_BYTES, AGENT_BYTES = 1 << 16, 1 << 14, 1 << 20  # as for the agent
+MAX_DOWNLOAD_BYTES = (
+    16 << 20
+) + 32  # `active-passive` refuses larger ones, and openssl adds to them
+MAX_RELEASE_DOWNLOAD_BYTES, MAX_SIGNATURE_DOWNLOAD_BYTES, MAX_AGENT_DOWNLOAD_BYTES = (
+    1 << 16,
+    1 << 14,
+    1 << 20,
+)  # as for the agent
 
 
-class NoBody(urllib.request.HTTPRedirectHandler):
+class BodylessRedirectHandler(urllib.request.HTTPRedirectHandler):
     """Follows a redirect without its body, which may have no end."""
 
     def redirect_request(
@@ -30,10 +36,10 @@ class NoBody(urllib.request.HTTPRedirectHandler):
         return super().redirect_request(req, fp, *more)
 
 
-def whole_file(url: str, most_bytes: int) -> bytes:
+def download_file(url: str, most_bytes: int) -> bytes:
     """A whole file. Raises `ValueError`."""
     try:
-        with urllib.request.build_opener(NoBody).open(url, timeout=10) as answer:
+        with urllib.request.build_opener(BodylessRedirectHandler).open(url, timeout=10) as answer:
             content: bytes = answer.read(most_bytes)
             promised_bytes = int(answer.headers.get("Content-Length") or len(content))
     except (OSError, ValueError, HTTPException) as error:
@@ -43,7 +49,7 @@ def whole_file(url: str, most_bytes: int) -> bytes:
     return content
 
 
-def save(path: str, content: bytes) -> None:
+def write_and_sync(path: str, content: bytes) -> None:
     """Write a file that a power cut does not take."""
     with Path(path).open("wb") as file:
         file.write(content)
@@ -51,9 +57,9 @@ def save(path: str, content: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def why_not_ours(release: Any, data: bytes, signature: bytes, namespace: str) -> str:
+def find_verification_error(release: Any, data: bytes, signature: bytes, namespace: str) -> str:
     """Why this release is not for this machine, or ""."""
-    save("release.tmp.sig", signature)
+    write_and_sync("release.tmp.sig", signature)
     words = ["ssh-keygen", "-Y", "verify", "-f", "allowed_signers", "-I", "operator"]
     words += ["-n", namespace, "-s", "release.tmp.sig"]
     ran = subprocess.run(words, input=data, stdout=2, timeout=10, check=False)
@@ -69,19 +75,21 @@ def why_not_ours(release: Any, data: bytes, signature: bytes, namespace: str) ->
     return ""
 
 
-def agent_of(site: str, namespace: str) -> bytes:
+def download_verified_agent(site: str, namespace: str) -> bytes:
     """The agent of the newest release. Raises `ValueError`, `OSError` and others."""
-    data = whole_file(f"{site}/release.json", RELEASE_BYTES)
+    data = download_file(f"{site}/release.json", MAX_RELEASE_DOWNLOAD_BYTES)
     try:
         release = json.loads(data)
         signature_url = f"{site}/releases/{int(release['generation'])}/release.json.sig"
         digest = release["files"]["loader.py"]["sha256"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ValueError(f"{site}/release.json: no release: {error}") from error
-    if why := why_not_ours(release, data, whole_file(signature_url, SIGNATURE_BYTES), namespace):
+    if why := find_verification_error(
+        release, data, download_file(signature_url, MAX_SIGNATURE_DOWNLOAD_BYTES), namespace
+    ):
         raise ValueError(f"{signature_url}: {why}")
     url = f"{site}/releases/{digest}/loader.py"
-    content = whole_file(url, AGENT_BYTES)
+    content = download_file(url, MAX_AGENT_DOWNLOAD_BYTES)
     if hashlib.sha256(content).hexdigest() != digest:
         raise ValueError(f"{url}: not what the release says it is")
     return content
@@ -92,9 +100,9 @@ def main() -> None:
     try:
         match sys.argv[1:]:
             case ["file", url, path]:
-                save(path, whole_file(url, FILE_BYTES))
+                write_and_sync(path, download_file(url, MAX_DOWNLOAD_BYTES))
             case ["agent", site, namespace, path]:
-                save(path, agent_of(site, namespace))
+                write_and_sync(path, download_verified_agent(site, namespace))
             case _:
                 sys.exit(__doc__)
     except (OSError, ValueError, KeyError, TypeError, subprocess.SubprocessError) as error:

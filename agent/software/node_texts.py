@@ -5,14 +5,14 @@ Those of units begin with `systemd/`.
 
 from pathlib import Path
 
-TOP_FOLDER = Path(__file__).resolve().parents[2]
-OWN_PROGRAMS = ("disk.py", "download.py", "port.py")
-NODE_TEXTS = {
+SOURCE_ROOT = Path(__file__).resolve().parents[2]
+STANDALONE_PROGRAMS = ("disk.py", "download.py", "port.py")
+EMBEDDED_FILES = {
     file.name: file.read_text(encoding="utf-8")
-    for file in sorted(TOP_FOLDER.glob("agent/*/*"))
-    if file.suffix in (".conf", ".html", ".sh") or file.name in OWN_PROGRAMS
+    for file in sorted(SOURCE_ROOT.glob("agent/*/*"))
+    if file.suffix in (".conf", ".html", ".sh") or file.name in STANDALONE_PROGRAMS
 }
-NODE_TEXTS |= {
+EMBEDDED_FILES |= {
     f"systemd/{file.name}": file.read_text(encoding="utf-8")
-    for file in sorted(TOP_FOLDER.glob("systemd/*"))
+    for file in sorted(SOURCE_ROOT.glob("systemd/*"))
 }

@@ -7,7 +7,7 @@ import sys
 TCP_REPAIR = 19  # of linux/tcp.h
 
 
-def bound(port: int) -> socket.socket:
+def bind_port(port: int) -> socket.socket:
     """A socket at this port, also if Apache has it already. Raises `OSError`."""
     family = socket.AF_INET6 if os.path.exists("/proc/net/if_inet6") else socket.AF_INET  # noqa: PTH110
     held = socket.socket(family)
@@ -24,5 +24,5 @@ def bound(port: int) -> socket.socket:
 if __name__ == "__main__":
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.connect(os.environ["NOTIFY_SOCKET"])
-        held = bound(int(sys.argv[1]))
+        held = bind_port(int(sys.argv[1]))
         socket.send_fds(systemd, [b"FDSTORE=1\nFDPOLL=0"], [held.fileno()])

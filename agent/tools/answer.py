@@ -4,18 +4,18 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 
-class Unanswered(Exception):  # noqa: N818 - silence is an observation, not a bug
+class RequestError(Exception):
     """There was no usable answer. The text says why."""
 
 
-class HungUp(Unanswered):
+class ConnectionClosedError(RequestError):
     """The server closed the connection first, as it may do with one that was kept open."""
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """An HTTP answer. Its body is cut at the limit of the request, and `whole` is False then."""
 
     status: int
     body: bytes
     headers: Mapping[str, str]
-    whole: bool
+    is_complete: bool

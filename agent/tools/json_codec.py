@@ -19,8 +19,8 @@ from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin
 
-from agent import BadInput
-from agent.tools.files import read_mark
+from agent import ConfigError
+from agent.tools.files import read_optional_text
 
 RecordClass = TypeVar("RecordClass", bound=type)
 
@@ -229,7 +229,7 @@ def _matches_type(annotation: Any, value: Any) -> bool:
 def read_json(path: Path, annotation: Any = Any) -> Any:
     """Read a JSON file as the given type. Return None if it is missing or invalid."""
     with contextlib.suppress(ValueError, KeyError, TypeError):
-        return from_json(annotation, json.loads(read_mark(path) or ""))
+        return from_json(annotation, json.loads(read_optional_text(path) or ""))
     return None
 
 
@@ -240,10 +240,10 @@ def parse_json(text: str | bytes, path: str) -> Any:
         keys = [key for key, _ in pairs]
         if len(set(keys)) != len(keys):
             duplicate = next(key for key in keys if keys.count(key) > 1)
-            raise BadInput(f"{path}: {duplicate!r} is there twice: each name once.")
+            raise ConfigError(f"{path}: {duplicate!r} is there twice: each name once.")
         return dict(pairs)
 
     try:
         return json.loads(text, object_pairs_hook=reject_duplicates)
     except (ValueError, RecursionError) as error:
-        raise BadInput(f"{path}: not JSON: {error}.") from error
+        raise ConfigError(f"{path}: not JSON: {error}.") from error

@@ -11,32 +11,32 @@ class Reason(str):
     one has a code of its own, and this one as its `cause`. docs/monitoring.md lists all codes.
     """
 
-    facts: dict[str, Any]
+    fields: dict[str, Any]
 
     def __new__(cls, code: str, sentence: str, cause: str = "", **parts: str) -> "Reason":
         """Parts that are empty are left out."""
         reason = super().__new__(cls, sentence)
-        facts = {"code": code, **parts, "cause": facts_of(cause)}
-        reason.facts = {name: fact for name, fact in facts.items() if fact}
+        facts = {"code": code, **parts, "cause": get_reason_fields(cause)}
+        reason.fields = {name: fact for name, fact in facts.items() if fact}
         return reason
 
     def __add__(self, more: str, /) -> "Reason":
         """The same reason, with more words at its end."""
         longer = Reason("", f"{self}{more}")
-        longer.facts = self.facts
+        longer.fields = self.fields
         return longer
 
 
-def facts_of(why: str) -> dict[str, Any]:
+def get_reason_fields(why: str) -> dict[str, Any]:
     """The code and the parts of a reason, as JSON has them. A mere string has none."""
-    return why.facts if isinstance(why, Reason) else {}
+    return why.fields if isinstance(why, Reason) else {}
 
 
-def codes_in(said: Mapping[str, Any]) -> dict[str, Any]:
+def collect_reason_fields(said: Mapping[str, Any]) -> dict[str, Any]:
     """The codes and parts of all reasons in what this node says, by their names there."""
-    return {name: why.facts for name, why in said.items() if isinstance(why, Reason)}
+    return {name: why.fields for name, why in said.items() if isinstance(why, Reason)}
 
 
-def reason_code(why: str) -> str:
+def get_reason_code(why: str) -> str:
     """The code of a reason, or ""."""
-    return str(facts_of(why).get("code", ""))
+    return str(get_reason_fields(why).get("code", ""))

@@ -10,13 +10,13 @@ from azure.core.exceptions import AzureError, DecodeError
 from azure.core.pipeline import PipelineRequest, PipelineResponse
 from azure.core.pipeline.policies import SansIOHTTPPolicy
 
-from deploy.azure.words import one_line
+from deploy.azure.words import collapse_whitespace
 
-FIRST_WORDS = 80
+MAX_EXCERPT_LENGTH = 80
 """How much of a foreign answer is told: enough to know whose page it is."""
 
 
-class OfAzure(SansIOHTTPPolicy[Any, Any]):
+class ResponseCheckPolicy(SansIOHTTPPolicy[Any, Any]):
     """Refuses a body that the resource manager would not send: its bodies are objects."""
 
     def on_response(
@@ -29,13 +29,13 @@ class OfAzure(SansIOHTTPPolicy[Any, Any]):
             return
         data = answer.read()
         versions = answer.status_code == 200 and "/versions?" in request.http_request.url  # a list
-        if data and not is_json(data, list if versions else dict):
+        if data and not is_json_of_type(data, list if versions else dict):
             kind = answer.headers.get("Content-Type", "no content type")
-            words = data[: 4 * FIRST_WORDS].decode(errors="replace")
-            raise not_azure(request.http_request.url, f"{kind}: {words}")
+            words = data[: 4 * MAX_EXCERPT_LENGTH].decode(errors="replace")
+            raise make_unexpected_response_error(request.http_request.url, f"{kind}: {words}")
 
 
-def is_json(data: bytes, kind: type) -> bool:
+def is_json_of_type(data: bytes, kind: type) -> bool:
     """Whether it is JSON of this kind."""
     try:
         return isinstance(json.loads(data), kind)
@@ -44,18 +44,18 @@ def is_json(data: bytes, kind: type) -> bool:
 
 
 @contextmanager
-def azures(url: str) -> Iterator[None]:
+def translate_decode_errors(url: str) -> Iterator[None]:
     """What the SDK or we stumble over in an answer becomes an `AzureError` that says whose."""
     try:
         yield
     except DecodeError as error:
-        raise not_azure(url, str(error.message)) from error
+        raise make_unexpected_response_error(url, str(error.message)) from error
     except (ValueError, AttributeError, TypeError, KeyError, RecursionError) as error:
-        raise not_azure(url, f"{type(error).__name__}: {error}") from error
+        raise make_unexpected_response_error(url, f"{type(error).__name__}: {error}") from error
 
 
-def not_azure(url: str, what: str) -> AzureError:
+def make_unexpected_response_error(url: str, what: str) -> AzureError:
     """The one sentence about it."""
-    excerpt = one_line(what)[:FIRST_WORDS]
+    excerpt = collapse_whitespace(what)[:MAX_EXCERPT_LENGTH]
     host = urlsplit(url).netloc or "the other side"
     return AzureError(f"{host} does not answer as Azure does ({excerpt}): a proxy?")

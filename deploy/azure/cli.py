@@ -9,15 +9,15 @@ from typing import Any
 import click
 from rich.console import Console
 
-from deploy import Refusal
-from deploy.azure.az import subscription_of_az
-from deploy.azure.state import state_of_cluster
-from deploy.cluster.options import Command, path, settings_options
-from deploy.cluster.settings import Settings, settings_of
-from deploy.installed import to_install
+from deploy import CommandError
+from deploy.azure.az import get_default_subscription
+from deploy.azure.state import get_state_dir
+from deploy.cluster.options import CommandT, all_setting_options, parse_path
+from deploy.cluster.settings import Settings, load_settings
+from deploy.installed import format_install_hint
 
 
-def place_options(command: Command) -> Command:
+def azure_target_options(command: CommandT) -> CommandT:
     """Give a verb the options that say which Azure, and whose subscription."""
     for option in (
         click.option("--authority", help="Sign-in endpoint of another cloud, as https://HOST."),
@@ -33,62 +33,70 @@ def place_options(command: Command) -> Command:
 
 
 @click.group("azure")
-def azure() -> None:
+def azure_command() -> None:
     """Create, compare and remove the cluster on Azure."""
 
 
-@azure.command("up")
-@settings_options
-@place_options
+@azure_command.command("up")
+@all_setting_options
+@azure_target_options
 @click.option("--adopt", is_flag=True, help="Take an empty resource group that is already there.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -> None:
     """Create the cluster, or apply changed settings."""
-    place, settings = place_and_settings(config, options)
-    azure_verbs().up(place, settings, plain_console(), adopt=adopt, yes=yes)
+    place, settings = resolve_target_and_settings(config, options)
+    import_azure_operations().deploy_cluster(
+        place, settings, create_plain_console(), adopt=adopt, yes=yes
+    )
 
 
-@azure.command("plan")
-@settings_options
-@place_options
+@azure_command.command("plan")
+@all_setting_options
+@azure_target_options
 @click.option("--adopt", is_flag=True, help="As for `azure up`.")
 def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
     """Print what `azure up` would do; exits 0 for nothing, else 3."""
-    place, settings = place_and_settings(config, options)
-    if azure_verbs().plan(place, settings, plain_console(), adopt=adopt):
+    place, settings = resolve_target_and_settings(config, options)
+    if import_azure_operations().preview_changes(
+        place, settings, create_plain_console(), adopt=adopt
+    ):
         click.get_current_context().exit(3)  # 2 is an error
 
 
-@azure.command("template")
-@settings_options
-@place_options
+@azure_command.command("template")
+@all_setting_options
+@azure_target_options
 def template_command(config: Path | None, **options: Any) -> None:
     """Print the cluster as an ARM template, for a pipeline."""
-    template, key_file = azure_verbs().template(*place_and_settings(config, options))
+    template, key_file = import_azure_operations().generate_template(
+        *resolve_target_and_settings(config, options)
+    )
     click.echo(json.dumps(template, indent=2))
     click.echo(f"template: its parameter clusterKey is the text of {key_file}.", err=True)
 
 
-@azure.command("down")
-@click.option("--config", type=path, help="File of settings, for the name.")
+@azure_command.command("down")
+@click.option("--config", type=parse_path, help="File of settings, for the name.")
 @click.option("--name", help="Name of the cluster and of its resource group.")
-@place_options
+@azure_target_options
 @click.option("--disk", is_flag=True, help="Also delete the disk with your service's data.")
 @click.option("--yes", is_flag=True, help="Do not ask for the name.")
 def down_command(
     config: Path | None, *, name: str | None, disk: bool, yes: bool, **options: Any
 ) -> None:
     """Delete the cluster, if nothing else is in its resource group."""
-    place, settings = place_and_settings(config, {"name": name, **options})
-    azure_verbs().down(place, settings.name, plain_console(), disk=disk, yes=yes)
+    place, settings = resolve_target_and_settings(config, {"name": name, **options})
+    import_azure_operations().delete_cluster(
+        place, settings.name, create_plain_console(), disk=disk, yes=yes
+    )
 
 
-def plain_console() -> Console:
+def create_plain_console() -> Console:
     """Azure's words as they are: no markup in them, and lines that a terminal wraps."""
     return Console(markup=False, highlight=False, soft_wrap=True)
 
 
-def azure_verbs() -> Any:
+def import_azure_operations() -> Any:
     """The module that needs Azure's packages, loaded only by the verbs that do.
 
     The SDK's thousands of classes live as long as the process does: keeping the garbage collector
@@ -98,28 +106,34 @@ def azure_verbs() -> Any:
     try:
         return importlib.import_module("deploy.azure.verbs")
     except ModuleNotFoundError as error:
-        raise Refusal(f"{error.name} is not installed: {to_install('azure')}.") from error
+        raise CommandError(
+            f"{error.name} is not installed: {format_install_hint('azure')}."
+        ) from error
     finally:
         gc.freeze()
         gc.enable()
 
 
-def place_and_settings(config: Path | None, options: dict[str, Any]) -> tuple[Any, Settings]:
+def resolve_target_and_settings(
+    config: Path | None, options: dict[str, Any]
+) -> tuple[Any, Settings]:
     """Which Azure, and the settings.
 
     A cluster that is there has its subscription in `endpoints.json`. That of `az` may have changed
     since, and would get a second cluster with the same key.
     """
-    azure_verbs()  # missing packages are told first
+    import_azure_operations()  # missing packages are told first
     subscription = options.pop("subscription")
     endpoint, authority = options.pop("arm_endpoint"), options.pop("authority")
     for option, url in (("--arm-endpoint", endpoint), ("--authority", authority)):
         if url and not url.startswith("https://"):
-            raise Refusal(f"{option} {url}: use an address that begins with https://.")
-    settings = settings_of(config, options)
+            raise CommandError(f"{option} {url}: use an address that begins with https://.")
+    settings = load_settings(config, options)
     if not subscription:
-        cluster = state_of_cluster(settings.name).last_endpoints()
-        subscription = cluster.get("subscription") or subscription_of_az()
-    from deploy.azure.cloud import Place  # noqa: PLC0415 - needs Azure's packages
+        cluster = get_state_dir(settings.name).read_endpoints_or_empty()
+        subscription = cluster.get("subscription") or get_default_subscription()
+    from deploy.azure.cloud import AzureTarget  # noqa: PLC0415 - needs Azure's packages
 
-    return Place(subscription, endpoint or Place.arm_endpoint, authority or None), settings
+    return AzureTarget(
+        subscription, endpoint or AzureTarget.arm_endpoint, authority or None
+    ), settings

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import pairwise
 
-from deploy.installed import program
+from deploy.installed import get_program_command
 
-TABLE = r"""
+HINT_TABLE = r"""
 insufficient_claims (?P<claims>\S+)
     Run `az logout`, then `az login --tenant {tenant} --claims-challenge {claims}`, and try again.
 AADSTS.* (?P<login>az login( --[a-z-]+ \S+)+)
@@ -66,35 +66,35 @@ PolicyViolation.* (?P<policy>/\S+/policyAssignments/[^ ,]+[^ ,.])
 `{...}` is a group of the pattern, or what the caller knows.
 """
 
-FOUND = re.findall(r"^(\S.*)\n((?: .*\n)+)", TABLE, re.MULTILINE)
-ROWS = [(pattern, " ".join(text.split())) for pattern, text in FOUND]
+RAW_HINT_ROWS = re.findall(r"^(\S.*)\n((?: .*\n)+)", HINT_TABLE, re.MULTILINE)
+ERROR_HINTS = [(pattern, " ".join(text.split())) for pattern, text in RAW_HINT_ROWS]
 
-GOES_ON = "Run `azure up` again: it goes on from here."
+RESUME_HINT = "Run `azure up` again: it goes on from here."
 
 
-def remedy(refusal: str, known: Mapping[str, str | Callable[[str], str]]) -> str:
+def find_error_hint(refusal: str, known: Mapping[str, str | Callable[[str], str]]) -> str:
     """What to do about a refusal, or an empty text."""
-    for pattern, text in ROWS:
+    for pattern, text in ERROR_HINTS:
         if found := re.search(pattern, refusal):
             every = {**known, **found.groupdict()}
             with suppress(KeyError):  # the row is about a cluster, and none is known here
                 parts = {name: every[name] for name in re.findall(r"{(\w+)}", text)}
                 filled = {n: p if isinstance(p, str) else p(refusal) for n, p in parts.items()}
-                return as_typed(text.format(**filled))
+                return expand_hint_commands(text.format(**filled))
     return ""
 
 
-def as_typed(text: str) -> str:
+def expand_hint_commands(text: str) -> str:
     """The text with our commands as this operator types them: with the options of now."""
 
     def whole(found: re.Match[str]) -> str:
         run, verb, options = found.groups()
-        return f"{run} `{program()} {shlex.join(words_now(verb))}{options}`"
+        return f"{run} `{get_program_command()} {shlex.join(build_rerun_argv(verb))}{options}`"
 
     return re.sub(r"([Rr]un) `azure (up|down)\b([^`]*)`", whole, text)
 
 
-def words_now(verb: str) -> list[str]:
+def build_rerun_argv(verb: str) -> list[str]:
     """What was typed, or of that what leads another verb to the same cluster."""
     now = sys.argv[1:]
     if now[:1] == ["azure"] and (verb == "down") == (now[1:2] == ["down"]):

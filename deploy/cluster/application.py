@@ -11,56 +11,58 @@ from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from deploy import Refusal
-from deploy.files import UTF16, expanded
+from deploy import CommandError
+from deploy.files import UTF16_BOMS, expand_user_path
 
-Setup = Mapping[str, bytes]
+SetupFiles = Mapping[str, bytes]
 """File name -> content."""
 
-SETUP_FOLDER = "/etc/bootstrap/setup"
-LIST = "setup.sha256"
+SETUP_DIR = "/etc/bootstrap/setup"
+CHECKSUM_FILE_NAME = "setup.sha256"
 """The file with their SHA-256, in the form of `sha256sum`."""
 
-NAME = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
-MOST_BYTES = 16 << 20  # agent/features/setup.sh reads no more of a file
-PROGRAMS = (b"#!", b"\x7fELF")
+FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
+MAX_SETUP_FILE_BYTES = 16 << 20  # agent/features/setup.sh reads no more of a file
+EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")
 
 
-def read_setup(paths: Iterable[str]) -> dict[str, bytes]:
+def read_setup_files(paths: Iterable[str]) -> dict[str, bytes]:
     """The files at these paths. Raises `Refusal` if a node could not have or run one."""
     setup: dict[str, bytes] = {}
     for text in paths:
-        path = expanded(text)
+        path = expand_user_path(text)
         try:
             with path.open("rb") as file:
-                content = file.read(MOST_BYTES + 1)
+                content = file.read(MAX_SETUP_FILE_BYTES + 1)
         except OSError as error:
-            raise Refusal(f"setup: {path}: {error.strerror}: name a file that is there.") from error
-        if not NAME.fullmatch(path.name) or path.name in setup:
-            raise Refusal(
+            raise CommandError(
+                f"setup: {path}: {error.strerror}: name a file that is there."
+            ) from error
+        if not FILE_NAME_PATTERN.fullmatch(path.name) or path.name in setup:
+            raise CommandError(
                 f"setup: {path}: use a name of letters, digits and the signs . _ - @ + ~, at most"
                 " 100, that begins with none of the last four, and each name once, whatever folder"
                 " it is in."
             )
-        if len(content) > MOST_BYTES:
-            raise Refusal(
-                f"setup: {path}: more than {MOST_BYTES >> 20} MB: let the first file fetch it."
+        if len(content) > MAX_SETUP_FILE_BYTES:
+            raise CommandError(
+                f"setup: {path}: more than {MAX_SETUP_FILE_BYTES >> 20} MB: let the first file fetch it."
             )
-        if fault := fault_of_script(content):
-            raise Refusal(
+        if fault := find_script_encoding_error(content):
+            raise CommandError(
                 f"setup: {path}: {fault}, and no node could run it: save it as UTF-8"
                 " without a byte-order mark, with Unix line ends (LF)."
             )
         setup[path.name] = content
     program = next(iter(setup), "")
-    if program and not setup[program].startswith(PROGRAMS):
-        raise Refusal(f"setup: {program}: it is run, so begin it with #!, as in #!/bin/sh.")
+    if program and not setup[program].startswith(EXECUTABLE_PREFIXES):
+        raise CommandError(f"setup: {program}: it is run, so begin it with #!, as in #!/bin/sh.")
     return setup
 
 
-def fault_of_script(content: bytes) -> str:
+def find_script_encoding_error(content: bytes) -> str:
     """Why no shell can run this script, or "" if there is no such fault."""
-    if content.startswith(UTF16):
+    if content.startswith(UTF16_BOMS):
         return "it is UTF-16"
     if content.startswith(codecs.BOM_UTF8 + b"#!"):
         return "it begins with a byte-order mark"
@@ -68,31 +70,31 @@ def fault_of_script(content: bytes) -> str:
     return "it has Windows line ends" if first.startswith(b"#!") and b"\r" in first else ""
 
 
-def digests(setup: Setup) -> str:
+def format_checksums(setup: SetupFiles) -> str:
     """The text of `setup.sha256`."""
     return "".join(f"{sha256(data).hexdigest()}  {name}\n" for name, data in setup.items())
 
 
-def web_names(setup: Setup) -> dict[str, bytes]:
+def map_setup_files_to_site_paths(setup: SetupFiles) -> dict[str, bytes]:
     """The files by their names on the web site. These contain the SHA-256, so they never change."""
     return {
         f"bootstrap/setup/{sha256(data).hexdigest()}/{name}": data for name, data in setup.items()
     }
 
 
-def setup_files(setup: Setup) -> list[dict[str, Any]]:
+def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
     """The files as cloud-init writes them, https://cloudinit.readthedocs.io/en/latest/reference/modules.html#write-files."""
     return [
         {
-            "path": f"{SETUP_FOLDER}/{name}",
-            **text_or_base64(data),
-            "permissions": "0755" if data.startswith(PROGRAMS) else "0644",
+            "path": f"{SETUP_DIR}/{name}",
+            **encode_file_content(data),
+            "permissions": "0755" if data.startswith(EXECUTABLE_PREFIXES) else "0644",
         }
         for name, data in setup.items()
     ]
 
 
-def text_or_base64(data: bytes) -> dict[str, Any]:
+def encode_file_content(data: bytes) -> dict[str, Any]:
     """The content as text if it is that: YAML has no other bytes."""
     try:
         return {"content": data.decode()}

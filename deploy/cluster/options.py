@@ -6,40 +6,40 @@ from typing import Any, TypeVar
 
 import click
 
-from deploy.cluster.settings import ROWS, SETTINGS_FILE, text_of
-from deploy.files import expanded
+from deploy.cluster.settings import SETTING_FIELDS, SETTINGS_FILE, format_setting_value
+from deploy.files import expand_user_path
 
-Command = TypeVar("Command", bound=Callable[..., Any])
+CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 
-def path(given: str | Path) -> Path:
+def parse_path(given: str | Path) -> Path:
     """The type of an option that names a file. No shell expands the `~` of `--to=~/site`."""
-    return expanded(str(given))
+    return expand_user_path(str(given))
 
 
-def settings_options(command: Command) -> Command:
+def all_setting_options(command: CommandT) -> CommandT:
     """Give a verb `--config` and an option for every setting."""
     return click.option(
         "--config",
-        type=path,
+        type=parse_path,
         help=f"File of settings.  [{SETTINGS_FILE}, if it is there]",
-    )(setting_options(*ROWS)(command))
+    )(setting_options(*SETTING_FIELDS)(command))
 
 
-def setting_options(*names: str) -> Callable[[Command], Command]:
+def setting_options(*names: str) -> Callable[[CommandT], CommandT]:
     """Give a verb the options of these settings."""
 
-    def with_options(command: Command) -> Command:
+    def with_options(command: CommandT) -> CommandT:
         for name in reversed(names):
-            command = option(name)(command)
+            command = make_setting_option(name)(command)
         return command
 
     return with_options
 
 
-def option(name: str) -> Callable[[Command], Command]:
+def make_setting_option(name: str) -> Callable[[CommandT], CommandT]:
     """The option of a setting. Without it the verb gets None or ()."""
-    row, default = ROWS[name], text_of(ROWS[name].default)
+    row, default = SETTING_FIELDS[name], format_setting_value(SETTING_FIELDS[name].default)
     is_list, allowed = isinstance(row.default, tuple), row.metadata["allowed"]
     bounds = f"{allowed[0]}-{allowed[-1]}" if isinstance(allowed, range) else None
     about = row.metadata["about"] + " Repeat it for more." * is_list

@@ -2,39 +2,39 @@
 
 from pathlib import Path
 
-from deploy.cluster.application import SETUP_FOLDER, Setup
-from deploy.lab import COLLECTOR
-from deploy.lab.collector import PORT
+from deploy.cluster.application import SETUP_DIR, SetupFiles
+from deploy.lab import COLLECTOR_IP
+from deploy.lab.collector import COLLECTOR_PORT
 
-UNIT = "demo.service"
-WRITER = Path(__file__).with_name("writer.py")
+DEMO_UNIT_NAME = "demo.service"
+WRITER_PATH = Path(__file__).with_name("writer.py")
 
-SETUP = f"""\
+SETUP_SCRIPT = f"""\
 #!/bin/sh
 set -e
-install -m 644 {UNIT} /etc/systemd/system/
+install -m 644 {DEMO_UNIT_NAME} /etc/systemd/system/
 systemctl daemon-reload
-systemctl enable {UNIT}
+systemctl enable {DEMO_UNIT_NAME}
 """
 
-JOINED = f"""\
+DEMO_UNIT_TEXT = f"""\
 [Unit]
 Description=Writes who runs it to the lab's collector, ten times a second
 PartOf=active.target
 
 [Service]
 Type=notify
-ExecStart=/usr/bin/python3 {SETUP_FOLDER}/{WRITER.name} {COLLECTOR} {PORT}
+ExecStart=/usr/bin/python3 {SETUP_DIR}/{WRITER_PATH.name} {COLLECTOR_IP} {COLLECTOR_PORT}
 
 [Install]
 WantedBy=active.target
 """
 
 
-def application() -> Setup:
+def build_setup_files() -> SetupFiles:
     """What each node gets, and runs once."""
     return {
-        "setup.sh": SETUP.encode(),
-        UNIT: JOINED.encode(),
-        WRITER.name: WRITER.read_bytes(),
+        "setup.sh": SETUP_SCRIPT.encode(),
+        DEMO_UNIT_NAME: DEMO_UNIT_TEXT.encode(),
+        WRITER_PATH.name: WRITER_PATH.read_bytes(),
     }

@@ -18,7 +18,7 @@ INTERVAL_SECONDS = 0.1
 TIMEOUT_SECONDS = 1.0
 
 
-def connected(host: str, port: int) -> socket.socket:
+def connect_to_collector(host: str, port: int) -> socket.socket:
     """A connection that sends nothing more once it is closed, as it is when this is killed."""
     link = socket.create_connection((host, port), timeout=TIMEOUT_SECONDS)
     # Else the kernel sends the last lines again for minutes, and after a power-on in the lab.
@@ -27,7 +27,7 @@ def connected(host: str, port: int) -> socket.socket:
     return link
 
 
-def write(link: socket.socket, line: str) -> None:
+def send_line(link: socket.socket, line: str) -> None:
     """Write one line; raises `OSError` where it is not taken."""
     link.sendall(f"{line}\n".encode())
     answer = link.recv(200).decode().strip()
@@ -35,7 +35,7 @@ def write(link: socket.socket, line: str) -> None:
         raise OSError(answer or "the collector hung up")
 
 
-def tell_ready() -> None:
+def notify_ready() -> None:
     """Tell systemd that this has started, which may be said again: sd_notify(3)."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link:
@@ -49,10 +49,10 @@ def main(host: str, port: int) -> None:
     link, trouble = None, "it has just begun"
     for sequence in itertools.count(1):
         try:
-            link = link or connected(host, port)
-            write(link, f"{node} {sequence} {time.time():.3f} {term}")
+            link = link or connect_to_collector(host, port)
+            send_line(link, f"{node} {sequence} {time.time():.3f} {term}")
             if trouble:
-                tell_ready()
+                notify_ready()
             trouble = ""
         except OSError as error:
             if str(error) != trouble:

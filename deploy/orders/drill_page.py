@@ -6,56 +6,58 @@ from html import escape
 from typing import Annotated, Any
 
 from agent.tools.json_codec import to_json
-from deploy.orders.sampler import Gap
+from deploy.orders.sampler import AvailabilityGap
 
 
 @dataclass(frozen=True)
-class Move:
+class DrillMove:
     """What one move of the role cost. `clients_seconds` is None if nobody knows."""
 
-    what: Annotated[str, "what"]
-    active: Annotated[str, "active"]  # who was active after it
-    last_answer: Annotated[str, "last_answer"]
-    next_answer: Annotated[str, "next_answer"]
-    clients_seconds: Annotated[float | None, "clients_seconds"]  # the longest of `clients`
+    description: Annotated[str, "what"]
+    active_node: Annotated[str, "active"]  # who was active after it
+    last_response_at: Annotated[str, "last_answer"]
+    next_response_at: Annotated[str, "next_answer"]
+    client_outage_seconds: Annotated[float | None, "clients_seconds"]  # the longest of `clients`
     # each time in which questions to the load balancer failed
-    clients: Annotated[list[Gap], "clients"]
-    nodes_seconds: Annotated[float, "nodes_seconds"]  # no node was active for so long
-    holders: Annotated[list[tuple[str, str]], "holders"]  # who was active in turn, and since when
+    client_gaps: Annotated[list[AvailabilityGap], "clients"]
+    no_active_seconds: Annotated[float, "nodes_seconds"]  # no node was active for so long
+    active_nodes: Annotated[
+        list[tuple[str, str]], "holders"
+    ]  # who was active in turn, and since when
 
     @property
-    def unasked(self) -> str:
+    def anomaly(self) -> str:
         """What the role did, if that was not one move."""
-        path = " to ".join(name for name, _ in self.holders) or "nobody"
-        if len(self.holders) == 2:
+        path = " to ".join(name for name, _ in self.active_nodes) or "nobody"
+        if len(self.active_nodes) == 2:
             return ""
-        if len(self.holders) < 2:
-            return f"{self.what}: the role did not move from {path}."
-        times = ", ".join(at[11:-1] for _, at in self.holders[1:])
-        return f"{self.what}: the role moved from {path} (at {times}), and not once."
+        if len(self.active_nodes) < 2:
+            return f"{self.description}: the role did not move from {path}."
+        times = ", ".join(at[11:-1] for _, at in self.active_nodes[1:])
+        return f"{self.description}: the role moved from {path} (at {times}), and not once."
 
 
 @dataclass(frozen=True)
-class Report:
+class DrillReport:
     """A drill, with the promised limits."""
 
     cluster: Annotated[str, "cluster"]
-    began: Annotated[str, "began"]
-    ended: Annotated[str, "ended"]
+    started_at: Annotated[str, "began"]
+    ended_at: Annotated[str, "ended"]
     signed_by: Annotated[str, "signed_by"]
     version: Annotated[str, "version"]
-    moves: Annotated[list[Move], "moves"]
-    clients_limit_seconds: Annotated[float, "clients_limit_seconds"]
-    nodes_limit_seconds: Annotated[float, "nodes_limit_seconds"]
-    answers_of_two: Annotated[int, "answers_of_two"]
+    moves: Annotated[list[DrillMove], "moves"]
+    client_outage_limit_seconds: Annotated[float, "clients_limit_seconds"]
+    no_active_limit_seconds: Annotated[float, "nodes_limit_seconds"]
+    dual_active_responses: Annotated[int, "answers_of_two"]
     load_balancer: Annotated[str, "load_balancer"]  # where clients were asked for
-    questions: Annotated[int, "questions"]
-    is_as_before: Annotated[bool, "is_as_before"]
+    request_count: Annotated[int, "questions"]
+    is_restored: Annotated[bool, "is_as_before"]
     # who was there, in seconds since it began
-    answered: Annotated[dict[str, list[tuple[float, float]]], "answered"]
+    served_intervals: Annotated[dict[str, list[tuple[float, float]]], "answered"]
 
     @property
-    def unmeasured(self) -> str:
+    def measurement_caveat(self) -> str:
         """What nobody knows of clients, "" if they get the cluster's own pages."""
         if self.load_balancer.startswith("http:"):
             return ""
@@ -65,59 +67,59 @@ class Report:
         return f"Port {port} was asked for connections alone: its answers were not measured."
 
     @property
-    def is_passed(self) -> bool:
+    def has_passed(self) -> bool:
         """Whether it was as promised."""
         are_kept = all(
-            (move.clients_seconds or 0.0) <= self.clients_limit_seconds
-            and move.nodes_seconds <= self.nodes_limit_seconds
-            and not move.unasked
+            (move.client_outage_seconds or 0.0) <= self.client_outage_limit_seconds
+            and move.no_active_seconds <= self.no_active_limit_seconds
+            and not move.anomaly
             for move in self.moves
         )
-        return self.is_as_before and not self.answers_of_two and are_kept
+        return self.is_restored and not self.dual_active_responses and are_kept
 
     def as_json(self) -> dict[str, Any]:
         """Return what `drill --json` prints."""
-        return {**to_json(self), "is_passed": self.is_passed}
+        return {**to_json(self), "is_passed": self.has_passed}
 
 
-def lines_of(report: Report) -> Iterator[str]:
+def format_report_lines(report: DrillReport) -> Iterator[str]:
     """The same for a terminal."""
     for move in report.moves:
-        limit = f"(promised: {report.clients_limit_seconds:g} s)"
-        clients = "".join(f"clients: {failed_in_words(gap)} {limit}, " for gap in move.clients)
-        clients = clients or "clients noticed nothing, " * (move.clients_seconds is not None)
-        nodes = f"no node answered for {move.nodes_seconds:.1f} s"
-        yield f"{move.what}: {clients}{nodes} (promised: {report.nodes_limit_seconds:g} s)."
-    yield from unasked(report)
-    if report.unmeasured:
-        yield report.unmeasured
-    yield two_in_words(report)
-    yield end_in_words(report)
+        limit = f"(promised: {report.client_outage_limit_seconds:g} s)"
+        clients = "".join(f"clients: {format_gap(gap)} {limit}, " for gap in move.client_gaps)
+        clients = clients or "clients noticed nothing, " * (move.client_outage_seconds is not None)
+        nodes = f"no node answered for {move.no_active_seconds:.1f} s"
+        yield f"{move.description}: {clients}{nodes} (promised: {report.no_active_limit_seconds:g} s)."
+    yield from list_anomalies(report)
+    if report.measurement_caveat:
+        yield report.measurement_caveat
+    yield format_dual_active_result(report)
+    yield format_final_state(report)
 
 
-def failed_in_words(gap: Gap) -> str:
+def format_gap(gap: AvailabilityGap) -> str:
     """What clients noticed once."""
-    return f"{gap.failed} of {gap.asked} tries failed within {gap.seconds:.1f} s"
+    return f"{gap.failed_requests} of {gap.total_requests} tries failed within {gap.seconds:.1f} s"
 
 
-def unasked(report: Report) -> list[str]:
+def list_anomalies(report: DrillReport) -> list[str]:
     """A sentence for each move after which the role did not stay."""
-    return [move.unasked for move in report.moves if move.unasked]
+    return [move.anomaly for move in report.moves if move.anomaly]
 
 
-def two_in_words(report: Report) -> str:
+def format_dual_active_result(report: DrillReport) -> str:
     """Whether two nodes were active."""
-    count = report.answers_of_two
+    count = report.dual_active_responses
     return f"Two nodes answered at once, {count} times." if count else "Two nodes never answered."
 
 
-def end_in_words(report: Report) -> str:
+def format_final_state(report: DrillReport) -> str:
     """How the cluster was left."""
-    state = "as it was" if report.is_as_before else "NOT as it was: see `status`"
+    state = "as it was" if report.is_restored else "NOT as it was: see `status`"
     return f"The cluster is {state}."
 
 
-STYLE = """
+REPORT_CSS = """
 @page { size: A4; margin: 18mm }
 body { font: 11pt/1.45 system-ui, sans-serif; color: #111; max-width: 175mm; margin: 2em auto }
 h1 { font-size: 18pt; margin: 0 0 .2em }
@@ -133,52 +135,56 @@ rect { print-color-adjust: exact; -webkit-print-color-adjust: exact }
 """
 
 
-def page(report: Report) -> str:
+def render_report_html(report: DrillReport) -> str:
     """The page."""
-    verdict, style = ("As promised", "kept") if report.is_passed else ("Not as promised", "broken")
-    verdict += report.unmeasured and f". {report.unmeasured}"
+    verdict, style = ("As promised", "kept") if report.has_passed else ("Not as promised", "broken")
+    verdict += report.measurement_caveat and f". {report.measurement_caveat}"
     facts = {
         "Cluster": report.cluster,
-        "Time": f"{report.began} to {report.ended}",
+        "Time": f"{report.started_at} to {report.ended_at}",
         "Ordered with the key of": report.signed_by,
-        "Two nodes active at once": two_in_words(report),
-        "Moves that nobody asked for": " ".join(unasked(report)) or "None.",
-        "Afterwards": end_in_words(report),
-        "Measured by": f"{report.questions} questions, at least ten a second to"
+        "Two nodes active at once": format_dual_active_result(report),
+        "Moves that nobody asked for": " ".join(list_anomalies(report)) or "None.",
+        "Afterwards": format_final_state(report),
+        "Measured by": f"{report.request_count} questions, at least ten a second to"
         f" {report.load_balancer} and to each node; active-passive {report.version}",
     }
     title = f"Failover drill of {escape(report.cluster)}"
     rows = "".join(f"<tr><th>{name}<td>{escape(text)}" for name, text in facts.items())
     return (
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>'
-        f"<style>{STYLE}</style><h1>{title}</h1>"
-        f'<p class="verdict {style}">{verdict}</p>{moves_table(report)}{timeline(report)}'
+        f"<style>{REPORT_CSS}</style><h1>{title}</h1>"
+        f'<p class="verdict {style}">{verdict}</p>{render_moves_table(report)}{render_timeline_svg(report)}'
         f"<table>{rows}</table></html>\n"
     )
 
 
-def moves_table(report: Report) -> str:
+def render_moves_table(report: DrillReport) -> str:
     """What each move cost, and the limit beside it."""
     heads = ("move", "then active", "what clients noticed", "promised", "no node active")
     text = "<table><tr>" + "".join(f"<th>{h}" for h in (*heads, "promised"))
     for move in report.moves:
-        times = (f"{gap.last_answer[11:-1]}: {failed_in_words(gap)}" for gap in move.clients)
-        unnoticed = "not measured" if move.clients_seconds is None else "nothing"
+        times = (f"{gap.last_response_at[11:-1]}: {format_gap(gap)}" for gap in move.client_gaps)
+        unnoticed = "not measured" if move.client_outage_seconds is None else "nothing"
         clients = "<br>".join(times) or unnoticed
-        text += f"<tr><td>{escape(move.what)}<td>{escape(move.active)}<td>{clients}"
-        limits = report.clients_limit_seconds, move.nodes_seconds, report.nodes_limit_seconds
+        text += f"<tr><td>{escape(move.description)}<td>{escape(move.active_node)}<td>{clients}"
+        limits = (
+            report.client_outage_limit_seconds,
+            move.no_active_seconds,
+            report.no_active_limit_seconds,
+        )
         text += "".join(f'<td class="number">{seconds:.1f} s' for seconds in limits)
     return f"{text}</table>"
 
 
-def timeline(report: Report) -> str:
+def render_timeline_svg(report: DrillReport) -> str:
     """Who answered when: a row for the load balancer, and for each node."""
     left, width, row = 95, 600, 22
-    spans = [span for own in report.answered.values() for span in own]
+    spans = [span for own in report.served_intervals.values() for span in own]
     scale = width / max((end for _, end in spans), default=1.0)
-    height = row * (len(report.answered) + 1)
+    height = row * (len(report.served_intervals) + 1)
     text = f'<svg viewBox="0 0 {left + width + 5} {height}" role="img" aria-label="Who answered">'
-    for number, (target, own) in enumerate(report.answered.items()):
+    for number, (target, own) in enumerate(report.served_intervals.items()):
         top = number * row
         text += f'<text x="0" y="{top + 15}">{escape(target)}</text>'
         text += f'<rect x="{left}" y="{top + 3}" width="{width}" height="16" fill="#eee"/>'

@@ -7,30 +7,30 @@ from http.client import HTTPConnection, HTTPException
 from threading import Event, Thread
 from urllib.parse import urlsplit
 
-from deploy.watch.ask import TIMEOUT_SECONDS, UNREADABLE, get, object_in
+from deploy.watch.ask import FETCH_TIMEOUT_SECONDS, PARSE_ERRORS, fetch_url, parse_json_object
 
-PAGE = "/status.json"
-NOBODY = "nobody"
+STATUS_PATH = "/status.json"
+NO_RESPONDER = "nobody"
 
 
-def who(balancer: str) -> str:
+def fetch_responding_node(balancer: str) -> str:
     """Who answers on a new connection; or what came instead."""
-    answer = get(f"{balancer.rstrip('/')}{PAGE}")
-    if answer.code != 200:
-        return answer.words
-    with suppress(*UNREADABLE):
-        return str(object_in(answer.body)["node"])
+    answer = fetch_url(f"{balancer.rstrip('/')}{STATUS_PATH}")
+    if answer.status_code != 200:
+        return answer.description
+    with suppress(*PARSE_ERRORS):
+        return str(parse_json_object(answer.body)["node"])
     return "no page of a node"
 
 
 @contextmanager
-def asking(ask: Callable[[], str], every_seconds: float) -> Iterator[list[str]]:
+def poll_in_background(ask: Callable[[], str], interval_seconds: float) -> Iterator[list[str]]:
     """Ask again and again until the block ends; what came, in order."""
     came: list[str] = []
     ends = Event()
 
     def run() -> None:
-        while not ends.wait(every_seconds):
+        while not ends.wait(interval_seconds):
             came.append(ask())
 
     thread = Thread(target=run, daemon=True)
@@ -43,20 +43,20 @@ def asking(ask: Callable[[], str], every_seconds: float) -> Iterator[list[str]]:
 
 
 @contextmanager
-def on_one_connection(balancer: str) -> Iterator[list[str]]:
+def poll_on_persistent_connection(balancer: str) -> Iterator[list[str]]:
     """Who answers on a connection that stays open until the block ends."""
     parts = urlsplit(balancer)
-    with closing(HTTPConnection(parts.netloc, timeout=5 * TIMEOUT_SECONDS)) as connection:
+    with closing(HTTPConnection(parts.netloc, timeout=5 * FETCH_TIMEOUT_SECONDS)) as connection:
         connection.connect()
         connection.auto_open = 0  # no new one in its place
 
         def ask() -> str:
-            with suppress(OSError, HTTPException, *UNREADABLE):
-                connection.request("GET", PAGE)
+            with suppress(OSError, HTTPException, *PARSE_ERRORS):
+                connection.request("GET", STATUS_PATH)
                 return str(json.loads(connection.getresponse().read())["node"])
             connection.close()
-            return NOBODY
+            return NO_RESPONDER
 
         # Apache closes a connection that rests for 5 s, or has asked 100 times.
-        with asking(ask, every_seconds=2) as came:
+        with poll_in_background(ask, interval_seconds=2) as came:
             yield came

@@ -6,15 +6,17 @@ from typing import Any
 
 import click
 
-from deploy.azure.cli import place_and_settings, place_options, plain_console
-from deploy.cluster.options import path, setting_options
+from deploy.azure.cli import azure_target_options, create_plain_console, resolve_target_and_settings
+from deploy.cluster.options import parse_path, setting_options
 
 
 @click.command("prove")
-@click.option("--config", type=path, help="For region, size, image, tags and ssh_from.")
+@click.option("--config", type=parse_path, help="For region, size, image, tags and ssh_from.")
 @setting_options("region", "size")
-@place_options
-@click.option("--page", "file", type=path, help="Where the page goes.  [prove-TIME.html, here]")
+@azure_target_options
+@click.option(
+    "--page", "file", type=parse_path, help="Where the page goes.  [prove-TIME.html, here]"
+)
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def prove_command(config: Path | None, file: Path | None, *, yes: bool, **options: Any) -> None:
     """Check with a test cluster that Azure does what is expected.
@@ -23,9 +25,9 @@ def prove_command(config: Path | None, file: Path | None, *, yes: bool, **option
 
     Exit code 0: all is as expected; 1: not so; 2: error.
     """
-    place, settings = place_and_settings(config, options)
-    from deploy.prove.run import prove  # noqa: PLC0415 - needs Azure's packages
+    place, settings = resolve_target_and_settings(config, options)
+    from deploy.prove.run import run_acceptance_test  # noqa: PLC0415 - needs Azure's packages
 
     file = file or Path(f"prove-{time.strftime('%Y-%m-%dT%H%MZ', time.gmtime())}.html")
-    if not prove(place, settings, plain_console(), file, yes=yes):
+    if not run_acceptance_test(place, settings, create_plain_console(), file, yes=yes):
         click.get_current_context().exit(1)

@@ -18,73 +18,73 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from deploy import PROJECT, Refusal
-from deploy.files import expanded, text_in, write_whole
+from deploy import PROJECT_NAME, CommandError
+from deploy.files import expand_user_path, read_text_file, write_atomically
 
-PRINCIPAL = "operator"
-SIGNING_SECONDS = 120.0
+SIGNER_PRINCIPAL = "operator"
+SIGNING_TIMEOUT_SECONDS = 120.0
 """Somebody types a passphrase, or touches a security key."""
 
-KEYGEN_SECONDS = 30.0
-SEAL_BYTES = 32
+TOOL_TIMEOUT_SECONDS = 30.0
+ENCRYPTION_OVERHEAD_BYTES = 32
 """How much longer data gets if it is encrypted, at most: by the salt and a whole block."""
 
-USUAL_KEYS = ("~/.ssh/id_ed25519.pub", "~/.ssh/id_ecdsa.pub", "~/.ssh/id_rsa.pub")
-MACHINE_KEYS = ("~/.ssh/id_ed25519.pub", "~/.ssh/id_rsa.pub")
-RSA_BITS = 2048
+DEFAULT_SIGNING_KEYS = ("~/.ssh/id_ed25519.pub", "~/.ssh/id_ecdsa.pub", "~/.ssh/id_rsa.pub")
+DEFAULT_LOGIN_KEYS = ("~/.ssh/id_ed25519.pub", "~/.ssh/id_rsa.pub")
+MIN_RSA_BITS = 2048
 """Azure takes no shorter ones, and Ed25519 beside them:
 https://learn.microsoft.com/azure/virtual-machines/linux/create-ssh-keys-detailed."""
 
-OWN_KEY = "operator_key"
+GENERATED_KEY_NAME = "operator_key"
 """In the state folder of a lab: its own key, so that nobody has to make one."""
 
-NO_KEY = (
+INVALID_PUBLIC_KEY_MESSAGE = (
     "not a public SSH key: use one line like `ssh-ed25519 AAAA...`, the whole .pub beside a"
     " private key"
 )
-PUBLIC_KEY = re.compile(r"(?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+={0,2})(?: (?P<comment>.*))?")
-SIGNER = re.compile(
-    rf'{PRINCIPAL} namespaces="{PROJECT}" (?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+=*)( [\x20-\x7e]*)?'
+PUBLIC_KEY_PATTERN = re.compile(r"(?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+={0,2})(?: (?P<comment>.*))?")
+SIGNER_LINE_PATTERN = re.compile(
+    rf'{SIGNER_PRINCIPAL} namespaces="{PROJECT_NAME}" (?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+=*)( [\x20-\x7e]*)?'
 )
 
 
 # ---- Keys
 
 
-def operators_key(given: str, folder: Path | None = None) -> Path:
+def find_signing_key(given: str, folder: Path | None = None) -> Path:
     """The file of the operator's key: the one given, a lab's own, or the first of `USUAL_KEYS`."""
-    own = folder / OWN_KEY if folder else None
+    own = folder / GENERATED_KEY_NAME if folder else None
     if not given and own and own.is_file():
         return own
     option = "signing_key in cluster.toml, for an order also with --key"
-    return first_file("operator's key", given, USUAL_KEYS, option)
+    return find_key_file("operator's key", given, DEFAULT_SIGNING_KEYS, option)
 
 
-def machines_key(given: str) -> str:
+def read_login_key(given: str) -> str:
     """The public key that logs in to machines; raises `Refusal` for one that Azure would refuse."""
-    path = first_file("SSH public key", given, MACHINE_KEYS, "ssh_key in cluster.toml")
-    key = public_text(path)
-    bits, *_, kind = fingerprint(key, path).split()
-    if kind != "(ED25519)" and (kind != "(RSA)" or int(bits) < RSA_BITS):
-        raise Refusal(
+    path = find_key_file("SSH public key", given, DEFAULT_LOGIN_KEYS, "ssh_key in cluster.toml")
+    key = parse_public_key_file(path)
+    bits, *_, kind = compute_fingerprint(key, path).split()
+    if kind != "(ED25519)" and (kind != "(RSA)" or int(bits) < MIN_RSA_BITS):
+        raise CommandError(
             f"SSH public key {path}: Azure would refuse {kind[1:-1]} of {bits} bits: use one line"
-            f" of ssh-ed25519 or ssh-rsa, that of {RSA_BITS} bits or more."
+            f" of ssh-ed25519 or ssh-rsa, that of {MIN_RSA_BITS} bits or more."
         )
     return key
 
 
-def first_file(what: str, given: str, usual: tuple[str, ...], option: str) -> Path:
+def find_key_file(what: str, given: str, usual: tuple[str, ...], option: str) -> Path:
     """The file that was named, or the first usual one that is there; raises `Refusal`."""
-    paths = [expanded(name) for name in ([given] if given else usual)]
+    paths = [expand_user_path(name) for name in ([given] if given else usual)]
     if path := next((path for path in paths if path.is_file()), None):
         return path
-    raise Refusal(
+    raise CommandError(
         f"{what}: no file {' or '.join(map(str, paths))}: make one with `ssh-keygen -t ed25519`,"
         f" or name yours with {option}."
     )
 
 
-def public_key(path: Path) -> str:
+def read_public_key(path: Path) -> str:
     """The public key: its type, its base64, and a comment of plain characters.
 
     `path`: of either half; the public one stands beside a private one. Raises `Refusal`.
@@ -94,61 +94,63 @@ def public_key(path: Path) -> str:
         private = public.with_suffix("")
         makes_it = f"`ssh-keygen -y -f {private} > {public}` makes it"
         remedy = makes_it if private.is_file() else "name a key that is there"
-        raise Refusal(f"{public}: not there: {remedy}.")
-    return public_text(public)
+        raise CommandError(f"{public}: not there: {remedy}.")
+    return parse_public_key_file(public)
 
 
-def public_text(public: Path) -> str:
+def parse_public_key_file(public: Path) -> str:
     """The key in the file of a public half."""
-    found = PUBLIC_KEY.fullmatch(text_in(public).strip())
+    found = PUBLIC_KEY_PATTERN.fullmatch(read_text_file(public).strip())
     if found and "-cert-v" in found["key"]:
-        raise Refusal(f"{public}: a certificate: name the key's own .pub, which has no -cert.")
+        raise CommandError(f"{public}: a certificate: name the key's own .pub, which has no -cert.")
     if not found:
-        raise Refusal(f"{public}: {NO_KEY}.")
-    fingerprint(found["key"], public)
+        raise CommandError(f"{public}: {INVALID_PUBLIC_KEY_MESSAGE}.")
+    compute_fingerprint(found["key"], public)
     comment = re.sub(r"[^\x21-\x7e]+", " ", found["comment"] or "").strip()
     return f"{found['key']} {comment[:100]}".strip()
 
 
-def fingerprint(key: str, path: Path) -> str:
+def compute_fingerprint(key: str, path: Path) -> str:
     """What ssh-keygen says of a public key: its bits, its kind at the end. Raises `Refusal`."""
-    ran = ssh_keygen("-l", "-f", "-", data=f"{key}\n".encode())
+    ran = run_ssh_keygen("-l", "-f", "-", data=f"{key}\n".encode())
     if ran.returncode:
-        raise Refusal(f"{path}: {NO_KEY} (ssh-keygen: {last_line(ran)}).")
+        raise CommandError(
+            f"{path}: {INVALID_PUBLIC_KEY_MESSAGE} (ssh-keygen: {get_last_output_line(ran)})."
+        )
     return ran.stdout.decode(errors="replace")
 
 
-def make_key(folder: Path) -> None:
+def ensure_generated_key(folder: Path) -> None:
     """Make the key of a lab, mode 0600, unless it is there."""
-    key = folder / OWN_KEY
+    key = folder / GENERATED_KEY_NAME
     if not key.exists():
         comment = f"operator of {folder}"
-        ran = ssh_keygen("-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key))
+        ran = run_ssh_keygen("-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key))
         if ran.returncode:
-            raise Refusal(f"{key}: can't be made: {last_line(ran)}.")
+            raise CommandError(f"{key}: can't be made: {get_last_output_line(ran)}.")
 
 
 # ---- Who may sign
 
 
-def signers_text(keys: Iterable[str], identity: str = "") -> str:
+def format_allowed_signers(keys: Iterable[str], identity: str = "") -> str:
     """A file of allowed signers: each public key as one who may sign releases, and nothing else.
 
     `identity`: the cluster's. It is here because publishing from any older checkout keeps it.
     """
     end = f" cluster={identity}" if identity else ""
-    return "".join(f'{PRINCIPAL} namespaces="{PROJECT}" {key}{end}\n' for key in keys)
+    return "".join(f'{SIGNER_PRINCIPAL} namespaces="{PROJECT_NAME}" {key}{end}\n' for key in keys)
 
 
-def signers_keys(text: str) -> list[str]:
+def parse_allowed_signers(text: str) -> list[str]:
     """The public keys of such a file. Raises `ValueError` if a line is not in our format."""
     lines = text.splitlines()
-    if not lines or any(SIGNER.fullmatch(line) is None for line in lines):
+    if not lines or any(SIGNER_LINE_PATTERN.fullmatch(line) is None for line in lines):
         raise ValueError("a line of the allowed signers is none of ours")
     return [re.sub(" cluster=[0-9a-f]{16}$", "", line.split(" ", 2)[2]) for line in lines]
 
 
-def same_key(one: str, other: str) -> bool:
+def is_same_key(one: str, other: str) -> bool:
     """Whether two lines hold one key; their comments do not count."""
     return one.split(" ")[:2] == other.split(" ")[:2]
 
@@ -156,24 +158,24 @@ def same_key(one: str, other: str) -> bool:
 # ---- Signing and verifying
 
 
-def sign(key: Path, data: bytes) -> bytes:
+def sign_data(key: Path, data: bytes) -> bytes:
     """The signature of `data`; ssh-keygen asks for a passphrase on the terminal, if need be.
 
     Raises `Refusal` in one sentence: no ssh-keygen, an old one, a key that can't be used here.
     """
-    with tempfile.TemporaryDirectory(prefix=PROJECT) as folder:
+    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as folder:
         message = Path(folder) / "release.json"
-        write_whole(message, data)
-        words = ("-Y", "sign", "-f", str(key), "-n", PROJECT, str(message))
-        ran = ssh_keygen(*words, seconds=SIGNING_SECONDS)
+        write_atomically(message, data)
+        words = ("-Y", "sign", "-f", str(key), "-n", PROJECT_NAME, str(message))
+        ran = run_ssh_keygen(*words, timeout_seconds=SIGNING_TIMEOUT_SECONDS)
         if ran.returncode:
-            raise Refusal(f"signing with {key}: {why_unsigned(key, ran)}.")
+            raise CommandError(f"signing with {key}: {explain_signing_failure(key, ran)}.")
         return message.with_name("release.json.sig").read_bytes()
 
 
-def why_unsigned(key: Path, ran: "subprocess.CompletedProcess[bytes]") -> str:
+def explain_signing_failure(key: Path, ran: "subprocess.CompletedProcess[bytes]") -> str:
     """What ssh-keygen did not like, and what to do about it."""
-    said = last_line(ran)
+    said = get_last_output_line(ran)
     if b"too open" in ran.stderr:
         return f"others may read it: `chmod 600 {key}`, of a Windows drive's on a copy in ~/.ssh"
     if "passphrase" in said:
@@ -185,19 +187,19 @@ def why_unsigned(key: Path, ran: "subprocess.CompletedProcess[bytes]") -> str:
     return said
 
 
-def why_unverified(data: bytes, signature: bytes, signers: str) -> str:
+def find_signature_error(data: bytes, signature: bytes, signers: str) -> str:
     """Why nobody of `signers` has signed `data`, in words; "" where somebody has."""
-    with tempfile.TemporaryDirectory(prefix=PROJECT) as folder:
+    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as folder:
         files = Path(folder) / "allowed_signers", Path(folder) / "release.json.sig"
         for path, content in zip(files, (signers.encode(), signature), strict=True):
-            write_whole(path, content)
-        words = ("-I", PRINCIPAL, "-n", PROJECT, "-s", str(files[1]))
-        ran = ssh_keygen("-Y", "verify", "-f", str(files[0]), *words, data=data)
+            write_atomically(path, content)
+        words = ("-I", SIGNER_PRINCIPAL, "-n", PROJECT_NAME, "-s", str(files[1]))
+        ran = run_ssh_keygen("-Y", "verify", "-f", str(files[0]), *words, data=data)
     return "" if ran.returncode == 0 else "its signature is no operator's"
 
 
-def ssh_keygen(
-    *words: str, data: bytes | None = None, seconds: float = KEYGEN_SECONDS
+def run_ssh_keygen(
+    *words: str, data: bytes | None = None, timeout_seconds: float = TOOL_TIMEOUT_SECONDS
 ) -> "subprocess.CompletedProcess[bytes]":
     """Run ssh-keygen to its end; raises `Refusal` without it, with an old one, or after `seconds`.
 
@@ -205,24 +207,28 @@ def ssh_keygen(
     """
     try:
         ran = subprocess.run(
-            ["ssh-keygen", *words], input=data, capture_output=True, timeout=seconds, check=False
+            ["ssh-keygen", *words],
+            input=data,
+            capture_output=True,
+            timeout=timeout_seconds,
+            check=False,
         )
     except FileNotFoundError as error:
-        raise Refusal(
+        raise CommandError(
             "ssh-keygen is not installed, and releases are signed with it: install OpenSSH's"
             " client, 8.1 or newer (on Debian and Ubuntu: apt-get install openssh-client)."
         ) from error
     except subprocess.TimeoutExpired as error:
-        raise Refusal(
-            f"ssh-keygen did not end within {seconds:g} s: it waits for a passphrase, an agent"
+        raise CommandError(
+            f"ssh-keygen did not end within {timeout_seconds:g} s: it waits for a passphrase, an agent"
             " or a touch; try again."
         ) from error
     if ran.returncode and re.search(b"(unknown|illegal|invalid) option", ran.stderr):
-        raise Refusal("this ssh-keygen can't sign (no -Y): use OpenSSH 8.1 or newer.")
+        raise CommandError("this ssh-keygen can't sign (no -Y): use OpenSSH 8.1 or newer.")
     return ran
 
 
-def last_line(ran: "subprocess.CompletedProcess[bytes]") -> str:
+def get_last_output_line(ran: "subprocess.CompletedProcess[bytes]") -> str:
     """The last line that a program printed, for a sentence."""
     said = (ran.stderr or ran.stdout).decode("utf-8", "replace").strip().splitlines() or ["nothing"]
     return "".join(c if c.isprintable() else " " for c in said[-1]).strip().rstrip(".")[:300]
@@ -231,39 +237,43 @@ def last_line(ran: "subprocess.CompletedProcess[bytes]") -> str:
 # ---- The cluster's key, from one to the next
 
 
-def wrapped(line: str, key_file: Path) -> str:
+def encrypt_text(line: str, key_file: Path) -> str:
     """A line for whoever has the cluster's key, as base64: a new key, or a web hook's address.
 
     The release around it is signed: this hides, it does not prove.
     """
-    return base64.b64encode(sealed(f"{line}\n".encode(), key_file)).decode()
+    return base64.b64encode(encrypt_bytes(f"{line}\n".encode(), key_file)).decode()
 
 
-def sealed(data: bytes, key_file: Path) -> bytes:
+def encrypt_bytes(data: bytes, key_file: Path) -> bytes:
     """Data for whoever has the cluster's key. The same data gives the same bytes each time."""
     try:
         key = key_file.read_bytes().strip()
     except OSError as error:
-        raise Refusal(f"{key_file}: {error.strerror}: it should hold the cluster's key.") from error
+        raise CommandError(
+            f"{key_file}: {error.strerror}: it should hold the cluster's key."
+        ) from error
     salt = hmac.digest(key, b"salt of " + data, "sha256")[:8]
-    ran = openssl("-e", key_file, data, "-S", salt.hex())
+    ran = run_openssl_enc("-e", key_file, data, "-S", salt.hex())
     if ran.returncode:
-        raise Refusal(f"{key_file}: openssl can't use it: {last_line(ran)}.")
+        raise CommandError(f"{key_file}: openssl can't use it: {get_last_output_line(ran)}.")
     head = b"Salted__" + salt  # OpenSSL 3 leaves it out if it was told the salt
     return ran.stdout if ran.stdout.startswith(head) else head + ran.stdout
 
 
-def unwrapped(text: str, key_file: Path, right: bytes = b"[0-9a-f]{64}") -> str | None:
+def decrypt_text(
+    text: str, key_file: Path, expected_pattern: bytes = b"[0-9a-f]{64}"
+) -> str | None:
     """The line, or None if it was encrypted with another key."""
     try:
-        ran = openssl("-d", key_file, base64.b64decode(text, validate=True))
+        ran = run_openssl_enc("-d", key_file, base64.b64decode(text, validate=True))
     except binascii.Error:
         return None
-    found = re.fullmatch(rb"(" + right + rb")\n", ran.stdout)
+    found = re.fullmatch(rb"(" + expected_pattern + rb")\n", ran.stdout)
     return found[1].decode() if found and not ran.returncode else None
 
 
-def openssl(
+def run_openssl_enc(
     direction: str, key_file: Path, data: bytes, *more: str
 ) -> "subprocess.CompletedProcess[bytes]":
     """Run `openssl enc` with the key of a file; raises `Refusal` without it, or with an old one."""
@@ -273,15 +283,15 @@ def openssl(
             ["openssl", "enc", direction, *words, *more],
             input=data,
             capture_output=True,
-            timeout=KEYGEN_SECONDS,
+            timeout=TOOL_TIMEOUT_SECONDS,
             check=False,
         )
     except FileNotFoundError as error:
-        raise Refusal(
+        raise CommandError(
             "openssl is not installed, and the cluster's key is handed on with it."
         ) from error
     if ran.returncode and b"-pbkdf2" in ran.stderr:
-        raise Refusal(
+        raise CommandError(
             "this openssl has no -pbkdf2, as macOS's old LibreSSL: install OpenSSL 1.1.1 or newer"
             ' (`brew install openssl`), and `export PATH="$(brew --prefix openssl)/bin:$PATH"`.'
         )

@@ -9,10 +9,10 @@ from threading import Thread
 from urllib.parse import urlsplit
 
 from deploy.cluster.ports import HTTP_PORT
-from deploy.watch.ask import TIMEOUT_SECONDS, Fetched, Watched, get
+from deploy.watch.ask import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, FetchResult, fetch_url
 
 
-def addresses_of(name: str, timeout_seconds: float) -> list[str]:
+def resolve_hostname(name: str, timeout_seconds: float) -> list[str]:
     """The IPv4 addresses that a name has now; none if no answer comes in time."""
     answers: SimpleQueue[list[str]] = SimpleQueue()
 
@@ -28,26 +28,30 @@ def addresses_of(name: str, timeout_seconds: float) -> list[str]:
     return []
 
 
-def get_by_name(cluster: Watched, timeout_seconds: float = TIMEOUT_SECONDS) -> Fetched:
+def probe_dns_frontend(
+    cluster: ClusterEndpoints, timeout_seconds: float = FETCH_TIMEOUT_SECONDS
+) -> FetchResult:
     """Ask all nodes to which the name leads, as clients do that try one address after the other.
 
     The answer names the first node that serves there, as `status.json` does behind a load balancer.
     """
     parts = urlsplit(cluster.load_balancer)
-    addresses = addresses_of(parts.hostname or "", timeout_seconds)
+    addresses = resolve_hostname(parts.hostname or "", timeout_seconds)
     names = {node.public_ip: node.name for node in cluster.nodes}
     if not addresses:
-        return Fetched(problem="can't be found: DNS knows no address of it")
+        return FetchResult(error="can't be found: DNS knows no address of it")
     if not names.keys() & {*addresses}:
-        return Fetched(problem=f"leads to {', '.join(addresses)}, and no node is there")
+        return FetchResult(error=f"leads to {', '.join(addresses)}, and no node is there")
     reached = [address for address in addresses if address in names]
     port = parts.port or HTTP_PORT
     urls = [f"{parts.scheme}://{address}:{port}/probe.html" for address in reached]
     with ThreadPoolExecutor(len(urls)) as pool:
-        answers = [*pool.map(lambda url: get(url, timeout_seconds=timeout_seconds), urls)]
+        answers = [*pool.map(lambda url: fetch_url(url, timeout_seconds=timeout_seconds), urls)]
     for address, answer in zip(reached, answers, strict=True):
-        if not answer.problem and answer.code in (None, 200):
-            return Fetched(200, body=json.dumps({"node": names[address]}).encode())
+        if not answer.error and answer.status_code in (None, 200):
+            return FetchResult(200, body=json.dumps({"node": names[address]}).encode())
     leads = " and ".join(names[address] for address in reached)
-    late = f"after a failover, that may take {cluster.late_seconds} s"
-    return Fetched(problem=f"leads to {leads}: port {port} there: {answers[0].words}; {late}")
+    late = f"after a failover, that may take {cluster.frontend_delay_seconds} s"
+    return FetchResult(
+        error=f"leads to {leads}: port {port} there: {answers[0].description}; {late}"
+    )

@@ -10,52 +10,62 @@ from matplotlib import rc_context
 from matplotlib.dates import AutoDateLocator, ConciseDateFormatter
 from matplotlib.figure import Figure
 
-from deploy.watch.history import Move
+from deploy.watch.history import RoleChange
 
-NOBODY_ACTIVE = "nobody"
-COLOURS = {True: "#c4314b", False: "#1b7f5c"}
+NO_ACTIVE_LABEL = "nobody"
+COLOR_BY_OUTAGE = {True: "#c4314b", False: "#1b7f5c"}
 """Of the time without an active node, and of the time with one."""
-TOLD = 12
+MAX_LABELED_GAPS = 12
 """Of more gaps than that the lengths would stand on each other."""
 
 
-def spans(moves: tuple[Move, ...], now: float) -> Iterator[tuple[str, float, float]]:
+def list_active_intervals(
+    moves: tuple[RoleChange, ...], now: float
+) -> Iterator[tuple[str, float, float]]:
     """Who was active, from when to when."""
     for move, later in zip_longest(moves, moves[1:]):
         end = now
         if later:
-            gap_seconds = later.nobody_seconds if later.after else None
+            gap_seconds = later.no_active_seconds if later.new_active else None
             end = later.at - (gap_seconds or 0.0)
-        yield move.after or NOBODY_ACTIVE, move.at, end
+        yield move.new_active or NO_ACTIVE_LABEL, move.at, end
         if later and end < later.at:
-            yield NOBODY_ACTIVE, end, later.at
+            yield NO_ACTIVE_LABEL, end, later.at
 
 
-def timeline(
-    moves: tuple[Move, ...], nodes: list[str], since: float, now: float, kind: str
+def render_timeline(
+    moves: tuple[RoleChange, ...], nodes: list[str], since: float, now: float, kind: str
 ) -> bytes:
     """A row for each node and one for nobody, as "svg" or "png"."""
-    rows = [*nodes, NOBODY_ACTIVE]
-    shown = [(name, max(begin, since), end) for name, begin, end in spans(moves, now)]
+    rows = [*nodes, NO_ACTIVE_LABEL]
+    shown = [
+        (name, max(begin, since), end) for name, begin, end in list_active_intervals(moves, now)
+    ]
     shown = [(name, begin, end) for name, begin, end in shown if end > since and name in rows]
-    gaps = [(begin, end) for name, begin, end in shown if name == NOBODY_ACTIVE]
+    gaps = [(begin, end) for name, begin, end in shown if name == NO_ACTIVE_LABEL]
     with rc_context({"svg.fonttype": "none", "font.family": "sans-serif"}):
         figure = Figure(figsize=(11, 1.2 + 0.5 * len(rows)), layout="constrained")
         axes: Any = figure.add_subplot()
         for name, begin, end in shown:
-            left, width = moment(begin), moment(end) - moment(begin)
+            left, width = to_utc_datetime(begin), to_utc_datetime(end) - to_utc_datetime(begin)
             axes.barh(
-                rows.index(name), width, left=left, height=0.6, color=COLOURS[name == NOBODY_ACTIVE]
+                rows.index(name),
+                width,
+                left=left,
+                height=0.6,
+                color=COLOR_BY_OUTAGE[name == NO_ACTIVE_LABEL],
             )
         for begin, end in gaps:  # seconds would not be seen among days
-            axes.plot(moment(begin), len(nodes), "v", color=COLOURS[True], markersize=7)
-            if len(gaps) <= TOLD:
+            axes.plot(
+                to_utc_datetime(begin), len(nodes), "v", color=COLOR_BY_OUTAGE[True], markersize=7
+            )
+            if len(gaps) <= MAX_LABELED_GAPS:
                 where = {"xytext": (6, 0), "textcoords": "offset points", "va": "center"}
-                axes.annotate(f"{end - begin:.1f} s", (moment(end), len(nodes)), **where)
+                axes.annotate(f"{end - begin:.1f} s", (to_utc_datetime(end), len(nodes)), **where)
         axes.set_yticks(range(len(rows)), rows)
         axes.set_ylim(len(rows) - 0.5, -0.5)
         first = max(since, moves[0].at) if moves else since
-        axes.set_xlim(moment(first), moment(now))
+        axes.set_xlim(to_utc_datetime(first), to_utc_datetime(now))
         locator = AutoDateLocator(tz=timezone.utc)
         axes.xaxis.set_major_locator(locator)
         axes.xaxis.set_major_formatter(ConciseDateFormatter(locator, tz=timezone.utc))
@@ -67,6 +77,6 @@ def timeline(
     return file.getvalue()
 
 
-def moment(seconds: float) -> datetime:
+def to_utc_datetime(seconds: float) -> datetime:
     """As matplotlib takes it."""
     return datetime.fromtimestamp(seconds, timezone.utc)

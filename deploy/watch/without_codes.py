@@ -8,11 +8,11 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-UNIT = r"(?P<unit>[^\s;,)]+)"
-CAUSES = {
-    "application_failed": rf"its new application failed(: its service [^:;]+: {UNIT})?",
-    "service_failed": rf"its service (failed|did not start|was stopped): {UNIT}",
-    "service_late": rf"its service [^:;]+: {UNIT}",
+UNIT_PATTERN = r"(?P<unit>[^\s;,)]+)"
+CAUSE_PATTERNS = {
+    "application_failed": rf"its new application failed(: its service [^:;]+: {UNIT_PATTERN})?",
+    "service_failed": rf"its service (failed|did not start|was stopped): {UNIT_PATTERN}",
+    "service_late": rf"its service [^:;]+: {UNIT_PATTERN}",
     "health_check_failed": r"its health check (?P<check>\S+) failed",
     "setup_failed": r"^(fetching )?(?P<file>\S+) failed \(exit code \d+\)$",
     "self_check_failed": r"fails its self-check \(exit code \d+\)$",
@@ -21,7 +21,7 @@ CAUSES = {
     "other_first": r"(?P<node>\S+) comes first$",
     "drained": "the operator drained it$",
 }
-SENTENCES = {
+MESSAGE_PATTERNS = {
     "nobody_active": r"(?P<node>\S+) tries, but ",
     "no_majority": "sees no majority",
     "waits_for_votes": " waits for ",
@@ -36,7 +36,7 @@ SENTENCES = {
 """Of each kind, the first that fits counts. A sentence may also have a cause."""
 
 
-def found_in(sentence: str, patterns: Mapping[str, str]) -> dict[str, Any]:
+def match_reason(sentence: str, patterns: Mapping[str, str]) -> dict[str, Any]:
     """The code and the parts of the first pattern that fits."""
     for code, pattern in patterns.items():
         if fits := re.search(pattern, sentence):
@@ -45,18 +45,21 @@ def found_in(sentence: str, patterns: Mapping[str, str]) -> dict[str, Any]:
     return {}
 
 
-def codes_of_sentences(said: Mapping[str, Any]) -> dict[str, Any]:
+def infer_reason_codes(said: Mapping[str, Any]) -> dict[str, Any]:
     """The codes of what a node says, by the names of its sentences."""
     codes = {}
     for name in ("reason", "outage", "unfit", "setup", "updates", "application_due", "refused"):
         sentence = said.get(name) or ""
-        outer, cause = found_in(sentence, SENTENCES), found_in(sentence, CAUSES)
+        outer, cause = (
+            match_reason(sentence, MESSAGE_PATTERNS),
+            match_reason(sentence, CAUSE_PATTERNS),
+        )
         if outer or cause:
             codes[name] = {**outer, "cause": cause} if outer and cause else outer or cause
     return codes
 
 
-def outage_of_0_4_0(said: Mapping[str, Any]) -> str | None:
+def infer_legacy_outage(said: Mapping[str, Any]) -> str | None:
     """Why clients get nothing from an active node whose agent does not say it."""
     has_failed = said["codes"].get("unfit", {}).get("code") == "service_failed"
     is_active = has_failed and said["role"] == "active"

@@ -9,7 +9,7 @@ from tests.agent import loader
 WALL_SECONDS = 1_790_000_000.25
 MONOTONIC_SECONDS = 5000.0
 
-TERM = loader.Term(number=41, candidate="node3", epoch="epoch-of-term")
+TERM = loader.Term(number=41, candidate="node3", incarnation_id="epoch-of-term")
 
 ROLLOUT_STEP = loader.RolloutStep(
     term=31,
@@ -18,88 +18,88 @@ ROLLOUT_STEP = loader.RolloutStep(
     publication=33,
     state="sets up",
     node="node3",
-    why="node2 does not answer",
+    reason="node2 does not answer",
     attempt=34,
-    switchover=1_790_000_035,
+    switchover_until=1_790_000_035,
 )
 
 MARKER = loader.Marker(
     sender="node2",
     receiver="node1",
-    epoch="epoch-of-sender",
-    stamp=7_000_001,
-    rank=loader.Rank(tier=4, turn=12, place=1),
-    asks=True,
-    active=True,
-    holding=True,
+    incarnation_id="epoch-of-sender",
+    request_ms=7_000_001,
+    rank=loader.Rank(tier=4, last_active_term=12, priority=1),
+    is_candidate=True,
+    is_active=True,
+    in_vote_holdoff=True,
     vote=loader.Grant(
         candidate="node1",
-        epoch="epoch-of-candidate",
-        stamp=4_999_002,
+        incarnation_id="epoch-of-candidate",
+        request_ms=4_999_002,
         promise_seconds=13.5,
-        left_seconds=9.5,
+        remaining_seconds=9.5,
         term=43,
     ),
-    released=6_000_003,
-    heard={"epoch-of-receiver": 4_999_004},
+    relinquished_ms=6_000_003,
+    acked_ms={"epoch-of-receiver": 4_999_004},
     build="0123456789ab",
     generation=16,
-    proven=False,
-    cluster="8f4aaf7227b386a9",
+    is_proven=False,
+    key_id="8f4aaf7227b386a9",
     term=44,
-    kept=TERM,
+    highest_voted_term=TERM,
     promise_seconds=14.5,
-    alerted=True,
-    serving=False,
-    outage="its health check fails",
-    patched=1_780_000_005,
-    updating=True,
-    unpatched=True,
-    enabled="shop.service backup.timer",
-    overdue="orders updates",
-    application="shop 0000000b",
-    ready="shop 0000000c",
-    lacks="setup.sh failed",
-    step=ROLLOUT_STEP,
-    due={"backup.timer": 1_790_003_600},
+    outage_alert_sent=True,
+    is_serving=False,
+    node_outage="its health check fails",
+    patch_level=1_780_000_005,
+    is_patching=True,
+    patch_failed=True,
+    enabled_units="shop.service backup.timer",
+    overdue_tasks="orders updates",
+    proven_version="shop 0000000b",
+    installed_version="shop 0000000c",
+    application_error="setup.sh failed",
+    rollout_step=ROLLOUT_STEP,
+    job_due_times={"backup.timer": 1_790_003_600},
 )
 
-STATE = loader.State(
-    epoch="epoch-of-boot",
-    hold_until_seconds=5003.5,
+STATE = loader.ElectionState(
+    incarnation_id="epoch-of-boot",
+    holdoff_ends_at=5003.5,
     vote=loader.Vote(
         candidate="node1",
-        epoch="epoch-of-vote",
-        stamp=4_999_001,
-        until_seconds=5011.5,
+        incarnation_id="epoch-of-vote",
+        request_ms=4_999_001,
+        expires_at=5011.5,
         promise_seconds=12.5,
         term=45,
     ),
-    released=4_000_002,
+    relinquished_ms=4_000_002,
     grants={"node1": (4_999_003, 13.5), "node2": (4_999_004, 14.5)},
-    stamp=4_999_005,
-    asks=True,
+    request_ms=4_999_005,
+    is_candidate=True,
     role="serving",
-    rank=loader.Rank(tier=3, turn=12, place=1),
+    rank=loader.Rank(tier=3, last_active_term=12, priority=1),
     term=46,
-    kept=TERM,
-    boot="id-of-boot",
+    highest_voted_term=TERM,
+    boot_id="id-of-boot",
     wall_offset_seconds=1_789_995_000.25,
     pauses={"4000006": 2.5},
-    heard={"node2": {"epoch-of-sender": 7_000_001}},
-    began_seconds=4999.5,
-    since_seconds=4900.5,
-    outage="its service is starting",
-    finished=False,
-    good_looks=21,
-    first="node2",
-    behind_looks=22,
+    acked_ms={"node2": {"epoch-of-sender": 7_000_001}},
+    cycle_started_at=4999.5,
+    phase_since=4900.5,
+    node_outage="its service is starting",
+    cycle_finished=False,
+    good_cycles=21,
+    previous_preferred_candidate="node2",
+    outdated_cycles=22,
     failures=5,
-    failed_seconds=4990.5,
-    trouble="its service failed",
-    turn=23,
+    last_failed_at=4990.5,
+    last_fault="its service failed",
+    last_active_term=23,
     late_starts=2,
-    forgiven=15,
+    backoff_reset_generation=15,
 )
 
 NODES = {
@@ -137,19 +137,19 @@ RELEASE = loader.Release(
         unknown={"later": 2},
     ),
     drained=["node3"],
-    prefer=loader.Preferred(node="node1", until=1_790_000_600, unknown={"later": 3}),
+    preferred=loader.PreferredNode(node="node1", until=1_790_000_600, unknown={"later": 3}),
     maintenance_until=1_790_000_700,
     allowed_signers=SIGNERS,
     cluster_key="a2V5",
     published="2026-09-21T14:00:00Z",
-    patch=1_789_999_000,
-    patch_lists=True,
-    patch_without="node2",
-    notify="aG9vaw==",
+    patch_requested_at=1_789_999_000,
+    patch_list_only=True,
+    patch_skipped_node="node2",
+    encrypted_webhook_url="aG9vaw==",
     application=loader.Application(
         version="shop 0000000a",
-        files="ZmlsZXM=",
-        installed=True,
+        encrypted_checksums="ZmlsZXM=",
+        is_preinstalled=True,
         publication=9,
         unknown={"later": 4},
     ),
@@ -179,22 +179,26 @@ RELEASE_WITH_DEFAULTS = loader.Release(
         unknown={},
     ),
     drained=[],
-    prefer=None,
+    preferred=None,
     maintenance_until=None,
     allowed_signers=SIGNERS,
     cluster_key=None,
     published="",
-    patch=0,
-    patch_lists=False,
-    patch_without="",
-    notify="",
+    patch_requested_at=0,
+    patch_list_only=False,
+    patch_skipped_node="",
+    encrypted_webhook_url="",
     application=None,
     unknown={},
 )
 
 RELEASE_WITH_APPLICATION_DEFAULTS = RELEASE_WITH_DEFAULTS._replace(
     application=loader.Application(
-        version="0000000a", files="ZmlsZXM=", installed=False, publication=0, unknown={}
+        version="0000000a",
+        encrypted_checksums="ZmlsZXM=",
+        is_preinstalled=False,
+        publication=0,
+        unknown={},
     )
 )
 
@@ -202,59 +206,63 @@ IDENTITY = loader.Identity(
     name="machine1", private_ip="198.51.100.1", public_ip="203.0.113.1", zone="2", disk_lun="7"
 )
 
-APPLICATION = loader.VersionHere(
+APPLICATION = loader.ApplicationState(
     version="shop 0000000a",
-    files=f"{'cd' * 32}  setup.sh\n",
-    runs="shop 0000000b",
-    why="shop.service failed, or has ended",
-    step=ROLLOUT_STEP,
-    begun=51,
-    unit="shop.service",
+    checksums=f"{'cd' * 32}  setup.sh\n",
+    proven_version="shop 0000000b",
+    failure_reason="shop.service failed, or has ended",
+    rollout_step=ROLLOUT_STEP,
+    started_attempt=51,
+    failed_unit="shop.service",
     term=52,
-    since_seconds=4953.5,
-    held_seconds={"node3 does not answer": 54.5},
-    serves_seconds=4955.5,
-    restarts=56,
-    is_warm=True,
+    step_started_at=4953.5,
+    blocked_seconds={"node3 does not answer": 54.5},
+    serving_since=4955.5,
+    baseline_restarts=56,
+    is_warmed_up=True,
 )
 
-NEWS = loader.News(
-    active="node2",
-    since={"outage": 1_789_999_001.5},
-    told=["term 44"],
-    due={"outage": "Nobody is active."},
-    refused={"weak": "The cluster can't bear another failure."},
-    refusals=3,
-    again=1_790_000_302.5,
-    outage_seconds=1_789_999_903.5,
-    hook="aG9vaw==",
+NEWS = loader.NotificationState(
+    last_active_node="node2",
+    first_seen_at={"outage": 1_789_999_001.5},
+    notified_topics=["term 44"],
+    pending_messages={"outage": "Nobody is active."},
+    failed_messages={"weak": "The cluster can't bear another failure."},
+    failure_count=3,
+    retry_at=1_790_000_302.5,
+    last_outage_at=1_789_999_903.5,
+    encrypted_webhook_url="aG9vaw==",
 )
 
-SCHEDULE = loader.Schedule(
+SCHEDULE = loader.TimerSchedule(
     term=44,
-    due={"backup.timer": 1_790_003_600},
-    missed={"report.timer": (1_789_990_001, 1_790_076_402)},
+    job_due_times={"backup.timer": 1_790_003_600},
+    missed_jobs={"report.timer": (1_789_990_001, 1_790_076_402)},
 )
 
-OVERDUE = loader.Failing(
-    at=WALL_SECONDS,
-    since={"orders": 1_789_000_001.5, "messages": 1_789_000_002.5, "updates": 1_789_000_003.5},
+OVERDUE = loader.TaskFailures(
+    checked_at=WALL_SECONDS,
+    failing_since={
+        "orders": 1_789_000_001.5,
+        "messages": 1_789_000_002.5,
+        "updates": 1_789_000_003.5,
+    },
 )
 
-PATCH_STATE = loader.Patched(
-    since=1_789_999_000, step="restarts", detail="id-of-earlier-boot partly", is_on_trial=True
+PATCH_STATE = loader.PatchProgress(
+    due_at=1_789_999_000, step="restarts", detail="id-of-earlier-boot partly", is_on_trial=True
 )
 
-HISTORY_ENTRY = loader.Known(
+HISTORY_ENTRY = loader.HistoryContext(
     node="node1",
-    active="node2",
+    active_node="node2",
     term=44,
-    release=17,
-    refused="generation 18: it is not signed",
-    unfit="its disk is full",
+    generation=17,
+    refusal_reason="generation 18: it is not signed",
+    unfit_reason="its disk is full",
 )
 
-SCHEDULED_EVENT = loader.Event(
+SCHEDULED_EVENT = loader.ScheduledEvent(
     EventId="C7061BAC-AFDC-4513-B24B-AA5F13A16123",
     EventType="Freeze",
     EventStatus="Scheduled",
@@ -262,7 +270,7 @@ SCHEDULED_EVENT = loader.Event(
     DurationInSeconds=9,
 )
 
-SETTINGS = loader.LoaderConf(
+SETTINGS = loader.AgentSettings(
     peer_address="private",
     scheduled_events=False,
     cluster_port=8080,
@@ -273,6 +281,6 @@ SETTINGS = loader.LoaderConf(
     unhealthy_after=4,
     healthy_after=8,
     unhealthy="stop",
-    times=loader.timing(30, 3, 6),
+    timing=loader.derive_timing(30, 3, 6),
     bootstrap_url="https://releases.example/shop",
 )

@@ -35,7 +35,7 @@ def test_a_node_whose_timer_was_stopped_or_with_another_key_is_not_called_well(n
     for peer in node.peers:
         node.leads(peer, heard={})
     assert "its agent has not looked lately: `journalctl" in node.run("check").errors
-    (node.paths.etc / "cluster.key").write_text("ab" * 32)
+    (node.paths.config_dir / "cluster.key").write_text("ab" * 32)
     ran = node.run("check")
     assert ran.code == 2
     why = "its marker is not signed with the cluster's key"
@@ -83,17 +83,17 @@ def test_a_node_that_is_well_is_told_so_and_one_with_a_change_that_will_be_undon
     before = node.listing()
     ran = node.run("check")
     assert (ran.code, ran.errors, node.listing()) == (0, "", before)
-    assert ran.journal.startswith(loader.CHECK_PASSED)  # the agent's own, too
+    assert ran.journal.startswith(loader.SELF_CHECK_PASSED_MESSAGE)  # the agent's own, too
     assert ran.journal.endswith("node1 has the votes of a majority. Nothing is wrong here.")
-    node.paths.unit.write_text("[Service]\n")
+    node.paths.agent_unit.write_text("[Service]\n")
     ran = node.run("check")
     assert ran.code == 2
-    assert ran.errors.endswith(f"will be replaced: {node.paths.unit}\n")
+    assert ran.errors.endswith(f"will be replaced: {node.paths.agent_unit}\n")
 
 
 def test_a_packaged_unit_that_stops_with_the_role_and_does_not_start_with_it_is_told(node):
     """After `systemctl edit`, and with its own target, which starts it on every node."""
-    edited = node.paths.unit.parent / "billing.service.d/override.conf"
+    edited = node.paths.agent_unit.parent / "billing.service.d/override.conf"
     edited.parent.mkdir(parents=True)
     edited.write_text("[Unit]\nPartOf=active.target\n")
     ran = node.run("check")
@@ -104,13 +104,13 @@ def test_a_packaged_unit_that_stops_with_the_role_and_does_not_start_with_it_is_
 
 
 def test_what_runs_on_the_active_node_alone_without_a_link_is_told(node):
-    node.paths.units.write_text("shop.service\nworker.service shop.service\n")
+    node.paths.managed_units.write_text("shop.service\nworker.service shop.service\n")
     told = "worker.service runs on the active node alone, because of shop.service."
     assert told in node.run("check").journal.splitlines()
 
 
 def test_the_cluster_s_web_server_is_told_to_run_on_all_nodes_if_it_has_joined(node):
-    drop_in = node.paths.unit.parent / "apache2.service.d/bootstrap.conf"
+    drop_in = node.paths.agent_unit.parent / "apache2.service.d/bootstrap.conf"
     drop_in.parent.mkdir()
     drop_in.write_text("[Unit]\n")
     (drop_in.parent / "override.conf").write_text("[Unit]\nPartOf=active.target\n")
@@ -124,7 +124,7 @@ def test_the_cluster_s_web_server_is_told_to_run_on_all_nodes_if_it_has_joined(n
 
 
 def test_all_that_is_wrong_is_told_at_once(node):
-    write_program(node.paths.etc / "health.d/disk", "echo hunter2\nexit 3")
+    write_program(node.paths.config_dir / "health.d/disk", "echo hunter2\nexit 3")
     node.joins("writer.service", "failed")
     apache_says(node, 1)
     node.own_apache(Page())
@@ -143,7 +143,7 @@ def test_all_that_is_wrong_is_told_at_once(node):
             "Apache would serve probe.html after its lease",
             "writer.service: Command /opt/write is not executable",
             "its Apache would not start anew: `sudo APACHE_CONFDIR=/etc/apache2 apache2ctl",
-            f"the disk at {node.paths.html} is full",
+            f"the disk at {node.paths.document_root} is full",
         ),
         lines,
         strict=True,

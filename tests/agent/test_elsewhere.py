@@ -15,9 +15,9 @@ MACHINE = "4c4c4544-0038-4a10-8056-b4c04f4d4d32"
 @pytest.fixture
 def elsewhere(world):
     """A node whose entry names its machine by the UUID; no metadata service is there."""
-    world.nodes[world.me][loader.AZURES_NAME] = MACHINE
+    world.nodes[world.me][loader.VM_NAME_KEY] = MACHINE
     world.paths.nodes_info.write_text(json.dumps(world.nodes))
-    uuid = Path(world.paths.root, loader.UUID)
+    uuid = Path(world.paths.root, loader.PRODUCT_UUID_PATH)
     uuid.parent.mkdir(parents=True)
     uuid.write_text(f"{MACHINE.upper()}\n")
     world.metadata_says(INSTANCE, NOT_FOUND)

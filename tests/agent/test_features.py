@@ -3,8 +3,8 @@
 import re
 import shutil
 
-from deploy.checkout import CHECKOUT
-from deploy.release.one_file import one_file
+from deploy.checkout import CHECKOUT_DIR
+from deploy.release.one_file import bundle_modules
 
 AWAY = '''"""An administrator works on this machine."""
 
@@ -24,7 +24,7 @@ class Away(Feature):
 
 def test_the_agent_runs_without_any_of_its_features_and_with_a_new_one(world, tmp_path):
     for folder in ("agent", "systemd"):
-        shutil.copytree(CHECKOUT / folder, tmp_path / folder)
+        shutil.copytree(CHECKOUT_DIR / folder, tmp_path / folder)
     program = tmp_path / "agent/loader.py"
     text = program.read_text()
     features = re.findall(r"^from agent\.features\.(\w+) import (\w+)\n", text, re.M)
@@ -38,8 +38,8 @@ def test_the_agent_runs_without_any_of_its_features_and_with_a_new_one(world, tm
     program.write_text(text.replace("...] = (\n", "...] = (\n    Away,\n"))
     world.saw_its_peers()
     world.leads("node2")
-    world.paths.loader.write_text(world.installed(one_file(tmp_path)))
-    (world.paths.etc / "away").touch()
+    world.paths.agent_file.write_text(world.installed(bundle_modules(tmp_path)))
+    (world.paths.config_dir / "away").touch()
     assert world.run().code == 0
     reason = "node1 leaves the role to others: somebody works on it; node2 is active"
     assert world.status()["reason"] == reason

@@ -31,18 +31,18 @@ RELEASES = {
 
 # Booleans cannot all have distinct values, so a test inverts one at a time.
 INVERTED_MARKERS = {
-    "asks": examples.MARKER._replace(asks=False),
-    "active": examples.MARKER._replace(active=False),
-    "holding": examples.MARKER._replace(holding=False),
-    "proven": examples.MARKER._replace(proven=True),
-    "alerted": examples.MARKER._replace(alerted=False),
-    "serving": examples.MARKER._replace(serving=True),
-    "updating": examples.MARKER._replace(updating=False),
-    "unpatched": examples.MARKER._replace(unpatched=False),
+    "asks": examples.MARKER._replace(is_candidate=False),
+    "active": examples.MARKER._replace(is_active=False),
+    "holding": examples.MARKER._replace(in_vote_holdoff=False),
+    "proven": examples.MARKER._replace(is_proven=True),
+    "alerted": examples.MARKER._replace(outage_alert_sent=False),
+    "serving": examples.MARKER._replace(is_serving=True),
+    "updating": examples.MARKER._replace(is_patching=False),
+    "unpatched": examples.MARKER._replace(patch_failed=False),
 }
 
-PASSIVE_STATE = dataclasses.replace(examples.STATE, asks=False, role="")
-SERVING_MARKER = examples.MARKER._replace(serving=True)
+PASSIVE_STATE = dataclasses.replace(examples.STATE, is_candidate=False, role="")
+SERVING_MARKER = examples.MARKER._replace(is_serving=True)
 
 
 def read_recording(name):
@@ -68,7 +68,13 @@ def frozen_clocks(monkeypatch):
 def paths(tmp_path):
     """Return the paths of a node whose directories are empty."""
     paths = loader.Paths(str(tmp_path))
-    for folder in (paths.etc, paths.run, paths.html, paths.history.parent, paths.boot_id.parent):
+    for folder in (
+        paths.config_dir,
+        paths.runtime_dir,
+        paths.document_root,
+        paths.history.parent,
+        paths.boot_id.parent,
+    ):
         folder.mkdir(parents=True)
     paths.boot_id.write_text("id-of-boot\n")
     return paths
@@ -78,53 +84,57 @@ def paths(tmp_path):
 def machine(paths):
     """Return node1, which holds the example release."""
     members = make_members("node1")
-    machine = loader.Machine(
+    machine = loader.EffectExecutor(
         examples.IDENTITY, members, examples.SETTINGS, paths, examples.STATE, nodes=examples.NODES
     )
-    machine.follow(examples.RELEASE)
+    machine.apply_release(examples.RELEASE)
     return machine
 
 
 def make_members(name):
     """Return the cluster as the named node knows it during a key rotation."""
-    return loader.Members(
-        me=name,
+    return loader.ClusterContext(
+        node_name=name,
         order=tuple(examples.NODES),
         keys=(b"old key", b"new key"),
-        times=examples.SETTINGS.times,
+        timing=examples.SETTINGS.timing,
         generation=17,
-        prefer="node1",
-        condition=loader.Condition(
+        preferred_node="node1",
+        local=loader.LocalStatus(
             build="ba9876543210",
-            unpatched=True,
-            service=("shop.service",),
-            unfit=loader.Reason("service_failed", "its service failed", unit="shop.service"),
+            patch_failed=True,
+            service_units=("shop.service",),
+            unfit_reason=loader.Reason("service_failed", "its service failed", unit="shop.service"),
         ),
     )
 
 
 def make_outcome(machine, state, markers):
     """Return the outcome of a cycle in which node1 received these markers."""
-    view = loader.View(moment=machine.moment(), markers=markers, answered=frozenset(markers))
+    view = loader.CycleView(
+        observation=machine.observe(), markers=markers, responding_peers=frozenset(markers)
+    )
     reason = loader.Reason("active", "the reason for the role")
-    return loader.Outcome(state=state, members=machine.members, seen=view, reason=reason)
+    return loader.CycleResult(state=state, context=machine.context, view=view, reason=reason)
 
 
 def make_feature(feature_class, machine):
     """Return a feature that has read its files and has no time left to send requests."""
-    return feature_class(machine, loader.Asker(), 0)
+    return feature_class(machine, loader.BackgroundTasks(), 0)
 
 
 # Markers
 
 
 def write_marker(marker):
-    legacy_fields = loader.for_old_agent(marker.rank, 21, asks=True, defers=False)
+    legacy_fields = loader.build_legacy_marker_fields(
+        marker.rank, 21, is_candidate=True, is_yielding=False
+    )
     return loader.format_marker(make_members("node2"), marker, legacy_fields).encode()
 
 
 def read_marker(page):
-    answer = loader.Answer(status=200, body=page, headers={}, whole=True)
+    answer = loader.HttpResponse(status=200, body=page, headers={}, is_complete=True)
     return loader.parse_marker(make_members("node1"), "node2", answer)
 
 
@@ -139,10 +149,10 @@ def test_marker_is_read():
 @pytest.mark.parametrize("key", INVERTED_MARKERS)
 def test_each_boolean_of_a_marker_has_its_own_key(key):
     members = make_members("node1")
-    expected = loader.signed_fields(members, read_recording("marker.html").decode())
+    expected = loader.extract_verified_fields(members, read_recording("marker.html").decode())
     expected[key] = not expected[key]
     page = write_marker(INVERTED_MARKERS[key])
-    assert loader.signed_fields(members, page.decode()) == expected
+    assert loader.extract_verified_fields(members, page.decode()) == expected
     assert read_marker(page) == INVERTED_MARKERS[key]
 
 
@@ -150,17 +160,17 @@ def test_marker_with_default_values_is_written_and_read():
     marker = loader.Marker(
         sender="node2",
         receiver="node1",
-        epoch="epoch-of-sender",
-        stamp=7_000_001,
+        incarnation_id="epoch-of-sender",
+        request_ms=7_000_001,
         rank=examples.MARKER.rank,
-        asks=False,
-        active=False,
-        holding=False,
+        is_candidate=False,
+        is_active=False,
+        in_vote_holdoff=False,
         vote=None,
-        released=0,
-        heard={},
+        relinquished_ms=0,
+        acked_ms={},
         build="0123456789ab",
-        cluster=examples.MARKER.cluster,
+        key_id=examples.MARKER.key_id,
     )
     assert_recorded("marker-defaults.html", write_marker(marker))
     assert read_marker(read_recording("marker-defaults.html")) == marker
@@ -170,54 +180,56 @@ def test_marker_with_default_values_is_written_and_read():
 
 
 def test_state_and_term_are_written(machine, paths):
-    machine.save(examples.STATE)
+    machine.save_state(examples.STATE)
     assert_recorded("state.json", paths.state.read_bytes())
-    assert_recorded("term", paths.term.read_bytes())
+    assert_recorded("term", paths.highest_voted_term.read_bytes())
 
 
 def test_state_is_read(paths):
     install_recording("state.json", paths.state)
-    assert loader.load_state(paths, examples.SETTINGS.times) == examples.STATE
+    assert loader.load_state(paths, examples.SETTINGS.timing) == examples.STATE
 
 
 def test_term_is_read(paths):
-    install_recording("term", paths.term)
-    assert loader.kept_term(paths) == examples.TERM
+    install_recording("term", paths.highest_voted_term)
+    assert loader.load_highest_voted_term(paths) == examples.TERM
 
 
 def test_state_with_default_values_is_written_and_read(machine, paths):
-    state = loader.State(epoch="epoch-of-boot", hold_until_seconds=5003.5, boot="id-of-boot")
-    machine.save(state)
+    state = loader.ElectionState(
+        incarnation_id="epoch-of-boot", holdoff_ends_at=5003.5, boot_id="id-of-boot"
+    )
+    machine.save_state(state)
     assert_recorded("state-defaults.json", paths.state.read_bytes())
-    assert loader.load_state(paths, examples.SETTINGS.times) == state
+    assert loader.load_state(paths, examples.SETTINGS.timing) == state
 
 
 @pytest.mark.parametrize(
     ("state", "is_idle"),
     [
         (PASSIVE_STATE, True),
-        (dataclasses.replace(PASSIVE_STATE, asks=True), False),
-        (dataclasses.replace(examples.STATE, asks=False), False),
+        (dataclasses.replace(PASSIVE_STATE, is_candidate=True), False),
+        (dataclasses.replace(examples.STATE, is_candidate=False), False),
     ],
 )
 def test_loader_service_recognizes_an_idle_node_in_the_state_file(machine, paths, state, is_idle):
     unit = (CHECKOUT / "systemd/loader.service").read_text()
     pattern = re.search(r'grep -q "([^"]+)" state\.json', unit)[1]
-    machine.save(state)
+    machine.save_state(state)
     text = paths.state.read_text()
     assert bool(re.search(pattern, text)) == is_idle
     assert ('"asks": false, "role": "",' in text) == is_idle
 
 
 def test_promise_duration_is_written_and_read(paths):
-    times = examples.SETTINGS.times._replace(promise_seconds=13.5)
-    loader.keep_promised(paths, examples.STATE, times, examples.MONOTONIC_SECONDS)
-    assert_recorded("promise_seconds", paths.promised.read_bytes())
-    assert loader.promised_seconds(paths) == 13.5
+    times = examples.SETTINGS.timing._replace(promise_seconds=13.5)
+    loader.save_promise_duration(paths, examples.STATE, times, examples.MONOTONIC_SECONDS)
+    assert_recorded("promise_seconds", paths.promise_duration.read_bytes())
+    assert loader.load_promise_duration(paths) == 13.5
 
 
 def test_lease_is_written(paths):
-    loader.renew(paths, 46, 5007.5, 4.0)
+    loader.write_lease_deadlines(paths, 46, 5007.5, 4.0)
     assert_recorded("lease", paths.lease.read_bytes())
 
 
@@ -233,28 +245,28 @@ def test_release_is_read(name):
 
 @pytest.mark.parametrize("name", RELEASES)
 def test_release_is_written(name):
-    release = rules.release_of(read_recording(name), name)
-    assert_recorded(name, rules.release_text(release))
+    release = rules.deserialize_release(read_recording(name), name)
+    assert_recorded(name, rules.serialize_release(release))
 
 
 def test_settings_are_read(paths):
-    install_recording("loader.conf", paths.conf)
-    settings = loader.read_conf(paths.conf)
+    install_recording("loader.conf", paths.loader_conf)
+    settings = loader.read_agent_settings(paths.loader_conf)
     assert settings == examples.SETTINGS
-    assert settings.times.period_seconds == 30
-    assert settings.times.look_seconds == 3
-    assert settings.times.pause_seconds == 6
+    assert settings.timing.period_seconds == 30
+    assert settings.timing.look_seconds == 3
+    assert settings.timing.pause_seconds == 6
 
 
 def test_each_boolean_setting_has_its_own_key(paths):
-    paths.conf.write_text("[loader]\nscheduled_events = false\nwait_for_stop = true\n")
-    assert loader.read_conf(paths.conf) == loader.LoaderConf(
+    paths.loader_conf.write_text("[loader]\nscheduled_events = false\nwait_for_stop = true\n")
+    assert loader.read_agent_settings(paths.loader_conf) == loader.AgentSettings(
         scheduled_events=False, wait_for_stop=True
     )
 
 
 def test_settings_of_a_release_are_written(paths):
-    paths.conf.write_text(
+    paths.loader_conf.write_text(
         "[loader]\n"
         "bootstrap_url = https://releases.example/shop\n"
         "peer_address = private\n"
@@ -262,79 +274,81 @@ def test_settings_of_a_release_are_written(paths):
         "cluster_port = 8080\n"
         "wait_for_stop = false\n"
     )
-    files = loader.files_that_differ(paths, loader.read_conf(paths.conf), examples.RELEASE)
-    assert_recorded("loader.conf", files[paths.conf].encode())
+    files = loader.find_outdated_files(
+        paths, loader.read_agent_settings(paths.loader_conf), examples.RELEASE
+    )
+    assert_recorded("loader.conf", files[paths.loader_conf].encode())
 
 
 # Files that one run leaves for the next
 
 
 def test_identity_is_written(paths):
-    background = loader.Asker()
-    background.ask("identity", lambda _: examples.IDENTITY)
-    loader.who_am_i(background, paths, 1, time.monotonic() + 60)
+    background = loader.BackgroundTasks()
+    background.submit("identity", lambda _: examples.IDENTITY)
+    loader.resolve_identity(background, paths, 1, time.monotonic() + 60)
     assert_recorded("identity.json", paths.identity.read_bytes())
 
 
 def test_identity_is_read(paths):
     install_recording("identity.json", paths.identity)
-    assert loader.who_am_i(loader.Asker(), paths, 0, 0) == examples.IDENTITY
+    assert loader.resolve_identity(loader.BackgroundTasks(), paths, 0, 0) == examples.IDENTITY
 
 
 def test_application_state_is_written(machine, paths):
-    make_feature(loader.Applications, machine).note(examples.APPLICATION)
-    assert_recorded("application.json", paths.application.read_bytes())
+    make_feature(loader.ApplicationUpdateFeature, machine).save_state(examples.APPLICATION)
+    assert_recorded("application.json", paths.application_state.read_bytes())
 
 
 def test_application_state_is_read(machine, paths):
-    install_recording("application.json", paths.application)
-    assert make_feature(loader.Applications, machine).now == examples.APPLICATION
+    install_recording("application.json", paths.application_state)
+    assert make_feature(loader.ApplicationUpdateFeature, machine).state == examples.APPLICATION
 
 
 def test_notification_state_is_written(machine, paths):
-    make_feature(loader.Messages, machine).note(examples.NEWS)
-    assert_recorded("news.json", (paths.run / "news.json").read_bytes())
+    make_feature(loader.NotificationFeature, machine).save_state(examples.NEWS)
+    assert_recorded("news.json", (paths.runtime_dir / "news.json").read_bytes())
 
 
 def test_notification_state_is_read(machine, paths):
-    install_recording("news.json", paths.run / "news.json")
-    assert make_feature(loader.Messages, machine).news == examples.NEWS
+    install_recording("news.json", paths.runtime_dir / "news.json")
+    assert make_feature(loader.NotificationFeature, machine).state == examples.NEWS
 
 
 def test_schedule_is_written(machine, paths):
-    feature = make_feature(loader.MissedJobs, machine)
-    feature.schedule = loader.Schedule(missed=examples.SCHEDULE.missed)
-    feature.after(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
-    assert_recorded("schedule.json", paths.schedule.read_bytes())
+    feature = make_feature(loader.MissedJobsFeature, machine)
+    feature.schedule = loader.TimerSchedule(missed_jobs=examples.SCHEDULE.missed_jobs)
+    feature.after_cycle(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
+    assert_recorded("schedule.json", paths.schedule_state.read_bytes())
 
 
 def test_schedule_is_read(machine, paths):
-    install_recording("schedule.json", paths.schedule)
-    assert make_feature(loader.MissedJobs, machine).schedule == examples.SCHEDULE
+    install_recording("schedule.json", paths.schedule_state)
+    assert make_feature(loader.MissedJobsFeature, machine).schedule == examples.SCHEDULE
 
 
 def test_overdue_state_is_written(machine, paths):
-    install_recording("news.json", paths.run / "news.json")
-    feature = make_feature(loader.Overdue, machine)
-    feature.failing = examples.OVERDUE
-    feature.end()
-    assert_recorded("overdue.json", paths.overdue.read_bytes())
-    assert_recorded("overdue.json", (paths.run / "overdue.json").read_bytes())
+    install_recording("news.json", paths.runtime_dir / "news.json")
+    feature = make_feature(loader.OverdueTasksFeature, machine)
+    feature.failures = examples.OVERDUE
+    feature.finish_run()
+    assert_recorded("overdue.json", paths.overdue_state.read_bytes())
+    assert_recorded("overdue.json", (paths.runtime_dir / "overdue.json").read_bytes())
 
 
 def test_overdue_state_is_read(machine, paths):
-    install_recording("overdue.json", paths.overdue)
-    assert make_feature(loader.Overdue, machine).failing == examples.OVERDUE
+    install_recording("overdue.json", paths.overdue_state)
+    assert make_feature(loader.OverdueTasksFeature, machine).failures == examples.OVERDUE
 
 
 def test_patch_state_is_written(paths):
-    loader.note(paths, examples.PATCH_STATE)
-    assert_recorded("patched", (paths.etc / "patched").read_bytes())
+    loader.save_patch_progress(paths, examples.PATCH_STATE)
+    assert_recorded("patched", (paths.config_dir / "patched").read_bytes())
 
 
 def test_patch_state_is_read(paths):
-    install_recording("patched", paths.etc / "patched")
-    assert loader.patched_here(paths) == examples.PATCH_STATE
+    install_recording("patched", paths.config_dir / "patched")
+    assert loader.read_patch_progress(paths) == examples.PATCH_STATE
 
 
 # Pages for operators and monitoring
@@ -343,7 +357,7 @@ def test_patch_state_is_read(paths):
 def report_cycle(machine, state, markers):
     outcome = make_outcome(machine, state, markers)
     from_features = {"warning": "a warning", "overdue": {"orders": "no orders", "updates": ""}}
-    loader.report(machine, outcome, from_features, None)
+    loader.report_cycle(machine, outcome, from_features, None)
 
 
 def read_status(paths):
@@ -357,15 +371,15 @@ def busy_machine(machine, paths, monkeypatch):
     """Return a node that has something to say in every field of its status."""
     disk = os.statvfs_result((4096, 4096, 100, 63, 63, 100, 90, 90, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
-    monkeypatch.setattr(os.path, "ismount", lambda path: path == paths.disk)
-    install_recording("patched", paths.etc / "patched")
-    install_recording("last-answer.json", paths.last_answer)
-    (paths.releases / "17").mkdir(parents=True)
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == paths.shared_disk)
+    install_recording("patched", paths.config_dir / "patched")
+    install_recording("last-answer.json", paths.last_release_check)
+    (paths.releases_dir / "17").mkdir(parents=True)
     request = {"asked": "drain node3", "signed_by": "alice"}
-    (paths.releases / "17/request.json").write_text(json.dumps(request))
-    machine.edited = "somebody edited loader.service"
-    machine.peers.silent["node3"] = "status 403"
-    machine.peers.round_trips["node2"] = 0.012
+    (paths.releases_dir / "17/request.json").write_text(json.dumps(request))
+    machine.edited_file_warning = "somebody edited loader.service"
+    machine.peer_client.last_errors["node3"] = "status 403"
+    machine.peer_client.round_trip_seconds["node2"] = 0.012
     return machine
 
 
@@ -383,7 +397,7 @@ def test_status_of_a_passive_node_is_written(machine, paths):
 def test_status_and_metrics_are_read_and_updated_after_a_failed_run(paths):
     install_recording("status-active.json", paths.status)
     install_recording("metrics", paths.metrics)
-    loader.report_end(paths, ValueError())
+    loader.write_failure_status(paths, ValueError())
     assert_recorded("status-failed.json", paths.status.read_bytes())
     assert_recorded("metrics-failed", paths.metrics.read_bytes())
 
@@ -391,19 +405,19 @@ def test_status_and_metrics_are_read_and_updated_after_a_failed_run(paths):
 def test_history_of_a_failover_is_written(busy_machine, paths):
     report_cycle(busy_machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
     # The wall clock is set, a release arrives, and node1 takes over from the silent node2.
-    busy_machine.members = busy_machine.members._replace(generation=18)
+    busy_machine.context = busy_machine.context._replace(generation=18)
     state = dataclasses.replace(examples.STATE, wall_offset_seconds=1_789_994_900.25)
     report_cycle(busy_machine, state, {})
     # The lease of node1 expires.
-    report_cycle(busy_machine, dataclasses.replace(PASSIVE_STATE, began_seconds=5100.5), {})
+    report_cycle(busy_machine, dataclasses.replace(PASSIVE_STATE, cycle_started_at=5100.5), {})
     assert_recorded("history.jsonl", paths.history.read_bytes())
     assert_recorded("history.jsonl", paths.history_page.read_bytes())
 
 
 def test_history_entry_is_written_and_read():
-    line = loader.history_line("check", examples.WALL_SECONDS, examples.HISTORY_ENTRY)
+    line = loader.format_history_line("check", examples.WALL_SECONDS, examples.HISTORY_ENTRY)
     assert_recorded("history-entry.jsonl", line.encode())
-    assert loader.known_by(line) == examples.HISTORY_ENTRY
+    assert loader.parse_last_history_context(line) == examples.HISTORY_ENTRY
 
 
 # Requests to other services
@@ -429,22 +443,24 @@ class FakeServer(requests.adapters.HTTPAdapter):
 
 def test_scheduled_events_are_read():
     server = FakeServer(read_recording("scheduled-events.json"))
-    assert loader.ask_events(server.session) == [examples.SCHEDULED_EVENT]
+    assert loader.fetch_scheduled_events(server.session) == [examples.SCHEDULED_EVENT]
 
 
 def test_approval_of_an_event_is_sent_and_remembered(paths):
     server = FakeServer(b"")
     for _ in range(2):
-        loader.approve(server.session, [examples.SCHEDULED_EVENT], "node2 is active", paths)
+        loader.approve_scheduled_events(
+            server.session, [examples.SCHEDULED_EVENT], "node2 is active", paths
+        )
     (body,) = server.received
     assert_recorded("approval-request.json", body)
-    assert_recorded("approved.json", (paths.run / "approved.json").read_bytes())
+    assert_recorded("approved.json", (paths.runtime_dir / "approved.json").read_bytes())
 
 
 def test_answer_of_the_release_site_is_written(paths):
     server = FakeServer(b"{}")
-    loader.take_release(server.session, "http://releases.example", paths, time.monotonic() + 60)
-    assert_recorded("last-answer.json", paths.last_answer.read_bytes())
+    loader.sync_release(server.session, "http://releases.example", paths, time.monotonic() + 60)
+    assert_recorded("last-answer.json", paths.last_release_check.read_bytes())
 
 
 @pytest.mark.parametrize(
@@ -455,7 +471,7 @@ def test_answer_of_the_release_site_is_written(paths):
     ],
 )
 def test_notification_is_written(name, address):
-    assert_recorded(name, loader.content_for(address, "shop: node1 is active.").encode())
+    assert_recorded(name, loader.format_webhook_payload(address, "shop: node1 is active.").encode())
 
 
 # Completeness of the recordings
@@ -509,5 +525,7 @@ def test_recording_sets_every_field(record):
 
 
 def test_unset_fields_are_found_in_nested_records():
-    state = dataclasses.replace(examples.STATE, pauses={}, kept=examples.TERM._replace(number=0))
+    state = dataclasses.replace(
+        examples.STATE, pauses={}, highest_voted_term=examples.TERM._replace(number=0)
+    )
     assert len(list(find_unset_fields(state))) == 2

@@ -60,7 +60,7 @@ def test_a_move_that_an_operator_asked_for_says_with_which_verb_and_whose_key_si
 def test_a_tenure_that_its_keeper_ended_ends_with_its_lease_not_when_the_agent_is_back(world):
     world.run()
     world.passes(20)
-    loader.drop_probe(world.paths)  # as the keeper does
+    loader.demote_node(world.paths)  # as the keeper does
     world.run()
     _, fence, again = past(world)
     assert (fence["event"], fence["active"]) == ("fence", "")
@@ -93,7 +93,7 @@ def test_a_run_that_fails_ends_a_tenure_and_what_is_wrong_stays_in_the_log(world
     world.settings(period_seconds="a secret")
     world.run()
     world.run()
-    why = f"node1 gave the role up: {world.paths.conf} is wrong: look at period_seconds"
+    why = f"node1 gave the role up: {world.paths.loader_conf} is wrong: look at period_seconds"
     assert summary(world)[1:] == [("role", "", why)]
 
 
@@ -102,7 +102,7 @@ def test_a_clock_step_a_refused_release_and_a_check_that_fails_are_noted(world):
     world.change_state(wall_offset_seconds=world.state()["wall_offset_seconds"] + 300)
     world.publish(world.release() | {"cluster": "another"})
     world.paths.health.write_text("")
-    write_program(world.paths.etc / "health.d/disk", "exit 1")
+    write_program(world.paths.config_dir / "health.d/disk", "exit 1")
     world.run()
     world.run()
     found = {line["event"]: line for line in past(world)}
@@ -113,10 +113,12 @@ def test_a_clock_step_a_refused_release_and_a_check_that_fails_are_noted(world):
 
 def test_a_check_that_fails_all_night_makes_no_large_file_and_pushes_no_move_out(world):
     world.run()
-    known = loader.known_by(world.paths.history.read_text())._replace(unfit="x" * 300)
+    known = loader.parse_last_history_context(world.paths.history.read_text())._replace(
+        unfit_reason="x" * 300
+    )
     now = loader.time.time()
-    lines = [loader.history_line("check", now, known) for _ in range(4000)]
-    old = loader.history_line("role", now - 91 * 86_400, known)
+    lines = [loader.format_history_line("check", now, known) for _ in range(4000)]
+    old = loader.format_history_line("role", now - 91 * 86_400, known)
     world.paths.history.write_text(old + world.paths.history.read_text() + "".join(lines))
     world.run()
     assert world.paths.history.stat().st_size < 600_000
@@ -133,11 +135,15 @@ def test_a_history_that_is_not_ours_stops_no_run(world, content):
 def test_a_tenure_that_ends_in_the_look_in_which_it_began_is_noted_too(world):
     world.run()
     state = loader.load_state(world.paths, world.times)
-    known = loader.known_by(world.paths.history.read_text())
-    history, now = loader.History(world.paths, state), loader.time.time()
-    history.steps = [(now, known.term, "node2 comes first"), (now + 1, 99, ""), (now + 2, 99, "it")]
-    outcome = loader.Outcome(state, world.cluster("node1"), loader.View(None), "")
-    history.note(world.status() | {"role": "passive", "active": ""}, outcome)
+    known = loader.parse_last_history_context(world.paths.history.read_text())
+    history, now = loader.HistoryRecorder(world.paths, state), loader.time.time()
+    history.probe_changes = [
+        (now, known.term, "node2 comes first"),
+        (now + 1, 99, ""),
+        (now + 2, 99, "it"),
+    ]
+    outcome = loader.CycleResult(state, world.cluster("node1"), loader.CycleView(None), "")
+    history.record_cycle(world.status() | {"role": "passive", "active": ""}, outcome)
     assert [(line["active"], line["term"]) for line in past(world)[1:]] == [
         *(("", known.term), ("node1", 99), ("", 99)),
     ]

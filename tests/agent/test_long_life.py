@@ -25,14 +25,14 @@ def size_of(pid):
 def grown_after(world, runs):
     """What the process of an active node is like after the first tenth of these runs, and then."""
     world.was_active()
-    sizes, began = [], loader.boot_seconds()
+    sizes, began = [], loader.read_boot_clock()
 
     def look():
-        passed = loader.boot_seconds() - began
+        passed = loader.read_boot_clock() - began
         if passed > (0.1, 1)[len(sizes)] * runs * PERIOD:
             sizes.append(size_of(world.pid))
         if len(sizes) == 2:
-            world.paths.awaited.touch()
+            world.paths.lock_wanted_flag.touch()
 
     world.votes("node2")
     world.meanwhile("node2", look)
@@ -45,15 +45,17 @@ def begun_anew(monkeypatch, seen=2, **state):
     """When which of three agents ends in two hours of runs, in minutes."""
     clock = SimpleNamespace(**vars(time))
     monkeypatch.setattr(loader, "time", clock)
-    order, times, ended = ("node1", "node2", "node3"), loader.timing(20, 2, 5), []
+    order, times, ended = ("node1", "node2", "node3"), loader.derive_timing(20, 2, 5), []
     began = dict.fromkeys(order, 0.0)
-    own = loader.State("epoch", 0, **state)
-    view = loader.View(None, markers=dict.fromkeys(range(seen)))
+    own = loader.ElectionState("epoch", 0, **state)
+    view = loader.CycleView(None, markers=dict.fromkeys(range(seen)))
     for now in range(0, 7200, 20):
         clock.time = clock.monotonic = lambda now=now: float(now)
         for name in order:
-            members = loader.Members(name, order, (), times)
-            if loader.begins_anew(loader.Outcome(own, members, view, ""), began[name]):
+            members = loader.ClusterContext(name, order, (), times)
+            if loader.should_recycle_process(
+                loader.CycleResult(own, members, view, ""), began[name]
+            ):
                 began[name] = now
                 ended.append((now // 60, name))
     return ended

@@ -27,7 +27,7 @@ def world(world):
 
 def takes_over(world, due):
     """node1 serves after node2, which last said that the timer is due then."""
-    world.leads("node2", term=7, due={TIMER: due}, rank=loader.Rank(loader.PREFERRED, 0, 1))
+    world.leads("node2", term=7, due={TIMER: due}, rank=loader.Rank(loader.TIER_PREFERRED, 0, 1))
     world.run()
     assert not world.active
     world.is_off("node2")
@@ -41,13 +41,15 @@ def test_a_job_that_was_due_between_two_tenures_is_told_until_its_next_time(worl
     now = int(loader.time.time())
     is_due(world, now + 2 * HOUR)
     said = takes_over(world, now + 30)
-    assert said.startswith(f"the job of {TIMER} was due at {loader.utc(now + 30)}, and no node")
+    assert said.startswith(
+        f"the job of {TIMER} was due at {loader.format_utc(now + 30)}, and no node"
+    )
     assert JOB not in world.systemd.started
     world.passes(HOUR)
     world.run()
     assert world.status()["warning"] == said
     world.passes(2 * HOUR)
-    world.leads("node2", term=8, rank=loader.Rank(loader.PREFERRED, 0, 1))
+    world.leads("node2", term=8, rank=loader.Rank(loader.TIER_PREFERRED, 0, 1))
     world.run()
     assert world.status()["warning"] == ""
 

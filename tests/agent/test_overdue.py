@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from deploy.watch.ask import Fetched
-from deploy.watch.show import picture
-from deploy.watch.status import node_view
+from deploy.watch.ask import FetchResult
+from deploy.watch.show import render_status
+from deploy.watch.status import build_node_view
 from deploy.watch.view import ClusterView
 from tests.agent import loader
 from tests.agent.test_metrics import shown
@@ -28,7 +28,7 @@ def has_patch_days(world, **changes):
 def loses_its_web_site(world):
     has_a_hook(world)
     world.site("release.json", NOT_FOUND)
-    world.paths.last_answer.unlink()  # the last answer was long ago
+    world.paths.last_release_check.unlink()  # the last answer was long ago
 
 
 def has_a_web_hook_that_was_revoked(world):
@@ -37,13 +37,13 @@ def has_a_web_hook_that_was_revoked(world):
 
 def has_updates_that_wait(world):
     has_patch_days(world)
-    (world.paths.etc / "patched").write_text(f"{int(loader.time.time()) - DAY} waits\n")
+    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time()) - DAY} waits\n")
 
 
 def keeps_packages_back(world):
     has_patch_days(world)
-    (world.paths.etc / "patched").write_text(f"{int(loader.time.time())} done\n")
-    (world.paths.etc / "kept_back").touch()
+    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} done\n")
+    (world.paths.config_dir / "kept_back").touch()
 
 
 def has_an_old_system(world):
@@ -52,7 +52,7 @@ def has_an_old_system(world):
 
 
 def has_ubuntu_pro(world):
-    file = world.root / loader.UBUNTU_PRO
+    file = world.root / loader.UBUNTU_PRO_TOKEN_PATH
     file.parent.mkdir(parents=True)
     file.touch()
 
@@ -81,7 +81,7 @@ STOPPED = {
 
 def lasts(world, seconds):
     """What fails has failed for so long, in which the node was on."""
-    file = world.paths.run / "overdue.json"
+    file = world.paths.runtime_dir / "overdue.json"
     at, since = json.loads(file.read_text())
     file.write_text(json.dumps([at, dict.fromkeys(since, at - seconds)]))
 
@@ -89,25 +89,27 @@ def lasts(world, seconds):
 def in_status(world):
     """What the operator reads under the table."""
     date = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(loader.time.time()))
-    status = Fetched(200, date=date, body=world.paths.status.read_bytes())
-    node = node_view(
-        SimpleNamespace(name="node1", zone=1, private_ip="-", public_ip="-"), Fetched(200), status
+    status = FetchResult(200, date=date, body=world.paths.status.read_bytes())
+    node = build_node_view(
+        SimpleNamespace(name="node1", zone=1, private_ip="-", public_ip="-"),
+        FetchResult(200),
+        status,
     )
     view = ClusterView("served", "", "node1", (), "node1", "", (node,))
     console = Console(width=400)
     with console.capture() as said:
-        console.print(picture(view))
+        console.print(render_status(view))
     return said.get().replace("\n  ", " ")
 
 
-@pytest.mark.parametrize("name", loader.DUTIES)
+@pytest.mark.parametrize("name", loader.RECURRING_TASKS)
 def test_what_has_not_happened_for_too_long_is_told_with_the_remedy_while_it_is_expected(
     world, name
 ):
     stop, remedy, ends = STOPPED[name]
     stop(world)
     runs(world, 2)
-    days = loader.DUTIES[name].days
+    days = loader.RECURRING_TASKS[name].grace_days
     lasts(world, days * DAY - 60)
     runs(world)
     assert (world.status()["overdue"][name], shown(world)[f"overdue {name}"]) == ("", 0)
@@ -125,20 +127,20 @@ def test_what_has_not_happened_for_too_long_is_told_with_the_remedy_while_it_is_
 def test_a_new_cluster_is_silent_and_so_is_one_without_these_features(world):
     world.settings(bootstrap_url=world.web_site)  # which has no release yet
     runs(world, 2)
-    assert json.loads((world.paths.run / "overdue.json").read_text())[1] == {}
-    assert not (world.paths.run / "news.json").exists()
+    assert json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1] == {}
+    assert not (world.paths.runtime_dir / "news.json").exists()
 
 
 def test_a_new_cluster_has_time_until_its_first_patch_day_is_over(world):
     has_patch_days(world)
     runs(world, 2)
-    for seconds, is_told in ((7 * DAY + loader.PATCH_SECONDS, False), (8 * DAY, True)):
+    for seconds, is_told in ((7 * DAY + loader.PATCH_WINDOW_SECONDS, False), (8 * DAY, True)):
         lasts(world, seconds)
         runs(world, 2)
         assert bool(world.status()["overdue"]["updates"]) == is_told
 
 
-@pytest.mark.parametrize("name", loader.DUTIES)
+@pytest.mark.parametrize("name", loader.RECURRING_TASKS)
 def test_a_month_in_which_the_node_was_off_does_not_count_nor_does_another_date(world, name):
     STOPPED[name][0](world)
     for days in (0, 30, 400, -400):
@@ -167,19 +169,25 @@ def test_the_active_node_sends_one_message_for_all(world):
     ],
 )
 def test_time_counts_in_which_the_node_was_on(last, now, since):
-    assert loader.failing_now(loader.Failing(*last), ["x"], now) == (now, {"x": since})
-    assert loader.failing_now(loader.Failing(*last), [], now) == (now, {})
+    assert loader.update_task_failures(loader.TaskFailures(*last), ["x"], now) == (
+        now,
+        {"x": since},
+    )
+    assert loader.update_task_failures(loader.TaskFailures(*last), [], now) == (now, {})
 
 
 def test_a_node_that_restarts_goes_on_from_the_disk_which_is_written_once_an_hour(world):
     loses_its_web_site(world)
     runs(world, 2)
-    saved = world.paths.overdue.read_text()
+    saved = world.paths.overdue_state.read_text()
     runs(world, 2)
-    assert world.paths.overdue.read_text() == saved
-    (world.paths.run / "overdue.json").unlink()
+    assert world.paths.overdue_state.read_text() == saved
+    (world.paths.runtime_dir / "overdue.json").unlink()
     runs(world, 2)
-    assert json.loads((world.paths.run / "overdue.json").read_text())[1] == json.loads(saved)[1]
+    assert (
+        json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
+        == json.loads(saved)[1]
+    )
     world.passes(3600)
     runs(world)
-    assert world.paths.overdue.read_text() != saved
+    assert world.paths.overdue_state.read_text() != saved

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from deploy.watch.advice import advice
+from deploy.watch.advice import format_hint
 from tests.agent import loader
-from tests.agent.loader import Reason, reason_code
+from tests.agent.loader import Reason, get_reason_code
 from tests.agent.units import write_program
 
 FAILED = Reason("service_failed", "its service failed: a.service", unit="a.service", disk="")
@@ -18,14 +18,14 @@ def test_a_reason_passes_for_a_sentence_and_keeps_its_code_when_words_are_added(
     assert json.dumps([FAILED]) == '["its service failed: a.service"]'
     longer = FAILED + "; the next try is in 5 s"
     assert longer == "its service failed: a.service; the next try is in 5 s"
-    assert longer.facts == FAILED.facts == {"code": "service_failed", "unit": "a.service"}
+    assert longer.fields == FAILED.fields == {"code": "service_failed", "unit": "a.service"}
 
 
 def test_a_larger_sentence_has_a_code_of_its_own_and_names_its_cause():
     larger = Reason("gave_up", f"node1 gave the role up: {FAILED}", cause=FAILED)
-    assert larger.facts == {"code": "gave_up", "cause": FAILED.facts}
-    assert reason_code(f"{larger}") == ""  # what was read from a file has no code
-    assert Reason("gave_up", "node1 gave the role up: why", cause="why").facts == {
+    assert larger.fields == {"code": "gave_up", "cause": FAILED.fields}
+    assert get_reason_code(f"{larger}") == ""  # what was read from a file has no code
+    assert Reason("gave_up", "node1 gave the role up: why", cause="why").fields == {
         "code": "gave_up"
     }
 
@@ -36,13 +36,13 @@ def a_unit_fails(world):
 
 
 def setup_fails(world):
-    (world.paths.etc / "setup.sha256").touch()
-    (world.paths.etc / "setup.failed").write_text("setup.sh failed (exit code 7)\n")
+    (world.paths.config_dir / "setup.sha256").touch()
+    (world.paths.config_dir / "setup.failed").write_text("setup.sh failed (exit code 7)\n")
 
 
 def a_health_check_fails(world):
-    write_program(world.paths.etc / "health.d/disk", "exit 1")
-    world.paths.health.write_text(f"{loader.boot_seconds()} 3 0 1\ndisk failed (exit code 1)\n")
+    write_program(world.paths.config_dir / "health.d/disk", "exit 1")
+    world.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk failed (exit code 1)\n")
 
 
 @pytest.mark.parametrize(
@@ -57,8 +57,8 @@ def test_an_agent_whose_sentences_are_all_others_gets_the_same_advice(world, hap
     happens(world)
     source, sentence = world.installed(loader.SOURCE), "super().__new__(cls, sentence)"
     assert source.count(sentence) == 1
-    world.paths.loader.write_text(source.replace(sentence, 'super().__new__(cls, f"<{code}>")'))
+    world.paths.agent_file.write_text(source.replace(sentence, 'super().__new__(cls, f"<{code}>")'))
     assert world.run().code == 0
     said = world.status()
     assert re.fullmatch(r"<\w+>", said["unfit"])
-    assert remedy in advice(said["codes"]["unfit"])
+    assert remedy in format_hint(said["codes"]["unfit"])

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 import requests
 
-from deploy.azure.compare import merged
-from deploy.azure.kept import Kept
-from deploy.azure.resources import Scope, custom_data, resources
-from deploy.cluster.plan import plan_of
+from deploy.azure.compare import merge_desired
+from deploy.azure.kept import ImmutableSettings
+from deploy.azure.resources import ResourceGroupScope, build_custom_data, build_resources
+from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import Settings
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import NAME, SSH_KEY, Operator, write_private
@@ -20,14 +20,14 @@ from tests.azure.fake_azure.routes import routes
 from tests.azure.fake_azure.server import TOKEN, fake_azure
 
 MUTATIONS = ("PUT", "DELETE", "PATCH", "POST")
-SCOPE = Scope(SUBSCRIPTION, NAME)
+SCOPE = ResourceGroupScope(SUBSCRIPTION, NAME)
 NETWORK, ADDRESS, FIREWALL = "network network", "public address node1PublicIp", "firewall node1-nsg"
 BALANCER, NIC, VM = (
     "load balancer loadBalancer",
     "network interface node1-nic",
     "virtual machine node1",
 )
-KEPT = Kept("cluster0123456789abcdef", "Standard_ZRS", "StandardV2", "true")
+KEPT = ImmutableSettings("cluster0123456789abcdef", "Standard_ZRS", "StandardV2", "true")
 ACCOUNT = f"storage account {KEPT.storage_account}"
 
 
@@ -48,7 +48,7 @@ MADE = {}
 """By address: what the first `up` there made at Azure, and in the operator's folder."""
 
 
-def with_cluster(operator):
+def create_cluster(operator):
     """The cluster is there, with the settings that nobody changed.
 
     An `up` makes the first one at an address; all later ones are copies of it.
@@ -125,15 +125,15 @@ def decoded(value):
 
 def wanted(key):
     """A resource of the plan, as `up` would create it."""
-    plan = plan_of(Settings(name=NAME, ssh_from=("203.0.113.254/32",)))
-    return {r.key: r for r in resources(plan, SCOPE, KEPT, SSH_KEY)}[key]
+    plan = build_plan(Settings(name=NAME, ssh_from=("203.0.113.254/32",)))
+    return {r.key: r for r in build_resources(plan, SCOPE, KEPT, SSH_KEY)}[key]
 
 
 def creation(key):
     """The body that creates it."""
-    body = merged(wanted(key).at_creation, wanted(key).body)
+    body = merge_desired(wanted(key).create_only_body, wanted(key).body)
     if key == VM:
-        body = merged(custom_data("#cloud-config"), body)
+        body = merge_desired(build_custom_data("#cloud-config"), body)
     return copy.deepcopy(body)
 
 

@@ -9,12 +9,12 @@ from collections import Counter
 import requests
 
 from deploy.cluster.settings import Settings
-from deploy.release.publish import seen_release
-from deploy.release.rules import agent
-from deploy.userdata import user_data
+from deploy.release.publish import load_cached_release
+from deploy.release.rules import build_agent
+from deploy.userdata import render_user_data
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import NAME
-from tests.azure.operators import decoded, made, mutations, snapshot, with_cluster
+from tests.azure.operators import create_cluster, decoded, made, mutations, snapshot
 
 # ---------------------------------------------------------------- up
 
@@ -72,7 +72,7 @@ def test_up_leaves_what_status_needs_and_the_web_site_serves_the_agent(operator)
         ).content
         for name in ("loader.py", "nodes_info.json")
     }
-    assert served["loader.py"] == agent()
+    assert served["loader.py"] == build_agent()
     # Anybody may read it: it names the nodes as the operator's file does, but no subscription.
     own = (operator.state / "nodes_info.json").read_text()
     assert f"/subscriptions/{SUBSCRIPTION}/" in own
@@ -80,7 +80,7 @@ def test_up_leaves_what_status_needs_and_the_web_site_serves_the_agent(operator)
 
 
 def test_nothing_that_everybody_may_read_names_the_subscription(operator):
-    with_cluster(operator)
+    create_cluster(operator)
     assert SUBSCRIPTION in (operator.state / "nodes_info.json").read_text()
     files = operator.azure.web_files
     by_up = dict(files)
@@ -103,13 +103,13 @@ def test_a_vm_boots_with_exactly_the_document_that_user_data_prints(operator):
     }
     operator.settings(**settings)
     made(operator)
-    assert operator.azure.custom_data("node3") == user_data(
+    assert operator.azure.custom_data("node3") == render_user_data(
         "node3",
         operator.read_state("nodes_info"),
         Settings(name=NAME, **settings),
         bootstrap_url=f"{operator.read_state('endpoints')['web_site']}/bootstrap",
         cluster_key=operator.key,
-        allowed_signers=seen_release(operator.state).allowed_signers,
+        allowed_signers=load_cached_release(operator.state).allowed_signers,
         setup={},
     )
 
@@ -170,7 +170,7 @@ def test_up_begins_with_all_resources_of_a_kind_before_it_waits_for_one(operator
 
 
 def test_up_brings_a_lost_vm_back_with_its_name_address_and_place(operator):
-    with_cluster(operator)
+    create_cluster(operator)
     before = snapshot(operator)
     operator.azure.lose("node2")
     assert operator.run("plan").code == 3

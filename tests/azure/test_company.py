@@ -56,7 +56,9 @@ def test_where_interfaces_may_have_no_public_address_a_nat_gateway_is_the_way_ou
     goes(operator)
     lives(operator)
     (subnet,) = operator.azure.body_of("virtualNetworks", "network")["properties"]["subnets"]
-    assert subnet["properties"]["natGateway"]["id"] == SCOPE.id_of("NAT gateway", "natGateway")
+    assert subnet["properties"]["natGateway"]["id"] == SCOPE.format_resource_id(
+        "NAT gateway", "natGateway"
+    )
     goes(operator)
 
 

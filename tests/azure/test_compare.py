@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from deploy.azure.compare import differences, merged
+from deploy.azure.compare import describe_differences, merge_desired
 from tests.azure.operators import ACCOUNT, BALANCER, FIREWALL, NETWORK, creation, wanted
 
 OTHERS = '"addressPrefixes": ["10.0.0.0/24", "10.1.0.0/16"]'
@@ -41,9 +41,9 @@ def test_a_difference_is_told_in_a_line_and_mended(key, there, planned, line):
     text = json.dumps(creation(key))
     assert planned in text
     found = json.loads(text.replace(planned, there, 1))
-    assert "\n".join(differences(wanted(key).body, found)).endswith(line)
-    mended = merged(wanted(key).body, found)
-    assert [*differences(wanted(key).body, mended)] == []
+    assert "\n".join(describe_differences(wanted(key).body, found)).endswith(line)
+    mended = merge_desired(wanted(key).body, found)
+    assert [*describe_differences(wanted(key).body, mended)] == []
     if line:
         assert mended == creation(key)
     else:

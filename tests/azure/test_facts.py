@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import requests
 
-from deploy.azure.resources import Scope
+from deploy.azure.resources import ResourceGroupScope
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import NAME
 from tests.azure.fake_azure.server import TOKEN
@@ -37,7 +37,7 @@ TOLD = (
 """The headers that the facts are about."""
 
 EVERY = (NETWORK, FIREWALL, ADDRESS, BALANCER, NIC, VM, ACCOUNT)
-NOWHERE = Scope(SUBSCRIPTION, "no-such-group")
+NOWHERE = ResourceGroupScope(SUBSCRIPTION, "no-such-group")
 GROUP = f"/subscriptions/{SUBSCRIPTION}/resourcegroups/{NAME}"
 
 
@@ -47,7 +47,7 @@ def headers(answer):
 
 def path_of(key, scope=SCOPE):
     resource = wanted(key)
-    return scope.id_of(resource.kind, resource.name)
+    return scope.format_resource_id(resource.kind, resource.name)
 
 
 def state_of(answer):
@@ -179,7 +179,7 @@ def named_too_early(operator, key, named):
 def balancer_without_its_address(operator):
     body = creation(BALANCER)
     frontend = body["properties"]["frontendIPConfigurations"][0]["properties"]
-    frontend["publicIPAddress"]["id"] = SCOPE.id_of("public address", "nowhere")
+    frontend["publicIPAddress"]["id"] = SCOPE.format_resource_id("public address", "nowhere")
     return send(operator, "PUT", path_of(BALANCER), body)
 
 
@@ -198,7 +198,7 @@ SITUATIONS = {
     "an interface names a subnet that is not ready": lambda o: named_too_early(o, NIC, NETWORK),
     "a network is changed that is being changed": lambda o: named_too_early(o, NETWORK, NETWORK),
     "an account with a bad name": lambda o: send(
-        o, "PUT", SCOPE.id_of("storage account", "Bad-Name"), creation(ACCOUNT)
+        o, "PUT", SCOPE.format_resource_id("storage account", "Bad-Name"), creation(ACCOUNT)
     ),
     "an account of a kind that does not fit": lambda o: send(
         o, "PUT", path_of(ACCOUNT), creation(ACCOUNT) | {"kind": "Storage"}

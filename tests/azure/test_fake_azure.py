@@ -7,7 +7,7 @@ import json
 import pytest
 import requests
 
-from deploy.azure.resources import Scope
+from deploy.azure.resources import ResourceGroupScope
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import NAME
 from tests.azure.operators import (
@@ -20,10 +20,10 @@ from tests.azure.operators import (
     SCOPE,
     VM,
     code,
+    create_cluster,
     creation,
     send,
     wanted,
-    with_cluster,
 )
 
 
@@ -59,15 +59,15 @@ NODES = ("subnets", 0, "properties")
 RULE = ("securityRules", 0, "properties")
 BALANCING = ("loadBalancingRules", 0, "properties")
 FRONTEND = ("frontendIPConfigurations", 0, "properties")
-SUBNET = f"{SCOPE.id_of('network', 'network')}/subnets/nodes"
+SUBNET = f"{SCOPE.format_resource_id('network', 'network')}/subnets/nodes"
 EVERY_PORT = {"protocol": "All", "frontendPort": 0, "backendPort": 0}
 PROBE = ("probes", 0, "properties")
 CONFIGURATION = ("ipConfigurations", 0, "properties")
 PROFILE = ("properties", "osProfile")
 TOO_LONG = base64.b64encode(b"x" * 65_536).decode()
 KEYS = (*PROFILE, "linuxConfiguration", "ssh", "publicKeys", 0)
-NOWHERE = {"id": SCOPE.id_of("public address", "nowhere")}
-NO_PROBE = {"id": f"{SCOPE.id_of('load balancer', 'loadBalancer')}/probes/none"}
+NOWHERE = {"id": SCOPE.format_resource_id("public address", "nowhere")}
+NO_PROBE = {"id": f"{SCOPE.format_resource_id('load balancer', 'loadBalancer')}/probes/none"}
 
 REFUSED = [
     (NETWORK, breaks("properties", colour="red"), "InvalidRequestContent"),
@@ -137,7 +137,7 @@ REFUSED = [
 @pytest.mark.parametrize(("key", "spoil", "refusal"), REFUSED)
 def test_a_body_that_azure_would_refuse_is_refused(standing, key, spoil, refusal):
     resource = wanted(key)
-    own = SCOPE.id_of(resource.kind, resource.name)
+    own = SCOPE.format_resource_id(resource.kind, resource.name)
     body = creation(key)
     if key == VM:  # only its creation says everything
         standing.azure.resources.pop(own.lower(), None)
@@ -149,7 +149,7 @@ def test_a_body_that_azure_would_refuse_is_refused(standing, key, spoil, refusal
 
 
 def test_an_interface_takes_299_rules_of_its_load_balancer(standing):
-    own, body = SCOPE.id_of("load balancer", "loadBalancer"), creation(BALANCER)
+    own, body = SCOPE.format_resource_id("load balancer", "loadBalancer"), creation(BALANCER)
     for number in range(1000, 1299):
         another_rule(frontendPort=number, backendPort=number)(body)
     refusal = "IpConfigurationLoadBalancingRuleLimitReached"
@@ -170,7 +170,7 @@ def internal(body, **values):
 
 
 def test_every_port_is_for_an_internal_standard_load_balancer_and_leaves_none_for_others(standing):
-    own = SCOPE.id_of("load balancer", "another")
+    own = SCOPE.format_resource_id("load balancer", "another")
 
     def another(**values):
         text = json.dumps(internal(creation(BALANCER), **values))
@@ -193,15 +193,17 @@ def test_every_port_is_for_an_internal_standard_load_balancer_and_leaves_none_fo
 
 
 def test_what_is_not_there_not_known_or_not_allowed_is_refused(operator):
-    with_cluster(operator)
-    path = SCOPE.id_of("network", "network")
+    create_cluster(operator)
+    path = SCOPE.format_resource_id("network", "network")
     body = creation(NETWORK)
     assert code(send(operator, "GET", path, version="2020-01-01")) == "InvalidApiVersionParameter"
-    bad_name = SCOPE.id_of("network", "net!")
+    bad_name = SCOPE.format_resource_id("network", "net!")
     assert code(send(operator, "PUT", bad_name, body)) == "InvalidResourceName"
-    elsewhere = Scope(SUBSCRIPTION, "no-group").id_of("network", "network")
+    elsewhere = ResourceGroupScope(SUBSCRIPTION, "no-group").format_resource_id(
+        "network", "network"
+    )
     assert code(send(operator, "PUT", elsewhere, body)) == "ResourceGroupNotFound"
-    other = Scope("0" * 8, NAME).id_of("network", "network")
+    other = ResourceGroupScope("0" * 8, NAME).format_resource_id("network", "network")
     assert code(send(operator, "GET", other)) == "SubscriptionNotFound"
     operator.azure.providers["Microsoft.Network"] = "NotRegistered"
     assert code(send(operator, "PUT", path, body)) == "MissingSubscriptionRegistration"
@@ -210,8 +212,8 @@ def test_what_is_not_there_not_known_or_not_allowed_is_refused(operator):
 
 
 def test_a_machine_keeps_what_it_was_created_with_and_tells_no_custom_data(operator):
-    with_cluster(operator)
-    own = SCOPE.id_of("virtual machine", "node1")
+    create_cluster(operator)
+    own = SCOPE.format_resource_id("virtual machine", "node1")
     found = send(operator, "GET", own).json()
     assert "customData" not in found["properties"]["osProfile"]
     assert send(operator, "PUT", own, found).status_code == 200

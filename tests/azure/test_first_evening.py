@@ -10,7 +10,7 @@ from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.model import Fault
 from tests.azure.fake_azure.operator import NAME
 from tests.azure.fake_azure.server import TOKEN
-from tests.azure.operators import mutations, with_cluster
+from tests.azure.operators import create_cluster, mutations
 from tests.azure.test_faults import puts
 from tests.azure.test_identity import ANSWER, with_az
 
@@ -178,7 +178,7 @@ def test_a_region_that_was_refused_is_not_proposed_again(newcomer):
 
 def test_a_cluster_that_is_there_stays_in_its_subscription(operator):
     """Whatever `az account set` says by now; an option still wins."""
-    with_cluster(operator)
+    create_cluster(operator)
     other = SUBSCRIPTION.replace("1", "3")
     with_az(
         operator,

@@ -6,9 +6,9 @@ here: `test_service` does that.
 
 import pytest
 
-from deploy.azure.resources import resources
-from deploy.cluster.plan import plan_of, with_addresses
-from deploy.cluster.settings import combined, read_cluster_toml
+from deploy.azure.resources import build_resources
+from deploy.cluster.plan import assign_addresses, build_plan
+from deploy.cluster.settings import merge_settings, read_cluster_toml
 from tests.azure.fake_azure.rules import firewall
 from tests.azure.operators import KEPT, SCOPE, SSH_KEY
 
@@ -104,9 +104,9 @@ PUBLIC = {f"node{n}": f"192.0.2.{n}" for n in (1, 2, 3)}
 
 def sent(file):
     """A line for each rule of the load balancer, and of the firewall of node1."""
-    settings = combined({"ssh_from": ("192.0.2.77/32",)}, read_cluster_toml(file))
-    plan = with_addresses(plan_of(settings), PUBLIC)
-    bodies = {each.key: each.body for each in resources(plan, SCOPE, KEPT, SSH_KEY)}
+    settings = merge_settings({"ssh_from": ("192.0.2.77/32",)}, read_cluster_toml(file))
+    plan = assign_addresses(build_plan(settings), PUBLIC)
+    bodies = {each.key: each.body for each in build_resources(plan, SCOPE, KEPT, SSH_KEY)}
     for each in bodies["load balancer loadBalancer"]["properties"]["loadBalancingRules"]:
         rule = each["properties"]
         idle = f", {rule['idleTimeoutInMinutes']} min" if "idleTimeoutInMinutes" in rule else ""

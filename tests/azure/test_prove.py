@@ -16,17 +16,17 @@ import pytest
 
 from agent.tools.json_codec import to_json
 from deploy.azure import cloud
-from deploy.azure.cli import plain_console
-from deploy.azure.cloud import Place
-from deploy.cluster.settings import settings_of
-from deploy.orders.drill_page import Move
+from deploy.azure.cli import create_plain_console
+from deploy.azure.cloud import AzureTarget
+from deploy.cluster.settings import load_settings
+from deploy.orders.drill_page import DrillMove
 from deploy.prove import manager, moves, nodes
-from deploy.prove.checks import CREATION, DELETION, EVERY_CHECK
-from deploy.prove.client import NOBODY
-from deploy.prove.page import DIFFERENT, SAME, UNASKED, Nameless
-from deploy.prove.run import Record, make_and_ask
-from deploy.prove.throwaway import Throwaway, throwaway
-from deploy.watch.ask import read_cluster
+from deploy.prove.checks import CLUSTER_CHECKS, CREATION_CHECK, DELETION_CHECK
+from deploy.prove.client import NO_RESPONDER
+from deploy.prove.page import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKIPPED, Redactor
+from deploy.prove.run import CheckRunner, run_checks_and_clean_up
+from deploy.prove.throwaway import TemporaryCluster, plan_temporary_cluster
+from deploy.watch.ask import load_cluster_endpoints
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.model import Fault
 from tests.azure.operators import mutations
@@ -42,28 +42,28 @@ def record(operator, tmp_path, monkeypatch):
     for name, value in operator.environment.items():
         monkeypatch.setenv(name, value)
     operator.settings(tags={"owner": "Jane Doe"})
-    place = Place(SUBSCRIPTION, operator.azure.url, operator.azure.url)
-    given = settings_of(operator.folder / "cluster.toml", {})
-    cluster = throwaway(place, given, plain_console(), tmp_path)
-    return Record(cluster, tmp_path / "page.html")
+    place = AzureTarget(SUBSCRIPTION, operator.azure.url, operator.azure.url)
+    given = load_settings(operator.folder / "cluster.toml", {})
+    cluster = plan_temporary_cluster(place, given, create_plain_console(), tmp_path)
+    return CheckRunner(cluster, tmp_path / "page.html")
 
 
-def row_about(word):
-    (found,) = (check for check in EVERY_CHECK if word in check.question)
+def find_row(word):
+    (found,) = (check for check in CLUSTER_CHECKS if word in check.question)
     return found
 
 
 def verdict(record, check):
-    record.ask(check)
-    return record.rows[-1].verdict
+    record.run_check(check)
+    return record.results[-1].verdict
 
 
 @pytest.mark.long  # it waits, so that no busy machine is as late
 def test_a_web_site_that_takes_its_first_file_late_is_noticed(record, operator, monkeypatch):
-    monkeypatch.setattr(manager, "FIRST_FILE_SECONDS", 40)
+    monkeypatch.setattr(manager, "FIRST_UPLOAD_LIMIT_SECONDS", 40)
     operator.azure.web_site_seconds = 41
-    assert verdict(record, CREATION) == SAME
-    assert verdict(record, row_about("first file")) == DIFFERENT
+    assert verdict(record, CREATION_CHECK) == VERDICT_EXPECTED
+    assert verdict(record, find_row("first file")) == VERDICT_DIFFERENT
 
 
 def test_nothing_is_asked_of_a_cluster_that_could_not_be_made(record, operator):
@@ -71,42 +71,42 @@ def test_nothing_is_asked_of_a_cluster_that_could_not_be_made(record, operator):
     fault = Fault(puts("virtualMachines"), "fails", times=9, code="AllocationFailed")
     fault.message = secret
     operator.azure.faults.append(fault)
-    assert verdict(record, CREATION) == DIFFERENT
-    assert record.rows[-1].came == "Azure refused it: AllocationFailed"
-    assert {verdict(record, check) for check in EVERY_CHECK} == {UNASKED}
-    assert verdict(record, DELETION) == SAME
+    assert verdict(record, CREATION_CHECK) == VERDICT_DIFFERENT
+    assert record.results[-1].observed == "Azure refused it: AllocationFailed"
+    assert {verdict(record, check) for check in CLUSTER_CHECKS} == {VERDICT_SKIPPED}
+    assert verdict(record, DELETION_CHECK) == VERDICT_EXPECTED
     assert operator.azure.groups == {}
 
 
 def test_no_machine_is_restarted_if_none_is_active(record):
-    assert verdict(record, CREATION) == SAME
-    assert verdict(record, row_about("restarted at Azure")) == DIFFERENT
-    assert record.rows[-1].came == "nobody was active before"
+    assert verdict(record, CREATION_CHECK) == VERDICT_EXPECTED
+    assert verdict(record, find_row("restarted at Azure")) == VERDICT_DIFFERENT
+    assert record.results[-1].observed == "nobody was active before"
 
 
 def test_what_azure_does_not_delete_is_noticed(record, operator):
-    assert verdict(record, CREATION) == SAME
+    assert verdict(record, CREATION_CHECK) == VERDICT_EXPECTED
     operator.azure.faults.append(Fault(deletes, "fails", code="ScopeLocked", message="Locked."))
-    assert verdict(record, DELETION) == DIFFERENT
+    assert verdict(record, DELETION_CHECK) == VERDICT_DIFFERENT
     assert not record.is_deleted
 
 
 def test_a_load_balancer_that_waits_longer_on_purpose_breaks_no_promise_of_the_nodes():
     path = [("node1", ""), ("node2", "")]
-    move = Move("node1 switched off", "node2", "", "", 60.0, [], 9.5, path)
+    move = DrillMove("node1 switched off", "node2", "", "", 60.0, [], 9.5, path)
     told = {"cluster": "", "began": "", "ended": "", "signed_by": "", "version": "", "answered": {}}
     limits = {"clients_limit_seconds": 18.3, "nodes_limit_seconds": 13.3}
     counts = {"answers_of_two": 0, "questions": 1, "is_as_before": True, "load_balancer": ""}
     answer = {"moves": [to_json(move)], "is_passed": False, **told, **limits, **counts}
-    assert moves.report_of_nodes(answer).is_passed
+    assert moves.parse_node_only_report(answer).has_passed
     words = "clients waited 60.0 s; the load balancer followed 50.5 s late"
-    assert moves.drill_in_words(answer, set()) == words
+    assert moves.describe_drill(answer, set()) == words
     slow = answer | {"nodes_limit_seconds": 9.0}
-    assert not moves.report_of_nodes(slow).is_passed
-    assert moves.drill_in_words(slow, set()) == f"{words}; no node was active for 9.5 s"
-    back = answer | {"moves": [to_json(replace(move, holders=[*path, ("node1", "")]))]}
-    assert not moves.report_of_nodes(back).is_passed
-    assert "the role moved from node1 to node2 to node1" in moves.drill_in_words(back, set())
+    assert not moves.parse_node_only_report(slow).has_passed
+    assert moves.describe_drill(slow, set()) == f"{words}; no node was active for 9.5 s"
+    back = answer | {"moves": [to_json(replace(move, active_nodes=[*path, ("node1", "")]))]}
+    assert not moves.parse_node_only_report(back).has_passed
+    assert "the role moved from node1 to node2 to node1" in moves.describe_drill(back, set())
 
 
 # ---------------------------------------------------------------- nodes that are pages alone
@@ -119,9 +119,11 @@ def seen(
     monkeypatch,
 ):
     """The cluster is there, and web servers of this machine stand for its nodes."""
-    monkeypatch.setattr(Throwaway, "watched", property(lambda _: read_cluster(sites.state)))
-    monkeypatch.setattr(nodes, "READY_SECONDS", 0)
-    assert verdict(record, CREATION) == SAME
+    monkeypatch.setattr(
+        TemporaryCluster, "endpoints", property(lambda _: load_cluster_endpoints(sites.state))
+    )
+    monkeypatch.setattr(nodes, "PAGE_READY_TIMEOUT_SECONDS", 0)
+    assert verdict(record, CREATION_CHECK) == VERDICT_EXPECTED
     begin_anew(sites)
     return sites
 
@@ -132,9 +134,9 @@ def is_noticed(record, monkeypatch):
 
     def found(check, expected):
         with monkeypatch.context() as shorter:
-            if expected == DIFFERENT:
-                shorter.setattr(nodes, "SERVED_SECONDS", 3)
-                shorter.setattr(moves, "ANNOUNCED_SECONDS", 2)
+            if expected == VERDICT_DIFFERENT:
+                shorter.setattr(nodes, "SERVING_LIMIT_SECONDS", 3)
+                shorter.setattr(moves, "HANDOVER_LIMIT_SECONDS", 2)
             return verdict(record, check) == expected
 
     return found
@@ -190,7 +192,7 @@ FAULTS = [
     ("its own name", page("node1", zone="3")),
     ("reach each other", page("node3", peers={"node2": {"sees": False}})),
     ("new connections", lambda _, web, __: web.serve("node2")),  # which is passive
-    ("stayed open", lambda _, __, cluster: cluster.on_one_connection.append(NOBODY)),
+    ("stayed open", lambda _, __, cluster: cluster.persistent_responders.append(NO_RESPONDER)),
     ("told what Azure", note("node2", events_seconds=900)),
     ("told what Azure", note("node2", events_seconds=None)),
     ("begin its runs", note("node2", late_seconds=dict.fromkeys("1234", 0.9))),
@@ -202,14 +204,14 @@ FAULTS = [
 
 def test_a_check_notices_what_it_is_about(record, operator, seen, is_noticed):
     azure, cluster = operator.azure, record.cluster
-    cluster.on_one_connection = ["node1"] * 3
+    cluster.persistent_responders = ["node1"] * 3
     for word, breaks in FAULTS:
         kept = pickle.dumps((azure.resources, azure.accounts))
-        cluster.made_at = time.monotonic()
-        assert is_noticed(row_about(word), SAME), record.rows[-1]
+        cluster.created_at = time.monotonic()
+        assert is_noticed(find_row(word), VERDICT_EXPECTED), record.results[-1]
         breaks(azure, seen, cluster)
-        assert is_noticed(row_about(word), DIFFERENT), record.rows[-1]
-        assert record.rows[-1].raw, "it failed, and noticed nothing"
+        assert is_noticed(find_row(word), VERDICT_DIFFERENT), record.results[-1]
+        assert record.results[-1].raw, "it failed, and noticed nothing"
         azure.resources, azure.accounts = pickle.loads(kept)  # noqa: S301 - our own
         begin_anew(seen)
 
@@ -234,15 +236,15 @@ def test_a_check_notices_what_a_request_does_to_nodes(
         ("was deleted", "DELETE", lambda _: None, lambda web: web.nodes["node3"].pages.clear()),
     ):
         settings = record.cluster.settings
-        for effect, expected in zip(effects, (SAME, DIFFERENT), strict=True):
+        for effect, expected in zip(effects, (VERDICT_EXPECTED, VERDICT_DIFFERENT), strict=True):
             begin_anew(seen)
             record.cluster.settings = settings
-            monkeypatch.setattr(moves, "TAG", f"proved={len(record.rows)}")
+            monkeypatch.setattr(moves, "EXTRA_TAG", f"proved={len(record.results)}")
             azures_address.azure.gate = lambda request, method=method, effect=effect: (
                 effect(seen) if request.method == method and MACHINE.search(request.path) else None
             )
-            assert is_noticed(row_about(word), expected), record.rows[-1]
-            assert record.rows[-1].raw, "it failed, and noticed nothing"
+            assert is_noticed(find_row(word), expected), record.results[-1]
+            assert record.results[-1].raw, "it failed, and noticed nothing"
 
 
 # ---------------------------------------------------------------- how it ends
@@ -287,12 +289,12 @@ def test_ctrl_c_deletes_everything(operator):
 def test_a_network_that_is_lost_leaves_the_command_that_deletes_everything(
     record, operator, monkeypatch, capsys
 ):
-    monkeypatch.setattr(cloud, "RETRIES", 0)
+    monkeypatch.setattr(cloud, "MAX_RETRIES", 0)
     azure, is_first = operator.azure, puts("virtualMachines")
     # But for the sign-in, which would try for half a minute.
     lost = Fault(lambda request: "/subscriptions/" in request.path, "cut", times=10**9)
     azure.gate = lambda request: azure.faults.append(lost) if is_first(request) else None
-    make_and_ask(record)
+    run_checks_and_clean_up(record)
     azure.faults, azure.gate = [], lambda _: None
     assert azure.snapshot()["groups"]
     last = capsys.readouterr().out.partition("NOT everything is deleted")[2]
@@ -326,11 +328,11 @@ def test_who_says_no_has_made_nothing(operator):
 
 def test_the_page_and_the_raw_answers_name_nobody(record, operator):
     for word in ("first file", "fetch its release", "zone of its own", "second `azure up`"):
-        verdict(record, CREATION if not record.rows else row_about(word))
+        verdict(record, CREATION_CHECK if not record.results else find_row(word))
     another_probe(operator.azure)
-    verdict(record, row_about("second `azure up`"))
-    text = record.file.read_text() + record.raw.read_text()
-    endpoints = record.cluster.state.endpoints()
+    verdict(record, find_row("second `azure up`"))
+    text = record.file.read_text() + record.json_file.read_text()
+    endpoints = record.cluster.state.read_azure_endpoints()
     secrets = {SUBSCRIPTION, "Jane Doe", record.cluster.settings.name, endpoints["storage_account"]}
     secrets |= {operator.azure.url, str(operator.folder)}
     assert [secret for secret in secrets if secret.lower() in text.lower()] == []
@@ -338,7 +340,7 @@ def test_the_page_and_the_raw_answers_name_nobody(record, operator):
 
 
 def test_names_are_replaced_wherever_they_stand():
-    clean = Nameless(["jane"])
+    clean = Redactor(["jane"])
     one, other = "203.0.113.7", "198.51.100.4"
     said = {
         "at": f"{one} and {other}, {one} again",
@@ -348,7 +350,7 @@ def test_names_are_replaced_wherever_they_stand():
         "tags": {"owner": "me"},
         "seconds": 5,
     }
-    assert clean.value(said) == {
+    assert clean.redact_json(said) == {
         "at": "ADDRESS-1 and ADDRESS-2, ADDRESS-1 again",
         "SITE-1": "FILE-1, FILE-2",
         "key": "KEY-1 PERSON-1",

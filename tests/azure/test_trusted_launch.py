@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.azure.operators import made, with_cluster
+from tests.azure.operators import create_cluster, made
 from tests.azure.test_template import deployed, printed
 
 NODES = ("node1", "node2", "node3")
@@ -55,7 +55,7 @@ def with_own_modules(operator):
 def test_a_machine_that_is_made_anew_boots_as_the_others_do(
     operator, before, expected, *, by_pipeline
 ):
-    with_cluster(operator)
+    create_cluster(operator)
     before(operator)
     assert operator.run("up").code == 0  # so the folder knows it, as a pipeline's operator has it
     operator.azure.lose("node2")

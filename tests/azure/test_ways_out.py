@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from deploy.azure.remedies import ROWS
+from deploy.azure.remedies import ERROR_HINTS
 from tests.azure.fake_azure.az import EXPIRED
 from tests.azure.fake_azure.azure import TENANT
 from tests.azure.fake_azure.model import Fault
@@ -185,7 +185,11 @@ def arrangements(pattern):
 
 @pytest.mark.parametrize(
     ("pattern", "number"),
-    [(pattern, number) for pattern, _ in ROWS for number in range(len(arrangements(pattern)))],
+    [
+        (pattern, number)
+        for pattern, _ in ERROR_HINTS
+        for number in range(len(arrangements(pattern)))
+    ],
 )
 def test_what_azure_refuses_has_a_way_out_that_works_when_it_is_typed(newcomer, pattern, number):  # noqa: F811
     options = arrangements(pattern)[number](newcomer)

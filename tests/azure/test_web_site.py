@@ -10,9 +10,9 @@ import pytest
 import requests
 from azure.core.credentials import AzureNamedKeyCredential
 
-from deploy import Refusal
-from deploy.azure.web_site import Account, container
-from deploy.release.publish import stale
+from deploy import CommandError
+from deploy.azure.web_site import BlobSite, create_container_client
+from deploy.release.publish import find_outdated_files
 
 ACCOUNT = "devstoreaccount1"
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
@@ -38,7 +38,7 @@ def site():
         deadline = time.monotonic() + 60
         while not answers(port) and time.monotonic() < deadline:
             time.sleep(0.1)
-        yield container(f"http://127.0.0.1:{port}/{ACCOUNT}", SIGNED)
+        yield create_container_client(f"http://127.0.0.1:{port}/{ACCOUNT}", SIGNED)
     finally:
         process.terminate()
         process.wait(10)
@@ -53,19 +53,19 @@ def answers(port):
 
 
 def test_only_what_differs_is_uploaded_and_it_is_served_as_it_was(site):
-    account = Account(site, "the web site")
-    assert account.served() == {}  # not even the container is there
+    account = BlobSite(site, "the web site")
+    assert account.list_checksums() == {}  # not even the container is there
     assert account.read("bootstrap/loader.py", 100) is None
     site.create_container(public_access="blob")  # in Azure the web site's switch does that
     files = {"bootstrap/loader.py": b"print('agent')\n", "bootstrap/nodes_info.json": b"{}\n"}
-    assert stale(files, account.served()) == list(files)
+    assert find_outdated_files(files, account.list_checksums()) == list(files)
     for name, data in files.items():
         account.write(name, data)
-    assert stale(files, account.served()) == []
+    assert find_outdated_files(files, account.list_checksums()) == []
     files["bootstrap/loader.py"] = b"print('a newer agent')\n"
-    assert stale(files, account.served()) == ["bootstrap/loader.py"]
+    assert find_outdated_files(files, account.list_checksums()) == ["bootstrap/loader.py"]
     account.write("bootstrap/loader.py", files["bootstrap/loader.py"])
-    assert stale(files, account.served()) == []
+    assert find_outdated_files(files, account.list_checksums()) == []
     answer = requests.get(f"{site.url}/bootstrap/loader.py", timeout=60)
     assert answer.content == files["bootstrap/loader.py"]
     assert answer.headers["Cache-Control"] == "no-cache"
@@ -75,27 +75,27 @@ def switched_on(site):
     """The web site, its container there."""
     if not site.exists():
         site.create_container(public_access="blob")
-    return Account(site, "the web site")
+    return BlobSite(site, "the web site")
 
 
 def test_of_two_who_replace_what_both_have_read_one_is_refused(site):
     account = switched_on(site)
     name = "bootstrap/release.json"
     assert account.read(name, 100) is None
-    assert account.replace(name, b"first", None)
-    assert not account.replace(name, b"first of another", None)
+    assert account.compare_and_swap(name, b"first", None)
+    assert not account.compare_and_swap(name, b"first of another", None)
     found = account.read(name, 100)
     assert found and found.data == b"first"
-    assert account.replace(name, b"second", found.tag)
-    assert not account.replace(name, b"second of another", found.tag)
+    assert account.compare_and_swap(name, b"second", found.etag)
+    assert not account.compare_and_swap(name, b"second of another", found.etag)
     again = account.read(name, 100)
     assert again and again.data == b"second"
     # An answer that got lost is sent again: what is there is ours.
-    assert account.replace(name, b"second", found.tag)
-    assert account.replace("bootstrap/releases/1/release.json", b"1", None)
-    assert account.replace("bootstrap/releases/1/release.json", b"1", None)
-    assert not account.replace("bootstrap/releases/1/release.json", b"of another", None)
-    with pytest.raises(Refusal, match="more than 5 bytes"):
+    assert account.compare_and_swap(name, b"second", found.etag)
+    assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
+    assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
+    assert not account.compare_and_swap("bootstrap/releases/1/release.json", b"of another", None)
+    with pytest.raises(CommandError, match="more than 5 bytes"):
         account.read(name, 5)
 
 
@@ -104,4 +104,4 @@ def test_an_empty_file_is_read_as_one(site):
     account.write("bootstrap/empty", b"")
     found = account.read("bootstrap/empty", 100)
     assert found and found.data == b""
-    assert account.replace("bootstrap/empty", b"no longer", found.tag)
+    assert account.compare_and_swap("bootstrap/empty", b"no longer", found.etag)

@@ -8,12 +8,12 @@ import signal
 import pytest
 
 from agent import __version__
-from agent.facts.release import OF_SERVICE
-from agent.tools.reason import Reason, codes_in
+from agent.facts.release import SERVICE_SETTING_NAMES
+from agent.tools.reason import Reason, collect_reason_fields
 from deploy.orders import rollout
-from deploy.release.publish import Folder
-from deploy.release.rules import release_text
-from deploy.release.signing import openssl, operators_key, sign
+from deploy.release.publish import DirectorySite
+from deploy.release.rules import serialize_release
+from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
 from tests.deploy import test_releases
 from tests.web import Page
 
@@ -50,7 +50,7 @@ class Company:
             sentence = f"{application.version} {self.fails}"
             due = Reason("application_failed", sentence, version=application.version)
         status = {"application": "" if due else runs, "application_due": due}
-        return {"version": __version__, **status, "codes": codes_in(status)}
+        return {"version": __version__, **status, "codes": collect_reason_fields(status)}
 
     def writes(self, files, *settings):
         for name, text in files.items():
@@ -76,7 +76,9 @@ class Company:
     def opened(self, key=None):
         """The same, as a node with this key reads it."""
         key = key or self.cluster.state / "cluster.key"
-        return {name: openssl("-d", key, data).stdout for name, data in self.served().items()}
+        return {
+            name: run_openssl_enc("-d", key, data).stdout for name, data in self.served().items()
+        }
 
 
 def test_a_release_names_the_files_and_only_those_with_the_clusters_key_read_them(company):
@@ -98,7 +100,7 @@ def test_an_order_keeps_what_a_newer_copy_of_the_command_has_written(company):
     """As at night, by `drain` from a computer that nobody has updated."""
     company.publishes()
     company.cluster.run("switchover", "--to", "node3")
-    newer = json.loads(release_text(company.cluster.release()))
+    newer = json.loads(serialize_release(company.cluster.release()))
     for part in (
         *(newer, newer["settings"], newer["application"], newer["prefer"]),
         newer["files"]["loader.py"],
@@ -106,7 +108,7 @@ def test_an_order_keeps_what_a_newer_copy_of_the_command_has_written(company):
         part["of_next_year"] = {"b": [1], "a": None}
     write_signed(company.cluster, newer)
     company.cluster.said("drain", "node2")
-    ordered = json.loads(release_text(company.cluster.release()))
+    ordered = json.loads(serialize_release(company.cluster.release()))
     ordered["allowed_signers"] = newer["allowed_signers"]
     assert ordered.pop("drained") == ["node2"]
     assert newer.pop("drained") == []
@@ -116,10 +118,10 @@ def test_an_order_keeps_what_a_newer_copy_of_the_command_has_written(company):
 
 def write_signed(cluster, release):
     """Put a release there, as another version of the command does."""
-    site, number = Folder(cluster.state / "site"), release["generation"] + 1
+    site, number = DirectorySite(cluster.state / "site"), release["generation"] + 1
     data = json.dumps(release | {"generation": number}).encode()
     release["generation"] = number
-    signature = sign(operators_key("", cluster.state), data)
+    signature = sign_data(find_signing_key("", cluster.state), data)
     site.write(f"bootstrap/releases/{number}/release.json.sig", signature)
     site.write("bootstrap/release.json", data)
 
@@ -178,9 +180,9 @@ def test_without_files_each_node_keeps_its_own_and_earlier_copies_read_the_relea
     company.writes({}, "start_seconds = 90")
     said = company.publishes()
     assert "start_seconds: 90 -> none\n" in said
-    release = json.loads(release_text(company.cluster.release()))
+    release = json.loads(serialize_release(company.cluster.release()))
     assert "application" not in release
-    assert not release["settings"].keys() & {*OF_SERVICE}
+    assert not release["settings"].keys() & {*SERVICE_SETTING_NAMES}
 
 
 # ---- Until all nodes have it
@@ -218,7 +220,7 @@ def test_a_version_that_fails_ends_publish_with_1_and_is_tried_again_if_publishe
 
 
 def test_a_version_with_which_clients_get_nothing_ends_publish_with_1(company, monkeypatch):
-    monkeypatch.setattr(rollout, "UNSERVED_SECONDS", 2.0)
+    monkeypatch.setattr(rollout, "MAX_OUTAGE_SECONDS", 2.0)
     looks, usual = [], company.cluster.behind_the_balancer
 
     def answers(asked):
@@ -230,7 +232,7 @@ def test_a_version_with_which_clients_get_nothing_ends_publish_with_1(company, m
         waits = {"application": "another"} if name == "node3" and len(looks) < 4 else {}
         return company.node_tells(name) | waits
 
-    company.cluster.sites.balancer.pages["/status.json"] = answers
+    company.cluster.node_urls.balancer.pages["/status.json"] = answers
     company.cluster.tells = tells
     said = company.publishes(code=1)
     assert "clients: node1 is active, but the load balancer serves nobody" in said
@@ -269,12 +271,12 @@ def test_while_a_version_waits_for_an_agent_the_rest_comes_and_the_last_one_stay
 
 def test_people_who_installed_a_version_by_hand_say_so(company):
     company.publishes("--installed")
-    assert company.application.installed
+    assert company.application.is_preinstalled
     company.publishes()  # the same one
-    assert company.application.installed
+    assert company.application.is_preinstalled
     company.writes({"setup.sh": "#!/bin/sh\n"})
     company.publishes()
-    assert not company.application.installed
+    assert not company.application.is_preinstalled
     refused = company.cluster.run("publish", "--installed")
     assert "use it with --config" in str(refused.exception)
 
@@ -296,7 +298,7 @@ def test_without_config_publish_says_what_differs_and_changes_none_of_it(company
 def test_status_names_the_version_of_each_node_and_what_becomes_of_a_new_one(company):
     company.publishes()
     version = company.application.version
-    sites = company.cluster.sites
+    sites = company.cluster.node_urls
     output = sites.status().output
     assert f"Application: {version} on node1, node2 and node3.\n" in output
     company.due["node3"] = [Reason("application_failed", "its new application failed")]

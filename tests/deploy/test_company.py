@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
-from deploy.azure.state import state_of_cluster
+from deploy.azure.state import get_state_dir
 from deploy.cluster.settings import Settings
-from deploy.join import script
-from deploy.release.publish import Folder, publish
-from deploy.release.rules import first_release
-from deploy.release.signing import public_key, signers_text
+from deploy.join import render_join_script
+from deploy.release.publish import DirectorySite, publish_release
+from deploy.release.rules import build_first_release
+from deploy.release.signing import format_allowed_signers, read_public_key
 from tests.agent.loader import SOURCE
 from tests.agent.world import installed
 from tests.deploy.test_publish import listing
-from tests.keys import make_key
-from tests.web import Page, open_web
+from tests.keys import make_ssh_key
+from tests.web import Page, open_web_servers
 
 COMPANYS = {
     "etc/apache2/sites-enabled/shop.conf": "<VirtualHost *:8080>",
@@ -110,13 +110,16 @@ class Machine:
         }
         nodes["vm-a"]["virtual_machine_name"] = "VM_a.prod"
         settings = Settings(name="billing", cluster_port=8001, web_site=self.web.url)
-        state, signers = state_of_cluster("billing"), signers_text([public_key(self.key)])
-        code, site = self.agent().encode(), Folder(state.site)
+        state, signers = (
+            get_state_dir("billing"),
+            format_allowed_signers([read_public_key(self.key)]),
+        )
+        code, site = self.agent().encode(), DirectorySite(state.site_dir)
         site.path.mkdir(parents=True, exist_ok=True)
-        wanted = first_release(settings, nodes, code, signers, cluster="billing")
-        publish(site, None, wanted, key=self.key, now=time.time(), code=code)
+        wanted = build_first_release(settings, nodes, code, signers, cluster="billing")
+        publish_release(site, None, wanted, key=self.key, now=time.time(), code=code)
         self.web.pages |= {f"/{name}": Page(data) for name, data in listing(site).items()}
-        text = script("vm-a", nodes, settings, state, signers)
+        text = render_join_script("vm-a", nodes, settings, state, signers)
         text = text.replace("http://169.254.169.254/metadata", self.metadata)
         assert "169.254" not in text
         for top in ("etc", "run", "var"):
@@ -133,8 +136,8 @@ class Machine:
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    with open_web() as cloud:
-        yield Machine(tmp_path / "root", cloud, make_key(tmp_path / "key", "me"))
+    with open_web_servers() as cloud:
+        yield Machine(tmp_path / "root", cloud, make_ssh_key(tmp_path / "key", "me"))
 
 
 def test_what_the_cluster_did_not_make_is_there_after_it_has_left(machine):

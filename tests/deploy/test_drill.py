@@ -10,15 +10,21 @@ from dataclasses import replace
 
 import pytest
 
-from deploy import Refusal
+from deploy import CommandError
 from deploy.cluster.settings import Settings
 from deploy.orders import drill, sampler
-from deploy.orders.drill import Drill, successor_of
-from deploy.orders.drill_page import Move, Report, page
-from deploy.orders.order import Caller
-from deploy.orders.sampler import Sample, answers_of_two, gaps, holders, longest_silence
-from deploy.release.rules import first_release
-from deploy.release.signing import signers_text
+from deploy.orders.drill import Drill, choose_drill_target
+from deploy.orders.drill_page import DrillMove, DrillReport, render_report_html
+from deploy.orders.order import ClusterSession
+from deploy.orders.sampler import (
+    Sample,
+    count_dual_active_responses,
+    find_gaps,
+    find_longest_outage,
+    list_active_nodes,
+)
+from deploy.release.rules import build_first_release
+from deploy.release.signing import format_allowed_signers
 from deploy.watch.status import NodeView
 from deploy.watch.view import ClusterView
 from tests.deploy import test_releases
@@ -35,18 +41,21 @@ def row(*answers):
 
 def test_silence_is_from_the_last_answer_to_the_next_whoever_gives_it():
     samples = row((1.0, True), (1.1, False)) + row((3.0, False), (3.1, True))
-    silence = longest_silence(samples, 0.9, 3.2)
-    assert (silence.seconds, silence.last_answer[-7:]) == (2.1, "01.010Z"), silence
+    silence = find_longest_outage(samples, 0.9, 3.2)
+    assert (silence.seconds, silence.last_response_at[-7:]) == (2.1, "01.010Z"), silence
 
 
 def test_a_gap_is_from_the_first_failure_to_the_last_and_one_long_before_is_another():
     """The load balancer has the old node for a while, so every second try of clients fails."""
     early = [(at / 10, at not in (12, 13)) for at in range(10, 60)]
     move = [(at / 10, at < 80 or at > 100 or at % 2 == 0) for at in range(60, 150)]
-    found = [*gaps(row(*early, *move), 0, 20)]
-    assert [(gap.failed, gap.asked, gap.seconds) for gap in found] == [(2, 2, 0.3), (10, 19, 2.0)]
-    assert [*gaps(row((1, True)), 0, 2)] == []
-    (lost,) = gaps(row((1, True), (1.1, False)), 0, 9)
+    found = [*find_gaps(row(*early, *move), 0, 20)]
+    assert [(gap.failed_requests, gap.total_requests, gap.seconds) for gap in found] == [
+        (2, 2, 0.3),
+        (10, 19, 2.0),
+    ]
+    assert [*find_gaps(row((1, True)), 0, 2)] == []
+    (lost,) = find_gaps(row((1, True), (1.1, False)), 0, 9)
     assert lost.seconds == 7.99
 
 
@@ -56,7 +65,7 @@ def test_each_change_of_the_role_is_seen_and_a_late_answer_is_none():
         "node2": row((1.5, True), (1.6, True), (2.1, True)),
         "node3": row((3.0, True)),
     }
-    assert [name for name, _ in holders(answers, 0.5, 4)] == ["node1", "node2", "node3"]
+    assert [name for name, _ in list_active_nodes(answers, 0.5, 4)] == ["node1", "node2", "node3"]
 
 
 @pytest.mark.parametrize(
@@ -68,10 +77,12 @@ def test_each_change_of_the_role_is_seen_and_a_late_answer_is_none():
     ],
 )
 def test_two_are_active_only_if_that_is_certain(node1, count):
-    assert answers_of_two({"node1": row(*node1), "node2": row((1.05, True))}) == count
+    assert count_dual_active_responses({"node1": row(*node1), "node2": row((1.05, True))}) == count
 
 
-RELEASE = first_release(Settings(), NODES, b"agent", signers_text([MINE]), cluster="lab")
+RELEASE = build_first_release(
+    Settings(), NODES, b"agent", format_allowed_signers([MINE]), cluster="lab"
+)
 
 
 def view(**roles):
@@ -88,41 +99,41 @@ def view(**roles):
 def test_a_drill_needs_a_node_that_can_take_over():
     whole = view(node1="active", node2="passive", node3="passive")
     one_away = view(node1="active", node2="unknown", node3="passive")
-    assert successor_of(whole, RELEASE, crash=True) == "node2"
-    assert successor_of(one_away, RELEASE, crash=False) == "node3"
+    assert choose_drill_target(whole, RELEASE, crash=True) == "node2"
+    assert choose_drill_target(one_away, RELEASE, crash=False) == "node3"
     unfit = whole._replace(nodes=tuple(n._replace(unfit="its disk is full") for n in whole.nodes))
     nobody = view(node1="passive", node2="passive", node3="passive")
     for refused, crash in ((one_away, True), (unfit, False), (nobody, False)):
-        with pytest.raises(Refusal):
-            successor_of(refused, RELEASE, crash=crash)
+        with pytest.raises(CommandError):
+            choose_drill_target(refused, RELEASE, crash=crash)
 
 
 def test_the_page_says_if_a_limit_was_broken():
     moment = "2026-12-20T20:45:04.100Z"
     path = [("node1", moment), ("node2", moment)]
-    move = Move("node1 switched off", "node2", moment, "", 19.0, [], 9.5, path)
+    move = DrillMove("node1 switched off", "node2", moment, "", 19.0, [], 9.5, path)
     facts = {"began": "", "ended": "", "signed_by": "a <b>", "version": "1", "answered": {}}
     facts["load_balancer"] = "http://203.0.113.20"
     limits = {"clients_limit_seconds": 18.3, "nodes_limit_seconds": 13.3}
     counts = {"answers_of_two": 0, "questions": 1, "is_as_before": True}
-    report = Report(cluster="lab", moves=[move], **facts, **limits, **counts)
-    assert "Not as promised" in page(report)
-    assert "a &lt;b&gt;" in page(report)
-    kept = replace(report, moves=[replace(move, clients_seconds=18.0)])
-    assert (report.is_passed, kept.is_passed) == (False, True)
-    twice = replace(kept.moves[0], holders=[*path, ("node3", moment)])
+    report = DrillReport(cluster="lab", moves=[move], **facts, **limits, **counts)
+    assert "Not as promised" in render_report_html(report)
+    assert "a &lt;b&gt;" in render_report_html(report)
+    kept = replace(report, moves=[replace(move, client_outage_seconds=18.0)])
+    assert (report.has_passed, kept.has_passed) == (False, True)
+    twice = replace(kept.moves[0], active_nodes=[*path, ("node3", moment)])
     moved_on = replace(kept, moves=[twice])
-    assert not moved_on.is_passed
+    assert not moved_on.has_passed
     sentence = "node1 switched off: the role moved from node1 to node2 to node3 (at 20:45:04.100, "
-    assert sentence in page(moved_on)
+    assert sentence in render_report_html(moved_on)
 
 
 @pytest.fixture
 def served(cluster, monkeypatch):
     """A cluster whose load balancer gives the active node's probe, too."""
-    cluster.sites.balancer.pages["/probe.html"] = Page()
-    monkeypatch.setattr(drill, "STEADY_SECONDS", 0.6)
-    monkeypatch.setattr(sampler, "INTERVAL_SECONDS", 0.2)
+    cluster.node_urls.balancer.pages["/probe.html"] = Page()
+    monkeypatch.setattr(drill, "SETTLE_SECONDS", 0.6)
+    monkeypatch.setattr(sampler, "SAMPLE_INTERVAL_SECONDS", 0.2)
     return cluster
 
 
@@ -210,9 +221,12 @@ def test_a_machine_that_was_switched_off_is_asked_to_take_the_role_once_it_is_ba
         assert (name, is_on) == ("node1", True)
         pages["/status.json"] = turns(NOT_FOUND, NOT_FOUND, is_back)
 
-    monkeypatch.setattr(drill, "switch", switch)  # the power of a booted machine
-    order = Caller(key="", as_json=False, folder=served.state)
-    assert Drill(order, served.release(), "node1", crash=True).put_back().active == "node1"
+    monkeypatch.setattr(drill, "set_node_power", switch)  # the power of a booted machine
+    order = ClusterSession(signing_key="", as_json=False, state_dir=served.state)
+    assert (
+        Drill(order, served.release(), "node1", is_crash_drill=True).restore_cluster().active
+        == "node1"
+    )
     assert found[0] is None
 
 

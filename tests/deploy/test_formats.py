@@ -11,23 +11,23 @@ from pathlib import Path
 import pytest
 
 from agent.tools.json_codec import to_json, values_by_key
-from deploy.azure.kept import Kept, kept
-from deploy.azure.state import StateFolder
-from deploy.cluster.nodes_info import nodes_info
+from deploy.azure.kept import ImmutableSettings, resolve_immutable_settings
+from deploy.azure.state import StateDir
+from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import FirewallRule, Node, Plan, Probe
 from deploy.cluster.ports import Port
 from deploy.cluster.settings import Settings
 from deploy.lab import state as lab_state
 from deploy.orders import drill_page
-from deploy.orders.order import result_of
-from deploy.orders.sampler import Gap
-from deploy.prove.page import Row
-from deploy.release.publish import Newest, Publication
-from deploy.release.rules import first_release
+from deploy.orders.order import build_json_result
+from deploy.orders.sampler import AvailabilityGap
+from deploy.prove.page import CheckResult
+from deploy.release.publish import Publication, SignedRelease
+from deploy.release.rules import build_first_release
 from deploy.watch import history
-from deploy.watch.ask import Fetched, Watched, read_cluster
-from deploy.watch.status import Holding, NodeView, VoteView, node_view
-from deploy.watch.view import ClusterView, Writes, writes_of
+from deploy.watch.ask import ClusterEndpoints, FetchResult, load_cluster_endpoints
+from deploy.watch.status import NodeView, ReleaseStatus, VoteView, build_node_view
+from deploy.watch.view import ClusterView, DemoWrites, parse_demo_writes
 
 RECORDED = Path(__file__).parent / "recorded" / "0.8.0"
 
@@ -100,15 +100,15 @@ NODE_VIEW = NodeView(
     pause_seconds=6.0,
     host_clock=True,
     version="0.8.0",
-    generation="a1b2c3",
+    build="a1b2c3",
     reachable=["node1", "node2"],
-    unseen=["node3"],
-    answers={"node2": "it answers", "node3": "refuses connections"},
+    unreachable_peers=["node3"],
+    peer_responses={"node2": "it answers", "node3": "refuses connections"},
     round_trips={"node2": 0.012, "node3": 0.034},
-    vote=VoteView(candidate="node2", seconds=21.0),
+    vote=VoteView(candidate="node2", remaining_seconds=21.0),
     lease_seconds=22.0,
-    holding_seconds=23.0,
-    resting_seconds=24.0,
+    vote_holdoff_seconds=23.0,
+    backoff_seconds=24.0,
     worst_case_failover_seconds=25.0,
     start_seconds=61.0,
     health_check="down (404)",
@@ -117,22 +117,22 @@ NODE_VIEW = NodeView(
     warning="the disk is nearly full",
     outage="the service is down",
     term=7,
-    release=Holding(
-        held=9,
-        effective=8,
-        waits_for=["node3"],
-        runs="d4e5f6",
+    release=ReleaseStatus(
+        current_generation=9,
+        effective_generation=8,
+        awaited_nodes=["node3"],
+        running_build="d4e5f6",
         proven=True,
         refused="a bad signature",
         ignored="not JSON",
-        asked="drain node2",
+        directive="drain node2",
         signed_by="alice",
     ),
     drained=False,
     prefer="node3",
     maintenance_until=1_767_229_200.0,
     failback="never",
-    role_stays="maintenance",
+    role_pin_reason="maintenance",
     disk_used_percent=91.5,
     overdue={"updates": "none for 40 days"},
     updates="installs updates",
@@ -140,20 +140,20 @@ NODE_VIEW = NodeView(
     application_due="v2 is being set up",
     codes={"unfit": {"code": "health_check_failed", "check": "web"}},
 )
-WRITES = Writes(
-    node="node1", term=7, since=1_767_225_000.0, age_seconds=0.1, refused="node2", problem="slow"
+WRITES = DemoWrites(
+    node="node1", term=7, since=1_767_225_000.0, age_seconds=0.1, refused="node2", error="slow"
 )
 CLUSTER_VIEW = ClusterView(
     verdict="unserved",
-    sentence="node1 is active, but is not served.",
+    summary="node1 is active, but is not served.",
     active="node1",
-    answering_200=("node1", "node3"),
-    served="node2",
+    nodes_passing_probe=("node1", "node3"),
+    served_node="node2",
     load_balancer="answer 200",
     nodes=(NODE_VIEW,),
-    writes=WRITES,
+    demo_writes=WRITES,
 )
-HISTORY_LINE = history.Line(
+HISTORY_LINE = history.HistoryEntry(
     at="2026-01-01T00:00:02Z",
     event="release",
     node="node1",
@@ -165,65 +165,65 @@ HISTORY_LINE = history.Line(
     reason="node3 is lost",
     seen_at="2026-01-01T00:00:01Z",
     is_late=True,
-    asked="drain node3",
+    directive="drain node3",
     signed_by="alice",
     step_seconds=2.5,
     codes={"reason": {"code": "drained"}},
 )
-ROLE_CHANGE = history.Move(
+ROLE_CHANGE = history.RoleChange(
     at=1_767_225_602.0,
-    before="node3",
-    after="node2",
-    why="the operator drained it",
-    asked="drain node3",
+    old_active="node3",
+    new_active="node2",
+    reason="the operator drained it",
+    directive="drain node3",
     signed_by="alice",
-    nobody_seconds=1.5,
-    within_seconds=0.25,
+    no_active_seconds=1.5,
+    uncertainty_seconds=0.25,
     codes={"why": {"code": "drained"}},
 )
-DRILL_REPORT = drill_page.Report(
+DRILL_REPORT = drill_page.DrillReport(
     cluster="shop",
-    began="2026-01-01T00:00:00Z",
-    ended="2026-01-01T00:01:00Z",
+    started_at="2026-01-01T00:00:00Z",
+    ended_at="2026-01-01T00:01:00Z",
     signed_by="alice",
     version="0.8.0",
     moves=[
-        drill_page.Move(
-            what="node1 switched off",
-            active="node2",
-            last_answer="2026-01-01T00:00:10Z",
-            next_answer="2026-01-01T00:00:19Z",
-            clients_seconds=12.5,
-            clients=[
-                Gap(
+        drill_page.DrillMove(
+            description="node1 switched off",
+            active_node="node2",
+            last_response_at="2026-01-01T00:00:10Z",
+            next_response_at="2026-01-01T00:00:19Z",
+            client_outage_seconds=12.5,
+            client_gaps=[
+                AvailabilityGap(
                     seconds=12.25,
-                    last_answer="2026-01-01T00:00:09Z",
-                    next_answer="2026-01-01T00:00:21Z",
-                    failed=100,
-                    asked=120,
+                    last_response_at="2026-01-01T00:00:09Z",
+                    next_response_at="2026-01-01T00:00:21Z",
+                    failed_requests=100,
+                    total_requests=120,
                 )
             ],
-            nodes_seconds=9.5,
-            holders=[("node1", "2026-01-01T00:00:01Z"), ("node2", "2026-01-01T00:00:18Z")],
+            no_active_seconds=9.5,
+            active_nodes=[("node1", "2026-01-01T00:00:01Z"), ("node2", "2026-01-01T00:00:18Z")],
         )
     ],
-    clients_limit_seconds=18.3,
-    nodes_limit_seconds=13.3,
-    answers_of_two=2,
+    client_outage_limit_seconds=18.3,
+    no_active_limit_seconds=13.3,
+    dual_active_responses=2,
     load_balancer="http://192.0.2.1",
-    questions=600,
-    is_as_before=True,
-    answered={"node1": [(0.0, 10.0)]},
+    request_count=600,
+    is_restored=True,
+    served_intervals={"node1": [(0.0, 10.0)]},
 )
-PROVE_ROW = Row(
+PROVE_ROW = CheckResult(
     question="Does the role move?",
     expected="within 20 s",
-    came="after 25 s",
+    observed="after 25 s",
     verdict="different",
     seconds=25.5,
     raw={"codes": [200, 404]},
 )
-IMMUTABLE_SETTINGS = Kept(
+IMMUTABLE_SETTINGS = ImmutableSettings(
     storage_account="cluster0123456789abcdef",
     storage_sku="Standard_GRS",
     gateway_sku="StandardV3",
@@ -241,22 +241,24 @@ def format_json(value):
 
 
 def make_release_result():
-    signers = StateFolder(RECORDED / "state").first_signers()
-    release = first_release(Settings(), nodes_info(PLAN), b"agent", signers, cluster="shop")
-    before = Newest(release, b"", None, b"")
-    after = Newest(release._replace(generation=10, drained=["node2"]), b"", None, b"")
-    return result_of(Publication(before, after, ()), CLUSTER_VIEW, done=True)
+    signers = StateDir(RECORDED / "state").ensure_initial_signers()
+    release = build_first_release(
+        Settings(), build_nodes_info(PLAN), b"agent", signers, cluster="shop"
+    )
+    before = SignedRelease(release, b"", None, b"")
+    after = SignedRelease(release._replace(generation=10, drained=["node2"]), b"", None, b"")
+    return build_json_result(Publication(before, after, ()), CLUSTER_VIEW, done=True)
 
 
 def read_node_status(date):
     """Return the view of a node whose status.json of 00:00:00 is served at that time."""
     body = (RECORDED / "input/status.json").read_bytes()
-    status = Fetched(code=200, date=f"Thu, 01 Jan 2026 {date} GMT", body=body)
-    return node_view(NODES[0], Fetched(code=200), status)
+    status = FetchResult(status_code=200, date=f"Thu, 01 Jan 2026 {date} GMT", body=body)
+    return build_node_view(NODES[0], FetchResult(status_code=200), status)
 
 
 def make_lab():
-    plan = lab_state.lab_plan(
+    plan = lab_state.build_lab_plan(
         peer_address="private",
         scheduled_events=False,
         cluster_port=8080,
@@ -291,18 +293,18 @@ def make_lab():
 
 
 def write_azure_state(folder):
-    endpoints = PLAN.endpoints("192.0.2.1", "https://releases.example.com")
-    state = StateFolder(folder)
-    state.write_cluster(nodes_info(PLAN), endpoints | values_by_key(IMMUTABLE_SETTINGS))
+    endpoints = PLAN.build_endpoints("192.0.2.1", "https://releases.example.com")
+    state = StateDir(folder)
+    state.write_cluster_files(build_nodes_info(PLAN), endpoints | values_by_key(IMMUTABLE_SETTINGS))
     state.write_region("northeurope")
 
 
 @pytest.fixture
 def lab_folder(tmp_path):
-    original = lab_state.STATE
-    lab_state.STATE = tmp_path
+    original = lab_state.LAB_STATE_DIR
+    lab_state.LAB_STATE_DIR = tmp_path
     yield tmp_path
-    lab_state.STATE = original
+    lab_state.LAB_STATE_DIR = original
 
 
 def test_status_json_output_is_unchanged():
@@ -311,7 +313,9 @@ def test_status_json_output_is_unchanged():
 
 def test_history_json_output_is_unchanged():
     events = (values_by_key(HISTORY_LINE),)
-    result = history.RoleHistory(moves=(ROLE_CHANGE,), events=events, unasked={"node3": "silent"})
+    result = history.RoleHistory(
+        role_changes=(ROLE_CHANGE,), events=events, fetch_errors={"node3": "silent"}
+    )
     assert format_json(to_json(result)) == read_recorded("history.json")
 
 
@@ -320,7 +324,7 @@ def test_drill_json_output_is_unchanged():
 
 
 def test_plan_json_output_is_unchanged():
-    assert format_json(PLAN.as_json()) == read_recorded("plan.json")
+    assert format_json(PLAN.to_json()) == read_recorded("plan.json")
 
 
 def test_json_output_of_commands_that_publish_a_release_is_unchanged():
@@ -341,12 +345,12 @@ def test_every_field_of_a_node_status_is_read(date, name):
 
 def test_every_field_of_a_history_line_is_read():
     body = (RECORDED / "input/history.jsonl").read_bytes()
-    assert list(history.lines_of(body)) == [HISTORY_LINE]
+    assert list(history.parse_history_entries(body)) == [HISTORY_LINE]
 
 
 def test_every_field_of_the_collector_summary_is_read():
     body = json.dumps(json.loads(read_recorded("status.json"))["writes"]).encode()
-    assert writes_of(Fetched(code=200, body=body)) == WRITES
+    assert parse_demo_writes(FetchResult(status_code=200, body=body)) == WRITES
 
 
 @pytest.mark.parametrize("name", ["endpoints.json", "nodes_info.json", "region"])
@@ -356,12 +360,15 @@ def test_state_directory_is_written_unchanged(tmp_path, name):
 
 
 def test_immutable_settings_are_read_from_endpoints_json():
-    endpoints = StateFolder(RECORDED / "state").last_endpoints()
-    assert kept("northeurope", "other", endpoints, {}, "false") == IMMUTABLE_SETTINGS
+    endpoints = StateDir(RECORDED / "state").read_endpoints_or_empty()
+    assert (
+        resolve_immutable_settings("northeurope", "other", endpoints, {}, "false")
+        == IMMUTABLE_SETTINGS
+    )
 
 
 def test_cluster_addresses_are_read_from_a_state_directory():
-    assert read_cluster(RECORDED / "state") == Watched(
+    assert load_cluster_endpoints(RECORDED / "state") == ClusterEndpoints(
         nodes=tuple(replace(node, size=Settings.size) for node in NODES),
         load_balancer="tcp://192.0.2.1:443",
         load_balancer_stats=None,
@@ -382,4 +389,4 @@ def test_every_field_of_the_lab_state_is_read(lab_folder):
     (lab_folder / "setup").mkdir()
     for name in LAB_FILES:
         (lab_folder / name).write_bytes((RECORDED / "lab" / name).read_bytes())
-    assert lab_state.running_lab() == make_lab()
+    assert lab_state.load_running_lab() == make_lab()

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from agent.tools.reason import Reason, codes_in
+from agent.tools.reason import Reason, collect_reason_fields
 from deploy.verbs import history_command
 from tests.agent import loader
 from tests.deploy import test_operate
@@ -27,12 +27,14 @@ class Book:
     """What a node notes, a while ago by the clock of all."""
 
     def __init__(self, node):
-        self.known, self.lines = loader.Known(node), []
+        self.known, self.lines = loader.HistoryContext(node), []
 
     def says(self, ago, event="role", **parts):
-        known = {key: parts.pop(key) for key in loader.json_fields(loader.Known) if key in parts}
-        self.known = self.known._replace(**loader.keys_to_attributes(loader.Known, known))
-        self.lines.append(loader.history_line(event, NOW - ago, self.known, parts))
+        known = {
+            key: parts.pop(key) for key in loader.json_fields(loader.HistoryContext) if key in parts
+        }
+        self.known = self.known._replace(**loader.keys_to_attributes(loader.HistoryContext, known))
+        self.lines.append(loader.format_history_line(event, NOW - ago, self.known, parts))
         return self
 
 
@@ -44,7 +46,7 @@ def power_cut(order="drain node1"):
     one.says(9000, active="node1", term=10, release=1, reason=f"node1 {began}")
     for other, seen, noted in ((two, 5002, 5000), (three, 5003, 4999.5)):
         other.says(8999.9, active="node1", term=10, release=1, reason="it is passive")
-        lost = {"reason": "node1 does not answer", "seen_at": loader.exact(NOW - seen)}
+        lost = {"reason": "node1 does not answer", "seen_at": loader.format_utc_ms(NOW - seen)}
         other.says(noted, active="", **lost)
     two.says(4990, active="node2", term=20, reason=f"node2 {began}")
     three.says(4989.8, active="node2", term=20, reason="node3 is passive")
@@ -103,12 +105,12 @@ def test_whatever_the_words_are_an_order_that_moved_the_role_is_named(cluster):
         for number, line in enumerate(book.lines):
             said = json.loads(line)
             reason = why if "gave the role up" in said.get("reason", "") else Reason("active", "x")
-            said |= {"reason": reason, "codes": codes_in({"reason": reason})}
+            said |= {"reason": reason, "codes": collect_reason_fields({"reason": reason})}
             book.lines[number] = json.dumps(said) + "\n"
     serve(cluster, books)
     found = moves(cluster)
     assert [move["asked"] for move in found] == ["", "", "", "drain node1"]
-    assert found[-1]["codes"] == {"why": why.facts}
+    assert found[-1]["codes"] == {"why": why.fields}
 
 
 def test_the_table_says_it_in_words_and_names_who_was_not_heard(cluster):
@@ -129,7 +131,7 @@ def test_only_what_is_asked_for_is_told(cluster):
 def test_an_outage_that_goes_on_is_the_last_line(cluster):
     books = power_cut()
     for name in ("node1", "node3"):
-        lost = {"reason": "node2 does not answer", "seen_at": loader.exact(NOW - 62)}
+        lost = {"reason": "node2 does not answer", "seen_at": loader.format_utc_ms(NOW - 62)}
         books[name].says(60, active="", **lost)
     serve(cluster, books, off="node2")
     last = moves(cluster)[-1]

@@ -9,17 +9,17 @@ from collections import Counter
 import pytest
 
 from agent import __version__
-from agent.software.node_texts import NODE_TEXTS
-from deploy.checkout import CHECKOUT
+from agent.software.node_texts import EMBEDDED_FILES
+from deploy.checkout import CHECKOUT_DIR
 from deploy.cluster.plan import Probe
-from deploy.release.one_file import DISK_PROGRAM, one_file
-from deploy.release.rules import agent
-from tests.deploy.test_floors import defined
-from tests.package import run
+from deploy.release.one_file import DISK_ENTRY_MODULE, bundle_modules
+from deploy.release.rules import build_agent
+from tests.deploy.test_floors import list_defined_names
+from tests.package import run_command
 
-SOURCE = agent().decode()
-DISK_SOURCE = one_file(CHECKOUT, DISK_PROGRAM)
-AGENT = CHECKOUT / "agent"
+SOURCE = build_agent().decode()
+DISK_SOURCE = bundle_modules(CHECKOUT_DIR, DISK_ENTRY_MODULE)
+AGENT = CHECKOUT_DIR / "agent"
 FILES = {path.relative_to(AGENT).as_posix(): path for path in AGENT.glob("**/*.py")}
 MODULES = {
     name: ast.parse(path.read_text())
@@ -29,8 +29,8 @@ MODULES = {
 DISK_MODULES = {name: MODULES.pop(name) for name in [*MODULES] if name.startswith("disk/")}
 for name in ("software/download.py", "software/port.py"):  # programs that need no other module
     del MODULES[name]
-TEXTS = NODE_TEXTS | {"disk.py": DISK_SOURCE}
-MODULES["software/node_texts.py"] = ast.parse(f"'The texts themselves'\nNODE_TEXTS = {TEXTS!r}")
+TEXTS = EMBEDDED_FILES | {"disk.py": DISK_SOURCE}
+MODULES["software/node_texts.py"] = ast.parse(f"'The texts themselves'\nEMBEDDED_FILES = {TEXTS!r}")
 PROGRAMS = (SOURCE, MODULES), (DISK_SOURCE, DISK_MODULES)
 
 
@@ -53,7 +53,7 @@ def test_each_module_is_in_the_one_file_once_and_whole():
 def test_no_two_modules_define_one_name_nor_one_that_another_imports_and_none_lacks_one(
     source, modules
 ):
-    found = Counter(name for code in modules.values() for name in defined(code.body))
+    found = Counter(name for code in modules.values() for name in list_defined_names(code.body))
     assert "main" in found
     assert [name for name, count in found.items() if count > 1] == []
     imports = [
@@ -68,12 +68,14 @@ def test_no_two_modules_define_one_name_nor_one_that_another_imports_and_none_la
 
 def test_the_verb_prints_what_a_release_brings_to_the_byte():
     seed = {"PYTHONHASHSEED": "1"}  # Python orders sets by it, here by another one
-    assert run(sys.executable, "-m", "deploy", "agent", folder=CHECKOUT, **seed) == SOURCE
+    assert (
+        run_command(sys.executable, "-m", "deploy", "agent", folder=CHECKOUT_DIR, **seed) == SOURCE
+    )
 
 
 def test_in_a_checkout_a_bare_python_says_what_the_agent_is_and_starts_none():
     def told(*words):
-        command = [sys.executable, "-I", "-S", "-B", str(CHECKOUT / "agent/loader.py"), *words]
+        command = [sys.executable, "-I", "-S", "-B", str(CHECKOUT_DIR / "agent/loader.py"), *words]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         return ran.returncode, ran.stdout + ran.stderr
 
@@ -97,4 +99,6 @@ PROBED_IN = (
 @pytest.mark.parametrize("file", PROBED_IN)
 def test_the_path_that_the_load_balancer_asks_for_is_the_same_in(file):
     path = Probe.path
-    assert path.strip("/") in (CHECKOUT / file).read_text(), f"{file} has another path than {path}"
+    assert path.strip("/") in (CHECKOUT_DIR / file).read_text(), (
+        f"{file} has another path than {path}"
+    )

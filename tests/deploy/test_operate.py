@@ -11,24 +11,30 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from deploy.checkout import NODES_FILE
+from deploy.checkout import DEFAULT_NODES_FILE
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import Settings
-from deploy.orders.verbs import leads, who_rests
-from deploy.release.rules import first_release
+from deploy.orders.verbs import describe_nodes_in_backoff, is_expected_node_active
+from deploy.release.rules import build_first_release
 from deploy.verbs import status_command, watch_command
 from deploy.watch import ask
-from deploy.watch.ask import TIMEOUT_SECONDS, get, read_cluster
-from deploy.watch.view import ClusterView, Writes, changes, view_of, views_of
+from deploy.watch.ask import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
+from deploy.watch.view import (
+    ClusterView,
+    DemoWrites,
+    describe_view_changes,
+    fetch_cluster_view,
+    poll_cluster_views,
+)
 from tests.agent.clock import LONG
-from tests.web import NOT_FOUND, SILENT, Page, Site, open_web, status_page
+from tests.web import NOT_FOUND, SILENT, Page, Site, make_status_page, open_web_servers
 
 NODES = ("node1", "node2", "node3")
 
 
 def nodes_info(public_ip):
     """The lab's `nodes_info.json` with the nodes at 11, 12 and 13 of a network of loopback's."""
-    found = read_nodes_info(NODES_FILE)
+    found = read_nodes_info(DEFAULT_NODES_FILE)
     for number, name in enumerate(NODES, 11):
         found[name]["public_ip"] = public_ip.format(number)
     return json.dumps(found)
@@ -54,7 +60,7 @@ class Sites:
     def says(self, node, role, **fields):
         """The node writes this status, and has a probe if and only if it is active."""
         pages = self.nodes[node].pages
-        pages["/status.json"] = status_page(node, role, **fields)
+        pages["/status.json"] = make_status_page(node, role, **fields)
         pages.pop("/probe.html", None)
         if role == "active":
             pages["/probe.html"] = Page()
@@ -65,7 +71,7 @@ class Sites:
         path.write_text(json.dumps(json.loads(path.read_text()) | changed))
 
     def serve(self, node):
-        self.balancer.pages["/status.json"] = status_page(node, "active")
+        self.balancer.pages["/status.json"] = make_status_page(node, "active")
 
     def status(self, *options, columns=120):
         return self.run(status_command, *options, columns=columns)
@@ -82,11 +88,13 @@ class Sites:
 @contextmanager
 def open_sites(state, monkeypatch):
     """Web servers without pages, and a state folder that names them."""
-    with open_web() as web:
+    with open_web_servers() as web:
         balancer = web.site("127.0.0.1")
         nodes = {name: web.site(f"127.0.0.{number}") for number, name in enumerate(NODES, 11)}
         monkeypatch.setattr(ask, "HTTP_PORT", web.port)
-        monkeypatch.setitem(get.__kwdefaults__, "timeout_seconds", LONG)  # a busy one answers late
+        monkeypatch.setitem(
+            fetch_url.__kwdefaults__, "timeout_seconds", LONG
+        )  # a busy one answers late
         (state / "nodes_info.json").write_text(nodes_info("127.0.0.{}"))
         urls = {"load_balancer": balancer.url, "load_balancer_stats": f"{balancer.url}/stats;csv"}
         (state / "endpoints.json").write_text(json.dumps(urls))
@@ -134,7 +142,7 @@ def cut_all_off(cluster):
 
 def forward_tcp(cluster):
     """An application answers behind the load balancer: only a connection can be asked for."""
-    cluster.endpoints(load_balancer=cluster.balancer.url.replace("http:", "tcp:"))
+    cluster.build_endpoints(load_balancer=cluster.balancer.url.replace("http:", "tcp:"))
 
 
 def forward_tcp_to_a_node_that_is_down(cluster):
@@ -145,7 +153,7 @@ def forward_tcp_to_a_node_that_is_down(cluster):
 def reach_another_machine(cluster):
     """Where the operator is, an internal load balancer's address is somebody else's."""
     cluster.balancer.pages.clear()
-    cluster.endpoints(frontend="internal")
+    cluster.build_endpoints(frontend="internal")
 
 
 FAILED = "its service failed: app.service; the next try is in 8 s"
@@ -298,7 +306,7 @@ def test_a_service_that_fails_everywhere_is_named_with_what_shows_why(cluster):
 
 def test_a_node_whose_clock_is_wrong_is_named(cluster):
     assert "its clock" not in cluster.status().output
-    page = status_page("node2", "passive", clock_seconds=-7200)
+    page = make_status_page("node2", "passive", clock_seconds=-7200)
     cluster.nodes["node2"].pages["/status.json"] = page
     said = " ".join(cluster.status().output.split())
     assert re.search("node2: its clock is 7[12][09][0-9] s behind the others'", said), said
@@ -316,26 +324,37 @@ def test_a_node_that_restarts_after_updates_has_no_new_agent(cluster):
 def test_whoever_lets_a_node_be_active_that_rests_is_told_so_and_does_not_wait(cluster):
     cluster.says("node1", "passive", resting_seconds=600)
     cluster.says("node2", "active", resting_seconds=600)
-    release = first_release(Settings(), read_nodes_info(NODES_FILE), b"agent", "", cluster="lab")
-    view = view_of(read_cluster(cluster.state))
-    assert leads(view, release)
-    (note,) = who_rests(view, release)
+    release = build_first_release(
+        Settings(), read_nodes_info(DEFAULT_NODES_FILE), b"agent", "", cluster="lab"
+    )
+    view = fetch_cluster_view(load_cluster_endpoints(cluster.state))
+    assert is_expected_node_active(view, release)
+    (note,) = describe_nodes_in_backoff(view, release)
     assert "10 min" in note
     assert "`switchover --to node1`" in note
     release = release._replace(drained=["node1"])
-    assert [*who_rests(view, release)] == []
+    assert [*describe_nodes_in_backoff(view, release)] == []
     cluster.says("node1", "passive")
-    assert leads(view_of(read_cluster(cluster.state)), release)
+    assert is_expected_node_active(
+        fetch_cluster_view(load_cluster_endpoints(cluster.state)), release
+    )
 
 
 def test_nobody_waits_for_a_node_that_leaves_the_role_for_long(cluster: Sites) -> None:
     cluster.says("node2", "active")
-    release = first_release(Settings(), read_nodes_info(NODES_FILE), b"agent", "", cluster="lab")
+    release = build_first_release(
+        Settings(), read_nodes_info(DEFAULT_NODES_FILE), b"agent", "", cluster="lab"
+    )
     lasting = ["stopped_by_hand", "unit_not_enabled", "service_failed", "late_start"]
     for code, is_over in [("other_first", False), *((code, True) for code in lasting)]:
         reason = {"code": "leaves_role", "cause": {"code": code}}
         cluster.says("node1", "passive", reason="It says why.", codes={"reason": reason})
-        assert leads(view_of(read_cluster(cluster.state)), release) == is_over
+        assert (
+            is_expected_node_active(
+                fetch_cluster_view(load_cluster_endpoints(cluster.state)), release
+            )
+            == is_over
+        )
 
 
 # ---- Unknown counts against
@@ -346,15 +365,15 @@ LOOKS = {"period_seconds": 20, "look_seconds": 2, "fresh_seconds": 4.8}
 
 UNKNOWN = {
     "it has not looked for as long as its news is fresh": (
-        {STATUS: status_page("node1", "active", age_seconds=7, **LOOKS)},
+        {STATUS: make_status_page("node1", "active", age_seconds=7, **LOOKS)},
         "`journalctl -u 'loader.*'`",
     ),
     "it is from before there were looks and has not run for 1.45 periods": (
-        {STATUS: status_page("node1", "active", age_seconds=31, period_seconds=20)},
+        {STATUS: make_status_page("node1", "active", age_seconds=31, period_seconds=20)},
         "its last look was 3",
     ),
     "it is from before there were looks, and its period is short": (
-        {STATUS: status_page("node1", "active", age_seconds=5, period_seconds=2)},
+        {STATUS: make_status_page("node1", "active", age_seconds=5, period_seconds=2)},
         "its last look was",
     ),
     "its probe has expired": (
@@ -378,20 +397,20 @@ UNKNOWN = {
         "cannot be read",
     ),
     "its status has a time without a zone": (
-        {STATUS: status_page("node1", "active", at="2026-11-22T17:00:20")},
+        {STATUS: make_status_page("node1", "active", at="2026-11-22T17:00:20")},
         "cannot be read",
     ),
     "its role is another word": (
-        {STATUS: status_page("node1", "leader")},
+        {STATUS: make_status_page("node1", "leader")},
         "names no role",
     ),
     "its status is huge": ({STATUS: Page("x" * 10_000_000)}, "of more than 64 KB"),
     "another node answers at its address": (
-        {STATUS: status_page("node3", "active")},
+        {STATUS: make_status_page("node3", "active")},
         "node3 answers at its address",
     ),
     "its clock was set back after the look": (
-        {STATUS: status_page("node1", "active", age_seconds=-300)},
+        {STATUS: make_status_page("node1", "active", age_seconds=-300)},
         "in the future",
     ),
 }
@@ -419,12 +438,12 @@ def test_news_of_one_look_a_run_is_fresh_for_longer_than_news_of_several(cluster
 
 
 def test_a_node_that_sends_a_byte_now_and_then_is_given_up_in_time(cluster, monkeypatch):
-    monkeypatch.setitem(get.__kwdefaults__, "timeout_seconds", TIMEOUT_SECONDS)
+    monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
     cluster.nodes["node1"].pages["/status.json"] = Page("{" * 300, pause_seconds=0.2)
     cluster.nodes["node2"].pages["/status.json"] = Page("{" * 300, pause_seconds=0.2)
     started = time.monotonic()
     view = cluster.view()
-    assert time.monotonic() - started < TIMEOUT_SECONDS + 1.5  # both at once, and not 60 s
+    assert time.monotonic() - started < FETCH_TIMEOUT_SECONDS + 1.5  # both at once, and not 60 s
     assert view["nodes"][0]["reason"] == "its probe answers 200, but no answer within 2 s"
     assert view["nodes"][1]["reason"] == "no answer within 2 s"
 
@@ -435,7 +454,7 @@ def test_a_machine_that_is_off_is_given_up_in_time():
         host, port = full.getsockname()
         began = time.monotonic()
         with socket.create_connection((host, port)):
-            assert "no answer" in get(f"http://{host}:{port}/", timeout_seconds=0.2).problem
+            assert "no answer" in fetch_url(f"http://{host}:{port}/", timeout_seconds=0.2).error
         assert time.monotonic() - began < 10  # the kernel alone would try for minutes
 
 
@@ -570,13 +589,13 @@ def node1_hands_over_to_node2(cluster):
     """node1 is active for two looks, node2 from the third on."""
 
     def roles(node, *names):
-        return turns(*(status_page(node, name) for name in names))
+        return turns(*(make_status_page(node, name) for name in names))
 
     cluster.nodes["node1"].pages["/status.json"] = roles("node1", "active", "active", "passive")
     cluster.nodes["node1"].pages["/probe.html"] = turns(Page(), Page(), NOT_FOUND)
     cluster.nodes["node2"].pages["/status.json"] = roles("node2", "passive", "passive", "active")
     cluster.nodes["node2"].pages["/probe.html"] = turns(NOT_FOUND, NOT_FOUND, Page())
-    served = [status_page(name, "active") for name in ("node1", "node1", "node2")]
+    served = [make_status_page(name, "active") for name in ("node1", "node1", "node2")]
     cluster.balancer.pages["/status.json"] = turns(*served)
 
 
@@ -604,10 +623,10 @@ def test_watch_on_a_terminal_keeps_the_last_changes_under_the_table(cluster):
 
 
 def test_a_silent_node_does_not_slow_down_watch(cluster, monkeypatch):
-    monkeypatch.setitem(get.__kwdefaults__, "timeout_seconds", TIMEOUT_SECONDS)
+    monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
     silent = cluster.nodes["node3"]
     silent.pages["/status.json"] = SILENT
-    views = views_of(read_cluster(cluster.state), 3)
+    views = poll_cluster_views(load_cluster_endpoints(cluster.state), 3)
     assert next(views).nodes[2].role == "unknown"
     assert len(silent.asked_for("/status.json")) > 1  # again, while the first answer was awaited
     assert [view.nodes[2].role for view in views] == ["unknown"] * 2
@@ -617,14 +636,14 @@ def test_a_silent_node_does_not_slow_down_watch(cluster, monkeypatch):
 
 
 def test_nodes_are_asked_at_the_clusters_own_port(cluster):
-    cluster.endpoints(cluster_port="1")
+    cluster.build_endpoints(cluster_port="1")
     reasons = [node["reason"] for node in cluster.view()["nodes"]]
     assert reasons == ["refuses connections"] * 3
 
 
 def test_whose_writes_arrive_at_the_demonstrations_collector_is_said(cluster):
     assert cluster.view()["writes"] is None
-    cluster.endpoints(collector=cluster.balancer.url)
+    cluster.build_endpoints(collector=cluster.balancer.url)
     writes = {"node": "node1", "term": 7, "since": 1e9, "age_seconds": 0.05}
     writes["refused"] = "node2 with term 5, 3 s ago"
     cluster.balancer.pages["/"] = Page(json.dumps(writes))
@@ -637,7 +656,7 @@ def test_whose_writes_arrive_at_the_demonstrations_collector_is_said(cluster):
     ("page", "problem"), [(Page("{}"), ""), (Page("[]"), "read"), (NOT_FOUND, "404")]
 )
 def test_a_collector_without_a_writer_or_an_answer_changes_no_verdict(page, problem, cluster):
-    cluster.endpoints(collector=cluster.balancer.url)
+    cluster.build_endpoints(collector=cluster.balancer.url)
     cluster.balancer.pages["/"] = page
     view, result = cluster.view(), cluster.status()
     assert view["writes"]["node"] == ""
@@ -648,13 +667,16 @@ def test_a_collector_without_a_writer_or_an_answer_changes_no_verdict(page, prob
 
 def test_another_node_whose_writes_arrive_is_a_change():
     def view(**writes):
-        return ClusterView("nobody", "", None, (), None, "", (), Writes(**writes))
+        return ClusterView("nobody", "", None, (), None, "", (), DemoWrites(**writes))
 
     one, other = view(node="node1", term=5), view(node="node2", term=7, refused="node1, 0 s ago")
-    arrives, refused = changes(one, other)
+    arrives, refused = describe_view_changes(one, other)
     assert "node2" in arrives
     assert "node1" in refused
-    assert changes(other, other._replace(writes=other.writes._replace(term=7))) == []
+    assert (
+        describe_view_changes(other, other._replace(demo_writes=other.demo_writes._replace(term=7)))
+        == []
+    )
 
 
 @pytest.mark.parametrize(

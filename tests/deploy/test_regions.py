@@ -5,8 +5,8 @@ import socket
 import pytest
 
 from deploy.orders import sampler
-from deploy.orders.sampler import BALANCER, Sampler
-from deploy.watch.ask import read_cluster
+from deploy.orders.sampler import BALANCER_TARGET, AvailabilitySampler
+from deploy.watch.ask import load_cluster_endpoints
 from tests.deploy import test_operate
 
 cluster = test_operate.cluster
@@ -17,7 +17,7 @@ NAME = "billing.trafficmanager.net"
 def named(cluster, monkeypatch):
     """A cluster whose name has these addresses in DNS."""
     port = cluster.balancer.url.rpartition(":")[2]
-    cluster.endpoints(load_balancer=f"http://{NAME}:{port}", frontend="dns")
+    cluster.build_endpoints(load_balancer=f"http://{NAME}:{port}", frontend="dns")
     addresses, ask = ["127.0.0.11"], socket.getaddrinfo
 
     def answer(name, *rest):
@@ -53,15 +53,15 @@ def test_status_says_where_the_name_leads(named, addresses, verdict, words):
 
 def test_a_drill_asks_for_the_name_as_its_clients_do(named, monkeypatch):
     sites, addresses = named
-    monkeypatch.setattr(sampler, "PATIENCE_SECONDS", 10)  # a busy machine answers late
-    watched = read_cluster(sites.state)
-    assert watched.late_seconds == 20
+    monkeypatch.setattr(sampler, "REQUEST_TIMEOUT_SECONDS", 10)  # a busy machine answers late
+    watched = load_cluster_endpoints(sites.state)
+    assert watched.frontend_delay_seconds == 20
     for known, is_served in ((["127.0.0.11"], True), (["127.0.0.12"], False)):
         addresses[:] = known
-        with Sampler(watched) as asked:
-            while not asked.samples()[BALANCER]:
+        with AvailabilitySampler(watched) as asked:
+            while not asked.get_samples()[BALANCER_TARGET]:
                 pass
-        assert {sample.is_served for sample in asked.samples()[BALANCER]} == {is_served}
+        assert {sample.is_served for sample in asked.get_samples()[BALANCER_TARGET]} == {is_served}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.watch.without_codes import codes_of_sentences
+from deploy.watch.without_codes import infer_reason_codes
 from tests.deploy import test_operate
 from tests.deploy.test_operate import NODES, VERDICTS
 
@@ -46,7 +46,7 @@ def with_other_words(page, words):
         answer = page(asked)
         said = json.loads(answer.body)
         release = said.get("release", {})
-        said["codes"] = codes_of_sentences(said | {"refused": release.get("refused")})
+        said["codes"] = infer_reason_codes(said | {"refused": release.get("refused")})
         for holder in (said, release):
             for name in {*SENTENCES, "refused"} & {*holder}:
                 holder[name] = words.setdefault(holder[name], f"<{len(words)}>")

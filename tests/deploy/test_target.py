@@ -9,12 +9,17 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from deploy import Refusal
-from deploy.azure.state import state_of_cluster
+from deploy import CommandError
+from deploy.azure.state import get_state_dir
 from deploy.orders import order, target
-from deploy.orders.target import looked_at, named, ordered_about, published_to
-from deploy.verbs import deploy
-from tests.keys import make_key
+from deploy.orders.target import (
+    resolve_cluster,
+    select_cluster_for_change,
+    select_cluster_for_publish,
+    select_cluster_for_read,
+)
+from deploy.verbs import root_command
+from tests.keys import make_ssh_key
 
 REFUSED = "refused"
 SHOP, MAIL = "shop", "mail"
@@ -65,7 +70,7 @@ def place(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def make(row):
-        folders = [state_of_cluster(name).folder for name in row.known]
+        folders = [get_state_dir(name).path for name in row.known]
         folders += [tmp_path / "run/lab"] * (row.lab == "up")
         for folder in folders:
             folder.mkdir(parents=True)
@@ -81,7 +86,7 @@ def place(tmp_path, monkeypatch):
 def meant(choice, *words):
     try:
         return choice(*words).name
-    except Refusal:
+    except CommandError:
         return REFUSED
 
 
@@ -90,24 +95,28 @@ def test_which_cluster_is_meant_if_nobody_names_one(place, monkeypatch, who):
     row = ROWS[who]
     place(row)
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
-    found = meant(looked_at, None), meant(ordered_about, None), meant(published_to, None, None)
+    found = (
+        meant(select_cluster_for_read, None),
+        meant(select_cluster_for_change, None),
+        meant(select_cluster_for_publish, None, None),
+    )
     assert found == (row.status, row.order, row.publish)
     # Where nobody answers, as in a pipeline, an order never goes to a cluster that was not named.
     monkeypatch.setattr(sys, "stdin", io.StringIO())
-    assert meant(ordered_about, None) == ("lab" if row.order == "lab" else REFUSED)
+    assert meant(select_cluster_for_change, None) == ("lab" if row.order == "lab" else REFUSED)
 
 
 def test_an_application_that_only_the_lab_has_is_led_there(place):
     place(Row((), "up", NAMED))
-    with pytest.raises(Refusal, match="In the lab, use"):
-        published_to(None, Path("cluster.toml"))
+    with pytest.raises(CommandError, match="In the lab, use"):
+        select_cluster_for_publish(None, Path("cluster.toml"))
 
 
 @pytest.mark.parametrize("verb", ["status", "publish"])
 def test_a_mistyped_name_gets_the_names_of_the_clusters_there_are(place, monkeypatch, verb):
     place(Row((SHOP,), "up"))
     monkeypatch.setitem(sys.modules, "deploy.azure.verbs", None)  # it needs no Azure packages
-    ran = CliRunner().invoke(deploy, [verb, "--cluster", "shpo"])
+    ran = CliRunner().invoke(root_command, [verb, "--cluster", "shpo"])
     said = "no cluster 'shpo': use --cluster lab or --cluster shop, or copy its state folder"
     assert said in str(ran.exception)
 
@@ -118,8 +127,8 @@ ABOUT_ONE = [["status"], ["watch"], ["publish"], ["drain", "node1"], ["keys", "r
 @pytest.mark.parametrize("words", ABOUT_ONE)
 def test_a_colleague_who_names_the_cluster_is_told_to_copy_its_state_folder(place, words):
     place(Row())
-    ran = CliRunner().invoke(deploy, [*words, "--cluster", SHOP])
-    folder = state_of_cluster(SHOP).folder.parent
+    ran = CliRunner().invoke(root_command, [*words, "--cluster", SHOP])
+    folder = get_state_dir(SHOP).path.parent
     assert f"no cluster 'shop': copy its state folder into {folder}, from" in str(ran.exception)
 
 
@@ -127,35 +136,35 @@ def test_who_does_not_confirm_the_cluster_changes_nothing(place, monkeypatch):
     place(ROWS["a cluster"])
     monkeypatch.setattr(sys, "stdin", Terminal("n\n"))
     with pytest.raises(click.Abort):
-        ordered_about(None)
+        select_cluster_for_change(None)
 
 
 def test_a_cluster_is_named_by_name_or_folder(place, tmp_path):
     place(Row((MAIL, SHOP), "up"))
     (tmp_path / "shop").mkdir()  # of another program
-    folder = state_of_cluster(SHOP).folder
-    assert named("shop") == named(str(folder)) == folder
-    assert named("lab") == tmp_path / "run/lab"
+    folder = get_state_dir(SHOP).path
+    assert resolve_cluster("shop") == resolve_cluster(str(folder)) == folder
+    assert resolve_cluster("lab") == tmp_path / "run/lab"
 
 
 def test_a_cluster_may_be_called_lab_too(place):
     place(Row(("lab",), "up"))
-    with pytest.raises(Refusal, match="--cluster lab: use "):
-        named("lab")
+    with pytest.raises(CommandError, match="--cluster lab: use "):
+        resolve_cluster("lab")
 
 
 def test_the_line_that_names_the_cluster_is_not_in_the_way_of_json(place):
     place(Row((SHOP,)))
-    ran = CliRunner().invoke(deploy, ["status", "--json"])
+    ran = CliRunner().invoke(root_command, ["status", "--json"])
     assert (ran.stdout, ran.stderr) == ("", "Cluster shop:\n")
 
 
 def test_the_signing_key_of_a_file_is_for_its_own_cluster(place, tmp_path):
-    named, usual = make_key(tmp_path / "mine", "me"), make_key(tmp_path / "usual", "me")
+    named, usual = make_ssh_key(tmp_path / "mine", "me"), make_ssh_key(tmp_path / "usual", "me")
     place(Row((MAIL, SHOP), "", f'{NAMED}\nsigning_key = "{named}"'))
-    assert order.key_of("", state_of_cluster(SHOP).folder) == named
-    with pytest.raises(Refusal, match="no file"):
-        order.key_of("", state_of_cluster(MAIL).folder)
-    assert order.key_of(str(usual), state_of_cluster(MAIL).folder) == usual
+    assert order.resolve_signing_key("", get_state_dir(SHOP).path) == named
+    with pytest.raises(CommandError, match="no file"):
+        order.resolve_signing_key("", get_state_dir(MAIL).path)
+    assert order.resolve_signing_key(str(usual), get_state_dir(MAIL).path) == usual
     (tmp_path / "cluster.toml").write_text(f'signing_key = "{named}"\n')
-    assert order.key_of("", state_of_cluster(MAIL).folder) == named
+    assert order.resolve_signing_key("", get_state_dir(MAIL).path) == named

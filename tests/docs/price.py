@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from deploy.release.one_file import one_file
-from tests.deploy.test_floors import defined
+from deploy.release.one_file import bundle_modules
+from tests.deploy.test_floors import list_defined_names
 
 CHECKOUT = Path(__file__).parents[2]
 PAGE = CHECKOUT / "docs/architecture.md"
@@ -41,8 +41,8 @@ PROMISES = {
 
 def definitions() -> Iterator[tuple[str, int, set[str]]]:
     """Each name that the agent defines, with its lines and what it needs."""
-    for node in ast.parse(one_file(CHECKOUT)).body:
-        names = [*defined([node])]
+    for node in ast.parse(bundle_modules(CHECKOUT)).body:
+        names = [*list_defined_names([node])]
         words = {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
         lines = (node.end_lineno or 0) - node.lineno + 1
         yield from ((name, lines // len(names), words - {name}) for name in names)

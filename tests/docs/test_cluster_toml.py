@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from agent import BadInput
-from deploy import Refusal
-from deploy.cluster.plan import plan_of
-from deploy.cluster.settings import ROWS, Settings, settings_of
+from agent import ConfigError
+from deploy import CommandError
+from deploy.cluster.plan import build_plan
+from deploy.cluster.settings import SETTING_FIELDS, Settings, load_settings
 from tests.docs.examples import DOCUMENTS
 
 TEXT = (DOCUMENTS / "cluster.toml").read_text(encoding="utf-8")
@@ -17,14 +17,16 @@ SWITCHED_ON = re.sub(r"^#(?=\w+ = )", "", TEXT, flags=re.MULTILINE)
 def read(folder, text):
     file = folder / "cluster.toml"
     file.write_text(text, encoding="utf-8")
-    return settings_of(file, {})
+    return load_settings(file, {})
 
 
 def test_the_file_to_copy_has_every_setting_and_its_default(tmp_path):
     settings = read(tmp_path, SWITCHED_ON)
-    assert set(ROWS) - settings.named == set()
-    plan_of(settings)  # refuses an example that is wrong
-    defaults = {name: row.default for name, row in ROWS.items() if row.default not in ("", ())}
+    assert set(SETTING_FIELDS) - settings.explicit_names == set()
+    build_plan(settings)  # refuses an example that is wrong
+    defaults = {
+        name: row.default for name, row in SETTING_FIELDS.items() if row.default not in ("", ())
+    }
     assert {name: getattr(settings, name) for name in defaults} == defaults
 
 
@@ -38,16 +40,18 @@ def lines_about(name):
     return next((part for part in parts if re.search(f"^{name} = ", part, re.MULTILINE)), "")
 
 
-@pytest.mark.parametrize("name", ROWS)
+@pytest.mark.parametrize("name", SETTING_FIELDS)
 def test_the_lines_above_a_setting_name_the_words_that_it_takes(name):
-    allowed = ROWS[name].metadata["allowed"]
+    allowed = SETTING_FIELDS[name].metadata["allowed"]
     words = allowed if isinstance(allowed, tuple) and allowed != ("true", "false") else ()
     assert [word for word in words if f'"{word}"' not in lines_about(name)] == []
 
 
-@pytest.mark.parametrize("name", [name for name, row in ROWS.items() if type(row.default) is int])
+@pytest.mark.parametrize(
+    "name", [name for name, row in SETTING_FIELDS.items() if type(row.default) is int]
+)
 def test_the_highest_number_above_a_setting_is_the_highest_that_it_takes(name, tmp_path):
     for highest in map(int, re.findall(r"(?:\d|up) to (\d+)\b(?! s)", lines_about(name))):
-        plan_of(read(tmp_path, f"{name} = {highest}"))
-        with pytest.raises((BadInput, Refusal)):
-            plan_of(read(tmp_path, f"{name} = {highest + 1}"))
+        build_plan(read(tmp_path, f"{name} = {highest}"))
+        with pytest.raises((ConfigError, CommandError)):
+            build_plan(read(tmp_path, f"{name} = {highest + 1}"))

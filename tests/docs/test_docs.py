@@ -12,7 +12,7 @@ import click
 import pytest
 
 from deploy.cluster.settings import Settings
-from deploy.verbs import deploy
+from deploy.verbs import root_command
 from tests.agent import loader
 
 CHECKOUT = Path(__file__).parents[2]
@@ -134,7 +134,7 @@ def is_program(what):
 
 def is_verb(words):
     """Whether `active-passive` knows these words; what follows a verb is its own affair."""
-    command = deploy
+    command = root_command
     for word in words:
         if word.startswith("-") or word == "VERB" or not isinstance(command, click.Group):
             break
@@ -202,7 +202,7 @@ def commands(command):
         yield from commands(each)
 
 
-@pytest.mark.parametrize("command", [*commands(deploy)], ids=lambda command: command.name)
+@pytest.mark.parametrize("command", [*commands(root_command)], ids=lambda command: command.name)
 def test_help_says_in_whole_words_what_each_command_and_each_option_does(command):
     of_80_columns = click.Context(command, terminal_width=78)  # click leaves two free
     said = command.get_help(of_80_columns)
@@ -219,7 +219,9 @@ def test_what_failover_takes_with_a_service_is_what_plan_says():
     longest = []
     for pause_seconds in (usual.pause_seconds, 0):
         lengths = usual.period_seconds, usual.look_seconds, pause_seconds, usual.stop_seconds
-        longest.append(f"{loader.worst_failover_seconds(loader.timing(*lengths)):.1f} s")
+        longest.append(
+            f"{loader.compute_max_failover_seconds(loader.derive_timing(*lengths)):.1f} s"
+        )
     usually, sooner = longest
     assert f"another node starts it within {usually}." in text_of("README.md")
     assert f"starts your service within {sooner}, not {usually}." in text_of("docs/releases.md")

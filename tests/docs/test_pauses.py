@@ -5,7 +5,7 @@ import re
 from deploy.cluster.settings import Settings
 from tests.docs.examples import DOCUMENTS
 from tests.protocol.clusters import seeds
-from tests.protocol.test_clocks import PAUSED, after_a_pause
+from tests.protocol.test_clocks import PAUSED, simulate_pause
 
 README = (DOCUMENTS.parent / "README.md").read_text(encoding="utf-8")
 
@@ -14,5 +14,5 @@ README = (DOCUMENTS.parent / "README.md").read_text(encoding="utf-8")
 def test_two_nodes_answer_only_after_pauses_of_more_than_readme_says(seed):
     excluded, seen = map(int, re.findall(r"more than ([0-9]+) seconds", README))
     assert excluded == Settings.pause_seconds == PAUSED.pause_seconds
-    assert after_a_pause(PAUSED, seen, None, seed) == 0
-    assert after_a_pause(PAUSED, seen + 4, None, seed) > 0
+    assert simulate_pause(PAUSED, seen, None, seed) == 0
+    assert simulate_pause(PAUSED, seen + 4, None, seed) > 0

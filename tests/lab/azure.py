@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from deploy.files import write_whole
-from deploy.lab import LOAD_BALANCER, OPERATOR, WEB_SITE, cloud, disk, events, node, rootfs
-from deploy.lab.commands import make_network, tear_down
-from deploy.lab.mounts import remove_tree
-from deploy.lab.state import Lab, lab_plan, save_endpoints, save_lab
+from deploy.files import write_atomically
+from deploy.lab import LOAD_BALANCER_IP, OPERATOR_IP, WEB_SITE_IP, cloud, disk, events, node, rootfs
+from deploy.lab.commands import ensure_network, tear_down_lab
+from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
 from tests.azure.fake_azure.azure import FakeAzure
 
 MIRROR_SECONDS = 0.1
@@ -26,7 +26,7 @@ class BootingAzure(FakeAzure):
     """What the resource manager does to a machine happens to a node."""
 
     lab: Any = None
-    own_address: bytes = OPERATOR.encode()
+    own_address: bytes = OPERATOR_IP.encode()
     serves_uploads: bool = True  # whether the web site has them at once
     switches: bool = True  # whether a machine's power is cut when that is asked for
 
@@ -35,30 +35,30 @@ class BootingAzure(FakeAzure):
         name = body["name"]
         if "publicIPAddresses" in body["type"]:
             addresses = {f"{each.name}PublicIp": each.public_ip for each in self.lab.plan.nodes}
-            body["properties"]["ipAddress"] = addresses.get(name, LOAD_BALANCER)
+            body["properties"]["ipAddress"] = addresses.get(name, LOAD_BALANCER_IP)
         if "virtualMachines" in body["type"]:
-            machine = self.lab.node(name)
-            if not node.box(machine).is_running:
+            machine = self.lab.get_node(name)
+            if not node.get_container(machine).is_running:
                 sent = base64.b64decode(body["properties"]["osProfile"]["customData"]).decode()
-                node.install_node(machine, rootfs.path(self.lab.suite), sent)
+                node.install_container(machine, rootfs.get_cache_path(self.lab.suite), sent)
             node.power_on(machine)
 
     def endpoints(self, account):
-        return super().endpoints(account) | {"web": f"http://{WEB_SITE}/"}
+        return super().endpoints(account) | {"web": f"http://{WEB_SITE_IP}/"}
 
     def power_off(self, request):
         answer = super().power_off(request)
         if self.switches:
-            node.power_off(self.lab.node(request.path.split("/")[-2]))
+            node.power_off(self.lab.get_node(request.path.split("/")[-2]))
         return answer
 
     def power_on(self, request):
         answer = super().power_on(request)
-        node.power_on(self.lab.node(request.path.split("/")[-2]))
+        node.power_on(self.lab.get_node(request.path.split("/")[-2]))
         return answer
 
     def restart(self, request):
-        answer, machine = super().restart(request), self.lab.node(request.path.split("/")[-2])
+        answer, machine = super().restart(request), self.lab.get_node(request.path.split("/")[-2])
 
         def again():
             node.power_off(machine)
@@ -70,7 +70,7 @@ class BootingAzure(FakeAzure):
     def delete(self, request):
         answer = super().delete(request)
         if "virtualMachines" in request.path:
-            machine = self.lab.node(request.path.split("/")[-1])
+            machine = self.lab.get_node(request.path.split("/")[-1])
             self.announce(request, machine, "Terminate", lambda: node.power_off(machine))
         return answer
 
@@ -78,17 +78,19 @@ class BootingAzure(FakeAzure):
         """Do it once the node has approved it; so long the operation goes on."""
         operation = [o for o in self.operations.values() if o.target == request.path][-1]
         operation.done_at = math.inf
-        log = node.box(machine).root / "var/log/bootstrap/logfile.log"
+        log = node.get_container(machine).root / "var/log/bootstrap/logfile.log"
         deadline = time.monotonic() + events.NOTICE_SECONDS[kind]
 
         def wait():
-            events.announce(events.FILE, machine.name, kind, events.NOTICE_SECONDS[kind])
+            events.announce_event(
+                events.EVENTS_FILE, machine.name, kind, events.NOTICE_SECONDS[kind]
+            )
             while f"{kind}: approved" not in log.read_text():
                 if time.monotonic() > deadline:
                     break
                 time.sleep(MIRROR_SECONDS)
             then()
-            events.withdraw(events.FILE, machine.name)
+            events.withdraw_events(events.EVENTS_FILE, machine.name)
             operation.done_at = 0
 
         threading.Thread(target=wait, daemon=True).start()
@@ -96,13 +98,17 @@ class BootingAzure(FakeAzure):
     def forget(self, own):
         super().forget(own)
         if "/virtualmachines/" in own:
-            remove_tree(node.box(self.lab.node(own.rsplit("/", 1)[-1])).folder)
+            unmount_and_remove(
+                node.get_container(self.lab.get_node(own.rsplit("/", 1)[-1])).directory
+            )
 
     def delete_group(self, request):
         answer = super().delete_group(request)
         for each in self.lab.plan.nodes:
             node.power_off(each)
-            remove_tree(node.box(each).folder)  # the next group's are new machines
+            unmount_and_remove(
+                node.get_container(each).directory
+            )  # the next group's are new machines
         return answer
 
     def mirror(self, ends):
@@ -112,27 +118,27 @@ class BootingAzure(FakeAzure):
             for account in [*self.accounts.values()]:
                 for name, data in [*account.containers.get("$web", {}).items()]:
                     if self.serves_uploads and served.get(name) != data:
-                        write_whole(cloud.SITE / name, data)
+                        write_atomically(cloud.LAB_SITE_DIR / name, data)
                         served[name] = data
 
 
 @contextmanager
 def booting_azure(url):
     """Such a fake at an address, until the block ends. Its network has no machine yet."""
-    plan = lab_plan(nodes=3, http_from=(f"{OPERATOR}/32",), disk_gib=4)
+    plan = build_lab_plan(nodes=3, http_from=(f"{OPERATOR_IP}/32",), disk_gib=4)
     lab, ends = Lab(plan), threading.Event()
-    lower = rootfs.path(lab.suite)
+    lower = rootfs.get_cache_path(lab.suite)
     azure = BootingAzure(url, lab=lab)
     mirror = threading.Thread(target=azure.mirror, args=(ends,), daemon=True)
     try:
         save_lab(lab)
-        make_network(lab)
-        disk.make_disk(lab)
-        cloud.SITE.mkdir(exist_ok=True)
+        ensure_network(lab)
+        disk.ensure_shared_disk(lab)
+        cloud.LAB_SITE_DIR.mkdir(exist_ok=True)
         cloud.start_services(lab.checkout, plan, lower)
         save_endpoints(lab)
         mirror.start()
         yield azure
     finally:
         ends.set()
-        tear_down()
+        tear_down_lab()

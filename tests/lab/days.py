@@ -7,8 +7,8 @@ from datetime import datetime, timezone
 
 from deploy.lab import rootfs
 from deploy.lab.kinds import kernel
-from deploy.lab.mounts import remove_tree
-from deploy.lab.process import output_of
+from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
 
 CHANGES_SECONDS = (60, 120)
@@ -59,7 +59,11 @@ def rotate_logs(cluster):
 
 def upgrade(cluster, *names):
     """Bring a new libc6, which each service uses: needrestart restarts those that it may."""
-    everywhere(cluster, f"apt-get install -qq -y --reinstall {rootfs.UPGRADE}/libc6.deb", *names)
+    everywhere(
+        cluster,
+        f"apt-get install -qq -y --reinstall {rootfs.UPGRADE_PACKAGE_DIR}/libc6.deb",
+        *names,
+    )
 
 
 DEPLOYMENT = """
@@ -97,11 +101,11 @@ def reload_systemd(cluster, name):
 def frozen_disk(cluster, name):
     """The node's own disk takes no writes meanwhile, as in a backup."""
     disk = str(cluster.root(name).with_name("disk"))
-    output_of(["fsfreeze", "--freeze", disk])
+    run_checked(["fsfreeze", "--freeze", disk])
     try:
         yield
     finally:
-        output_of(["fsfreeze", "--unfreeze", disk])
+        run_checked(["fsfreeze", "--unfreeze", disk])
 
 
 def back_up(cluster, name, seconds):
@@ -119,16 +123,16 @@ def give_disk(cluster, name):
     cluster.off(name)
     folder = cluster.root(name).parent
     disk, image = folder / "disk", folder / "disk.image"
-    lower = rootfs.path(require_lab().suite)
-    output_of(["umount", str(folder / "root")])
-    remove_tree(folder / "work")
+    lower = rootfs.get_cache_path(require_lab().suite)
+    run_checked(["umount", str(folder / "root")])
+    unmount_and_remove(folder / "work")
     (folder / "content").mkdir()
     (folder / "upper").rename(folder / "content" / "upper")
-    kernel.make_disk(folder / "content", image, "2G")
-    remove_tree(folder / "content")
+    kernel.create_ext4_image(folder / "content", image, "2G")
+    unmount_and_remove(folder / "content")
     disk.mkdir()
-    output_of(["mount", "-o", "loop", str(image), str(disk)])
+    run_checked(["mount", "-o", "loop", str(image), str(disk)])
     (disk / "work").mkdir()
     options = f"lowerdir={lower},upperdir={disk}/upper,workdir={disk}/work"
-    output_of(["mount", "-t", "overlay", "overlay", "-o", options, str(folder / "root")])
+    run_checked(["mount", "-t", "overlay", "overlay", "-o", options, str(folder / "root")])
     cluster.on(name)

@@ -6,7 +6,12 @@ import tempfile
 
 import pytest
 
-from deploy.lab.network import FABRIC, gateway, namespace, port
+from deploy.lab.network import (
+    FABRIC_NAMESPACE,
+    get_fabric_interface,
+    get_gateway_ip,
+    get_namespace_name,
+)
 from deploy.lab.state import require_lab
 
 TOOLS = ("vde_switch", "wirefilter")
@@ -14,7 +19,7 @@ TOOLS = ("vde_switch", "wirefilter")
 
 def inside(*words):
     """Run a command in the fabric."""
-    command = ["ip", "netns", "exec", FABRIC, *words]
+    command = ["ip", "netns", "exec", FABRIC_NAMESPACE, *words]
     # Without these, the delay's own processes would hold pytest's pipes.
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
     subprocess.run(command, check=True, timeout=20, **streams)
@@ -30,7 +35,7 @@ def move_apart(round_trip_ms):
     inside("sh", "-c", "echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables || :")
     plan = require_lab().plan
     for node in plan.nodes:
-        link, near = port(node), port(node).replace("port", "near")
+        link, near = get_fabric_interface(node), get_fabric_interface(node).replace("port", "near")
         far, bridge, folder = f"{link}far", f"{link}br".replace("port", "to"), tempfile.mkdtemp()
         for words in (
             f"tuntap add dev {near} mode tap",
@@ -40,12 +45,12 @@ def move_apart(round_trip_ms):
             f"link set {link} master {bridge}",
             f"link set {near} master {bridge}",
             *(f"link set {each} up" for each in (near, far, bridge)),
-            f"address add {gateway(plan)}/32 dev {far}",
+            f"address add {get_gateway_ip(plan)}/32 dev {far}",
             f"route replace {node.private_ip}/32 dev {far}",
         ):
             inside("ip", *words.split())
         inside("vde_switch", "--daemon", "--hub", "--tap", near, "--sock", folder)
         pipe = f"sleep infinity | wirefilter -v {folder}:tap://{far} -d {round_trip_ms / 4:g}"
         inside("setsid", "-f", "sh", "-c", pipe)
-        flush = ["ip", "-netns", namespace(node), "neigh", "flush", "dev", "eth0"]
+        flush = ["ip", "-netns", get_namespace_name(node), "neigh", "flush", "dev", "eth0"]
         subprocess.run(flush, check=True, timeout=20)

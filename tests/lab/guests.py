@@ -57,16 +57,16 @@ class Guest:
     def __init__(self, folder, name, port, accelerator):
         self.name, self.folder, self.count, self.said = name, folder / name, 0, b""
         self.folder.mkdir()
-        boot = kernel.path(SUITE)
+        boot = kernel.get_cache_path(SUITE)
         self.command = [
-            *("nice", "-n", "15", machine.QEMU, "-nodefaults", "-no-user-config"),
+            *("nice", "-n", "15", machine.QEMU_BINARY, "-nodefaults", "-no-user-config"),
             *("-machine", f"pc,accel={accelerator}", "-cpu", "max", "-m", "320"),
             *("-display", "none", "-no-reboot", "-kernel", str(boot / "vmlinuz")),
             *("-initrd", str(folder / "initramfs")),
             # On a busy machine the emulated timer fails the kernel's test.
             *("-append", "console=ttyS0 quiet no_timer_check mitigations=off panic=-1"),
             *("-drive", f"file={boot / 'root'},format=raw,if=virtio,readonly=on"),
-            *disk.of_machine(name, f"127.0.0.1:{port}"),
+            *disk.build_qemu_options(name, f"127.0.0.1:{port}"),
             *("-qmp", f"unix:{self.folder}/monitor,server,wait=off"),
             *("-serial", f"unix:{self.folder}/shell,server,wait=off"),
             # What its service tells a client; also before a crash.
@@ -144,23 +144,23 @@ class Guest:
 
 def missing():
     """What this machine lacks for guests, "" if nothing."""
-    found = shutil.which(machine.QEMU) and [*Path("/usr/lib").glob("*/qemu/block-iscsi.so")]
+    found = shutil.which(machine.QEMU_BINARY) and [*Path("/usr/lib").glob("*/qemu/block-iscsi.so")]
     return "" if found and os.geteuid() == 0 else "needs root, qemu-system-x86 and qemu-block-extra"
 
 
 @contextmanager
 def guests(folder, names):
     """Booted guests that share an empty disk."""
-    rootfs.build(SUITE)
-    kernel.build(SUITE)
-    boot = kernel.path(SUITE)
-    own = kernel.archive({"init": (kernel.PROGRAM_MODE, INIT.encode())})
+    rootfs.ensure_built(SUITE)
+    kernel.ensure_built(SUITE)
+    boot = kernel.get_cache_path(SUITE)
+    own = kernel.build_cpio_archive({"init": (kernel.EXECUTABLE_MODE, INIT.encode())})
     (folder / "initramfs").write_bytes((boot / "initramfs").read_bytes() + own)
     with ExitStack() as at_the_end:
         port = at_the_end.enter_context(serve_disk(folder, 1 << 28))
         found = []
         for name in names:
-            found.append(Guest(folder, name, port, machine.accelerator(boot)))
+            found.append(Guest(folder, name, port, machine.detect_accelerator(boot)))
             at_the_end.callback(found[-1].crashes)
         for guest in found:
             guest.ready()

@@ -11,19 +11,19 @@ import os
 import sys
 import time
 
-from deploy.lab.demo import UNIT
-from deploy.lab.node import box
+from deploy.lab.demo import DEMO_UNIT_NAME
+from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
-from deploy.release.rules import drained, undrained
+from deploy.release.rules import drain_node, undrain_node
 from tests.lab.cluster import BootedLab, busy_cores, lab, publish_changed
 from tests.lab.writes import overlaps
 
 MOVE_SECONDS, ROUND_SECONDS = 10, 300
 CLOSED = "var/lib/closed"
 CLOSES_ITS_FILES = f"""
-mkdir -p /etc/systemd/system/{UNIT}.d
+mkdir -p /etc/systemd/system/{DEMO_UNIT_NAME}.d
 printf '[Service]\\nExecStop=/bin/sh -c "sleep 4; touch /{CLOSED}"\\n' \\
-    > /etc/systemd/system/{UNIT}.d/closes.conf
+    > /etc/systemd/system/{DEMO_UNIT_NAME}.d/closes.conf
 systemctl daemon-reload
 """
 
@@ -46,7 +46,7 @@ def stop(cluster):
 
 def reboot(cluster):
     seen = stops_in_peace(cluster, "systemctl", "--no-block", "reboot")
-    node = box(require_lab().node("node1"))
+    node = get_container(require_lab().get_node("node1"))
     cluster.wait("node1 off", lambda: not node.is_running, ROUND_SECONDS)
     cluster.on("node1")  # in the lab, a node that reboots stays off
     return seen
@@ -54,9 +54,9 @@ def reboot(cluster):
 
 def undrain(cluster):
     """Whether node1 gets the role back in time."""
-    publish_changed(lambda release: drained(release, "node1"))
+    publish_changed(lambda release: drain_node(release, "node1"))
     cluster.wait("another active", lambda: cluster.active() - {"node1"}, ROUND_SECONDS)
-    publish_changed(lambda release: undrained(release, "node1"))
+    publish_changed(lambda release: undrain_node(release, "node1"))
     began = time.time()
     cluster.wait("node1 active", lambda: cluster.active() == {"node1"}, ROUND_SECONDS)
     gap_seconds = cluster.gap_seconds(began)

@@ -4,7 +4,7 @@ import time
 from contextlib import contextmanager
 from subprocess import SubprocessError
 
-from deploy import Refusal
+from deploy import CommandError
 
 
 class Story:
@@ -20,7 +20,7 @@ class Story:
         began = time.time()
         try:
             yield began
-        except (AssertionError, Refusal, SubprocessError) as error:
+        except (AssertionError, CommandError, SubprocessError) as error:
             self.failures.append(f"{sentence}: {error}")
             self.cluster.begin_anew()
         print(f"{time.time() - began:6.1f} s: {sentence}", flush=True)

@@ -31,7 +31,7 @@ def little_memory(name, folder):
     group.mkdir()
 
     def move(group):
-        for pid in process.pids(name):
+        for pid in process.iter_pids(name):
             with suppress(ProcessLookupError):
                 (group / "cgroup.procs").write_text(f"{pid}")
 

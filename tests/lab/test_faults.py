@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from deploy.lab import demo
-from tests.conftest import of_this_run
+from tests.conftest import select_cases_for_run
 from tests.lab.cluster import lab, verb
 from tests.lab.days import deploy_web_site, frozen_disk, give_disk, reload_systemd, upgrade
 from tests.lab.roles import make_slow, settle
@@ -62,24 +62,31 @@ def a_killed_run_is_started_anew_at_once_and_costs_nothing(cluster):
 
 
 def a_service_that_fails_moves_the_role_and_status_says_why(cluster):
-    cluster.shell("node1", "systemctl", "kill", "--signal=KILL", demo.UNIT)
+    cluster.shell("node1", "systemctl", "kill", "--signal=KILL", demo.DEMO_UNIT_NAME)
     cluster.settles_on("node2")
-    assert f"node1: its service failed: {demo.UNIT}" in verb("status")
-    cluster.shell("node1", "systemctl", "reset-failed", demo.UNIT)
+    assert f"node1: its service failed: {demo.DEMO_UNIT_NAME}" in verb("status")
+    cluster.shell("node1", "systemctl", "reset-failed", demo.DEMO_UNIT_NAME)
 
 
 def a_service_is_restarted_where_the_role_is_and_starts_nowhere_else(cluster):
-    cluster.shell("node1", "systemctl", "restart", demo.UNIT)
-    for unit in (demo.UNIT, "active.target"):
+    cluster.shell("node1", "systemctl", "restart", demo.DEMO_UNIT_NAME)
+    for unit in (demo.DEMO_UNIT_NAME, "active.target"):
         cluster.shell("node3", "systemctl", "start", unit)
-    state = ("systemctl", "show", "--property=ActiveState", "--value", demo.UNIT)
+    state = ("systemctl", "show", "--property=ActiveState", "--value", demo.DEMO_UNIT_NAME)
     assert cluster.shell("node3", *state) == "inactive\n"
 
 
 def one_that_was_forced_to_start_there_is_stopped(cluster):
     cluster.shell("node3", "touch", "/run/bootstrap/starts")
-    cluster.shell("node3", "systemctl", "start", "--no-block", demo.UNIT)
-    state = ("systemctl", "show", "--property=ActiveState", "--value", demo.UNIT, "active.target")
+    cluster.shell("node3", "systemctl", "start", "--no-block", demo.DEMO_UNIT_NAME)
+    state = (
+        "systemctl",
+        "show",
+        "--property=ActiveState",
+        "--value",
+        demo.DEMO_UNIT_NAME,
+        "active.target",
+    )
     cluster.wait("gone", lambda: set(cluster.shell("node3", *state).split()) == {"inactive"})
 
 
@@ -139,7 +146,7 @@ def test_the_role_and_its_service_go_through_all_of_it(story, request):
     for name in cluster.nodes:
         assert cluster.shell(name, "systemctl", "is-system-running") == "running\n"
     make_slow(cluster, stubborn="node2")
-    chapters = dict(of_this_run(request.config, [*STORY.items()]))
+    chapters = dict(select_cases_for_run(request.config, [*STORY.items()]))
     if Path("/dev/loop-control").exists():
         give_disk(cluster, "node1")
     else:

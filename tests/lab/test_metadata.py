@@ -10,13 +10,13 @@ from json import dumps, loads
 
 import pytest
 
-from deploy import Refusal
-from deploy.cluster.plan import plan_of
+from deploy import CommandError
+from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import Settings
-from deploy.lab import LOAD_BALANCER, events
-from deploy.lab.metadata import REQUESTS_PER_SECOND, load_balancer, server
+from deploy.lab import LOAD_BALANCER_IP, events
+from deploy.lab.metadata import MAX_REQUESTS_PER_SECOND, build_load_balancer_metadata, create_server
 
-PLAN = plan_of(Settings(), network="127.0.0.0/24", public_network="198.51.100.0/24")
+PLAN = build_plan(Settings(), network="127.0.0.0/24", public_network="198.51.100.0/24")
 NODE1, NODE2 = PLAN.nodes[0], PLAN.nodes[1]
 VERSION = "api-version=2021-02-01"
 
@@ -29,7 +29,7 @@ def file(tmp_path):
 
 @pytest.fixture
 def port(file):
-    with server("127.0.0.1", 0, PLAN, events.ScheduledEvents(file, 0.0)) as service:
+    with create_server("127.0.0.1", 0, PLAN, events.ScheduledEvents(file, 0.0)) as service:
         thread = threading.Thread(target=service.serve_forever, args=(0.02,))
         thread.start()
         yield service.server_address[1]
@@ -64,13 +64,13 @@ def test_the_public_address_is_the_load_balancers_to_tell(port):
 
 
 @pytest.mark.parametrize(
-    ("frontend", "address"), [("public", LOAD_BALANCER), ("internal", "127.0.0.254")]
+    ("frontend", "address"), [("public", LOAD_BALANCER_IP), ("internal", "127.0.0.254")]
 )
 def test_what_is_forwarded_to_a_node_is_told_by_port_in_azures_own_words(frontend, address):
     settings = Settings(ports=("443", "udp/5060"), frontend=frontend, http_from=())
-    plan = plan_of(settings, network="127.0.0.0/24", public_network="198.51.100.0/24")
+    plan = build_plan(settings, network="127.0.0.0/24", public_network="198.51.100.0/24")
     to = {"frontendIpAddress": address, "privateIpAddress": NODE1.private_ip}
-    assert load_balancer(plan, plan.nodes[0])["loadbalancer"]["inboundRules"] == [
+    assert build_load_balancer_metadata(plan, plan.nodes[0])["loadbalancer"]["inboundRules"] == [
         {**to, "protocol": "tcp", "frontendPort": 443, "backendPort": 443},
         {**to, "protocol": "udp", "frontendPort": 5060, "backendPort": 5060},
     ]
@@ -130,7 +130,7 @@ def test_a_node_that_asks_too_often_gets_429_and_its_peer_does_not(port):
     for allowed in count():
         if ask(port, "/metadata/versions")[0] == 429 or allowed > 50:
             break
-    assert REQUESTS_PER_SECOND <= allowed <= 50
+    assert MAX_REQUESTS_PER_SECOND <= allowed <= 50
     assert ask(port, "/metadata/versions", caller=NODE2.private_ip)[0] == 200
 
 
@@ -153,7 +153,7 @@ def approve(port, *ids, caller=NODE1.private_ip):
 @pytest.mark.parametrize("kind", events.NOTICE_SECONDS)
 def test_an_event_is_told_with_the_notice_of_its_kind_until_it_is_over(port, file, kind):
     assert events_of(port) == {"DocumentIncarnation": 1, "Events": []}
-    announced = events.announce(file, "node1", kind, events.NOTICE_SECONDS[kind])
+    announced = events.announce_event(file, "node1", kind, events.NOTICE_SECONDS[kind])
     found = events_of(port)
     assert found["DocumentIncarnation"] == 2
     (event,) = found["Events"]
@@ -162,12 +162,12 @@ def test_an_event_is_told_with_the_notice_of_its_kind_until_it_is_over(port, fil
     left_seconds = parsedate_to_datetime(event["NotBefore"]).timestamp() - time.time()
     assert left_seconds == pytest.approx(events.NOTICE_SECONDS[kind], abs=5)
     assert events_of(port) == found
-    assert events.withdraw(file, "node1") == 1
+    assert events.withdraw_events(file, "node1") == 1
     assert events_of(port) == {"DocumentIncarnation": 3, "Events": []}
 
 
 def test_an_approved_event_begins_and_says_no_time_any_more(port, file):
-    event = events.announce(file, "node1", "Freeze", 900)
+    event = events.announce_event(file, "node1", "Freeze", 900)
     assert approve(port, event["EventId"]) == 200
     found = events_of(port)["Events"][0]
     assert (found["EventStatus"], found["NotBefore"]) == ("Started", "")
@@ -175,8 +175,8 @@ def test_an_approved_event_begins_and_says_no_time_any_more(port, file):
 
 
 def test_an_event_begins_at_its_time_and_one_without_notice_at_once(port, file):
-    events.announce(file, "node1", "Reboot", 0)
-    events.announce(file, "node1", "Redeploy", 0.3)
+    events.announce_event(file, "node1", "Reboot", 0)
+    events.announce_event(file, "node1", "Redeploy", 0.3)
     assert [event["EventStatus"] for event in events_of(port)["Events"]] == ["Started", "Scheduled"]
     deadline = time.monotonic() + 5
     while events_of(port)["Events"][1]["EventStatus"] != "Started":
@@ -185,8 +185,8 @@ def test_an_event_begins_at_its_time_and_one_without_notice_at_once(port, file):
 
 
 def test_of_two_nodes_at_once_each_is_told_its_own_and_can_approve_no_other(port, file):
-    first = events.announce(file, "node1", "Freeze", 900)
-    second = events.announce(file, "node2", "Reboot", 900)
+    first = events.announce_event(file, "node1", "Freeze", 900)
+    second = events.announce_event(file, "node2", "Reboot", 900)
     assert [event["EventId"] for event in events_of(port)["Events"]] == [first["EventId"]]
     assert [event["EventId"] for event in events_of(port, NODE2.private_ip)["Events"]] == [
         second["EventId"]
@@ -194,13 +194,13 @@ def test_of_two_nodes_at_once_each_is_told_its_own_and_can_approve_no_other(port
     assert approve(port, second["EventId"]) == 400
     assert approve(port, first["EventId"], second["EventId"]) == 400
     assert events_of(port)["Events"][0]["EventStatus"] == "Scheduled"
-    assert events.withdraw(file, "node1") == 1
+    assert events.withdraw_events(file, "node1") == 1
     assert events_of(port, NODE2.private_ip)["Events"]
 
 
 def test_an_event_that_is_over_can_not_be_approved(port, file):
-    event = events.announce(file, "node1", "Freeze", 900)
-    events.withdraw(file, "node1")
+    event = events.announce_event(file, "node1", "Freeze", 900)
+    events.withdraw_events(file, "node1")
     assert approve(port, event["EventId"]) == 400
 
 
@@ -235,7 +235,7 @@ def test_a_bad_request_for_events_is_refused_with_400(port, verb, target, header
 
 def test_the_first_answer_of_all_is_late_and_the_next_ones_are_not(file):
     late_seconds = 0.5
-    with server("127.0.0.1", 0, PLAN, events.ScheduledEvents(file, late_seconds)) as service:
+    with create_server("127.0.0.1", 0, PLAN, events.ScheduledEvents(file, late_seconds)) as service:
         thread = threading.Thread(target=service.serve_forever, args=(0.02,), daemon=True)
         thread.start()
         took = []
@@ -253,5 +253,5 @@ def test_the_first_answer_of_all_is_late_and_the_next_ones_are_not(file):
     [("Party", 1, "'Party': use one of Freeze, "), ("Freeze", -1, "not before -1 s: use 0 to ")],
 )
 def test_what_azure_never_announces_is_refused(file, kind, seconds, says):
-    with pytest.raises(Refusal, match=says):
-        events.announce(file, "node1", kind, seconds)
+    with pytest.raises(CommandError, match=says):
+        events.announce_event(file, "node1", kind, seconds)

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from tests.conftest import NO_LAB
-from tests.package import CHECKOUT, install, make_own_files, run
+from tests.package import CHECKOUT, install_package, make_decoy_files, run_command
 
 
 @pytest.mark.long
@@ -14,12 +14,12 @@ from tests.package import CHECKOUT, install, make_own_files, run
 @pytest.mark.usefixtures("no_lab")
 @pytest.mark.parametrize("machine", [NO_LAB], indirect=True, ids=["no lab"])
 def test_installed_it_brings_up_a_lab_that_has_an_active_node(tmp_path):
-    command = install(str(CHECKOUT), folder=tmp_path / "environment")
-    folder = make_own_files(tmp_path / "here")
-    said = run(command, "lab", "up", "--period-seconds", "10", folder=folder)
+    command = install_package(str(CHECKOUT), folder=tmp_path / "environment")
+    folder = make_decoy_files(tmp_path / "here")
+    said = run_command(command, "lab", "up", "--period-seconds", "10", folder=folder)
     assert f"{command} status\n" in said
     status, end = [command, "status"], time.monotonic() + 90
     while subprocess.run(status, cwd=folder, capture_output=True, check=False).returncode != 0:
-        assert time.monotonic() < end, run(command, "lab", "logs", "node1", folder=folder)
+        assert time.monotonic() < end, run_command(command, "lab", "logs", "node1", folder=folder)
         time.sleep(1)
-    run(command, "lab", "down", folder=folder)
+    run_command(command, "lab", "down", folder=folder)

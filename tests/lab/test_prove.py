@@ -14,19 +14,19 @@ import pytest
 
 pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extra `azure`")
 
-from deploy.azure.cli import plain_console
-from deploy.azure.cloud import Place
-from deploy.checkout import CHECKOUT
-from deploy.cluster.settings import settings_of
+from deploy.azure.cli import create_plain_console
+from deploy.azure.cloud import AzureTarget
+from deploy.checkout import CHECKOUT_DIR
+from deploy.cluster.settings import load_settings
 from deploy.lab import cloud, container, network, rootfs
-from deploy.prove.checks import CREATION, DELETION
+from deploy.prove.checks import CREATION_CHECK, DELETION_CHECK
 from deploy.prove.moves import wait_until_served
-from deploy.prove.page import DIFFERENT, SAME
-from deploy.prove.run import Record
-from deploy.prove.throwaway import throwaway
+from deploy.prove.page import VERDICT_DIFFERENT, VERDICT_EXPECTED
+from deploy.prove.run import CheckRunner
+from deploy.prove.throwaway import plan_temporary_cluster
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import Operator
-from tests.azure.test_prove import row_about, verdict
+from tests.azure.test_prove import find_row, verdict
 from tests.conftest import NO_LAB
 from tests.lab.azure import booting_azure
 
@@ -54,13 +54,13 @@ def booting(machine, azures_address, certificate, tmp_path_factory):
 def record(booting):
     """Of a cluster that serves, made by this process."""
     with patch.dict(os.environ, booting.environment):
-        place = Place(SUBSCRIPTION, booting.azure.url, booting.azure.url)
-        given = settings_of(booting.folder / "cluster.toml", {})
-        cluster = throwaway(place, given, plain_console(), booting.folder)
-        made = Record(cluster, booting.folder / "page.html")
-        assert verdict(made, CREATION) == SAME
+        place = AzureTarget(SUBSCRIPTION, booting.azure.url, booting.azure.url)
+        given = load_settings(booting.folder / "cluster.toml", {})
+        cluster = plan_temporary_cluster(place, given, create_plain_console(), booting.folder)
+        made = CheckRunner(cluster, booting.folder / "page.html")
+        assert verdict(made, CREATION_CHECK) == VERDICT_EXPECTED
         yield made
-        assert verdict(made, DELETION) == SAME
+        assert verdict(made, DELETION_CHECK) == VERDICT_EXPECTED
 
 
 def test_all_is_as_expected_of_a_cloud_that_does_it(booting):
@@ -70,8 +70,8 @@ def test_all_is_as_expected_of_a_cloud_that_does_it(booting):
     assert booting.azure.snapshot()["groups"] == {}
     raw = (booting.folder / "page.json").read_text()
     rows = {row["question"]: row for row in json.loads(raw)["checks"]}
-    disk, runs = (rows.pop(row_about(word).question) for word in ("shared disk", "begin its runs"))
-    assert {row["verdict"] for row in rows.values()} == {SAME}, output.read_text()
+    disk, runs = (rows.pop(find_row(word).question) for word in ("shared disk", "begin its runs"))
+    assert {row["verdict"] for row in rows.values()} == {VERDICT_EXPECTED}, output.read_text()
     assert NO_DISK in disk["came"]
     assert runs["raw"]["node1"], "they are as late as this machine is busy"
     text = (booting.folder / "page.html").read_text() + raw
@@ -86,17 +86,21 @@ def test_all_is_as_expected_of_a_cloud_that_does_it(booting):
 @contextmanager
 def balancer_with(azure, change):
     """Another load balancer, until the block ends."""
-    usual, plan, lower = cloud.balancer, azure.lab.plan, rootfs.path(azure.lab.suite)
-    box = container.Container("load-balancer", network.FABRIC)
-    container.stop(box)
-    with patch.object(cloud, "balancer", lambda plan: change(usual(plan))):
-        cloud.start_services(CHECKOUT, plan, lower)
+    usual, plan, lower = (
+        cloud.render_haproxy_config,
+        azure.lab.plan,
+        rootfs.get_cache_path(azure.lab.suite),
+    )
+    box = container.Container("load-balancer", network.FABRIC_NAMESPACE)
+    container.stop_container(box)
+    with patch.object(cloud, "render_haproxy_config", lambda plan: change(usual(plan))):
+        cloud.start_services(CHECKOUT_DIR, plan, lower)
     try:
         time.sleep(6)  # it asks all nodes once
         yield
     finally:
-        container.stop(box)
-        cloud.start_services(CHECKOUT, plan, lower)
+        container.stop_container(box)
+        cloud.start_services(CHECKOUT_DIR, plan, lower)
         time.sleep(6)
 
 
@@ -149,6 +153,6 @@ def test_a_check_notices_what_it_is_about(record, booting, fault):
     assert wait_until_served(record.cluster, "node1").verdict == "served"
     words, breaks = FAULTS[fault]
     with breaks(booting.azure):
-        found = [verdict(record, row_about(word)) for word in words]
-    assert found == [SAME] * (len(words) - 1) + [DIFFERENT], record.rows[-1]
-    assert record.rows[-1].raw, "it failed, and noticed nothing"
+        found = [verdict(record, find_row(word)) for word in words]
+    assert found == [VERDICT_EXPECTED] * (len(words) - 1) + [VERDICT_DIFFERENT], record.results[-1]
+    assert record.results[-1].raw, "it failed, and noticed nothing"

@@ -12,9 +12,9 @@ from urllib.request import urlopen
 import pytest
 from click.testing import CliRunner
 
-from deploy.lab import STATE
+from deploy.lab import LAB_STATE_DIR
 from deploy.verbs import status_command
-from deploy.watch.ask import get
+from deploy.watch.ask import fetch_url
 from tests.lab.cluster import CHECKOUT, lab, verb
 from tests.lab.distance import move_apart
 from tests.lab.test_lab_verbs import nothing
@@ -42,7 +42,7 @@ class TrafficManager(threading.Thread):
 
     def is_online(self, target):
         url = f"http://{target}:{self.monitor['port']}{self.monitor['path']}"
-        return get(url, timeout_seconds=self.monitor["timeoutInSeconds"]).code == 200
+        return fetch_url(url, timeout_seconds=self.monitor["timeoutInSeconds"]).status_code == 200
 
     def run(self):
         before = self.hosts.read_text()
@@ -80,7 +80,9 @@ def answer():
 
 def told_by_status():
     """What `status` says of the lab, whatever its exit code."""
-    return " ".join(CliRunner().invoke(status_command, [f"--cluster={STATE}"]).output.split())
+    return " ".join(
+        CliRunner().invoke(status_command, [f"--cluster={LAB_STATE_DIR}"]).output.split()
+    )
 
 
 def seconds_until(is_so, limit_seconds):
@@ -99,7 +101,7 @@ def test_clients_are_served_again_after_a_region_was_lost(no_lab, tmp_path, monk
     lab("up", "--bare", "--ports=8080", "--cluster-port=8001")
     move_apart(100)
     for name in ADDRESSES:
-        root = STATE / "containers" / name / "root"
+        root = LAB_STATE_DIR / "containers" / name / "root"
         shutil.copytree(BILLING, root / "opt/billing")
         shutil.copy(BILLING / "billing.service", root / "etc/systemd/system")
         on(name, "systemctl daemon-reload", "systemctl enable billing.service")
@@ -132,11 +134,11 @@ def test_nodes_are_as_far_apart_as_asked_or_the_kernel_is_named(no_lab):  # noqa
     said = subprocess.run(command, capture_output=True, text=True, check=False, timeout=180)
     if said.returncode:
         assert "this machine's kernel can't delay packets" in said.stderr
-        assert not STATE.exists()
+        assert not LAB_STATE_DIR.exists()
         return
     assert "100 ms apart" in said.stdout
     began = time.monotonic()
-    get("http://198.51.100.4/")  # one way of two, for the connection and for the answer
+    fetch_url("http://198.51.100.4/")  # one way of two, for the connection and for the answer
     assert time.monotonic() - began > 0.1
 
 

@@ -16,12 +16,12 @@ from itertools import pairwise
 import pytest
 import requests
 
-from deploy.checkout import CHECKOUT
-from deploy.lab import LOAD_BALANCER, STATE
+from deploy.checkout import CHECKOUT_DIR
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from tests.lab.cluster import BootedLab, again_and_again, verb
 from tests.lab.test_lab_verbs import without_a_lab
 
-BILLING = CHECKOUT / "docs/applications/billing"
+BILLING = CHECKOUT_DIR / "docs/applications/billing"
 TRIAL_SECONDS = 15  # instead of 100: all that fails here does so sooner
 
 STARTS = "server = Threading"
@@ -57,7 +57,7 @@ class Client:
 
     def _ask(self):
         with suppress(requests.RequestException):
-            answer = requests.get(f"http://{LOAD_BALANCER}:8080/", timeout=1)
+            answer = requests.get(f"http://{LOAD_BALANCER_IP}:8080/", timeout=1)
             self.answers.append((time.time(), answer.text))
 
     def served_since(self, began, seconds, *names):
@@ -77,8 +77,8 @@ class Rollout:
         self.folder, self.checkout = folder / "billing", folder / "checkout"
         shutil.copytree(BILLING, self.folder)
         for name in ("agent", "deploy", "systemd", "docs"):
-            shutil.copytree(CHECKOUT / name, self.checkout / name)
-        for path in CHECKOUT.glob("*.*"):
+            shutil.copytree(CHECKOUT_DIR / name, self.checkout / name)
+        for path in CHECKOUT_DIR.glob("*.*"):
             if path.is_file():
                 shutil.copy(path, self.checkout)
         self.edit(self.checkout / "agent/features/application.py", "100.0", f"{TRIAL_SECONDS}.0")
@@ -191,6 +191,6 @@ def test_a_cluster_that_runs_without_a_service_gets_its_first_one():
     cluster = BootedLab(3, 20, 2)
     cluster.up()
     config = f"--config={BILLING / 'cluster.toml'}"
-    command = [sys.executable, "-m", "deploy", "publish", f"--cluster={STATE}", config]
-    subprocess.run(command, cwd=CHECKOUT, timeout=600, check=True)
+    command = [sys.executable, "-m", "deploy", "publish", f"--cluster={LAB_STATE_DIR}", config]
+    subprocess.run(command, cwd=CHECKOUT_DIR, timeout=600, check=True)
     assert all(cluster.status(name)["application"] for name in cluster.nodes)

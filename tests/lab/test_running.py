@@ -9,9 +9,9 @@ from itertools import pairwise
 import pytest
 import requests
 
-from deploy.azure.state import state_of_cluster
-from deploy.lab import BOOTSTRAP_URL, STATE
-from tests.keys import make_key
+from deploy.azure.state import get_state_dir
+from deploy.lab import BOOTSTRAP_URL, LAB_STATE_DIR
+from tests.keys import make_ssh_key
 from tests.lab.cluster import CHECKOUT, lab, verb
 from tests.lab.prepare import DATABASE, PACEMAKER
 from tests.lab.sampler import Sampler, longest_gap_seconds, moments_with_two
@@ -64,7 +64,7 @@ def machines(no_lab, tmp_path, monkeypatch, packages):  # noqa: ARG001 - a lab
     options = [f"--package={name}" for name in packages]
     lab("up", "--bare", "--ports=8080", "--cluster-port=8001", "--period-seconds=6", *options)
     for name in ADDRESSES:
-        root = STATE / "containers" / name / "root"
+        root = LAB_STATE_DIR / "containers" / name / "root"
         shutil.copytree(BILLING, root / "opt/billing")
         text = (BILLING / "billing.service").read_text().replace("PartOf=active.target\n", "")
         text = text.replace("[Service]", "[Service]\nEnvironment=CLUSTER_TERM=0")
@@ -74,22 +74,22 @@ def machines(no_lab, tmp_path, monkeypatch, packages):  # noqa: ARG001 - a lab
     return tmp_path
 
 
-def join(folder, nodes=STATE / "nodes_info.json", load_balancer="203.0.113.20"):
+def join(folder, nodes=LAB_STATE_DIR / "nodes_info.json", load_balancer="203.0.113.20"):
     """Have all machines run their scripts; the cluster's state folder, and the operator's key."""
-    state = state_of_cluster("billing")
-    state.folder.mkdir(parents=True)
-    state.site.symlink_to(STATE / "site")  # what the lab's web server serves
-    key, config = make_key(folder / "key", "me@home"), f"--config={folder / 'cluster.toml'}"
+    state = get_state_dir("billing")
+    state.path.mkdir(parents=True)
+    state.site_dir.symlink_to(LAB_STATE_DIR / "site")  # what the lab's web server serves
+    key, config = make_ssh_key(folder / "key", "me@home"), f"--config={folder / 'cluster.toml'}"
     words = [str(nodes), f"--load-balancer={load_balancer}"]
     said = verb("join", *words, config, f"--key={key}")
     for name in ADDRESSES:
-        script = state.folder / "join" / f"{name}.sh"
+        script = state.path / "join" / f"{name}.sh"
         assert str(script) in said
         text = script.read_text().replace("https://releases.example.com/bootstrap", BOOTSTRAP_URL)
-        (STATE / "containers" / name / "root/root/join.sh").write_text(text)
+        (LAB_STATE_DIR / "containers" / name / "root/root/join.sh").write_text(text)
         assert "now" in on(name, "sh /root/join.sh")
     until(lambda: is_active("node1"))
-    return state.folder, f"--key={key}"
+    return state.path, f"--key={key}"
 
 
 STARTS = "unit=/etc/systemd/system/billing.service"
@@ -219,7 +219,7 @@ def start_pacemaker():
         for number, node in enumerate(ADDRESSES, 1)
     )
     for name in ADDRESSES:
-        root = STATE / "containers" / name / "root"
+        root = LAB_STATE_DIR / "containers" / name / "root"
         on(
             name,
             "export DEBIAN_FRONTEND=noninteractive",

@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from deploy.lab import STATE
-from deploy.lab.demo import UNIT
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.demo import DEMO_UNIT_NAME
 from tests.lab import fates
 from tests.lab.cluster import CHECKOUT, build_of, lab, systems, verb
 from tests.lab.test_lab_verbs import without_a_lab
@@ -92,7 +92,7 @@ def status():
 
 def beats(node):
     """When the stubborn service wrote there, wall clock."""
-    path = STATE / "containers" / node / "root/srv/beats"
+    path = LAB_STATE_DIR / "containers" / node / "root/srv/beats"
     return [float(line) for line in path.read_text().split()] if path.exists() else []
 
 
@@ -147,7 +147,7 @@ def test_a_package_s_server_runs_with_the_role_and_nowhere_else_whoever_restarts
 def test_who_upgrades_with_a_service_that_was_stopped_by_hand_finds_it_stopped(cluster):
     for name in ("node2", "node3"):
         verb("drain", name)
-    cluster.shell("node1", "systemctl", "stop", UNIT)
+    cluster.shell("node1", "systemctl", "stop", DEMO_UNIT_NAME)
     stopped, new = time.time(), build_of(AGENT)
     publish_from(CHECKOUT)
     wait("new agents", lambda: cluster.runs(new) >= {"node2", "node3"}, SECONDS)

@@ -7,15 +7,15 @@ import time
 
 import pytest
 
-from deploy import Refusal
+from deploy import CommandError
 from deploy.lab import state
-from deploy.lab.commands import wanted_lab
+from deploy.lab.commands import resolve_lab_config
 from deploy.lab.kinds import kernel, machine
 from tests.conftest import NO_LAB
 from tests.lab.cluster import lab
 from tests.lab.pauses import NEVER, paused
 from tests.lab.test_lab_verbs import CURL, lab_of, traces
-from tests.target import daemon
+from tests.target import find_target_daemon
 
 BESIDE_TWO_CONTAINERS = pytest.param((3, 20, 2, 5, ("node1",)), marks=pytest.mark.long)
 beside_two_containers = pytest.mark.parametrize(
@@ -34,8 +34,8 @@ def test_a_missing_emulator_is_named_with_its_package(monkeypatch):
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": "debian"})
     monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(Refusal, match=r"qemu-system-x86_64.* not found: `apt-get install .*"):
-        machine.require()
+    with pytest.raises(CommandError, match=r"qemu-system-x86_64.* not found: `apt-get install .*"):
+        machine.require_vm_support()
 
 
 def test_a_module_is_loaded_after_those_that_it_needs(tmp_path):
@@ -54,18 +54,22 @@ def test_a_module_is_loaded_after_those_that_it_needs(tmp_path):
 
 
 def test_a_lab_that_is_up_keeps_its_virtual_machines_and_gets_no_others(tmp_path, monkeypatch):
-    monkeypatch.setattr(state, "STATE", tmp_path)
+    monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
     lab_of(tmp_path, period_seconds=20, look_seconds=2, pause_seconds=5, machines=["node1"])
-    assert wanted_lab().machines == {"node1"}
-    assert wanted_lab(machines=("node1",)).machines == {"node1"}
-    with pytest.raises(Refusal, match=r"3 nodes \(node1 as virtual machine\).*`lab down` first"):
-        wanted_lab(machines=("node2",))
+    assert resolve_lab_config().machines == {"node1"}
+    assert resolve_lab_config(machines=("node1",)).machines == {"node1"}
+    with pytest.raises(
+        CommandError, match=r"3 nodes \(node1 as virtual machine\).*`lab down` first"
+    ):
+        resolve_lab_config(machines=("node2",))
 
 
 def test_a_virtual_machine_that_is_no_node_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(state, "STATE", tmp_path)
-    with pytest.raises(Refusal, match="no node 'node9' in this lab: it has node1, node2, node3"):
-        wanted_lab(machines=("node9",))
+    monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
+    with pytest.raises(
+        CommandError, match="no node 'node9' in this lab: it has node1, node2, node3"
+    ):
+        resolve_lab_config(machines=("node9",))
 
 
 @pytest.mark.lab
@@ -152,7 +156,7 @@ def test_a_container_can_not_be_paused(cluster):  # noqa: ARG001 - a lab
 @pytest.mark.lab
 @pytest.mark.long
 @pytest.mark.parametrize("machine", [NO_LAB], indirect=True, ids=["no lab"])
-@pytest.mark.skipif(not daemon(), reason="needs tgtd")
+@pytest.mark.skipif(not find_target_daemon(), reason="needs tgtd")
 def test_a_virtual_machine_can_take_the_disk_and_down_leaves_nothing(no_lab):  # noqa: ARG001 - a lab
     lab("up", "--vm", "node3", "--disk-gib", "1")
     lab("shell", "node3", "env", "CLUSTER_TERM=1", "python3", "/etc/bootstrap/disk.py", "take")

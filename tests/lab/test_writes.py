@@ -11,17 +11,17 @@ from contextlib import contextmanager
 import pytest
 
 from deploy.lab import collector, demo
-from deploy.lab.collector import Collector, Server, Write, read_writes
+from deploy.lab.collector import Collector, CollectorServer, WriteRecord, read_writes
 from deploy.lab.writer import TIMEOUT_SECONDS
-from deploy.watch.ask import get
-from deploy.watch.view import writes_of
+from deploy.watch.ask import fetch_url
+from deploy.watch.view import parse_demo_writes
 from tests.lab.roles import FAULTS, kind_of
 from tests.lab.test_service import wait
 from tests.lab.writes import longest_silence_seconds, overlaps, tenures
 
 
 def line(arrival, node, term, *, late=0.0, taken=True):
-    return Write(arrival, taken, node, 1, arrival - late, term)
+    return WriteRecord(arrival, taken, node, 1, arrival - late, term)
 
 
 TURNS = [(1, 0), (1, 1), (2, 0)]  # seeds, and which of their rounds
@@ -53,7 +53,7 @@ def test_it_is_an_overlap_when_a_write_comes(late, words):
 @contextmanager
 def collecting(file):
     """A collector on this machine: its port."""
-    with Server(("127.0.0.1", 0), Collector(file)) as server:
+    with CollectorServer(("127.0.0.1", 0), Collector(file)) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
@@ -66,7 +66,7 @@ def collecting(file):
 @contextmanager
 def writing(port, term):
     """The demonstration's program."""
-    command = [sys.executable, str(demo.WRITER), "127.0.0.1", str(port)]
+    command = [sys.executable, str(demo.WRITER_PATH), "127.0.0.1", str(port)]
     env = os.environ | {"CLUSTER_TERM": str(term)}
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -79,21 +79,21 @@ def test_a_writer_with_an_older_term_is_refused_told_so_and_noted(tmp_path):
     file = tmp_path / "writes.log"
 
     def terms(*, taken):
-        return {write.term for write in read_writes(file) if write.taken == taken}
+        return {write.term for write in read_writes(file) if write.accepted == taken}
 
     with collecting(file) as port, writing(port, 5) as old:
         wait("taken", lambda: terms(taken=True) == {5}, 20)
         with writing(port, 6):
             assert old.stdout.readline().endswith("is lost: refused: term 5 is before 6\n")
             wait("refused", lambda: terms(taken=False) == {5}, 20)
-            writes = writes_of(get(f"http://127.0.0.1:{port}/"))
-    assert (writes.term, writes.problem) == (6, "")
+            writes = parse_demo_writes(fetch_url(f"http://127.0.0.1:{port}/"))
+    assert (writes.term, writes.error) == (6, "")
     assert writes.refused.endswith(f"{os.uname().nodename} with term 5, 0 s ago")
     assert len(overlaps(read_writes(file))) == 1
     with collecting(file) as port, writing(port, 5):  # it still knows
         before = len([*read_writes(file)])
         wait("more", lambda: len([*read_writes(file)]) > before, 20)
-        assert not [*read_writes(file)][-1].taken
+        assert not [*read_writes(file)][-1].accepted
 
 
 def test_a_writer_tries_a_lost_connection_again_and_sends_no_line_later():
@@ -124,15 +124,15 @@ def test_what_is_no_line_is_refused_and_noted_nowhere(tmp_path):
     noted = Collector(tmp_path / "writes.log")
     for text in ("", "node1 1 2.0", "node1 1 soon 3", "node1 one 2.0 3", "a b c d e"):
         with pytest.raises(ValueError, match=r".+"):
-            noted.take(text)
+            noted.record_line(text)
     assert [*read_writes(noted.file)] == []
 
 
 def test_the_file_of_writes_is_bounded_and_the_one_before_it_is_kept(tmp_path, monkeypatch):
-    monkeypatch.setattr(collector, "MOST_BYTES", 1000)
+    monkeypatch.setattr(collector, "MAX_LOG_BYTES", 1000)
     noted = Collector(tmp_path / "writes.log")
     for sequence in range(100):
-        noted.take(f"node1 {sequence} 2.0 3")
+        noted.record_line(f"node1 {sequence} 2.0 3")
     sizes = [path.stat().st_size for path in tmp_path.iterdir()]
     assert len(sizes) == 2
     assert max(sizes) < 1100

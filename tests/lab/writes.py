@@ -21,23 +21,23 @@ def overlaps(writes):
         nodes = sorted({line.node for line in lines})
         if len(nodes) > 1 or term < 1:
             found.append(f"term {term} is written by {' and '.join(nodes)}")
-        early = last_arrival - min(line.arrival for line in lines)
+        early = last_arrival - min(line.received_at for line in lines)
         sent_early = last_time - min(line.time for line in lines)
         if max(early, sent_early) >= 0:
             found.append(
                 f"{nodes[0]} wrote with term {term} for {max(early, sent_early):.2f} s before the"
                 f" last write of an older term, at {last_arrival:.2f}"
             )
-        last_arrival = max(last_arrival, *(line.arrival for line in lines))
+        last_arrival = max(last_arrival, *(line.received_at for line in lines))
         last_time = max(last_time, *(line.time for line in lines))
     return found
 
 
 def longest_silence_seconds(writes, since, until):
     """The longest time, in that span, in which no write was taken."""
-    return longest_seconds((write.arrival for write in writes if write.taken), since, until)
+    return longest_seconds((write.received_at for write in writes if write.accepted), since, until)
 
 
 def tenures(writes):
     """Whose writes were taken with which term, one after the other."""
-    return list(dict.fromkeys((write.node, write.term) for write in writes if write.taken))
+    return list(dict.fromkeys((write.node, write.term) for write in writes if write.accepted))

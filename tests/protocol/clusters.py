@@ -33,7 +33,7 @@ def surround(monkeypatch, made, agents=(AGENT,)):
         if agent is AGENT:
             patched.ask_systemd = made.ask_systemd
         else:  # An earlier release keeps its names.
-            monkeypatch.setattr(agent, "ask_systemd", made.ask_systemd)
+            monkeypatch.setattr(agent, "run_systemd_command", made.ask_systemd)
 
 
 def started(conditions=CALM, *, seed=1, agent=AGENT, prepare=lambda _: None):

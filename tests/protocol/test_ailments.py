@@ -18,9 +18,9 @@ from tests.protocol.support.mutations import BELIEVES_OLD_MARKERS
 
 PERIOD = 20.0
 PACE = replace(CALM, look_seconds=2, pause_seconds=5)
-TIMES = AGENT.timing(20, 20, 0)
-ROUND = TIMES.timeout_seconds + TIMES.poll_seconds
-FENCE_AFTER_TICK = TIMES.lease_seconds - TIMES.margin_seconds - PERIOD  # of the look before
+TIMES = AGENT.derive_timing(20, 20, 0)
+ROUND = TIMES.request_timeout_seconds + TIMES.poll_interval_seconds
+FENCE_AFTER_TICK = TIMES.lease_seconds - TIMES.fence_margin_seconds - PERIOD  # of the look before
 EFFECTS = ("Poll", "Save", "Show", "Serve", "Drop", "Pause")
 LONG = pytest.mark.long
 FAILS = pytest.mark.parametrize("kind", ["Save", "Serve", "Show"])
@@ -280,7 +280,7 @@ def answers_with_its_past(agent, seed):
     simulation = Simulation(replace(CALM, replayed_share=1e-9), seed, agent)
     simulation.run_until(40 * PERIOD)
     recorded = {
-        peer: [marker for marker in simulation.shown["node1", peer] if marker.asks]
+        peer: [marker for marker in simulation.shown["node1", peer] if marker.is_candidate]
         for peer in ("node2", "node3")
     }
     simulation.crash("node1")
@@ -342,12 +342,12 @@ def test_a_node_with_another_period_holds_its_vote_for_what_it_promised_before_i
 @pytest.mark.parametrize(("bound_seconds", "noted"), [(4.0, "4.5"), (24.0, "27")])
 def test_a_shorter_promise_is_noted_only_when_no_vote_binds_longer(tmp_path, bound_seconds, noted):
     paths, now = AGENT.Paths(str(tmp_path)), 1000.0
-    paths.etc.mkdir(parents=True)
-    paths.promised.write_text("27")
+    paths.config_dir.mkdir(parents=True)
+    paths.promise_duration.write_text("27")
     vote = AGENT.Vote("node1", "an epoch", 1, now + bound_seconds, 4.5)
-    state = AGENT.State(epoch="mine", hold_until_seconds=0.0, vote=vote)
-    AGENT.keep_promised(paths, state, AGENT.timing(2, 2, 0), now)
-    assert paths.promised.read_text() == noted
+    state = AGENT.ElectionState(incarnation_id="mine", holdoff_ends_at=0.0, vote=vote)
+    AGENT.save_promise_duration(paths, state, AGENT.derive_timing(2, 2, 0), now)
+    assert paths.promise_duration.read_text() == noted
 
 
 OTHER_ORDERS = [
@@ -359,8 +359,8 @@ def with_pauses(pauses, look=2):
     """A cluster, long after its start, of nodes that absorb pauses of different lengths."""
     simulation = Simulation(replace(CALM, nodes=len(pauses), look_seconds=look), 1, AGENT)
     for (name, members), pause in zip(simulation.members.items(), pauses, strict=True):
-        times = AGENT.timing(PERIOD, look, pause)
-        simulation.members[name] = members._replace(times=times)
+        times = AGENT.derive_timing(PERIOD, look, pause)
+        simulation.members[name] = members._replace(timing=times)
     simulation.run_for(100)
     return simulation
 
@@ -407,7 +407,7 @@ def test_whoever_is_lost_while_one_node_looks_at_another_pace_the_others_go_on(p
 def test_a_node_takes_the_role_back_when_its_voters_have_its_settings():
     simulation = with_pauses((5, 0, 0))
     for name in ("node2", "node3"):
-        times = AGENT.timing(PERIOD, 2, 5)
+        times = AGENT.derive_timing(PERIOD, 2, 5)
         simulation.members[name] = simulation.members[name]._replace(times=times)
     assert simulation.seconds_without(60) <= 1.5
     assert simulation.active() == ["node1"]

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.checkout import CHECKOUT
-from deploy.release.rules import release_text
+from deploy.checkout import CHECKOUT_DIR
+from deploy.release.rules import serialize_release
 from tests.protocol.before import (
     FIRST,
     LAST,
@@ -146,9 +146,9 @@ def test_under_faults_never_two_are_active_and_always_one_is_again(
 def test_the_agent_that_is_brought_back_does_not_read_what_was_promised_since(tmp_path):
     """It takes the state for none, and votes for nobody until all of that is over."""
     paths, now = AGENT.Paths(str(tmp_path)), 1000.0
-    paths.run.mkdir(parents=True)
+    paths.runtime_dir.mkdir(parents=True)
     vote = AGENT.Vote("node1", "an epoch", 1, now + 9, 10.25, 7)
-    state = AGENT.State(epoch="mine", hold_until_seconds=0.0, vote=vote)
+    state = AGENT.ElectionState(incarnation_id="mine", holdoff_ends_at=0.0, vote=vote)
     paths.state.write_text(json.dumps(AGENT.to_json(state)))
     old = released(FIRST)
     old_paths = get(old, "Paths")(str(tmp_path))
@@ -180,18 +180,20 @@ def test_were_there_two_files_two_nodes_would_be_active():
 
 @pytest.mark.parametrize("commit", [THIRD, LAST])
 def test_earlier_nodes_take_a_release_with_an_application_and_what_nodes_say_of_it(commit):
-    old, nodes = released(commit), json.loads((CHECKOUT / "nodes_info.json").read_text())
+    old, nodes = released(commit), json.loads((CHECKOUT_DIR / "nodes_info.json").read_text())
     newest = release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))
     settings = newest.settings._replace(start_seconds=120, unhealthy="stop")
-    text = release_text(newest._replace(nodes=nodes, settings=settings))
+    text = serialize_release(newest._replace(nodes=nodes, settings=settings))
     assert get(get(old, "parse_release")(text), "generation") == 7
-    sender = AGENT.Members("node2", tuple(nodes), (bytes(32),), AGENT.timing(20, 2, 5))
+    sender = AGENT.ClusterContext(
+        "node2", tuple(nodes), (bytes(32),), AGENT.derive_timing(20, 2, 5)
+    )
     receiver = get(old, "Members")(
         "node1", tuple(nodes), (bytes(32),), get(old, "timing")(20, 2, 5)
     )
     for version in ("2.1 3f2a9c01", "", None):
-        marker = AGENT.own_marker(sender, AGENT.State("epoch", 0.0), 1.0)
-        marker = marker._replace(receiver="node1", application=version)
+        marker = AGENT.build_local_marker(sender, AGENT.ElectionState("epoch", 0.0), 1.0)
+        marker = marker._replace(receiver="node1", proven_version=version)
         body = AGENT.format_marker(sender, marker, {}).encode()
         answer = {"status": 200, "body": body, "headers": {}, "whole": True}
         known = make_record(get(old, "Answer"), answer)

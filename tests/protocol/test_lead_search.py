@@ -42,7 +42,7 @@ class Night:
     def orders(self):
         """An order, another agent, or updates."""
         draw, now, names = self.draw, int(self.simulation.now), self.simulation.order
-        prefer = AGENT.Preferred(draw.choice(names), now + draw.choice([60, 300, 3600]))
+        prefer = AGENT.PreferredNode(draw.choice(names), now + draw.choice([60, 300, 3600]))
         wishes = [{"drained": [draw.choice(names)]}, {"drained": []}, {"prefer": prefer}]
         wishes += [{"order": draw.sample(names, len(names))}, {"failback": "never"}]
         wishes += [{"maintenance_until": now + draw.choice([60, 300])}, {"patch": now}]
@@ -206,7 +206,7 @@ def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, clu
     others = [name for name in simulation.order if name not in active]
     # Nobody takes the role from the only node that serves: what is new for it waits for a repair.
     states = [simulation.nodes[name].state for name in others]
-    is_spared = all(state.outage or state.rank.tier >= AGENT.UNFIT for state in states)
+    is_spared = all(state.node_outage or state.rank.tier >= AGENT.TIER_UNFIT for state in states)
     reached = others if is_spared else simulation.order
     updates = {simulation.step_of(name).step for name in reached}
     assert updates == {"done"} or not night.told["patch"], seen

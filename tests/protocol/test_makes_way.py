@@ -32,7 +32,7 @@ def test_a_node_makes_way_and_votes_on_and_takes_the_role_back(should_not, calm,
     simulation.run_for(100)
     assert simulation.roles()[before:] == ["node2"]
     shown = simulation.nodes["node1"].markers["node2"]
-    assert (shown.asks, shown.vote.candidate) == (False, "node2")
+    assert (shown.is_candidate, shown.vote.candidate) == (False, "node2")
     simulation.crash("node3")
     losses = len(simulation.losses)
     simulation.run_for(100)
@@ -93,7 +93,7 @@ def test_a_node_that_never_could_serve_never_has_the_role(count, active, calm):
 def test_an_unfit_node_stops_where_the_operator_wants_nobody_rather_than_it(calm):
     simulation = started(calm)
     for name, members in simulation.members.items():
-        simulation.members[name] = members.with_condition(stops_unfit=True)
+        simulation.members[name] = members.with_local_status(stops_unfit=True)
     are_unfit(simulation, "node1")
     simulation.run_for(100)
     assert simulation.roles() == ["node1", "node2"]  # an heir comes first

@@ -11,4 +11,4 @@ def test_nodes_that_are_far_from_each_other_keep_their_roles(round_trip_ms, look
     far = far_apart(round_trip_ms, look_seconds)
     simulation = run_without_faults(far, hours=1)
     assert (simulation.roles(), simulation.losses) == (["node1"], [])
-    assert failover_seconds(far, seed=1) <= AGENT.worst_failover_seconds(simulation.times)
+    assert failover_seconds(far, seed=1) <= AGENT.compute_max_failover_seconds(simulation.times)

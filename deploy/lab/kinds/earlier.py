@@ -7,66 +7,70 @@ import sys
 import tempfile
 from pathlib import Path
 
-from agent.tools.timing import FIXED
-from deploy import Refusal
-from deploy.checkout import CHECKOUT
-from deploy.cluster.settings import NODE_SETTINGS, Settings, text_of
-from deploy.files import write_whole
-from deploy.lab import NAME, STATE
-from deploy.lab.cloud import SITE
-from deploy.lab.process import output_of
+from agent.tools.timing import BASE_TIMING_SETTINGS
+from deploy import CommandError
+from deploy.checkout import CHECKOUT_DIR
+from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, format_setting_value
+from deploy.files import write_atomically
+from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
+from deploy.lab.cloud import LAB_SITE_DIR
+from deploy.lab.process import run_checked
 from deploy.lab.state import Lab
 
-DOCUMENTS = STATE / "documents"
-VERB_SECONDS = 60
+USER_DATA_DIR = LAB_STATE_DIR / "documents"
+COMMAND_TIMEOUT_SECONDS = 60
 
 
-def documents(lab: Lab) -> dict[str, str]:
+def ensure_user_data(lab: Lab) -> dict[str, str]:
     """The first-boot document of each node.
 
     Made once, with the web site: what nodes get later is for `publish` to say.
     """
-    if not DOCUMENTS.exists():
-        make(lab)
-    return {file.name: file.read_text(encoding="utf-8") for file in DOCUMENTS.iterdir()}
+    if not USER_DATA_DIR.exists():
+        generate_site_and_user_data(lab)
+    return {file.name: file.read_text(encoding="utf-8") for file in USER_DATA_DIR.iterdir()}
 
 
-def make(lab: Lab) -> None:
+def generate_site_and_user_data(lab: Lab) -> None:
     """Have the lab's commit make the web site and the documents."""
-    settings = {name: getattr(lab.plan.settings, name) for name in NODE_SETTINGS}
+    settings = {name: getattr(lab.plan.settings, name) for name in LOADER_CONF_SETTINGS}
     # An older one knows fewer options: what is as usual goes without saying.
     asked = {
         key: settings[key]
         for key in settings
-        if key in FIXED or settings[key] != getattr(Settings, key)
+        if key in BASE_TIMING_SETTINGS or settings[key] != getattr(Settings, key)
     }
-    options = [f"--{key.replace('_', '-')}={text_of(value)}" for key, value in asked.items()]
-    options += [f"--setup={STATE / 'setup' / name}" for name in lab.setup]
-    nodes = f"--nodes-info={STATE / 'nodes_info.json'}"
-    conf = "".join(f"{key} = {settings[key]}\n" for key in FIXED)
+    options = [
+        f"--{key.replace('_', '-')}={format_setting_value(value)}" for key, value in asked.items()
+    ]
+    options += [f"--setup={LAB_STATE_DIR / 'setup' / name}" for name in lab.setup]
+    nodes = f"--nodes-info={LAB_STATE_DIR / 'nodes_info.json'}"
+    conf = "".join(f"{key} = {settings[key]}\n" for key in BASE_TIMING_SETTINGS)
     with tempfile.TemporaryDirectory() as folder:
         checkout = Path(folder)
-        unpack(lab.commit, checkout)
+        extract_commit(lab.commit, checkout)
         (checkout / "agent/__init__.py").touch()  # else Python may find this checkout's `agent`
-        write_whole(checkout / "cluster.toml", f'name = "{NAME}"\n{conf}'.encode())
-        verb(checkout, "publish", f"--to={SITE}", f"--cluster={STATE}", nodes)
+        write_atomically(checkout / "cluster.toml", f'name = "{LAB_CLUSTER_NAME}"\n{conf}'.encode())
+        run_deploy_command(
+            checkout, "publish", f"--to={LAB_SITE_DIR}", f"--cluster={LAB_STATE_DIR}", nodes
+        )
         for node in lab.plan.nodes:
-            key = f"--cluster-key={STATE / 'cluster.key'}"
-            document = verb(checkout, "user-data", node.name, nodes, key, *options)
-            write_whole(DOCUMENTS / node.name, document.encode(), mode=0o600)
+            key = f"--cluster-key={LAB_STATE_DIR / 'cluster.key'}"
+            document = run_deploy_command(checkout, "user-data", node.name, nodes, key, *options)
+            write_atomically(USER_DATA_DIR / node.name, document.encode(), mode=0o600)
 
 
-def unpack(commit: str, folder: Path) -> None:
+def extract_commit(commit: str, folder: Path) -> None:
     """Write the files of a commit; raises `Refusal` where this checkout's history has none."""
     archive = folder / "archive.tar"
     try:
-        output_of(["git", "-C", str(CHECKOUT), "archive", f"--output={archive}", commit])
-    except Refusal as refusal:
-        raise Refusal(f"commit {commit}: {refusal}") from None
-    output_of(["tar", "-x", "-C", str(folder), "-f", str(archive)])
+        run_checked(["git", "-C", str(CHECKOUT_DIR), "archive", f"--output={archive}", commit])
+    except CommandError as refusal:
+        raise CommandError(f"commit {commit}: {refusal}") from None
+    run_checked(["tar", "-x", "-C", str(folder), "-f", str(archive)])
 
 
-def verb(checkout: Path, *words: str) -> str:
+def run_deploy_command(checkout: Path, *words: str) -> str:
     """What a verb of that checkout prints."""
     command = [f"--chdir={checkout}", sys.executable, "-m", "deploy", *words]
-    return output_of(["env", *command], seconds=VERB_SECONDS)
+    return run_checked(["env", *command], timeout_seconds=COMMAND_TIMEOUT_SECONDS)

@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from deploy.files import make_folder, write_whole
-from deploy.lab import PROXY
+from deploy.files import ensure_directory, write_atomically
+from deploy.lab import PROXY_ADDRESS
 
-LINK = "-> "
+SYMLINK_PREFIX = "-> "
 """What follows this is no text, but where a symbolic link leads."""
 
-UNIT = f"{LINK}/etc/systemd/system/"
+UNIT_SYMLINK_PREFIX = f"{SYMLINK_PREFIX}/etc/systemd/system/"
 
-HARDENING = """\
+HARDENING_UNIT = """\
 [Unit]
 Description=What the company's hardening role does at each boot
 DefaultDependencies=no
@@ -28,7 +28,7 @@ ExecStart=/bin/mount -o remount,noexec,nosuid,nodev /tmp
 WantedBy=sysinit.target
 """
 
-MONITORING = """\
+MONITORING_UNIT = """\
 [Unit]
 Description=What the company's monitoring does all day
 
@@ -42,10 +42,11 @@ Restart=always
 WantedBy=multi-user.target
 """
 
-HABITS: dict[str, dict[str, str]] = {
+CUSTOMIZATIONS: dict[str, dict[str, str]] = {
     "hidepid=2 and /tmp noexec": {
-        "etc/systemd/system/hardening.service": HARDENING,
-        "etc/systemd/system/sysinit.target.wants/hardening.service": UNIT + "hardening.service",
+        "etc/systemd/system/hardening.service": HARDENING_UNIT,
+        "etc/systemd/system/sysinit.target.wants/hardening.service": UNIT_SYMLINK_PREFIX
+        + "hardening.service",
     },
     "umask 027": {
         "etc/profile.d/umask.sh": "umask 027\n",
@@ -60,42 +61,44 @@ HABITS: dict[str, dict[str, str]] = {
     },
     "an image without machine-id": {
         "etc/machine-id": "uninitialized\n",
-        "etc/systemd/system/systemd-firstboot.service": f"{LINK}/dev/null",  # has no console here
+        "etc/systemd/system/systemd-firstboot.service": f"{SYMLINK_PREFIX}/dev/null",  # has no console here
     },
     "a proxy as the way out": {
         "etc/systemd/system.conf.d/proxy.conf": "[Manager]\n"
-        f"DefaultEnvironment=http_proxy=http://{PROXY} https_proxy=http://{PROXY}\n"
+        f"DefaultEnvironment=http_proxy=http://{PROXY_ADDRESS} https_proxy=http://{PROXY_ADDRESS}\n"
     },
     "monitoring": {
         "etc/sysusers.d/monitoring.conf": "u monitoring 1000 - /var/empty\n",
-        "etc/systemd/system/monitoring.service": MONITORING,
-        "etc/systemd/system/multi-user.target.wants/monitoring.service": UNIT
+        "etc/systemd/system/monitoring.service": MONITORING_UNIT,
+        "etc/systemd/system/multi-user.target.wants/monitoring.service": UNIT_SYMLINK_PREFIX
         + "monitoring.service",
     },
 }
 """What somebody did there -> files, path -> text."""
 
-HARDENED, UMASK, GERMAN, RESTARTS, GOLDEN, PROXIED, MONITORED = HABITS
+HARDENED, STRICT_UMASK, GERMAN_LOCALE, NEEDRESTART, GOLDEN_IMAGE, PROXIED, MONITORED = (
+    CUSTOMIZATIONS
+)
 
-SERVERS = (
-    ("Europe/Berlin", HARDENED, GERMAN, RESTARTS),
-    ("America/New_York", HARDENED, UMASK, RESTARTS, GOLDEN),
-    ("Australia/Lord_Howe", UMASK, GERMAN, RESTARTS, PROXIED, MONITORED),
+HOST_PROFILES = (
+    ("Europe/Berlin", HARDENED, GERMAN_LOCALE, NEEDRESTART),
+    ("America/New_York", HARDENED, STRICT_UMASK, NEEDRESTART, GOLDEN_IMAGE),
+    ("Australia/Lord_Howe", STRICT_UMASK, GERMAN_LOCALE, NEEDRESTART, PROXIED, MONITORED),
 )
 """Time zones with summer time, and what was done there. A fourth node is as the first."""
 
 
-def move_in(root: Path, habits: Sequence[str]) -> None:
+def apply_customizations(root: Path, habits: Sequence[str]) -> None:
     """Write all that into a file system that has not booted yet."""
     time_zone, *others = habits
-    files = {"etc/localtime": f"{LINK}/usr/share/zoneinfo/{time_zone}"}
+    files = {"etc/localtime": f"{SYMLINK_PREFIX}/usr/share/zoneinfo/{time_zone}"}
     files |= {"etc/timezone": f"{time_zone}\n"}
     for habit in others:
-        files |= HABITS[habit]
+        files |= CUSTOMIZATIONS[habit]
     for path, text in files.items():
-        if text.startswith(LINK):
-            make_folder((root / path).parent)
+        if text.startswith(SYMLINK_PREFIX):
+            ensure_directory((root / path).parent)
             (root / path).unlink(missing_ok=True)
-            (root / path).symlink_to(text.removeprefix(LINK))
+            (root / path).symlink_to(text.removeprefix(SYMLINK_PREFIX))
         else:
-            write_whole(root / path, text.encode())
+            write_atomically(root / path, text.encode())

@@ -18,25 +18,31 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from deploy import Refusal
+from deploy import CommandError
 from deploy.cluster.plan import Node, Plan
-from deploy.files import make_folder, read_object, write_json, write_whole
+from deploy.files import ensure_directory, read_json_object, write_atomically, write_json
 from deploy.lab import disk, process
-from deploy.lab.container import ENVIRONMENT, Container, require_running
+from deploy.lab.container import CLEAN_ENV_PREFIX, Container, require_running
 from deploy.lab.kinds import kernel
-from deploy.lab.mounts import remove_tree
-from deploy.lab.network import FABRIC, gateway, mac_address, port, prefix_length
-from deploy.lab.process import output_of
+from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.network import (
+    FABRIC_NAMESPACE,
+    get_fabric_interface,
+    get_gateway_ip,
+    get_mac_address,
+    get_prefix_length,
+)
+from deploy.lab.process import run_checked
 
-QEMU = "qemu-system-x86_64"
-TOOLS = (QEMU, "mkfs.ext4", "ssh", "ssh-keygen")
-PACKAGES = "qemu-system-x86 e2fsprogs openssh-client"
-KVM_SECONDS = 5.0
-MONITOR_SECONDS = 10.0
-CLOCK_SECONDS = 30.0
+QEMU_BINARY = "qemu-system-x86_64"
+REQUIRED_TOOLS = (QEMU_BINARY, "mkfs.ext4", "ssh", "ssh-keygen")
+REQUIRED_PACKAGES = "qemu-system-x86 e2fsprogs openssh-client"
+KVM_PROBE_TIMEOUT_SECONDS = 5.0
+MONITOR_TIMEOUT_SECONDS = 10.0
+SET_CLOCK_TIMEOUT_SECONDS = 30.0
 
 # `lab shell` comes from the gateway, so `lab cut` does not stop it.
-SHELL = """\
+SHELL_UNIT = """\
 [Unit]
 Description=What the lab's own commands talk to
 DefaultDependencies=no
@@ -48,7 +54,7 @@ Before=shutdown.target
 RuntimeDirectory=sshd
 ExecStart=/usr/sbin/sshd -D -f /etc/lab/sshd.conf
 """
-SSHD = """\
+SSHD_CONFIG = """\
 HostKey /etc/lab/key
 AuthorizedKeysFile /etc/lab/key.pub
 AllowUsers root
@@ -57,7 +63,7 @@ KbdInteractiveAuthentication no
 UseDNS no
 """
 
-MASKED = (
+MASKED_UNITS = (
     *("dev-hugepages.mount", "dev-mqueue.mount", "sys-kernel-debug.mount"),
     *("sys-kernel-tracing.mount", "sys-kernel-config.mount", "sys-fs-fuse-connections.mount"),
     *("modprobe@.service", "kmod-static-nodes.service", "systemd-pstore.service", "getty.target"),
@@ -65,7 +71,7 @@ MASKED = (
 )
 """What systemd does not do in a container either: it takes time to emulate."""
 
-SET_CLOCK = """
+SET_CLOCK_SCRIPT = """
 import time
 print("ready", flush=True)
 time.clock_settime(time.CLOCK_REALTIME, float(input()))
@@ -73,74 +79,77 @@ time.clock_settime(time.CLOCK_REALTIME, float(input()))
 """It waits through the pause, and sets the clock as soon as it is told what is right."""
 
 
-def require() -> None:
+def require_vm_support() -> None:
     """Raise `Refusal` on a computer that can't have a virtual machine in its lab."""
     if platform.machine() != "x86_64":
-        raise Refusal(f"--vm needs an x86-64 computer, this one is {platform.machine()}.")
+        raise CommandError(f"--vm needs an x86-64 computer, this one is {platform.machine()}.")
     if platform.freedesktop_os_release().get("ID") != "debian":
-        raise Refusal("--vm needs Debian: the virtual machine's kernel is from its packages.")
-    missing = [tool for tool in TOOLS if shutil.which(tool) is None]
+        raise CommandError("--vm needs Debian: the virtual machine's kernel is from its packages.")
+    missing = [tool for tool in REQUIRED_TOOLS if shutil.which(tool) is None]
     if missing:
-        raise Refusal(
-            f"{', '.join(missing)} not found: `apt-get install --no-install-recommends {PACKAGES}`"
+        raise CommandError(
+            f"{', '.join(missing)} not found: `apt-get install --no-install-recommends {REQUIRED_PACKAGES}`"
             " brings what --vm needs."
         )
 
 
-def is_machine(box: Container) -> bool:
+def is_vm(box: Container) -> bool:
     """Whether the box is a virtual machine."""
-    return _settings(box).exists()
+    return _get_config_path(box).exists()
 
 
-def write_layer(box: Container, plan: Plan, node: Node) -> Path:
+def write_overlay_layer(box: Container, plan: Plan, node: Node) -> Path:
     """Begin the machine's own layer with what is the lab's in it; gives the folder it is in.
 
     One key does for both ends: who has it is root on both.
     """
-    upper = box.folder / "layer" / "upper"
-    key = box.folder / "key"
-    make_folder(upper)
+    upper = box.directory / "layer" / "upper"
+    key = box.directory / "key"
+    ensure_directory(upper)
     key.unlink(missing_ok=True)
-    output_of(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "lab", "-f", str(key)])
+    run_checked(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "lab", "-f", str(key)])
     units = upper / "etc/systemd/system"
-    write_whole(upper / "etc/lab/key", key.read_bytes(), mode=0o600)
-    write_whole(upper / "etc/lab/key.pub", key.with_suffix(".pub").read_bytes())
-    write_whole(upper / "etc/lab/sshd.conf", SSHD.encode())
-    write_whole(upper / "etc/lab/network", network_script(plan, node).encode())
-    write_whole(upper / "etc/tmpfiles.d/disk.conf", disk.LINK.encode())
-    write_whole(upper / "etc/hostname", f"{node.name}\n".encode())
-    write_whole(units / "lab-shell.service", SHELL.encode())
-    for name in MASKED:
+    write_atomically(upper / "etc/lab/key", key.read_bytes(), mode=0o600)
+    write_atomically(upper / "etc/lab/key.pub", key.with_suffix(".pub").read_bytes())
+    write_atomically(upper / "etc/lab/sshd.conf", SSHD_CONFIG.encode())
+    write_atomically(upper / "etc/lab/network", render_network_script(plan, node).encode())
+    write_atomically(upper / "etc/tmpfiles.d/disk.conf", disk.DEVICE_SYMLINK_RULE.encode())
+    write_atomically(upper / "etc/hostname", f"{node.name}\n".encode())
+    write_atomically(units / "lab-shell.service", SHELL_UNIT.encode())
+    for name in MASKED_UNITS:
         (units / name).symlink_to("/dev/null")
-    make_folder(units / "basic.target.wants")
+    ensure_directory(units / "basic.target.wants")
     (units / "basic.target.wants/lab-shell.service").symlink_to("../lab-shell.service")
     return upper
 
 
-def network_script(plan: Plan, node: Node) -> str:
+def render_network_script(plan: Plan, node: Node) -> str:
     """Run before systemd is: the network is there from the start, as a container's is."""
     return (
-        f"ip link set lo up\nip address add {node.private_ip}/{prefix_length(plan)} dev eth0\n"
-        f"ip link set eth0 up\nip route add default via {gateway(plan)}\n"
+        f"ip link set lo up\nip address add {node.private_ip}/{get_prefix_length(plan)} dev eth0\n"
+        f"ip link set eth0 up\nip route add default via {get_gateway_ip(plan)}\n"
     )
 
 
-def make(box: Container, node: Node, boot: Path) -> None:
+def create_vm(box: Container, node: Node, boot: Path) -> None:
     """Make the machine of the layer that was begun: its disk, how it is started and spoken to."""
-    make_folder(box.folder / "layer" / "work")
-    kernel.make_disk(box.folder / "layer", box.folder / "disk", "1G")
-    remove_tree(box.folder / "layer")
-    write_whole(box.folder / "ssh.conf", ssh_settings(box, node).encode())
-    write_json(_settings(box), {"command": qemu(box, node, boot, accelerator(boot))})
+    ensure_directory(box.directory / "layer" / "work")
+    kernel.create_ext4_image(box.directory / "layer", box.directory / "disk", "1G")
+    unmount_and_remove(box.directory / "layer")
+    write_atomically(box.directory / "ssh.conf", render_ssh_config(box, node).encode())
+    write_json(
+        _get_config_path(box),
+        {"command": build_qemu_command(box, node, boot, detect_accelerator(boot))},
+    )
 
 
-def ssh_settings(box: Container, node: Node) -> str:
+def render_ssh_config(box: Container, node: Node) -> str:
     """How ssh reaches the machine under the name `machine`."""
     return f"""\
 Host machine
     HostName {node.private_ip}
     User root
-    IdentityFile {box.folder}/key
+    IdentityFile {box.directory}/key
     IdentitiesOnly yes
     KexAlgorithms curve25519-sha256
     Ciphers aes128-gcm@openssh.com
@@ -152,82 +161,99 @@ Host machine
 """
 
 
-def qemu(box: Container, node: Node, boot: Path, accelerated_by: str) -> list[str]:
+def build_qemu_command(box: Container, node: Node, boot: Path, accelerated_by: str) -> list[str]:
     """The command line of the machine; `boot`: the folder that `kernel` made."""
     return [
-        *("ip", "netns", "exec", FABRIC, QEMU, "-nodefaults", "-no-user-config"),
+        *("ip", "netns", "exec", FABRIC_NAMESPACE, QEMU_BINARY, "-nodefaults", "-no-user-config"),
         *("-machine", f"pc,accel={accelerated_by}", "-cpu", "max", "-m", "512"),
-        *("-display", "none", "-serial", "stdio", "-qmp", f"unix:{_monitor(box)},server,wait=off"),
+        *(
+            "-display",
+            "none",
+            "-serial",
+            "stdio",
+            "-qmp",
+            f"unix:{_get_monitor_path(box)},server,wait=off",
+        ),
         *("-kernel", str(boot / "vmlinuz"), "-initrd", str(boot / "initramfs")),
         *("-append", "console=ttyS0 quiet mitigations=off random.trust_cpu=on"),
         *("-drive", f"file={boot / 'root'},format=raw,if=virtio,readonly=on"),
         # What QEMU has written is there when it is killed; a crash of this computer ends the lab.
-        *("-drive", f"file={box.folder / 'disk'},format=raw,if=virtio,cache=unsafe"),
-        *(disk.of_machine(node.name) if disk.IMAGE.exists() else ()),
-        *("-netdev", f"tap,id=net,ifname={port(node)},script=no,downscript=no"),
-        *("-device", f"virtio-net-pci,netdev=net,mac={mac_address(node)},romfile="),
+        *("-drive", f"file={box.directory / 'disk'},format=raw,if=virtio,cache=unsafe"),
+        *(disk.build_qemu_options(node.name) if disk.DISK_IMAGE.exists() else ()),
+        *("-netdev", f"tap,id=net,ifname={get_fabric_interface(node)},script=no,downscript=no"),
+        *("-device", f"virtio-net-pci,netdev=net,mac={get_mac_address(node)},romfile="),
     ]
 
 
-def accelerator(boot: Path) -> str:
+def detect_accelerator(boot: Path) -> str:
     """`kvm` where a machine with it runs, else `tcg`, the emulator: a device may be there in vain.
 
     A kernel without a root panics within a second or two, and the machine ends.
     """
     if not os.access("/dev/kvm", os.R_OK | os.W_OK):
         return "tcg"
-    trial = [QEMU, "-nodefaults", "-no-user-config", "-machine", "pc,accel=kvm", "-cpu", "max"]
+    trial = [
+        QEMU_BINARY,
+        "-nodefaults",
+        "-no-user-config",
+        "-machine",
+        "pc,accel=kvm",
+        "-cpu",
+        "max",
+    ]
     trial += ["-display", "none", "-no-reboot", "-kernel", str(boot / "vmlinuz")]
     try:
-        output_of([*trial, "-append", "panic=-1"], seconds=KVM_SECONDS, group="kvm")
-    except Refusal:
+        run_checked(
+            [*trial, "-append", "panic=-1"], timeout_seconds=KVM_PROBE_TIMEOUT_SECONDS, cgroup="kvm"
+        )
+    except CommandError:
         return "tcg"
     return "kvm"
 
 
-def start(box: Container) -> None:
+def start_vm(box: Container) -> None:
     """Start the machine with the disk it has."""
-    command = read_object(_settings(box))["command"]
-    process.start(box.name, command, log=box.folder / "console.log")
+    command = read_json_object(_get_config_path(box))["command"]
+    process.start_in_cgroup(box.name, command, log=box.directory / "console.log")
 
 
-def command_inside(box: Container, command: Sequence[str]) -> list[str]:
+def build_exec_command(box: Container, command: Sequence[str]) -> list[str]:
     """The command line that runs `command` in the machine as its root.
 
     Raises `Refusal` if it is off.
     """
     require_running(box)
     terminal = ["-t"] if sys.stdin.isatty() and sys.stdout.isatty() else []
-    words = shlex.join([*ENVIRONMENT, *command])
-    ssh = ["ssh", "-F", str(box.folder / "ssh.conf"), *terminal, "machine", words]
-    return ["ip", "netns", "exec", FABRIC, *ssh]
+    words = shlex.join([*CLEAN_ENV_PREFIX, *command])
+    ssh = ["ssh", "-F", str(box.directory / "ssh.conf"), *terminal, "machine", words]
+    return ["ip", "netns", "exec", FABRIC_NAMESPACE, *ssh]
 
 
-def answers(box: Container) -> bool:
+def is_reachable(box: Container) -> bool:
     """Whether the machine has booted so far that it runs commands."""
-    with contextlib.suppress(Refusal):
-        output_of(command_inside(box, ["true"]))
+    with contextlib.suppress(CommandError):
+        run_checked(build_exec_command(box, ["true"]))
         return True
     return False
 
 
-def pause(box: Container, seconds: float, step_clock_after: float | None) -> tuple[float, float]:
+def pause_vm(box: Container, seconds: float, step_clock_after: float | None) -> tuple[float, float]:
     """Let the machine and its clocks stand still; gives from when to when, wall clock, seconds.
 
     `step_clock_after` so many seconds after it goes on, its wall clock is set right, as a host's
     time sample does it; None: never. Raises `Refusal` if it is off, or is no virtual machine.
     """
     require_running(box)
-    if not is_machine(box):
-        raise Refusal(
+    if not is_vm(box):
+        raise CommandError(
             f"{box.name} is a container, and shares this computer's clocks: `lab up --vm"
             f" {box.name}` makes a virtual machine of it; `lab freeze` stops its processes."
         )
     with contextlib.ExitStack() as at_the_end:
         if step_clock_after is not None:
             within = seconds + step_clock_after
-            set_clock = at_the_end.enter_context(clock_setter(box, within))
-        tell = at_the_end.enter_context(monitor(box))
+            set_clock = at_the_end.enter_context(prepare_clock_step(box, within))
+        tell = at_the_end.enter_context(connect_monitor(box))
         tell("stop")
         began = time.time()
         try:
@@ -241,22 +267,22 @@ def pause(box: Container, seconds: float, step_clock_after: float | None) -> tup
     return began, ended
 
 
-def resume(box: Container) -> None:
+def resume_vm(box: Container) -> None:
     """Undo a pause that was not ended."""
-    with monitor(box) as tell:
+    with connect_monitor(box) as tell:
         tell("cont")
 
 
 @contextmanager
-def monitor(box: Container) -> Iterator[Callable[[str], None]]:
+def connect_monitor(box: Container) -> Iterator[Callable[[str], None]]:
     """Commands to QEMU: https://www.qemu.org/docs/master/interop/qmp-spec.html.
 
     Raises `Refusal` where it does not answer, or refuses.
     """
     try:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(MONITOR_SECONDS)
-            connection.connect(str(_monitor(box)))
+            connection.settimeout(MONITOR_TIMEOUT_SECONDS)
+            connection.connect(str(_get_monitor_path(box)))
             with connection.makefile("rw", encoding="utf-8") as lines:
 
                 def tell(command: str) -> None:
@@ -264,38 +290,40 @@ def monitor(box: Container) -> Iterator[Callable[[str], None]]:
                     lines.flush()
                     while "return" not in (said := json.loads(lines.readline() or "{}")):
                         if "event" not in said and "QMP" not in said:
-                            raise Refusal(f"QEMU refuses {command} to {box.name}: {said}.")
+                            raise CommandError(f"QEMU refuses {command} to {box.name}: {said}.")
 
                 tell("qmp_capabilities")
                 yield tell
     except OSError as error:
-        raise Refusal(f"the monitor of {box.name} does not answer: {error}.") from error
+        raise CommandError(f"the monitor of {box.name} does not answer: {error}.") from error
 
 
 @contextmanager
-def clock_setter(box: Container, seconds: float) -> Iterator[Callable[[], None]]:
+def prepare_clock_step(box: Container, seconds: float) -> Iterator[Callable[[], None]]:
     """What sets the machine's wall clock right, within `seconds` from now.
 
     All that takes time is done before. Raises `Refusal` where it can't be set.
     """
-    inside = command_inside(box, ["python3", "-u", "-c", SET_CLOCK])
-    command = ["timeout", f"{CLOCK_SECONDS + seconds}", *inside]
+    inside = build_exec_command(box, ["python3", "-u", "-c", SET_CLOCK_SCRIPT])
+    command = ["timeout", f"{SET_CLOCK_TIMEOUT_SECONDS + seconds}", *inside]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, bufsize=1) as child:
         if next(iter(child.stdout or ()), "") != "ready\n":
-            raise Refusal(f"the clock of {box.name} can't be set: it runs no command.")
+            raise CommandError(f"the clock of {box.name} can't be set: it runs no command.")
 
         def set_clock() -> None:
             child.communicate(f"{time.time()}\n")
             if child.returncode:
-                raise Refusal(f"the clock of {box.name} was not set: exit code {child.returncode}.")
+                raise CommandError(
+                    f"the clock of {box.name} was not set: exit code {child.returncode}."
+                )
 
         yield set_clock
 
 
-def _settings(box: Container) -> Path:
-    return box.folder / "machine.json"
+def _get_config_path(box: Container) -> Path:
+    return box.directory / "machine.json"
 
 
-def _monitor(box: Container) -> Path:
-    return box.folder / "monitor"
+def _get_monitor_path(box: Container) -> Path:
+    return box.directory / "monitor"

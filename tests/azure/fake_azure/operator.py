@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from tests.azure.fake_azure.azure import SUBSCRIPTION, TENANT, FakeAzure
 from tests.azure.fake_azure.server import CLIENT, SECRET
-from tests.keys import make_key
+from tests.keys import make_ssh_key
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 LIMIT_SECONDS = 300
@@ -187,7 +187,7 @@ def ended(process, output):
 def signing_key():
     """The key in the operator's home that signs releases, and its public half."""
     with tempfile.TemporaryDirectory() as folder:
-        key = make_key(Path(folder) / "id_ed25519", "me@home")
+        key = make_ssh_key(Path(folder) / "id_ed25519", "me@home")
         return {path.name: path.read_bytes() for path in (key, key.with_suffix(".pub"))}
 
 

@@ -13,13 +13,13 @@ from hashlib import sha256
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from deploy.lab import STATE
-from deploy.lab.disk import SHARED_FOLDER
-from deploy.lab.node import command_inside
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.disk import SHARED_DIR
+from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
 
 IMAGE = "docker.io/library/registry:2"
-PROVIDED = STATE / "image"
+PROVIDED = LAB_STATE_DIR / "image"
 """Is there if all nodes of this lab have it."""
 
 PORT = 5000
@@ -70,7 +70,7 @@ def provide():
     """Load the image on all nodes, as the document says; fails until they have Podman."""
     packed = image()
     for node in require_lab().plan.nodes:
-        line = command_inside(node, ["podman", "load"])
+        line = build_exec_command(node, ["podman", "load"])
         subprocess.run(line, input=packed, capture_output=True, check=True, timeout=30)
     PROVIDED.touch()
 
@@ -98,5 +98,5 @@ def read(address):
 
 
 def check(cluster):
-    assert (SHARED_FOLDER / "container/.ended").read_text() == "by its own signal\n"
+    assert (SHARED_DIR / "container/.ended").read_text() == "by its own signal\n"
     assert "The server begins" in cluster.shell("node1", "journalctl", "--unit=container")

@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from deploy.lab import LOAD_BALANCER, STATE
-from deploy.lab.disk import SHARED_FOLDER
-from deploy.lab.node import command_inside
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from deploy.lab.disk import SHARED_DIR
+from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
 from tests.lab.applications import run
 
@@ -21,7 +21,7 @@ PSQL = 'exec /usr/lib/postgresql/*/bin/psql --no-psqlrc --tuples-only --command 
 def ask(address, statement, seconds=2):
     """What the database answers to its writer."""
     url = f"postgresql://writer:sesame@{address}/postgres?connect_timeout=2"
-    root = STATE / "containers/node3/root"
+    root = LAB_STATE_DIR / "containers/node3/root"
     return run(["chroot", str(root), "sh", "-c", PSQL, "sh", statement, url], seconds=seconds)
 
 
@@ -31,14 +31,14 @@ def write(address, number):
     except subprocess.CalledProcessError as error:
         if "authentication failed" in error.stderr:  # the operator has yet to make the user
             psql = ["runuser", "-u", "postgres", "--", "psql"]
-            run(command_inside(require_lab().node("node1"), psql), WRITER, seconds=2)
+            run(build_exec_command(require_lab().get_node("node1"), psql), WRITER, seconds=2)
         raise
 
 
 def check(cluster):
     """It runs the version that the data has, and `upgrade.sh` takes the data to another one."""
-    assert ask(LOAD_BALANCER, "SHOW recovery_init_sync_method", 20).strip() == "syncfs"
-    version = SHARED_FOLDER / "postgresql/data/PG_VERSION"
+    assert ask(LOAD_BALANCER_IP, "SHOW recovery_init_sync_method", 20).strip() == "syncfs"
+    version = SHARED_DIR / "postgresql/data/PG_VERSION"
     known = version.read_text().strip()
     health = "/etc/bootstrap/health.d/postgresql.sh"
     cluster.shell("node2", health)
@@ -47,7 +47,7 @@ def check(cluster):
         cluster.shell("node2", health)
     version.write_text(f"{known}\n")
     cluster.shell("node1", "sh", "/etc/bootstrap/setup/upgrade.sh", known)  # the only one there is
-    assert (SHARED_FOLDER / f"postgresql/data.before-{known}").exists()
+    assert (SHARED_DIR / f"postgresql/data.before-{known}").exists()
 
 
 def read(address):

@@ -4,22 +4,22 @@ import subprocess
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from deploy.lab import LOAD_BALANCER, STATE
-from deploy.lab.disk import SHARED_FOLDER
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from deploy.lab.disk import SHARED_DIR
 from tests.lab.applications import run
 
-KEY = STATE / "partner"
-ALLOWED = SHARED_FOLDER / "keys/partner"
+KEY = LAB_STATE_DIR / "partner"
+ALLOWED = SHARED_DIR / "keys/partner"
 OPTIONS = {
     "Port": 2222,
     "IdentityFile": KEY,
-    "UserKnownHostsFile": STATE / "partner.hosts",
+    "UserKnownHostsFile": LAB_STATE_DIR / "partner.hosts",
     "StrictHostKeyChecking": "accept-new",  # so all nodes must have the same one
     "BatchMode": "yes",
     "ConnectTimeout": 2,
     "ServerAliveInterval": 1,
     "ControlMaster": "auto",  # one connection for many writes
-    "ControlPath": STATE / "partner.socket",
+    "ControlPath": LAB_STATE_DIR / "partner.socket",
     "ControlPersist": 10,
 }
 
@@ -45,7 +45,7 @@ def write(address, number):
 def check(cluster):
     """Clients of any age find a host key that they know; and files keep the number of a user."""
     for kind in ("ed25519", "ecdsa", "rsa"):
-        scanned = ["ssh-keyscan", "-p", "2222", "-t", kind, LOAD_BALANCER]
+        scanned = ["ssh-keyscan", "-p", "2222", "-t", kind, LOAD_BALANCER_IP]
         assert run(scanned).strip(), kind
     warnings = []
     for node, others in (("node1", ()), ("node2", ("company-agent",))):

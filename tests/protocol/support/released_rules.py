@@ -7,7 +7,7 @@ import functools
 import json
 from types import SimpleNamespace
 
-from deploy.release.rules import release_text
+from deploy.release.rules import serialize_release
 from tests.protocol.before import fields_of, get
 
 
@@ -39,7 +39,7 @@ class ReleasedRules:
         """Convert a release by way of its published text."""
         adapter = self.adapter
         if release is not adapter.last_release[0]:
-            found = release and json.loads(release_text(release))
+            found = release and json.loads(serialize_release(release))
             old = found and adapter.call_old("typed", get(adapter.old, "Release"), found)
             adapter.last_release = release, old
         return adapter.last_release[1]
@@ -80,9 +80,9 @@ class ReleasedUpdateRules(ReleasedRules):
             generation=fields["generation"],
             drained=fields["drained"],
             prefer=fields["prefer"],
-            keeps_active=fields["keeps_active"],
-            failback_looks=fields["failback_looks"],
-            condition=self.adapter.todays_condition(fields["condition"], given.condition),
+            failback_disabled=fields["keeps_active"],
+            failback_cycles=fields["failback_looks"],
+            local=self.adapter.todays_condition(fields["condition"], given.local),
         )
 
     def members_by(self, release, members, wall_seconds):
@@ -92,8 +92,8 @@ class ReleasedUpdateRules(ReleasedRules):
     def patched_here(self, paths):
         old = self.adapter.call_old("patched_here", self.old_paths(paths))
         fields = {"is_on_trial": False} | fields_of(old)  # 0.7.0 has no trial of updates.
-        return self.adapter.today.Patched(
-            since=fields["since"],
+        return self.adapter.today.PatchProgress(
+            due_at=fields["since"],
             step=fields["step"],
             detail=fields["detail"],
             is_on_trial=fields["is_on_trial"],
@@ -131,7 +131,7 @@ class ReleasedApplications:
         self.old_machine = namespace(
             {
                 "paths": rules.old_paths(machine.paths),
-                "members": self.adapter.old_members(machine.members),
+                "members": self.adapter.old_members(machine.context),
                 "release": rules.old_release(machine.release),
                 "settings": rules.old_settings(),
             }
