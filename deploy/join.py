@@ -11,11 +11,11 @@ from urllib.parse import urlsplit
 
 import click
 
-from agent.facts.nodes_info import VM_NAME_KEY
-from agent.facts.release import Release
-from agent.software.manifest import list_state_files
-from agent.software.node_files import DEDICATED_APACHE_SUBSTITUTIONS, render_node_files
-from agent.tools.files import Paths
+from agent.config.nodes_info import VM_NAME_KEY
+from agent.config.release import Release
+from agent.update.manifest import list_state_files
+from agent.update.render_files import DEDICATED_APACHE_SUBSTITUTIONS, render_node_files
+from agent.util.files import Paths
 from deploy import CommandError
 from deploy.azure.state import StateDir, get_state_dir
 from deploy.checkout import CHECKOUT_DIR
@@ -129,11 +129,7 @@ def render_join_script(
     node: str, nodes: NodesInfo, settings: Settings, state: StateDir, allowed_signers: str
 ) -> str:
     """What that machine runs to become a node."""
-    from agent.facts.identity import (  # noqa: PLC0415 - loads `requests`
-        INSTANCE_DOCUMENT,
-        METADATA_URL,
-        PRODUCT_UUID_PATH,
-    )
+    from agent.config.identity import INSTANCE_DOCUMENT, METADATA_URL, PRODUCT_UUID_PATH  # noqa: PLC0415 - loads `requests`
 
     site, cluster_key = f"{settings.web_site}/bootstrap", state.ensure_key()
     files = render_first_boot_files(

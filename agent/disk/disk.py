@@ -23,7 +23,7 @@ from collections.abc import Iterable, Mapping
 from fcntl import ioctl
 from pathlib import Path
 
-from agent.disk.file_system import (
+from agent.disk.filesystem import (
     create_filesystem,
     has_cluster_filesystem,
     run_disk_command,

@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
-from agent.facts.release import PATCH_WINDOW_SECONDS
-from agent.node.feature import Feature
-from agent.node.machine import EffectExecutor
-from agent.node.patch import read_patch_progress
-from agent.promises.members import LocalStatus
+from agent.config.release import PATCH_WINDOW_SECONDS
+from agent.protocol.context import LocalStatus
 from agent.rules.effects import CycleResult
-from agent.software.update import RELEASE_REFETCH_SECONDS
-from agent.tools.clocks import format_utc
-from agent.tools.files import read_optional_text, try_write_atomic
-from agent.tools.json_codec import json_array, read_json, to_json
+from agent.runtime.executor import EffectExecutor
+from agent.runtime.feature import Feature
+from agent.runtime.os_patching import read_patch_progress
+from agent.update.release_client import RELEASE_REFETCH_SECONDS
+from agent.util.clocks import format_utc
+from agent.util.files import read_optional_text, try_write_atomic
+from agent.util.json_codec import json_array, read_json, to_json
 
 HOUR_SECONDS, DAY_SECONDS = 3600.0, 86_400.0
 OS_END_OF_SUPPORT = {

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
-from agent.tools.json_codec import json_fields, keys_to_attributes
+from agent.util.json_codec import json_fields, keys_to_attributes
 
 STORAGE_ACCOUNT_PATTERN = re.compile(r"storage account (cluster[0-9a-f]{16,17})")
 """Ours by its name: a policy may give our tags to any resource of the group."""

@@ -22,7 +22,7 @@ CHECKSUM_FILE_NAME = "setup.sha256"
 """The file with their SHA-256, in the form of `sha256sum`."""
 
 FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
-MAX_SETUP_FILE_BYTES = 16 << 20  # agent/features/setup.sh reads no more of a file
+MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/setup.sh reads no more of a file
 EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from html import escape
 from typing import Annotated, Any
 
-from agent.tools.json_codec import to_json
+from agent.util.json_codec import to_json
 from deploy.orders.sampler import AvailabilityGap
 
 

@@ -8,7 +8,7 @@ import hmac
 import re
 from pathlib import Path
 
-from agent.facts.release import Application
+from agent.config.release import Application
 from deploy.cluster.application import SetupFiles, format_checksums
 from deploy.release.signing import decrypt_text, encrypt_bytes, encrypt_text
 

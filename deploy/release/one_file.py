@@ -1,7 +1,7 @@
 """The agent's modules as the one file that nodes run, as SQLite's many files are its `sqlite3.c`.
 
 They stand where `agent/loader.py` imports them, each behind those that it imports itself. So a
-module takes names from others at its top and as they are, `from agent.tools.web import fetch`, and
+module takes names from others at its top and as they are, `from agent.util.http_client import fetch`, and
 none defines a name that another one has.
 """
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 AGENT_ENTRY_MODULE = "agent/loader.py"
 DISK_ENTRY_MODULE = "agent/disk/disk.py"  # a program of its own, which the agent brings as a text
-EMBEDDED_FILES_MODULE = "agent/software/node_texts.py"
+EMBEDDED_FILES_MODULE = "agent/update/embedded_files.py"
 MODULE_SEPARATOR = "# " + "-" * 48
 
 parse_source = functools.cache(ast.parse)

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from agent import ConfigError
-from agent.tools.timing import derive_timing
+from agent.config.timing import derive_timing
 from deploy.watch.status import NodeView
 
 MAX_ROUND_TRIP_FRACTION = 0.75

@@ -8,7 +8,7 @@ from typing import Annotated, Any, NamedTuple
 
 import pytest
 
-from agent.tools.json_codec import UNKNOWN_KEYS, from_json, json_array, to_json
+from agent.util.json_codec import UNKNOWN_KEYS, from_json, json_array, to_json
 
 
 class Color(str, Enum):

@@ -9,7 +9,7 @@ from tests.agent import loader
 from tests.agent.units import write_program
 from tests.agent.world import wait_until
 
-UNDO = (CHECKOUT_DIR / "agent/software/undo.sh").read_text(encoding="utf-8")
+UNDO = (CHECKOUT_DIR / "agent/scripts/undo.sh").read_text(encoding="utf-8")
 BLOCKS = """
 # The first `ln` waits until somebody opens the gate.
 mkdir {root}/begun 2> /dev/null && cat {root}/gate

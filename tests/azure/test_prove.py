@@ -14,7 +14,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.tools.json_codec import to_json
+from agent.util.json_codec import to_json
 from deploy.azure import cloud
 from deploy.azure.cli import create_plain_console
 from deploy.azure.cloud import AzureTarget

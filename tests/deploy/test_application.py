@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from agent import __version__
-from agent.facts.release import SERVICE_SETTING_NAMES
-from agent.tools.reason import Reason, collect_reason_fields
+from agent.config.release import SERVICE_SETTING_NAMES
+from agent.util.reason import Reason, collect_reason_fields
 from deploy.orders import rollout
 from deploy.release.publish import DirectorySite
 from deploy.release.rules import serialize_release

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.tools.json_codec import to_json, values_by_key
+from agent.util.json_codec import to_json, values_by_key
 from deploy.azure.kept import ImmutableSettings, resolve_immutable_settings
 from deploy.azure.state import StateDir
 from deploy.cluster.nodes_info import build_nodes_info

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from agent.tools.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason, collect_reason_fields
 from deploy.verbs import history_command
 from tests.agent import loader
 from tests.deploy import test_operate

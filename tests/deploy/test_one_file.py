@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from agent import __version__
-from agent.software.node_texts import EMBEDDED_FILES
+from agent.update.embedded_files import EMBEDDED_FILES
 from deploy.checkout import CHECKOUT_DIR
 from deploy.cluster.plan import Probe
 from deploy.release.one_file import DISK_ENTRY_MODULE, bundle_modules
@@ -86,11 +86,11 @@ def test_in_a_checkout_a_bare_python_says_what_the_agent_is_and_starts_none():
 
 
 PROBED_IN = (
-    "agent/tools/files.py",  # the agent makes it,
-    "agent/node/stop.sh",  # the keeper removes it,
-    "agent/node/apache.conf",  # and Apache refuses it by itself
-    "agent/node/index.html",
-    "agent/features/own_pages.py",
+    "agent/util/files.py",  # the agent makes it,
+    "agent/scripts/stop.sh",  # the keeper removes it,
+    "agent/templates/apache.conf",  # and Apache refuses it by itself
+    "agent/templates/index.html",
+    "agent/features/apache_check.py",
     "deploy/watch/view.py",
     "deploy/orders/sampler.py",
 )

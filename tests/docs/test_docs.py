@@ -67,7 +67,7 @@ def test_every_section_that_is_referred_to_exists():
     files = [path for folder in FOLDERS for path in (CHECKOUT / folder).rglob("*")]
     names = [str(path.relative_to(CHECKOUT)) for path in files if path.suffix in TEXTS]
     references = [(n, *one) for n in {*DOCUMENTS, *names} for one in sections_named(n)]
-    assert {"agent/tools/timing.py", "agent/tools/clocks.py"} <= {name for name, *_ in references}
+    assert {"agent/config/timing.py", "agent/util/clocks.py"} <= {name for name, *_ in references}
     assert [one for one in references if one[2] not in sections.get(one[1], ())] == []
 
 

@@ -81,7 +81,9 @@ class Rollout:
         for path in CHECKOUT_DIR.glob("*.*"):
             if path.is_file():
                 shutil.copy(path, self.checkout)
-        self.edit(self.checkout / "agent/features/application.py", "100.0", f"{TRIAL_SECONDS}.0")
+        self.edit(
+            self.checkout / "agent/features/application_update.py", "100.0", f"{TRIAL_SECONDS}.0"
+        )
         unit = self.folder / "billing-answers.service"
         for usual, quick in (("--max-time 5", "--max-time 1"), ("sleep 5", "sleep 1")):
             self.edit(unit, usual, quick)
@@ -106,7 +108,7 @@ class Rollout:
 
     def changes_agent(self):
         """Publish another agent, and the same files."""
-        self.edit(self.checkout / "agent/rules/lead.py", "3600.0", "3601.0")
+        self.edit(self.checkout / "agent/rules/application_rollout.py", "3600.0", "3601.0")
         self.publish()
 
     def has_failed(self, version):

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from agent.tools.timing import BASE_TIMING_SETTINGS
+from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
 from deploy.checkout import CHECKOUT_DIR
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, format_setting_value

@@ -1,0 +1,183 @@
+"""The settings of a node: a row each, read from `loader.conf` and from the newest release."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import Field, dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from agent import ConfigError
+from agent.config.release import SERVICE_SETTING_NAMES, Release
+from agent.config.timing import (
+    BASE_TIMING_SETTINGS,
+    Timing,
+    choose_default_cycle_seconds,
+    derive_timing,
+)
+from agent.service.records import known_units
+from agent.util.files import Paths, read_optional_text, read_required_text
+from agent.util.json_codec import values_by_key
+
+SettingValue = TypeVar("SettingValue")
+SINGLE_LINE_PATTERN = r"[^\x00-\x1f\x7f]*"
+
+
+def define_setting(
+    default: SettingValue,
+    help_text: str,
+    allowed: range | tuple[str, ...] | str | re.Pattern[str] = SINGLE_LINE_PATTERN,
+    hint: str = "",
+) -> SettingValue:
+    """One row of a table of settings.
+
+    `about` is its text in `--help`. `allowed` has the numbers, the words or the pattern of right
+    values. `use` says the same to people; numbers and words go without it.
+    """
+    if isinstance(default, bool):
+        allowed = ("true", "false")
+    if isinstance(allowed, range):
+        hint = hint or f"a number from {allowed[0]} to {allowed[-1]}"
+    elif isinstance(allowed, tuple):
+        hint = " or ".join(allowed)
+    row = {"about": help_text, "allowed": allowed, "use": hint or "one line of text"}
+    return field(default=default, metadata=row)
+
+
+@dataclass(frozen=True)
+class SharedSettings:
+    """What operators set in `cluster.toml`, and nodes read in `loader.conf`: a row each.
+
+    An older agent refuses a line that it does not know, and stays passive.
+    """
+
+    peer_address: str = define_setting(
+        "public", "Which addresses the nodes use for each other.", ("public", "private")
+    )
+    scheduled_events: bool = define_setting(
+        default=True, help_text="Whether a node hands over before Azure stops its VM."
+    )
+    cluster_port: int = define_setting(
+        80, "Port where the nodes serve the health probe and their status.", range(1, 65_536)
+    )
+    start_seconds: int = define_setting(
+        60, "How long your service may take to start.", range(1, 3601)
+    )
+    stop_seconds: int = define_setting(10, "How long it may take to stop as planned.", range(1, 61))
+    wait_for_stop: bool = define_setting(
+        default=True, help_text="Of earlier versions: has no effect."
+    )
+    health_seconds: int = define_setting(5, "How long a health check may take.", range(1, 61))
+    unhealthy_after: int = define_setting(
+        3, "Failed rounds of checks until unhealthy.", range(1, 101)
+    )
+    healthy_after: int = define_setting(
+        2, "Good rounds until a node is healthy again.", range(1, 101)
+    )
+    unhealthy: str = define_setting(
+        "stay", "What an unhealthy active node does if no other could serve.", ("stay", "stop")
+    )
+
+
+@dataclass(frozen=True)
+class AgentSettings(SharedSettings):
+    """All that `loader.conf` says."""
+
+    timing: Timing = field(default=derive_timing(20, 2, 5))
+    bootstrap_url: str = ""  # the folder of releases on the web site; empty: take none
+
+
+SHARED_SETTING_FIELDS = {row.name: row for row in fields(SharedSettings)}
+SETTING_NAMES = (*BASE_TIMING_SETTINGS, "bootstrap_url", *SHARED_SETTING_FIELDS)
+"""What may stand in `loader.conf`."""
+
+MAX_STOP_SECONDS = SHARED_SETTING_FIELDS["stop_seconds"].metadata["allowed"][-1]
+
+
+def parse_setting_value(row: "Field[Any]", text: str) -> Any:
+    """The value that a text stands for. Raises `BadInput` if the row does not allow it."""
+    allowed = row.metadata["allowed"]
+    if isinstance(allowed, range):
+        is_number = re.fullmatch("0|[1-9][0-9]{0,8}", text)
+        is_allowed = bool(is_number) and int(text) in allowed
+    elif isinstance(allowed, tuple):
+        is_allowed = text in allowed
+    else:
+        is_allowed = bool(re.fullmatch(allowed, text))
+    if not is_allowed:
+        raise ConfigError(f"{row.name} = {text}: use {row.metadata['use']}.")
+    if isinstance(row.default, str):
+        return text
+    return text == "true" if isinstance(row.default, bool) else int(text)
+
+
+def parse_conf_text(conf: str) -> dict[str, str]:
+    """The text of each setting, by its name: one a line, below `[loader]`. Raises `BadInput`.
+
+    health.sh and stop.sh read some of them, too: the tests hold all three to the same lines.
+    """
+    texts: dict[str, str] = {}
+    lines = [line.strip(" \t\r\f\v") for line in conf.removeprefix("\ufeff").split("\n")]
+    lines = [line for line in lines if line and line[0] not in "#;"]
+    if lines and lines[0] != "[loader]":
+        raise ConfigError(f"{lines[0][:80]!r} comes first: begin with a line [loader].")
+    for line in lines[1:]:
+        name, _, value = re.sub(r"\s*[=:]\s*", "=", line, count=1, flags=re.ASCII).partition("=")
+        if name.lower() in {"[loader]", *texts}:
+            raise ConfigError(f"{name} is there twice: keep one.")
+        if name.lower() not in SETTING_NAMES:
+            takes = f"{', '.join(SETTING_NAMES[:-1])} and {SETTING_NAMES[-1]}"
+            raise ConfigError(f"unknown {name[:80]!r}: [loader] takes {takes}.")
+        texts[name.lower()] = value
+    return texts
+
+
+def build_agent_settings(texts: Mapping[str, str]) -> AgentSettings:
+    """The settings of these texts, and the defaults of all others. Raises `BadInput`."""
+
+    def number(name: str, default: float) -> float:
+        try:
+            return float(texts.get(name, default))
+        except ValueError:
+            raise ConfigError(f"{name} = {texts[name]}: not a number.") from None
+
+    period = number("period_seconds", AgentSettings.timing.period_seconds)
+    look = number("look_seconds", choose_default_cycle_seconds(period))
+    times = derive_timing(period, look, number("pause_seconds", AgentSettings.timing.pause_seconds))
+    url = texts.get("bootstrap_url", "").rstrip("/")
+    values = {
+        name: parse_setting_value(row, texts[name])
+        for name, row in SHARED_SETTING_FIELDS.items()
+        if name in texts
+    }
+    return AgentSettings(timing=times, bootstrap_url=url, **values)
+
+
+def read_agent_settings(path: Path) -> AgentSettings:
+    """The settings of this file, or the defaults if there is none. Raises `BadInput`."""
+    if not path.exists():
+        return AgentSettings()
+    text = read_required_text(path, "save the settings there, as UTF-8")
+    try:
+        return build_agent_settings(parse_conf_text(text))
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from error
+
+
+def load_effective_settings(paths: Paths, release: "Release | None") -> AgentSettings:
+    """The settings of this node. What the newest release says wins. Raises `BadInput`."""
+    settings = read_agent_settings(paths.loader_conf)
+    if release:  # those of the service come into `loader.conf`, as times do (install.py)
+        of_cluster = {*SHARED_SETTING_FIELDS} - {*SERVICE_SETTING_NAMES}
+        agreed = values_by_key(release.settings).items()
+        settings = replace(settings, **{name: of for name, of in agreed if name in of_cluster})
+    period = settings.timing.period_seconds
+    look = settings.timing.look_seconds
+    pause = settings.timing.pause_seconds
+    if "Type=oneshot" in (
+        read_optional_text(paths.agent_unit) or ""
+    ):  # an old unit kills a run of several looks
+        look = period
+    # The first node that gets an application needs the others' votes for as long as a service does.
+    is_for_service = known_units(paths) or (release and release.application)
+    stop = settings.stop_seconds if is_for_service else 0
+    return replace(settings, timing=derive_timing(period, look, pause, stop))

@@ -1,0 +1,144 @@
+"""The reason that `status` shows for a node."""
+
+from collections.abc import Mapping
+
+from agent.protocol.context import ClusterContext
+from agent.protocol.rank import TIER_LAST_RESORT_ACTIVE
+from agent.protocol.state import ElectionState
+from agent.rules.ranking import CycleView
+from agent.rules.role import Decision
+from agent.util.reason import Reason
+
+
+def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+    """Why this node is active or passive, in one sentence."""
+    me, state, ended = members.node_name, decision.state, decision.demotion_reason
+    if state.role == "stopping":
+        why = f"{me} is stopping its service{ended and f': {ended}'}"
+        return Reason("stopping", why, cause=ended)
+    if state.role == "starting":
+        seconds, service = (
+            view.observation.now_seconds - state.phase_since,
+            view.observation.service,
+        )
+        why = f"{me} has the votes of a majority, and starts its service since {seconds:.0f} s"
+        return Reason("starting", why + service.message_suffix, **service.reason_fields)
+    if state.role or decision.serve_until is not None:
+        why, defers = (
+            f"{me} has the votes of a majority",
+            state.rank.tier >= TIER_LAST_RESORT_ACTIVE,
+        )
+        if state.node_outage:
+            why += f", but {state.node_outage}"
+        elif defers:
+            why += f", and serves until another node can: {decision.penalty_reason}"
+        if decision.preferred_candidate and (job := view.observation.service.running_job):
+            why += f"; it hands over to {decision.preferred_candidate} once {job} has ended"
+        return Reason(
+            "active", why, cause=state.node_outage or (decision.penalty_reason if defers else "")
+        )
+    if ended:
+        return Reason("gave_up", f"{me} gave the role up: {ended}", cause=ended)
+    if not decision.has_quorum:
+        return explain_missing_quorum(members, view, decision)
+    return explain_passive_role(members, view, decision)
+
+
+def find_cluster_outage_reason(
+    members: ClusterContext, state: ElectionState, view: CycleView, reason: str
+) -> str:
+    """Why clients get nothing, "" if they get what they want, as far as this node knows.
+
+    All that people are told about the cluster asks this: pages, metrics and messages.
+    """
+    known = [
+        (one.is_serving, name, one.node_outage)
+        for name, one in view.markers.items()
+        if one.is_active
+    ]
+    known += [(state.role == "serving", members.node_name, state.node_outage)] if state.role else []
+    serving, name, outage = max(known, default=(False, "", ""))
+    if serving:
+        why = f"{name} is active, but {outage}"
+        return outage and Reason("unserved", why, cause=outage, node=name)
+    own = state.vote and state.vote.to_grant(view.observation.now_seconds)
+    votes = {vote.candidate for vote in (own, *(m.vote for m in view.markers.values())) if vote}
+    if votes - {
+        members.node_name,
+        *view.markers,
+    }:  # out of sight, but there: votes expire in seconds
+        return ""
+    failed = {name: one.node_outage for name, one in view.markers.items() if not one.is_active}
+    cause = outage or reason
+    if outage:
+        reason = f"{name} tries, but {outage}"
+    elif state.node_outage not in reason:
+        failed[members.node_name] = state.node_outage
+    seen = (
+        ""
+        if len(view.markers) + 1 >= members.majority
+        else f", as far as {members.node_name} can see"
+    )
+    why = "; ".join(
+        filter(None, [f"Nobody is active{seen}: {reason}", format_node_outages(failed)])
+    )
+    return Reason("nobody_active", why, cause=cause, node=outage and name)
+
+
+def format_node_outages(outages: Mapping[str, str]) -> str:
+    """What has failed, and on which nodes."""
+    names = {outage: [n for n in outages if outages[n] == outage] for outage in outages.values()}
+    return "; ".join(f"on {' and '.join(names[one])} {one}" for one in names if one)
+
+
+def explain_passive_role(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+    """What a passive node waits for, or leaves the role to, if it sees a majority."""
+    me = members.node_name
+    active = next((name for name, marker in view.markers.items() if marker.is_active), "")
+    if decision.penalty_reason:
+        serves = active and f"; {active} is active"
+        why = f"{me} leaves the role to others: {decision.penalty_reason}{serves}"
+        return Reason("leaves_role", why, cause=decision.penalty_reason, node=active)
+    waits = describe_competing_votes(members, view, decision)
+    if decision.state.is_candidate:
+        what = waits or "votes: they are on the way"
+        return Reason("waits_for_votes", f"{me} comes first, and waits for {what}")
+    if waits and not (active or decision.preferred_candidate):
+        return Reason("waits_for_votes", f"{me} is passive, and waits for {waits}")
+    if active:
+        return Reason("passive", f"{me} is passive: {active} is active", node=active)
+    first = decision.preferred_candidate or "another node"
+    return Reason(
+        "other_first", f"{me} is passive: {first} comes first", node=decision.preferred_candidate
+    )
+
+
+def explain_missing_quorum(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+    """Which nodes it lacks for a majority."""
+    holding = [name for name, marker in view.markers.items() if marker.in_vote_holdoff]
+    holding += (
+        [members.node_name]
+        if decision.state.is_in_vote_holdoff(view.observation.now_seconds)
+        else []
+    )
+    if len(view.markers) + 1 >= members.majority:
+        why = f"{members.node_name} waits: {', '.join(holding)} just booted, and may not vote yet"
+        return Reason("just_booted", why)
+    count, needed = len(view.markers), members.majority - 1
+    why = f"{members.node_name} sees no majority: {count} of the other nodes, and it needs {needed}"
+    return Reason("no_majority", why)
+
+
+def describe_competing_votes(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+    """Which other candidates have the votes that this node needs, and for how long, or ""."""
+    own = decision.state.vote and decision.state.vote.to_grant(view.observation.now_seconds)
+    shown = [own, *(marker.vote for marker in view.markers.values())]
+    votes = [(vote.candidate, vote.remaining_seconds) for vote in shown if vote]
+    longest = {
+        name: left_seconds for name, left_seconds in sorted(votes) if name != members.node_name
+    }
+    active = {name for name, marker in view.markers.items() if marker.is_active}
+    return " and ".join(
+        f"{name} to hand over" if name in active else f"{name}'s votes to expire, {seconds:.0f} s"
+        for name, seconds in longest.items()
+    )

@@ -1,0 +1,277 @@
+"""Reports each look: in the log, in `status.json` and in `metrics`."""
+
+import contextlib
+import difflib
+import json
+import logging
+import os
+import re
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from agent import ConfigError, __version__
+from agent.config.identity import UNKNOWN_IDENTITY_MESSAGE, Identity
+from agent.config.settings import SETTING_NAMES
+from agent.config.timing import (
+    compute_backoff_seconds,
+    compute_max_failover_seconds,
+    timing_settings,
+)
+from agent.protocol.marker import read_page
+from agent.rules.effects import CycleResult
+from agent.rules.ranking import CycleView, find_local_fault
+from agent.rules.votes import compute_lease_expiry
+from agent.runtime.executor import EffectExecutor
+from agent.runtime.metrics import write_metrics
+from agent.runtime.os_patching import describe_patch_status
+from agent.util.clocks import format_utc, read_boot_clock
+from agent.util.disk_usage import measure_disk_usage_percent
+from agent.util.files import Paths, read_optional_text, try_write_atomic, write_atomic
+from agent.util.json_codec import read_json
+from agent.util.log import log_role
+from agent.util.reason import Reason, collect_reason_fields
+
+
+def list_reachable_nodes(outcome: CycleResult) -> list[str]:
+    """The node itself and those that it sees both ways, in order of preference."""
+    seen = {outcome.context.node_name, *outcome.view.markers}
+    return [name for name in outcome.context.order if name in seen]
+
+
+def log_peer_connectivity(
+    machine: EffectExecutor, seen: CycleView, name: str, address: str
+) -> None:
+    """Log what a peer answered in this look."""
+    me, page = machine.context.node_name, machine.paths.document_root / f"{name}.html"
+    node = f"Node Name: {name} with public IP: {address}"
+    logging.info("%s is remote, perform connectivity test", node)
+    if name not in seen.responding_peers:
+        why = machine.peer_client.last_errors.get(name, "not asked in this look")
+        logging.warning("HTTP Connectivity failed to %s: %s", address, why)
+        logging.info("Not able to reach %s, making sure %s does not exist", name, page)
+        return
+    logging.info("HTTP Connectivity is successful to %s", address)
+    known = f"creating {page} to let remote know connection from local to remote works"
+    logging.info("Able to reach %s, %s", name, known)
+    logging.info("Now check if remote can see local by lookup %s.html on %s", name, me)
+    if name in seen.markers:
+        logging.info("Confirmed %s can see %s", address, me)
+        added = "can see each other, add remote public IP to reachable list"
+        logging.info("Both %s and %s %s", me, name, added)
+    else:
+        why = seen.marker_errors.get(name) or "it has heard nothing new of this node yet"
+        logging.warning("Not confirmed that %s can see %s: %s", address, me, why)
+
+
+def format_role_verdict(me: str, outcome: CycleResult) -> str:
+    """The outcome in the log's original words."""
+    if outcome.state.role == "serving":
+        return f"Node {me} reachability reach quorum and is preferred, set as active"
+    reach = "reach quorum but not preferred" if outcome.view.had_quorum else "does not reach quorum"
+    return f"Node {me} reachability {reach}, set as passive"
+
+
+def log_cycle_trace(machine: EffectExecutor, outcome: CycleResult) -> None:
+    """Log a look, in the lines that operators know from the original design."""
+    members, addresses, needed = machine.context, machine.addresses, machine.context.majority
+    for name, address in addresses.items():
+        if name == members.node_name:
+            logging.info("Node Name: %s with public IP: %s is local, skip", name, address)
+        else:
+            log_peer_connectivity(machine, outcome.view, name, address)
+    reachable = list_reachable_nodes(outcome)
+    reached = [addresses[name] for name in reachable]
+    logging.info("All reachable nodes (including local node): %s", reached)
+    count = len(reachable)
+    enough = "more than or equal to" if count >= needed else "less than"
+    logging.info("Total reachable nodes %d is %s majority nodes %d", count, enough, needed)
+    ordered = [(name, dict(machine.nodes[name])) for name in reachable]
+    logging.info("Filtered reachable ordered nodes %s", ordered)
+    logging.info("%s", format_role_verdict(members.node_name, outcome))
+    logging.info("%s", outcome.reason)
+    if not outcome.state.role and not machine.paths.probe.exists():
+        logging.info("probe.html already does not exist")
+
+
+def build_release_status(
+    machine: EffectExecutor, outcome: CycleResult, wall_seconds: float
+) -> dict[str, Any]:
+    """The part of `status.json` about releases and what they ask for now."""
+    members, release = outcome.context, machine.release
+    answer = read_json(machine.paths.last_release_check) or {}
+    refused, codes = answer.get("refused", ""), answer.get("codes", {})
+    is_done = release and release.build == members.local.build and members.local.is_proven
+    if release and not (refused or is_done):
+        why = machine.build_rejection or read_optional_text(machine.paths.install_blocker)
+        number, sentence = str(release.generation), f"generation {release.generation}: {why}"
+        refused = Reason("release_refused", sentence, generation=number) if why else ""
+        codes = collect_reason_fields({"refused": refused})
+    maintained = release and release.is_in_maintenance(wall_seconds)
+    generation, markers = members.generation, outcome.view.markers
+    waits_for = [n for n in members.peers if n in markers and markers[n].generation != generation]
+    request = read_json(machine.paths.releases_dir / f"{generation}/request.json") or {}
+    return {
+        "release": {
+            "held": generation,
+            "effective": generation,
+            "runs": members.local.build,
+            "proven": members.local.is_proven,
+            "refused": refused,
+            "ignored": answer.get("ignored") or machine.edited_file_warning,
+            "waits_for": waits_for,
+            "pending": bool(refused or waits_for or (release and not (is_done or maintained))),
+            "asked": request.get("asked", ""),
+            "signed_by": request.get("signed_by", ""),
+        },
+        "drained": members.node_name in members.drained,
+        "prefer": members.preferred_node,
+        "maintenance_until": release.maintenance_until if release and maintained else None,
+        "failback": release.settings.failback if release else "auto",
+        "role_stays": release.find_no_failback_reason(wall_seconds) if release else "",
+        "codes": codes,
+    }
+
+
+def find_unfit_reason(outcome: CycleResult) -> str:
+    """Why this node could not serve, or ""."""
+    members, service = outcome.context, outcome.view.observation.service
+    return members.local.unfit_reason or find_local_fault(members, service)
+
+
+def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str, Any]:
+    """The content of `status.json`. All lengths of time count from `at`."""
+    members, state, seen = outcome.context, outcome.state, outcome.view
+    identity, disk = machine.identity, machine.paths.shared_disk
+    times, moment = members.timing, machine.observe()
+    now = moment.now_seconds
+    vote = state.vote and state.vote.to_grant(now)
+    lease_seconds = compute_lease_expiry(members, state) - now
+    rests = compute_backoff_seconds(state.failures) - (now - state.last_failed_at)
+    votes = {name: m.vote.candidate for name, m in seen.markers.items() if m.vote}
+    active = (
+        name for name, marker in seen.markers.items() if marker.is_active and marker.is_serving
+    )
+    updates = describe_patch_status(machine.paths, outcome)
+    return {
+        "node": members.node_name,
+        "zone": identity.zone,
+        "role": "active" if state.role == "serving" else "passive",
+        "active": members.node_name if state.role == "serving" else next(active, ""),
+        "term": state.term if state.role else state.highest_voted_term.number,
+        "reason": outcome.reason,
+        "at": format_utc(moment.wall_seconds),
+        **{key: round(seconds, 1) for key, seconds in timing_settings(times).items()},
+        "fresh_seconds": round(times.max_marker_age_seconds, 1),
+        "host_clock": False,  # for readers of earlier versions
+        "version": __version__,
+        "generation": members.local.build,  # programs read the build by this name
+        "unfit": find_unfit_reason(outcome),
+        "outage": outcome.cluster_outage,
+        "disk_used_percent": measure_disk_usage_percent(disk)
+        if state.role and os.path.ismount(disk)
+        else None,
+        "private_ip": identity.private_ip,
+        "public_ip": identity.public_ip,
+        "needed": members.majority,
+        "reachable": list_reachable_nodes(outcome),
+        "peers": {
+            n: {
+                "sees": n in seen.responding_peers,
+                "seen_by": n in seen.markers,
+                "votes_for": votes.get(n),
+                "silent": ""
+                if n in seen.responding_peers
+                else machine.peer_client.last_errors.get(n, ""),
+                "round_trip_seconds": round(machine.peer_client.round_trip_seconds.get(n, 0.0), 3)
+                or None,
+                **{way: machine.nodes[n][way] for way in ("private_ip", "public_ip")},
+            }
+            for n in members.peers
+        },
+        "vote": vote and {"candidate": vote.candidate, "seconds": vote.remaining_seconds},
+        "lease_seconds": round(max(0.0, lease_seconds), 1) if state.role else None,
+        "holding_seconds": round(max(0.0, state.holdoff_ends_at - now), 1) or None,
+        "resting_seconds": round(rests, 1) if rests > 0 else None,
+        "worst_case_failover_seconds": round(compute_max_failover_seconds(times), 1),
+        "start_seconds": machine.settings.start_seconds if members.local.service_units else 0,
+        **build_release_status(machine, outcome, moment.wall_seconds),
+        "updates_failed": members.local.patch_failed,
+        **({"updates": updates} if updates else {}),
+    }
+
+
+def report_cycle(
+    machine: EffectExecutor, outcome: CycleResult, more: Mapping[str, Any], last: Any
+) -> Any:
+    """Write the pages. If roles, connections, votes or faults differ from `last`, log them, too.
+
+    Returns these for the next look. `more`: what features say.
+    """
+    paths, state, seen, warning = machine.paths, outcome.state, outcome.view, more["warning"]
+    votes = {name: marker.vote and marker.vote.candidate for name, marker in seen.markers.items()}
+    own = state.vote and state.vote.candidate
+    failures = find_unfit_reason(outcome), bool(outcome.cluster_outage)
+    now = (state.role, seen.responding_peers, votes, own, warning, failures)
+    status = {**build_status_page(machine, outcome), **more}
+    status["codes"] |= collect_reason_fields(status)
+    try:
+        write_atomic(paths.status, json.dumps(status))
+        write_metrics(paths.metrics, status)
+    except OSError as error:
+        logging.error("Can't write %s: %s", error.filename, error.strerror)
+    machine.history.record_cycle(status, outcome)
+    if now != last:
+        log_cycle_trace(machine, outcome)
+        if warning:
+            logging.warning(warning)
+        is_new = warning not in outcome.reason
+        reason = f"{outcome.reason}. {warning}" if is_new else outcome.reason
+        log_role(paths, status["role"], reason, warning=bool(warning))
+    return now
+
+
+def format_public_error(paths: Paths, error: Exception) -> str:
+    """Why a run failed, for everybody to read: without quotes, which may be a misplaced secret."""
+    if isinstance(error, OSError) and error.errno:
+        return f"{error.filename or type(error).__name__}: {os.strerror(error.errno)}"
+    if not isinstance(error, ConfigError):
+        return f"a fault of the agent ({type(error).__name__})"
+    if (sentence := str(error)) == UNKNOWN_IDENTITY_MESSAGE:
+        return sentence
+    files = (path for path in vars(paths).values() if sentence.startswith(f"{path}: "))
+    file = next(files, paths.loader_conf)
+    if file != paths.loader_conf:
+        return f"{file} is missing or wrong"
+    words = re.findall(r"\w+", sentence.removeprefix(f"{file}: ").lower())[:2]  # unknown 'perod'
+    near = [name for word in words for name in difflib.get_close_matches(word, SETTING_NAMES, 1)]
+    return f"{file} is wrong" + (f": look at {near[0]}" if near else "")
+
+
+def write_failure_status(paths: Paths, error: Exception) -> None:
+    """Say in status.json that this node takes no part, and why. The time stays that of its look."""
+    last: Any = None
+    with contextlib.suppress(ValueError, RecursionError):
+        last = json.loads(read_page(paths.status))
+    known, cause = read_json(paths.identity, Identity), format_public_error(paths, error)
+    status: dict[str, Any] = {
+        "node": known.name if known else os.uname().nodename,
+        "at": format_utc(time.time() - read_boot_clock()),  # if there was no look since
+    }
+    status |= last if isinstance(last, dict) else {}
+    reason = Reason("run_failed", f"{status['node']} takes no part: {cause}")
+    outage = f"Nobody is active, as far as {status['node']} knows: {reason}"
+    unfit = f"{cause}: `sudo journalctl -u loader -n 5` there says why"
+    status |= {
+        "role": "passive",
+        "reason": reason,
+        "outage": Reason("nobody_active", outage, cause=reason),
+        "unfit": Reason("run_failed", unfit),
+        "reachable": [],
+        "lease_seconds": None,
+        "fresh_seconds": 0.1,  # the rest is out of date
+    }
+    status["codes"] = collect_reason_fields(status)
+    try_write_atomic(paths.status, json.dumps(status))
+    with contextlib.suppress(Exception):  # the old page may have been anybody's
+        write_metrics(paths.metrics, status)

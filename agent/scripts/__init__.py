@@ -1,0 +1,1 @@
+"""Shell scripts and standalone programs that the agent installs on a node."""

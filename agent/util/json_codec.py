@@ -1,0 +1,249 @@
+"""Convert records to and from JSON.
+
+A record is a named tuple or a dataclass. Each field declares its JSON key, so that renaming the
+field does not change a stored or wire format:
+
+    class Heartbeat(NamedTuple):
+        is_candidate: Annotated[bool, "asks"]
+
+A field without a key is an error. Keys are written in the order of the fields.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import json
+from collections.abc import Mapping
+from enum import Enum
+from pathlib import Path
+from types import UnionType
+from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin
+
+from agent import ConfigError
+from agent.util.files import read_optional_text
+
+RecordClass = TypeVar("RecordClass", bound=type)
+
+UNKNOWN_KEYS = "*"
+"""Use this as the key of a field that collects all keys that no other field declares."""
+
+MAX_JSON_NUMBER = 1e12  # No clock reading or counter is this large.
+
+_ARRAY_RECORDS: set[type] = set()
+
+
+class JsonField(NamedTuple):
+    """A field of a record and its representation in JSON."""
+
+    key: str
+    attribute: str
+    annotation: Any
+    default: Any  # `dataclasses.MISSING` if the field is required.
+
+
+def json_array(record_class: RecordClass) -> RecordClass:
+    """Mark a record as written as an array, which makes its field order part of the format."""
+    _ARRAY_RECORDS.add(record_class)
+    return record_class
+
+
+@functools.cache
+def _is_record_class(annotation: Any) -> bool:
+    """Return whether a type is a named tuple or a dataclass."""
+    return hasattr(annotation, "_fields") or dataclasses.is_dataclass(annotation)
+
+
+@functools.cache
+def _split_annotation(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Split a type such as `dict[str, int]` into `dict` and `(str, int)`."""
+    return get_origin(annotation) or annotation, get_args(annotation)
+
+
+def _declared_fields(record_class: Any) -> list[tuple[str, Any, Any]]:
+    """Return the name, annotation and default value of each field of a record."""
+    if not dataclasses.is_dataclass(record_class):
+        defaults = record_class._field_defaults
+        return [
+            (name, record_class.__annotations__[name], defaults.get(name, dataclasses.MISSING))
+            for name in record_class._fields
+        ]
+    declared = []
+    for member in dataclasses.fields(record_class):
+        factory = member.default_factory
+        default = member.default if factory is dataclasses.MISSING else factory()
+        declared.append((member.name, member.type, default))
+    return declared
+
+
+@functools.cache
+def json_fields(record_class: Any, *, by_name: bool = False) -> Mapping[str, JsonField]:
+    """Return the fields of a record by their JSON keys.
+
+    With `by_name`, a field that declares no key uses its Python name. Otherwise it raises
+    `NotImplementedError`, which callers cannot mistake for malformed input.
+    """
+    by_key: dict[str, JsonField] = {}
+    for attribute, declared, default in _declared_fields(record_class):
+        label = f"{record_class.__name__}.{attribute}"
+        if get_origin(declared) is Annotated:
+            annotation, key = get_args(declared)
+        elif by_name:
+            annotation, key = declared, attribute
+        else:
+            raise NotImplementedError(f"{label} declares no JSON key")
+        if key in by_key:
+            raise NotImplementedError(f"{label} needs a JSON key of its own")
+        by_key[key] = JsonField(key, attribute, annotation, default)
+    return by_key
+
+
+def values_by_key(record: Any) -> dict[str, Any]:
+    """Return a record's values by JSON key, unconverted and without its unknown keys."""
+    return {
+        key: getattr(record, member.attribute)
+        for key, member in json_fields(record.__class__).items()
+        if key != UNKNOWN_KEYS
+    }
+
+
+def keys_to_attributes(record_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Translate values by JSON key into keyword arguments for a record class."""
+    members = json_fields(record_class)
+    return {members[key].attribute: value for key, value in values.items()}
+
+
+def to_json(value: Any, *, sparse: bool = False) -> Any:
+    """Convert a value to the dictionaries, lists and scalars that `json.dumps` accepts.
+
+    With `sparse`, records omit the fields that have their default value, and sort their keys.
+    """
+    if value is None or isinstance(value, (str, int, float)):
+        return value.value if isinstance(value, Enum) else value
+    if _is_record_class(value.__class__):
+        return _encode_record(value, sparse=sparse)
+    if isinstance(value, (list, tuple)):
+        return [to_json(item, sparse=sparse) for item in value]
+    if isinstance(value, Mapping):
+        return {key: to_json(item, sparse=sparse) for key, item in value.items()}
+    return value
+
+
+def _encode_record(record: Any, *, sparse: bool) -> Any:
+    """Convert a record to a dictionary, or to a list if it is marked with `json_array`."""
+    is_array = record.__class__ in _ARRAY_RECORDS
+    encoded = {}
+    for key, member in json_fields(record.__class__).items():
+        value = getattr(record, member.attribute)
+        if key == UNKNOWN_KEYS:
+            encoded.update(value)
+        elif is_array or not sparse or value != member.default:
+            if member.annotation in _ARRAY_RECORDS:
+                value = tuple(value)  # Only the order matters, so any tuple will do.
+            encoded[key] = to_json(value, sparse=sparse)
+    if is_array:
+        return list(encoded.values())
+    return dict(sorted(encoded.items())) if sparse else encoded
+
+
+def from_json(annotation: Any, value: Any, *, bounded: bool = True, by_name: bool = False) -> Any:
+    """Check a value from `json.loads` against a type, and convert it to that type.
+
+    Records ignore undeclared keys unless they have a field for `UNKNOWN_KEYS`. A named tuple can
+    also be read from an array. To accept enum values of newer agents, declare `SomeEnum | str`.
+    With `bounded`, numbers must be at least 0 and less than `MAX_JSON_NUMBER`. For `by_name`, see
+    `json_fields`.
+
+    Raises `KeyError` if a required key is missing, `TypeError` if a value is invalid, and
+    `ValueError` if an array has the wrong length.
+    """
+    return _JsonDecoder(bounded, by_name).decode(annotation, value, "it")
+
+
+class _JsonDecoder(NamedTuple):
+    """The options of one call to `from_json`, and its recursive steps."""
+
+    bounded: bool
+    by_name: bool
+
+    def decode(self, annotation: Any, value: Any, key: str) -> Any:
+        """Convert one value. `key` identifies it in error messages."""
+        if annotation is Any or (type(value) is annotation and annotation in (str, bool)):
+            return value
+        origin, arguments = _split_annotation(annotation)
+        if origin is UnionType:
+            matching = (option for option in arguments if _matches_type(option, value))
+            return self.decode(next(matching, arguments[0]), value, key)
+        if type(value) is dict:
+            if _is_record_class(origin):
+                return self.decode_record(origin, value)
+            if arguments and origin in (dict, Mapping):
+                return {name: self.decode(arguments[1], item, key) for name, item in value.items()}
+        if type(value) is list:
+            return self.decode_array(annotation, value, key)
+        return self.decode_scalar(origin, value, key)
+
+    def decode_array(self, annotation: Any, items: list[Any], key: str) -> Any:
+        """Build a named tuple, a tuple or a list from a JSON array."""
+        origin, arguments = _split_annotation(annotation)
+        if _is_record_class(origin) and issubclass(origin, tuple):
+            keys = list(json_fields(origin, by_name=self.by_name))[: len(items)]
+            return self.decode_record(origin, dict(zip(keys, items, strict=True)))
+        if arguments and origin in (list, tuple):
+            if origin is list or arguments[-1] is Ellipsis:
+                arguments = arguments[:1] * len(items)
+            pairs = zip(arguments, items, strict=True)
+            return origin(self.decode(item_type, item, key) for item_type, item in pairs)
+        return self.decode_scalar(origin, items, key)
+
+    def decode_record(self, record_class: Any, values: dict[str, Any]) -> Any:
+        """Build a record from a JSON object."""
+        members = json_fields(record_class, by_name=self.by_name)
+        arguments = {}
+        for key, member in members.items():
+            if key == UNKNOWN_KEYS:
+                unknown = {name: item for name, item in values.items() if name not in members}
+                arguments[member.attribute] = unknown
+            elif key in values or member.default is dataclasses.MISSING:
+                arguments[member.attribute] = self.decode(member.annotation, values[key], key)
+        return record_class(**arguments)
+
+    def decode_scalar(self, expected: Any, value: Any, key: str) -> Any:
+        """Check a value that has no parts to convert. An integer is also a valid float."""
+        is_number = type(value) in (int, float)
+        if type(value) is expected or (is_number and expected is float):
+            if not (is_number and self.bounded) or 0 <= value < MAX_JSON_NUMBER:
+                return value
+        elif _matches_type(expected, value):
+            return expected(value)
+        raise TypeError(f"{key} is {str(value)[:40]!r}")
+
+
+def _matches_type(annotation: Any, value: Any) -> bool:
+    """Return whether a value has exactly this type, or is a value of this string enum."""
+    origin = _split_annotation(annotation)[0]
+    if type(value) is str and isinstance(origin, type) and issubclass(origin, Enum):
+        return any(member.value == value for member in origin)
+    return type(value) is origin
+
+
+def read_json(path: Path, annotation: Any = Any) -> Any:
+    """Read a JSON file as the given type. Return None if it is missing or invalid."""
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return from_json(annotation, json.loads(read_optional_text(path) or ""))
+    return None
+
+
+def parse_json(text: str | bytes, path: str) -> Any:
+    """Parse JSON text. Raise `BadInput` if it is malformed or an object repeats a key."""
+
+    def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        keys = [key for key, _ in pairs]
+        if len(set(keys)) != len(keys):
+            duplicate = next(key for key in keys if keys.count(key) > 1)
+            raise ConfigError(f"{path}: {duplicate!r} is there twice: each name once.")
+        return dict(pairs)
+
+    try:
+        return json.loads(text, object_pairs_hook=reject_duplicates)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path}: not JSON: {error}.") from error
