@@ -12,9 +12,14 @@ import subprocess
 import sys
 
 from deploy import CommandError
-from deploy.azure.remedies import expand_hint_commands
-from deploy.checkout import CHECKOUT_DIR
-from deploy.installed import COMMAND_NAME, RootRequiredError, format_install_hint, reexec_as_root
+from deploy.azure.error_hints import expand_hint_commands
+from deploy.util.checkout import CHECKOUT_DIR
+from deploy.util.environment import (
+    COMMAND_NAME,
+    RootRequiredError,
+    format_install_hint,
+    reexec_as_root,
+)
 
 EXIT_ERROR = 2
 EXIT_BROKEN_PIPE = 141
@@ -60,7 +65,7 @@ def run_cli() -> int:
         import click  # noqa: PLC0415 - a package that is missing is told in a sentence, too
 
         from agent import ConfigError  # noqa: PLC0415 - as above
-        from deploy.verbs import root_command  # noqa: PLC0415 - as above
+        from deploy.root_command import root_command  # noqa: PLC0415 - as above
     except ModuleNotFoundError as error:
         raise CommandError(f"{error.name} is not installed: {format_install_hint()}.") from error
     try:

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from deploy import CommandError
-from deploy.azure.cloud import AzureClient, VmSize, parse_capability_list
+from deploy.azure.client import AzureClient, VmSize, parse_capability_list
 from deploy.azure.resources import Body
 from deploy.cluster.settings import Settings
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from deploy.cluster.application import SETUP_DIR, SetupFiles
+from deploy.cluster.setup_files import SETUP_DIR, SetupFiles
 from deploy.lab import COLLECTOR_IP
 from deploy.lab.collector import COLLECTOR_PORT
 

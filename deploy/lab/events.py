@@ -13,8 +13,8 @@ from threading import Lock
 from typing import Any
 
 from deploy import CommandError
-from deploy.files import read_json_object, write_json
 from deploy.lab import LAB_STATE_DIR
+from deploy.util.files import read_json_object, write_json
 
 EVENTS_FILE = LAB_STATE_DIR / "events.json"
 

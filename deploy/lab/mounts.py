@@ -4,8 +4,8 @@ import shutil
 from pathlib import Path
 
 from deploy import CommandError
-from deploy.files import ensure_directory
 from deploy.lab.process import run_checked
+from deploy.util.files import ensure_directory
 
 
 def mount_overlay(lower: Path, folder: Path) -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from deploy import CommandError
 from deploy.cluster.plan import Node, Plan
-from deploy.files import ensure_directory, write_atomically
 from deploy.lab import container, disk, network, packages, process
 from deploy.lab.container import Container
-from deploy.lab.kinds import lived_in, machine
 from deploy.lab.mounts import mount_overlay
+from deploy.lab.variants import customized_host, qemu
+from deploy.util.files import ensure_directory, write_atomically
 
 HANG_SCRIPT = """
 systemctl kill --signal=STOP loader.service
@@ -51,7 +51,7 @@ def install_container(node: Node, lower: Path, user_data: str, habits: Sequence[
     is_new = not get_container(node).root.exists()
     mount_overlay(lower, get_container(node).directory)
     if is_new and habits:
-        lived_in.apply_customizations(get_container(node).root, habits)
+        customized_host.apply_customizations(get_container(node).root, habits)
     write_seed(get_container(node).root / NOCLOUD_SEED_DIR, node.name, user_data)
     packages.configure_apt(get_container(node).root)
 
@@ -60,13 +60,13 @@ def install_vm(
     node: Node, plan: Plan, boot: Path, user_data: str, habits: Sequence[str] = ()
 ) -> None:
     """Make the node a virtual machine, with the first-boot document; one that is there stays."""
-    if not machine.is_vm(get_container(node)):
-        layer = machine.write_overlay_layer(get_container(node), plan, node)
+    if not qemu.is_vm(get_container(node)):
+        layer = qemu.write_overlay_layer(get_container(node), plan, node)
         write_seed(layer / NOCLOUD_SEED_DIR, node.name, user_data)
         packages.configure_apt(layer)
         if habits:
-            lived_in.apply_customizations(layer, habits)
-        machine.create_vm(get_container(node), node, boot)
+            customized_host.apply_customizations(layer, habits)
+        qemu.create_vm(get_container(node), node, boot)
 
 
 def write_seed(seed: Path, name: str, user_data: str) -> None:
@@ -81,8 +81,8 @@ def power_on(node: Node) -> None:
     network.set_node_online(node, online=True)
     if get_container(node).is_running:
         return
-    if machine.is_vm(get_container(node)):
-        machine.start_vm(get_container(node))
+    if qemu.is_vm(get_container(node)):
+        qemu.start_vm(get_container(node))
     else:
         # As on any machine: root may close connections, has a firewall, and runs containers.
         images = get_container(node).directory / "images"  # they can't be in an overlay
@@ -113,7 +113,7 @@ def wait_until_booted(node: Node, deadline: float) -> str:
         if left <= 0 or not get_container(node).is_running:
             said = process.read_log_tail(get_container(node).directory / "console.log")
             raise CommandError(f"{node.name} did not finish its boot; its console ends:\n{said}")
-        if not machine.is_vm(get_container(node)) or machine.is_reachable(get_container(node)):
+        if not qemu.is_vm(get_container(node)) or qemu.is_reachable(get_container(node)):
             state = _wait_for_system_state(node, left)
         time.sleep(process.POLL_INTERVAL_SECONDS)
     return _run_script(node, "systemctl --failed --plain --no-legend", 60)
@@ -143,15 +143,15 @@ def thaw(node: Node) -> None:
     """Undo `hang_agent` and `freeze`, and a pause that was cut off: what was stopped goes on."""
     container.require_running(get_container(node))
     process.set_frozen(node.name, frozen=False)
-    if machine.is_vm(get_container(node)):
-        machine.resume_vm(get_container(node))
+    if qemu.is_vm(get_container(node)):
+        qemu.resume_vm(get_container(node))
     _run_script(node, THAW_SCRIPT)
 
 
 def build_exec_command(node: Node, command: Sequence[str]) -> list[str]:
     """The command line that runs `command` in the node as root; raises `Refusal` if it is off."""
-    if machine.is_vm(get_container(node)):
-        return machine.build_exec_command(get_container(node), command)
+    if qemu.is_vm(get_container(node)):
+        return qemu.build_exec_command(get_container(node), command)
     return container.build_exec_command(get_container(node), command)
 
 

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from deploy import CommandError
-from deploy.files import ensure_directory, write_atomically
 from deploy.lab import LAB_CACHE_DIR, WEB_SITE_IP, rootfs
-from deploy.lab.cloud import LAB_SITE_DIR
+from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.process import run_checked
+from deploy.util.files import ensure_directory, write_atomically
 
 APT_TIMEOUT_SECONDS = 600
 REPOSITORY_DIR = LAB_SITE_DIR / "packages"

@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from deploy import CommandError
-from deploy.files import ensure_directory
 from deploy.lab import LAB_CACHE_DIR
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.process import read_log_tail, run_checked
+from deploy.util.files import ensure_directory
 
 DEBIAN_SUITES = ("bookworm", "trixie")
 """Debian 12, and 13, whose systemd is newer than that of Ubuntu 24.04: either can make both."""

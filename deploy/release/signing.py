@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from deploy import PROJECT_NAME, CommandError
-from deploy.files import expand_user_path, read_text_file, write_atomically
+from deploy.util.files import expand_user_path, read_text_file, write_atomically
 
 SIGNER_PRINCIPAL = "operator"
 SIGNING_TIMEOUT_SECONDS = 120.0

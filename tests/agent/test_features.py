@@ -3,8 +3,8 @@
 import re
 import shutil
 
-from deploy.checkout import CHECKOUT_DIR
-from deploy.release.one_file import bundle_modules
+from deploy.release.bundle import bundle_modules
+from deploy.util.checkout import CHECKOUT_DIR
 
 AWAY = '''"""An administrator works on this machine."""
 

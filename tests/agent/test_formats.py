@@ -16,7 +16,7 @@ import pytest
 import requests
 import urllib3
 
-from deploy.release import rules
+from deploy.release import edit
 from tests.agent import format_examples as examples
 from tests.agent import loader
 
@@ -245,8 +245,8 @@ def test_release_is_read(name):
 
 @pytest.mark.parametrize("name", RELEASES)
 def test_release_is_written(name):
-    release = rules.deserialize_release(read_recording(name), name)
-    assert_recorded(name, rules.serialize_release(release))
+    release = edit.deserialize_release(read_recording(name), name)
+    assert_recorded(name, edit.serialize_release(release))
 
 
 def test_settings_are_read(paths):

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from deploy.watch.ask import FetchResult
-from deploy.watch.show import render_status
-from deploy.watch.status import build_node_view
-from deploy.watch.view import ClusterView
+from deploy.display.status import render_status
+from deploy.status.cluster_view import ClusterView
+from deploy.status.fetch import FetchResult
+from deploy.status.node_view import build_node_view
 from tests.agent import loader
 from tests.agent.test_metrics import shown
 from tests.agent.test_notify import has_a_hook, messages, runs

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from deploy.watch.advice import format_hint
+from deploy.status.hints import format_hint
 from tests.agent import loader
 from tests.agent.loader import Reason, get_reason_code
 from tests.agent.units import write_program

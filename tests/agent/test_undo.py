@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 
-from deploy.checkout import CHECKOUT_DIR
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent import loader
 from tests.agent.units import write_program
 from tests.agent.world import wait_until

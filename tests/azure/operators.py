@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import requests
 
-from deploy.azure.compare import merge_desired
-from deploy.azure.kept import ImmutableSettings
+from deploy.azure.diff import merge_desired
+from deploy.azure.immutable_settings import ImmutableSettings
 from deploy.azure.resources import ResourceGroupScope, build_custom_data, build_resources
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import Settings

@@ -8,10 +8,10 @@ from collections import Counter
 
 import requests
 
+from deploy.cloud_init import render_user_data
 from deploy.cluster.settings import Settings
+from deploy.release.edit import build_agent
 from deploy.release.publish import load_cached_release
-from deploy.release.rules import build_agent
-from deploy.userdata import render_user_data
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import NAME
 from tests.azure.operators import create_cluster, decoded, made, mutations, snapshot

@@ -8,8 +8,8 @@ import pytest
 from azure.core.credentials import AccessToken
 from azure.core.exceptions import ClientAuthenticationError
 
-from deploy.azure import identity
-from deploy.azure.cloud import AzureTarget
+from deploy.azure import credentials
+from deploy.azure.client import AzureTarget
 from tests.azure.fake_azure.az import SCRIPT
 from tests.azure.fake_azure.azure import SUBSCRIPTION, TENANT
 from tests.azure.fake_azure.server import MFA, TOKEN, TOKEN_OF_MACHINE, TOKEN_WITH_CLAIMS
@@ -116,12 +116,12 @@ def test_an_expired_session_of_az_is_told_to_its_last_word(operator):
 
 def test_an_az_has_a_minute_and_one_that_does_not_answer_by_then_is_told(operator, monkeypatch):
     """The SDK's own ten seconds are too few for many (Azure/azure-cli issue 29329)."""
-    assert identity.AZ_TIMEOUT_SECONDS == 60
+    assert credentials.AZ_TIMEOUT_SECONDS == 60
     with_az(operator, "exec sleep 60")
     for name in ("AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET", "AZURE_TENANT_ID"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("PATH", operator.environment["PATH"])
-    monkeypatch.setattr(identity, "AZ_TIMEOUT_SECONDS", 1)
+    monkeypatch.setattr(credentials, "AZ_TIMEOUT_SECONDS", 1)
     begun = time.monotonic()
     with pytest.raises(ClientAuthenticationError, match="`az login`: no answer within 1 s"):
         AzureTarget(SUBSCRIPTION).create_credential().get_token(
@@ -131,9 +131,9 @@ def test_an_az_has_a_minute_and_one_that_does_not_answer_by_then_is_told(operato
 
 
 def test_whose_token_it_is_stands_beside_the_subscription(operator):
-    found = identity.CachingCredential(iter(()))
+    found = credentials.CachingCredential(iter(()))
     found.tokens[("a",)] = AccessToken(token_of("me@example.org"), 4102444800)
-    found.source = identity.CredentialSource("`az login`", found)
+    found.source = credentials.CredentialSource("`az login`", found)
     assert found.description == "me@example.org (`az login`)"
     assert "as service principal the-operator (AZURE_CLIENT_ID):" in operator.run("plan").output
 

@@ -15,18 +15,18 @@ from dataclasses import replace
 import pytest
 
 from agent.util.json_codec import to_json
-from deploy.azure import cloud
-from deploy.azure.cli import create_plain_console
-from deploy.azure.cloud import AzureTarget
+from deploy.azure import client
+from deploy.azure.client import AzureTarget
+from deploy.cli.azure import create_plain_console
 from deploy.cluster.settings import load_settings
-from deploy.orders.drill_page import DrillMove
-from deploy.prove import manager, moves, nodes
+from deploy.operations.drill_report import DrillMove
+from deploy.prove import arm_checks, failover_checks, node_checks
 from deploy.prove.checks import CLUSTER_CHECKS, CREATION_CHECK, DELETION_CHECK
 from deploy.prove.client import NO_RESPONDER
-from deploy.prove.page import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKIPPED, Redactor
+from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKIPPED, Redactor
 from deploy.prove.run import CheckRunner, run_checks_and_clean_up
-from deploy.prove.throwaway import TemporaryCluster, plan_temporary_cluster
-from deploy.watch.ask import load_cluster_endpoints
+from deploy.prove.temporary_cluster import TemporaryCluster, plan_temporary_cluster
+from deploy.status.fetch import load_cluster_endpoints
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.model import Fault
 from tests.azure.operators import mutations
@@ -60,7 +60,7 @@ def verdict(record, check):
 
 @pytest.mark.long  # it waits, so that no busy machine is as late
 def test_a_web_site_that_takes_its_first_file_late_is_noticed(record, operator, monkeypatch):
-    monkeypatch.setattr(manager, "FIRST_UPLOAD_LIMIT_SECONDS", 40)
+    monkeypatch.setattr(arm_checks, "FIRST_UPLOAD_LIMIT_SECONDS", 40)
     operator.azure.web_site_seconds = 41
     assert verdict(record, CREATION_CHECK) == VERDICT_EXPECTED
     assert verdict(record, find_row("first file")) == VERDICT_DIFFERENT
@@ -98,15 +98,17 @@ def test_a_load_balancer_that_waits_longer_on_purpose_breaks_no_promise_of_the_n
     limits = {"clients_limit_seconds": 18.3, "nodes_limit_seconds": 13.3}
     counts = {"answers_of_two": 0, "questions": 1, "is_as_before": True, "load_balancer": ""}
     answer = {"moves": [to_json(move)], "is_passed": False, **told, **limits, **counts}
-    assert moves.parse_node_only_report(answer).has_passed
+    assert failover_checks.parse_node_only_report(answer).has_passed
     words = "clients waited 60.0 s; the load balancer followed 50.5 s late"
-    assert moves.describe_drill(answer, set()) == words
+    assert failover_checks.describe_drill(answer, set()) == words
     slow = answer | {"nodes_limit_seconds": 9.0}
-    assert not moves.parse_node_only_report(slow).has_passed
-    assert moves.describe_drill(slow, set()) == f"{words}; no node was active for 9.5 s"
+    assert not failover_checks.parse_node_only_report(slow).has_passed
+    assert failover_checks.describe_drill(slow, set()) == f"{words}; no node was active for 9.5 s"
     back = answer | {"moves": [to_json(replace(move, active_nodes=[*path, ("node1", "")]))]}
-    assert not moves.parse_node_only_report(back).has_passed
-    assert "the role moved from node1 to node2 to node1" in moves.describe_drill(back, set())
+    assert not failover_checks.parse_node_only_report(back).has_passed
+    assert "the role moved from node1 to node2 to node1" in failover_checks.describe_drill(
+        back, set()
+    )
 
 
 # ---------------------------------------------------------------- nodes that are pages alone
@@ -122,7 +124,7 @@ def seen(
     monkeypatch.setattr(
         TemporaryCluster, "endpoints", property(lambda _: load_cluster_endpoints(sites.state))
     )
-    monkeypatch.setattr(nodes, "PAGE_READY_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr(node_checks, "PAGE_READY_TIMEOUT_SECONDS", 0)
     assert verdict(record, CREATION_CHECK) == VERDICT_EXPECTED
     begin_anew(sites)
     return sites
@@ -135,8 +137,8 @@ def is_noticed(record, monkeypatch):
     def found(check, expected):
         with monkeypatch.context() as shorter:
             if expected == VERDICT_DIFFERENT:
-                shorter.setattr(nodes, "SERVING_LIMIT_SECONDS", 3)
-                shorter.setattr(moves, "HANDOVER_LIMIT_SECONDS", 2)
+                shorter.setattr(node_checks, "SERVING_LIMIT_SECONDS", 3)
+                shorter.setattr(failover_checks, "HANDOVER_LIMIT_SECONDS", 2)
             return verdict(record, check) == expected
 
     return found
@@ -239,7 +241,7 @@ def test_a_check_notices_what_a_request_does_to_nodes(
         for effect, expected in zip(effects, (VERDICT_EXPECTED, VERDICT_DIFFERENT), strict=True):
             begin_anew(seen)
             record.cluster.settings = settings
-            monkeypatch.setattr(moves, "EXTRA_TAG", f"proved={len(record.results)}")
+            monkeypatch.setattr(failover_checks, "EXTRA_TAG", f"proved={len(record.results)}")
             azures_address.azure.gate = lambda request, method=method, effect=effect: (
                 effect(seen) if request.method == method and MACHINE.search(request.path) else None
             )
@@ -289,7 +291,7 @@ def test_ctrl_c_deletes_everything(operator):
 def test_a_network_that_is_lost_leaves_the_command_that_deletes_everything(
     record, operator, monkeypatch, capsys
 ):
-    monkeypatch.setattr(cloud, "MAX_RETRIES", 0)
+    monkeypatch.setattr(client, "MAX_RETRIES", 0)
     azure, is_first = operator.azure, puts("virtualMachines")
     # But for the sign-in, which would try for half a minute.
     lost = Fault(lambda request: "/subscriptions/" in request.path, "cut", times=10**9)

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from deploy.azure.remedies import ERROR_HINTS
+from deploy.azure.error_hints import ERROR_HINTS
 from tests.azure.fake_azure.az import EXPIRED
 from tests.azure.fake_azure.azure import TENANT
 from tests.azure.fake_azure.model import Fault

@@ -11,7 +11,7 @@ import requests
 from azure.core.credentials import AzureNamedKeyCredential
 
 from deploy import CommandError
-from deploy.azure.web_site import BlobSite, create_container_client
+from deploy.azure.blob_site import BlobSite, create_container_client
 from deploy.release.publish import find_outdated_files
 
 ACCOUNT = "devstoreaccount1"

@@ -1,6 +1,6 @@
 """The size of the bundled agent."""
 
-from deploy.release.rules import build_agent
+from deploy.release.edit import build_agent
 
 
 def test_the_bundled_agent_stays_well_below_the_limit_of_released_agents():

@@ -10,9 +10,9 @@ import pytest
 from agent import __version__
 from agent.config.release import SERVICE_SETTING_NAMES
 from agent.util.reason import Reason, collect_reason_fields
-from deploy.orders import rollout
+from deploy.operations import rollout_progress
+from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
-from deploy.release.rules import serialize_release
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
 from tests.deploy import test_releases
 from tests.web import Page
@@ -220,7 +220,7 @@ def test_a_version_that_fails_ends_publish_with_1_and_is_tried_again_if_publishe
 
 
 def test_a_version_with_which_clients_get_nothing_ends_publish_with_1(company, monkeypatch):
-    monkeypatch.setattr(rollout, "MAX_OUTAGE_SECONDS", 2.0)
+    monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 2.0)
     looks, usual = [], company.cluster.behind_the_balancer
 
     def answers(asked):

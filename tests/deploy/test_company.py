@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from deploy.azure.state import get_state_dir
+from deploy.cli.join import render_join_script
 from deploy.cluster.settings import Settings
-from deploy.join import render_join_script
+from deploy.release.edit import build_first_release
 from deploy.release.publish import DirectorySite, publish_release
-from deploy.release.rules import build_first_release
 from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.state_dir import get_state_dir
 from tests.agent.loader import SOURCE
 from tests.agent.world import installed
 from tests.deploy.test_publish import listing

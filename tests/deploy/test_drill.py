@@ -12,21 +12,21 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import Settings
-from deploy.orders import drill, sampler
-from deploy.orders.drill import Drill, choose_drill_target
-from deploy.orders.drill_page import DrillMove, DrillReport, render_report_html
-from deploy.orders.order import ClusterSession
-from deploy.orders.sampler import (
+from deploy.operations import availability_sampler, drill
+from deploy.operations.apply_release import ClusterSession
+from deploy.operations.availability_sampler import (
     Sample,
     count_dual_active_responses,
     find_gaps,
     find_longest_outage,
     list_active_nodes,
 )
-from deploy.release.rules import build_first_release
+from deploy.operations.drill import Drill, choose_drill_target
+from deploy.operations.drill_report import DrillMove, DrillReport, render_report_html
+from deploy.release.edit import build_first_release
 from deploy.release.signing import format_allowed_signers
-from deploy.watch.status import NodeView
-from deploy.watch.view import ClusterView
+from deploy.status.cluster_view import ClusterView
+from deploy.status.node_view import NodeView
 from tests.deploy import test_releases
 from tests.deploy.test_operate import turns
 from tests.deploy.test_release import MINE, NODES
@@ -133,7 +133,7 @@ def served(cluster, monkeypatch):
     """A cluster whose load balancer gives the active node's probe, too."""
     cluster.node_urls.balancer.pages["/probe.html"] = Page()
     monkeypatch.setattr(drill, "SETTLE_SECONDS", 0.6)
-    monkeypatch.setattr(sampler, "SAMPLE_INTERVAL_SECONDS", 0.2)
+    monkeypatch.setattr(availability_sampler, "SAMPLE_INTERVAL_SECONDS", 0.2)
     return cluster
 
 

@@ -11,23 +11,23 @@ from pathlib import Path
 import pytest
 
 from agent.util.json_codec import to_json, values_by_key
-from deploy.azure.kept import ImmutableSettings, resolve_immutable_settings
-from deploy.azure.state import StateDir
+from deploy.azure.immutable_settings import ImmutableSettings, resolve_immutable_settings
 from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import FirewallRule, Node, Plan, Probe
 from deploy.cluster.ports import Port
 from deploy.cluster.settings import Settings
 from deploy.lab import state as lab_state
-from deploy.orders import drill_page
-from deploy.orders.order import build_json_result
-from deploy.orders.sampler import AvailabilityGap
-from deploy.prove.page import CheckResult
+from deploy.operations import drill_report
+from deploy.operations.apply_release import build_json_result
+from deploy.operations.availability_sampler import AvailabilityGap
+from deploy.prove.report import CheckResult
+from deploy.release.edit import build_first_release
 from deploy.release.publish import Publication, SignedRelease
-from deploy.release.rules import build_first_release
-from deploy.watch import history
-from deploy.watch.ask import ClusterEndpoints, FetchResult, load_cluster_endpoints
-from deploy.watch.status import NodeView, ReleaseStatus, VoteView, build_node_view
-from deploy.watch.view import ClusterView, DemoWrites, parse_demo_writes
+from deploy.state_dir import StateDir
+from deploy.status import history
+from deploy.status.cluster_view import ClusterView, DemoWrites, parse_demo_writes
+from deploy.status.fetch import ClusterEndpoints, FetchResult, load_cluster_endpoints
+from deploy.status.node_view import NodeView, ReleaseStatus, VoteView, build_node_view
 
 RECORDED = Path(__file__).parent / "recorded" / "0.8.0"
 
@@ -181,14 +181,14 @@ ROLE_CHANGE = history.RoleChange(
     uncertainty_seconds=0.25,
     codes={"why": {"code": "drained"}},
 )
-DRILL_REPORT = drill_page.DrillReport(
+DRILL_REPORT = drill_report.DrillReport(
     cluster="shop",
     started_at="2026-01-01T00:00:00Z",
     ended_at="2026-01-01T00:01:00Z",
     signed_by="alice",
     version="0.8.0",
     moves=[
-        drill_page.DrillMove(
+        drill_report.DrillMove(
             description="node1 switched off",
             active_node="node2",
             last_response_at="2026-01-01T00:00:10Z",

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from agent.util.reason import Reason, collect_reason_fields
-from deploy.verbs import history_command
+from deploy.root_command import history_command
 from tests.agent import loader
 from tests.deploy import test_operate
 from tests.web import Page
@@ -175,7 +175,7 @@ def test_without_the_plotting_library_one_sentence_says_how_to_install_it(
     cluster, tmp_path, monkeypatch
 ):
     serve(cluster, power_cut())
-    monkeypatch.delitem(sys.modules, "deploy.watch.picture", raising=False)
+    monkeypatch.delitem(sys.modules, "deploy.display.history_plot", raising=False)
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     result = cluster.run(history_command, "--picture", str(tmp_path / "past.svg"))
     assert re.fullmatch(r"matplotlib\S* is not installed: .*\[picture\].*", str(result.exception))

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from deploy.prove import inside
+from deploy.prove import node_probe
 
 RESERVED = {
     "a free disk": (0, None, False),
@@ -19,10 +19,10 @@ RESERVED = {
 @pytest.fixture
 def node(tmp_path, monkeypatch):
     """node1, whose files are all in one folder."""
-    monkeypatch.setattr(inside, "CONFIG_DIR", tmp_path)
-    monkeypatch.setattr(inside, "RUNTIME_DIR", tmp_path)
-    monkeypatch.setattr(inside, "STATUS_FILE", tmp_path / "status.json")
-    monkeypatch.setattr(inside, "STARTED_AT", 1005.0)
+    monkeypatch.setattr(node_probe, "CONFIG_DIR", tmp_path)
+    monkeypatch.setattr(node_probe, "RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(node_probe, "STATUS_FILE", tmp_path / "status.json")
+    monkeypatch.setattr(node_probe, "STARTED_AT", 1005.0)
     (tmp_path / "identity.json").write_text('{"name": "node1"}')
     return tmp_path
 
@@ -32,7 +32,7 @@ def test_a_node_writes_to_the_disk_only_while_another_one_has_it(node, case):
     key, greatest, is_anothers = RESERVED[case]
     if greatest:
         (node / "term").write_text(json.dumps([*greatest, "epoch"]))
-    assert inside.is_foreign_reservation(key) == is_anothers
+    assert node_probe.is_foreign_reservation(key) == is_anothers
 
 
 def test_a_run_is_as_late_as_its_first_look(node):
@@ -41,5 +41,5 @@ def test_a_run_is_as_late_as_its_first_look(node):
     for began in (1007.0, 1020.4, 1022.0, 1040.3):  # the first run began with the boot
         state = {"began_seconds": began - 1000, "wall_offset_seconds": 1000.0}
         (node / "state.json").write_text(json.dumps(state))
-        inside.record_run_delay(counts)
+        node_probe.record_run_delay(counts)
     assert counts == {"late_seconds": {"1020": 0.4, "1040": 0.3}}

@@ -6,14 +6,14 @@ import pytest
 from click.testing import CliRunner
 
 from deploy.cluster.settings import Settings
-from deploy.release.rules import (
+from deploy.release.edit import (
     build_first_release,
     rotate_cluster_key,
     serialize_release,
     set_webhook,
 )
 from deploy.release.signing import decrypt_text, format_allowed_signers
-from deploy.verbs import plan_command
+from deploy.root_command import plan_command
 from tests.agent import loader
 from tests.deploy.test_release import MINE, NODES
 

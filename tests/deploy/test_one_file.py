@@ -10,10 +10,10 @@ import pytest
 
 from agent import __version__
 from agent.update.embedded_files import EMBEDDED_FILES
-from deploy.checkout import CHECKOUT_DIR
 from deploy.cluster.plan import Probe
-from deploy.release.one_file import DISK_ENTRY_MODULE, bundle_modules
-from deploy.release.rules import build_agent
+from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
+from deploy.release.edit import build_agent
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.test_floors import list_defined_names
 from tests.package import run_command
 
@@ -91,8 +91,8 @@ PROBED_IN = (
     "agent/templates/apache.conf",  # and Apache refuses it by itself
     "agent/templates/index.html",
     "agent/features/apache_check.py",
-    "deploy/watch/view.py",
-    "deploy/orders/sampler.py",
+    "deploy/status/cluster_view.py",
+    "deploy/operations/availability_sampler.py",
 )
 
 

@@ -11,21 +11,21 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from deploy.checkout import DEFAULT_NODES_FILE
+from deploy.cli.roles import describe_nodes_in_backoff, is_expected_node_active
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import Settings
-from deploy.orders.verbs import describe_nodes_in_backoff, is_expected_node_active
-from deploy.release.rules import build_first_release
-from deploy.verbs import status_command, watch_command
-from deploy.watch import ask
-from deploy.watch.ask import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
-from deploy.watch.view import (
+from deploy.release.edit import build_first_release
+from deploy.root_command import status_command, watch_command
+from deploy.status import fetch
+from deploy.status.cluster_view import (
     ClusterView,
     DemoWrites,
     describe_view_changes,
     fetch_cluster_view,
     poll_cluster_views,
 )
+from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
+from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.agent.clock import LONG
 from tests.web import NOT_FOUND, SILENT, Page, Site, make_status_page, open_web_servers
 
@@ -91,7 +91,7 @@ def open_sites(state, monkeypatch):
     with open_web_servers() as web:
         balancer = web.site("127.0.0.1")
         nodes = {name: web.site(f"127.0.0.{number}") for number, name in enumerate(NODES, 11)}
-        monkeypatch.setattr(ask, "HTTP_PORT", web.port)
+        monkeypatch.setattr(fetch, "HTTP_PORT", web.port)
         monkeypatch.setitem(
             fetch_url.__kwdefaults__, "timeout_seconds", LONG
         )  # a busy one answers late

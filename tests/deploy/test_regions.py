@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
-from deploy.orders import sampler
-from deploy.orders.sampler import BALANCER_TARGET, AvailabilitySampler
-from deploy.watch.ask import load_cluster_endpoints
+from deploy.operations import availability_sampler
+from deploy.operations.availability_sampler import BALANCER_TARGET, AvailabilitySampler
+from deploy.status.fetch import load_cluster_endpoints
 from tests.deploy import test_operate
 
 cluster = test_operate.cluster
@@ -53,7 +53,9 @@ def test_status_says_where_the_name_leads(named, addresses, verdict, words):
 
 def test_a_drill_asks_for_the_name_as_its_clients_do(named, monkeypatch):
     sites, addresses = named
-    monkeypatch.setattr(sampler, "REQUEST_TIMEOUT_SECONDS", 10)  # a busy machine answers late
+    monkeypatch.setattr(
+        availability_sampler, "REQUEST_TIMEOUT_SECONDS", 10
+    )  # a busy machine answers late
     watched = load_cluster_endpoints(sites.state)
     assert watched.frontend_delay_seconds == 20
     for known, is_served in ((["127.0.0.11"], True), (["127.0.0.12"], False)):

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.watch.without_codes import infer_reason_codes
+from deploy.status.compat_0_6 import infer_reason_codes
 from tests.deploy import test_operate
 from tests.deploy.test_operate import NODES, VERDICTS
 

@@ -6,13 +6,13 @@ import pytest
 
 from deploy import CommandError
 from deploy.__main__ import MAX_LINE_CHARS, truncate_line
-from deploy.cluster.application import read_setup_files
+from deploy.cloud_init import render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import Settings, read_cluster_toml
-from deploy.files import write_atomically
+from deploy.cluster.setup_files import read_setup_files
 from deploy.release.signing import read_public_key, sign_data
-from deploy.userdata import render_user_data
+from deploy.util.files import write_atomically
 from tests.conftest import CHECKOUT
 from tests.keys import make_ssh_key
 

@@ -10,15 +10,16 @@ import pytest
 from click.testing import CliRunner
 
 from deploy import CommandError
-from deploy.azure.state import get_state_dir
-from deploy.orders import order, target
-from deploy.orders.target import (
+from deploy.cli import cluster_selection
+from deploy.cli.cluster_selection import (
     resolve_cluster,
     select_cluster_for_change,
     select_cluster_for_publish,
     select_cluster_for_read,
 )
-from deploy.verbs import root_command
+from deploy.operations import apply_release as order
+from deploy.root_command import root_command
+from deploy.state_dir import get_state_dir
 from tests.keys import make_ssh_key
 
 REFUSED = "refused"
@@ -66,7 +67,7 @@ class Terminal(io.StringIO):
 def place(tmp_path, monkeypatch):
     """Makes what a row has, with the current folder in it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr(target, "LAB_STATE", tmp_path / "run/lab")
+    monkeypatch.setattr(cluster_selection, "LAB_STATE", tmp_path / "run/lab")
     monkeypatch.chdir(tmp_path)
 
     def make(row):
@@ -115,7 +116,7 @@ def test_an_application_that_only_the_lab_has_is_led_there(place):
 @pytest.mark.parametrize("verb", ["status", "publish"])
 def test_a_mistyped_name_gets_the_names_of_the_clusters_there_are(place, monkeypatch, verb):
     place(Row((SHOP,), "up"))
-    monkeypatch.setitem(sys.modules, "deploy.azure.verbs", None)  # it needs no Azure packages
+    monkeypatch.setitem(sys.modules, "deploy.operations.azure", None)  # it needs no Azure packages
     ran = CliRunner().invoke(root_command, [verb, "--cluster", "shpo"])
     said = "no cluster 'shpo': use --cluster lab or --cluster shop, or copy its state folder"
     assert said in str(ran.exception)

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from deploy.release.one_file import bundle_modules
+from deploy.release.bundle import bundle_modules
 from tests.deploy.test_floors import list_defined_names
 
 CHECKOUT = Path(__file__).parents[2]

@@ -12,7 +12,7 @@ import click
 import pytest
 
 from deploy.cluster.settings import Settings
-from deploy.verbs import root_command
+from deploy.root_command import root_command
 from tests.agent import loader
 
 CHECKOUT = Path(__file__).parents[2]

@@ -11,11 +11,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from deploy.files import write_atomically
-from deploy.lab import LOAD_BALANCER_IP, OPERATOR_IP, WEB_SITE_IP, cloud, disk, events, node, rootfs
-from deploy.lab.commands import ensure_network, tear_down_lab
+from deploy.cli.lab import ensure_network, tear_down_lab
+from deploy.lab import (
+    LOAD_BALANCER_IP,
+    OPERATOR_IP,
+    WEB_SITE_IP,
+    cloud_services,
+    disk,
+    events,
+    node,
+    rootfs,
+)
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
+from deploy.util.files import write_atomically
 from tests.azure.fake_azure.azure import FakeAzure
 
 MIRROR_SECONDS = 0.1
@@ -118,7 +127,7 @@ class BootingAzure(FakeAzure):
             for account in [*self.accounts.values()]:
                 for name, data in [*account.containers.get("$web", {}).items()]:
                     if self.serves_uploads and served.get(name) != data:
-                        write_atomically(cloud.LAB_SITE_DIR / name, data)
+                        write_atomically(cloud_services.LAB_SITE_DIR / name, data)
                         served[name] = data
 
 
@@ -134,8 +143,8 @@ def booting_azure(url):
         save_lab(lab)
         ensure_network(lab)
         disk.ensure_shared_disk(lab)
-        cloud.LAB_SITE_DIR.mkdir(exist_ok=True)
-        cloud.start_services(lab.checkout, plan, lower)
+        cloud_services.LAB_SITE_DIR.mkdir(exist_ok=True)
+        cloud_services.start_services(lab.checkout, plan, lower)
         save_endpoints(lab)
         mirror.start()
         yield azure

@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from datetime import datetime, timezone
 
 from deploy.lab import rootfs
-from deploy.lab.kinds import kernel
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
+from deploy.lab.variants import vm_image
 
 CHANGES_SECONDS = (60, 120)
 """From now: summer time begins, and ends. The clocks of a lab's nodes are this machine's."""
@@ -128,7 +128,7 @@ def give_disk(cluster, name):
     unmount_and_remove(folder / "work")
     (folder / "content").mkdir()
     (folder / "upper").rename(folder / "content" / "upper")
-    kernel.create_ext4_image(folder / "content", image, "2G")
+    vm_image.create_ext4_image(folder / "content", image, "2G")
     unmount_and_remove(folder / "content")
     disk.mkdir()
     run_checked(["mount", "-o", "loop", str(image), str(disk)])

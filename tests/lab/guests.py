@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from deploy.lab import disk, rootfs
-from deploy.lab.kinds import kernel, machine
+from deploy.lab.variants import qemu, vm_image
 from tests.target import serve_disk
 
 SUITE = "bookworm"
@@ -57,9 +57,9 @@ class Guest:
     def __init__(self, folder, name, port, accelerator):
         self.name, self.folder, self.count, self.said = name, folder / name, 0, b""
         self.folder.mkdir()
-        boot = kernel.get_cache_path(SUITE)
+        boot = vm_image.get_cache_path(SUITE)
         self.command = [
-            *("nice", "-n", "15", machine.QEMU_BINARY, "-nodefaults", "-no-user-config"),
+            *("nice", "-n", "15", qemu.QEMU_BINARY, "-nodefaults", "-no-user-config"),
             *("-machine", f"pc,accel={accelerator}", "-cpu", "max", "-m", "320"),
             *("-display", "none", "-no-reboot", "-kernel", str(boot / "vmlinuz")),
             *("-initrd", str(folder / "initramfs")),
@@ -144,7 +144,7 @@ class Guest:
 
 def missing():
     """What this machine lacks for guests, "" if nothing."""
-    found = shutil.which(machine.QEMU_BINARY) and [*Path("/usr/lib").glob("*/qemu/block-iscsi.so")]
+    found = shutil.which(qemu.QEMU_BINARY) and [*Path("/usr/lib").glob("*/qemu/block-iscsi.so")]
     return "" if found and os.geteuid() == 0 else "needs root, qemu-system-x86 and qemu-block-extra"
 
 
@@ -152,15 +152,15 @@ def missing():
 def guests(folder, names):
     """Booted guests that share an empty disk."""
     rootfs.ensure_built(SUITE)
-    kernel.ensure_built(SUITE)
-    boot = kernel.get_cache_path(SUITE)
-    own = kernel.build_cpio_archive({"init": (kernel.EXECUTABLE_MODE, INIT.encode())})
+    vm_image.ensure_built(SUITE)
+    boot = vm_image.get_cache_path(SUITE)
+    own = vm_image.build_cpio_archive({"init": (vm_image.EXECUTABLE_MODE, INIT.encode())})
     (folder / "initramfs").write_bytes((boot / "initramfs").read_bytes() + own)
     with ExitStack() as at_the_end:
         port = at_the_end.enter_context(serve_disk(folder, 1 << 28))
         found = []
         for name in names:
-            found.append(Guest(folder, name, port, machine.detect_accelerator(boot)))
+            found.append(Guest(folder, name, port, qemu.detect_accelerator(boot)))
             at_the_end.callback(found[-1].crashes)
         for guest in found:
             guest.ready()

@@ -14,7 +14,7 @@ import time
 from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
-from deploy.release.rules import drain_node, undrain_node
+from deploy.release.edit import drain_node, undrain_node
 from tests.lab.cluster import BootedLab, busy_cores, lab, publish_changed
 from tests.lab.writes import overlaps
 

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
-from deploy.lab.cloud import LAB_SITE_DIR
+from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
 from tests.lab.cluster import CHECKOUT, verb

@@ -14,16 +14,16 @@ import pytest
 
 pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extra `azure`")
 
-from deploy.azure.cli import create_plain_console
-from deploy.azure.cloud import AzureTarget
-from deploy.checkout import CHECKOUT_DIR
+from deploy.azure.client import AzureTarget
+from deploy.cli.azure import create_plain_console
 from deploy.cluster.settings import load_settings
-from deploy.lab import cloud, container, network, rootfs
+from deploy.lab import cloud_services, container, network, rootfs
 from deploy.prove.checks import CREATION_CHECK, DELETION_CHECK
-from deploy.prove.moves import wait_until_served
-from deploy.prove.page import VERDICT_DIFFERENT, VERDICT_EXPECTED
+from deploy.prove.failover_checks import wait_until_served
+from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED
 from deploy.prove.run import CheckRunner
-from deploy.prove.throwaway import plan_temporary_cluster
+from deploy.prove.temporary_cluster import plan_temporary_cluster
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.azure.fake_azure.azure import SUBSCRIPTION
 from tests.azure.fake_azure.operator import Operator
 from tests.azure.test_prove import find_row, verdict
@@ -87,20 +87,20 @@ def test_all_is_as_expected_of_a_cloud_that_does_it(booting):
 def balancer_with(azure, change):
     """Another load balancer, until the block ends."""
     usual, plan, lower = (
-        cloud.render_haproxy_config,
+        cloud_services.render_haproxy_config,
         azure.lab.plan,
         rootfs.get_cache_path(azure.lab.suite),
     )
     box = container.Container("load-balancer", network.FABRIC_NAMESPACE)
     container.stop_container(box)
-    with patch.object(cloud, "render_haproxy_config", lambda plan: change(usual(plan))):
-        cloud.start_services(CHECKOUT_DIR, plan, lower)
+    with patch.object(cloud_services, "render_haproxy_config", lambda plan: change(usual(plan))):
+        cloud_services.start_services(CHECKOUT_DIR, plan, lower)
     try:
         time.sleep(6)  # it asks all nodes once
         yield
     finally:
         container.stop_container(box)
-        cloud.start_services(CHECKOUT_DIR, plan, lower)
+        cloud_services.start_services(CHECKOUT_DIR, plan, lower)
         time.sleep(6)
 
 

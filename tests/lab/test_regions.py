@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from deploy.lab import LAB_STATE_DIR
-from deploy.verbs import status_command
-from deploy.watch.ask import fetch_url
+from deploy.root_command import status_command
+from deploy.status.fetch import fetch_url
 from tests.lab.cluster import CHECKOUT, lab, verb
 from tests.lab.distance import move_apart
 from tests.lab.test_lab_verbs import nothing

@@ -16,8 +16,8 @@ from itertools import pairwise
 import pytest
 import requests
 
-from deploy.checkout import CHECKOUT_DIR
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.lab.cluster import BootedLab, again_and_again, verb
 from tests.lab.test_lab_verbs import without_a_lab
 

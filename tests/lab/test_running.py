@@ -9,8 +9,8 @@ from itertools import pairwise
 import pytest
 import requests
 
-from deploy.azure.state import get_state_dir
 from deploy.lab import BOOTSTRAP_URL, LAB_STATE_DIR
+from deploy.state_dir import get_state_dir
 from tests.keys import make_ssh_key
 from tests.lab.cluster import CHECKOUT, lab, verb
 from tests.lab.prepare import DATABASE, PACEMAKER

@@ -8,9 +8,9 @@ import time
 import pytest
 
 from deploy import CommandError
+from deploy.cli.lab import resolve_lab_config
 from deploy.lab import state
-from deploy.lab.commands import resolve_lab_config
-from deploy.lab.kinds import kernel, machine
+from deploy.lab.variants import qemu, vm_image
 from tests.conftest import NO_LAB
 from tests.lab.cluster import lab
 from tests.lab.pauses import NEVER, paused
@@ -35,7 +35,7 @@ def test_a_missing_emulator_is_named_with_its_package(monkeypatch):
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": "debian"})
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(CommandError, match=r"qemu-system-x86_64.* not found: `apt-get install .*"):
-        machine.require_vm_support()
+        qemu.require_vm_support()
 
 
 def test_a_module_is_loaded_after_those_that_it_needs(tmp_path):
@@ -48,7 +48,7 @@ def test_a_module_is_loaded_after_those_that_it_needs(tmp_path):
     modules = {file.name.split(".ko")[0].replace("-", "_"): file for file in tmp_path.iterdir()}
     needed = {}
     for name in ("ext4", "overlay"):
-        kernel.add_module(name, modules, needed)
+        vm_image.add_module(name, modules, needed)
     assert list(needed) == ["crc_core", "jbd2", "mbcache", "ext4"]
     assert all(content.startswith(b"\x7fELF") for content in needed.values())
 

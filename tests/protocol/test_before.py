@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.checkout import CHECKOUT_DIR
-from deploy.release.rules import serialize_release
+from deploy.release.edit import serialize_release
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.protocol.before import (
     FIRST,
     LAST,

@@ -22,7 +22,7 @@ def copied(folder, found, replaced):
     for name in ("agent", "systemd", "tests/protocol", "tests/support"):
         shutil.copytree(CHECKOUT / name, folder / name)
     (folder / "deploy/release").mkdir(parents=True)
-    shutil.copy(CHECKOUT / "deploy/release/one_file.py", folder / "deploy/release")
+    shutil.copy(CHECKOUT / "deploy/release/bundle.py", folder / "deploy/release")
     sources = {path: path.read_text() for path in (folder / "agent").glob("**/*.py")}
     assert any(found in source for source in sources.values())
     for path, source in sources.items():

@@ -7,7 +7,7 @@ import functools
 import json
 from types import SimpleNamespace
 
-from deploy.release.rules import serialize_release
+from deploy.release.edit import serialize_release
 from tests.protocol.before import fields_of, get
 
 

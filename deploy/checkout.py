@@ -1,6 +1,0 @@
-"""The checkout, and the nodes that its lab has."""
-
-from pathlib import Path
-
-CHECKOUT_DIR = Path(__file__).resolve().parent.parent
-DEFAULT_NODES_FILE = CHECKOUT_DIR / "nodes_info.json"

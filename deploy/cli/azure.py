@@ -1,0 +1,139 @@
+"""`python -m deploy azure ...`: options in, one of the verbs out."""
+
+import gc
+import importlib
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Console
+
+from deploy import CommandError
+from deploy.azure.az_cli import get_default_subscription
+from deploy.cli.options import CommandT, all_setting_options, parse_path
+from deploy.cluster.settings import Settings, load_settings
+from deploy.state_dir import get_state_dir
+from deploy.util.environment import format_install_hint
+
+
+def azure_target_options(command: CommandT) -> CommandT:
+    """Give a verb the options that say which Azure, and whose subscription."""
+    for option in (
+        click.option("--authority", help="Sign-in endpoint of another cloud, as https://HOST."),
+        click.option("--arm-endpoint", help="Resource manager of another cloud, as https://HOST."),
+        click.option(
+            "--subscription",
+            envvar="AZURE_SUBSCRIPTION_ID",
+            help="Id of the subscription.  [AZURE_SUBSCRIPTION_ID, the cluster's, that of `az`]",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+@click.group("azure")
+def azure_command() -> None:
+    """Create, compare and remove the cluster on Azure."""
+
+
+@azure_command.command("up")
+@all_setting_options
+@azure_target_options
+@click.option("--adopt", is_flag=True, help="Take an empty resource group that is already there.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -> None:
+    """Create the cluster, or apply changed settings."""
+    place, settings = resolve_target_and_settings(config, options)
+    import_azure_operations().deploy_cluster(
+        place, settings, create_plain_console(), adopt=adopt, yes=yes
+    )
+
+
+@azure_command.command("plan")
+@all_setting_options
+@azure_target_options
+@click.option("--adopt", is_flag=True, help="As for `azure up`.")
+def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
+    """Print what `azure up` would do; exits 0 for nothing, else 3."""
+    place, settings = resolve_target_and_settings(config, options)
+    if import_azure_operations().preview_changes(
+        place, settings, create_plain_console(), adopt=adopt
+    ):
+        click.get_current_context().exit(3)  # 2 is an error
+
+
+@azure_command.command("template")
+@all_setting_options
+@azure_target_options
+def template_command(config: Path | None, **options: Any) -> None:
+    """Print the cluster as an ARM template, for a pipeline."""
+    template, key_file = import_azure_operations().generate_template(
+        *resolve_target_and_settings(config, options)
+    )
+    click.echo(json.dumps(template, indent=2))
+    click.echo(f"template: its parameter clusterKey is the text of {key_file}.", err=True)
+
+
+@azure_command.command("down")
+@click.option("--config", type=parse_path, help="File of settings, for the name.")
+@click.option("--name", help="Name of the cluster and of its resource group.")
+@azure_target_options
+@click.option("--disk", is_flag=True, help="Also delete the disk with your service's data.")
+@click.option("--yes", is_flag=True, help="Do not ask for the name.")
+def down_command(
+    config: Path | None, *, name: str | None, disk: bool, yes: bool, **options: Any
+) -> None:
+    """Delete the cluster, if nothing else is in its resource group."""
+    place, settings = resolve_target_and_settings(config, {"name": name, **options})
+    import_azure_operations().delete_cluster(
+        place, settings.name, create_plain_console(), disk=disk, yes=yes
+    )
+
+
+def create_plain_console() -> Console:
+    """Azure's words as they are: no markup in them, and lines that a terminal wraps."""
+    return Console(markup=False, highlight=False, soft_wrap=True)
+
+
+def import_azure_operations() -> Any:
+    """The module that needs Azure's packages, loaded only by the verbs that do.
+
+    The SDK's thousands of classes live as long as the process does: keeping the garbage collector
+    off them saves half of the 2 s that loading and leaving them behind would take.
+    """
+    gc.disable()
+    try:
+        return importlib.import_module("deploy.operations.azure")
+    except ModuleNotFoundError as error:
+        raise CommandError(
+            f"{error.name} is not installed: {format_install_hint('azure')}."
+        ) from error
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def resolve_target_and_settings(
+    config: Path | None, options: dict[str, Any]
+) -> tuple[Any, Settings]:
+    """Which Azure, and the settings.
+
+    A cluster that is there has its subscription in `endpoints.json`. That of `az` may have changed
+    since, and would get a second cluster with the same key.
+    """
+    import_azure_operations()  # missing packages are told first
+    subscription = options.pop("subscription")
+    endpoint, authority = options.pop("arm_endpoint"), options.pop("authority")
+    for option, url in (("--arm-endpoint", endpoint), ("--authority", authority)):
+        if url and not url.startswith("https://"):
+            raise CommandError(f"{option} {url}: use an address that begins with https://.")
+    settings = load_settings(config, options)
+    if not subscription:
+        cluster = get_state_dir(settings.name).read_endpoints_or_empty()
+        subscription = cluster.get("subscription") or get_default_subscription()
+    from deploy.azure.client import AzureTarget  # noqa: PLC0415 - needs Azure's packages
+
+    return AzureTarget(
+        subscription, endpoint or AzureTarget.arm_endpoint, authority or None
+    ), settings

@@ -1,0 +1,33 @@
+"""`python -m deploy azure prove`: options in, a page out."""
+
+import time
+from pathlib import Path
+from typing import Any
+
+import click
+
+from deploy.cli.azure import azure_target_options, create_plain_console, resolve_target_and_settings
+from deploy.cli.options import parse_path, setting_options
+
+
+@click.command("prove")
+@click.option("--config", type=parse_path, help="For region, size, image, tags and ssh_from.")
+@setting_options("region", "size")
+@azure_target_options
+@click.option(
+    "--page", "file", type=parse_path, help="Where the page goes.  [prove-TIME.html, here]"
+)
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def prove_command(config: Path | None, file: Path | None, *, yes: bool, **options: Any) -> None:
+    """Check with a test cluster that Azure does what is expected.
+
+    It is deleted at the end. The page may be published.
+
+    Exit code 0: all is as expected; 1: not so; 2: error.
+    """
+    place, settings = resolve_target_and_settings(config, options)
+    from deploy.prove.run import run_acceptance_test  # noqa: PLC0415 - needs Azure's packages
+
+    file = file or Path(f"prove-{time.strftime('%Y-%m-%dT%H%MZ', time.gmtime())}.html")
+    if not run_acceptance_test(place, settings, create_plain_console(), file, yes=yes):
+        click.get_current_context().exit(1)

@@ -1,0 +1,1 @@
+"""Helpers for files, the checkout and the installed command."""
