@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.agent.world import open_world
+from tests.agent.support.world import open_world
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ Every field is set by keyword, to a value that differs from its default and, as 
 allows, from the other fields of its record.
 """
 
-from tests.agent import loader
+from tests.agent.support import loader
 
 WALL_SECONDS = 1_790_000_000.25
 MONOTONIC_SECONDS = 5000.0

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent import loader
-from tests.agent.units import write_program
-from tests.web import Page
+from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
+from tests.support.http_server import Page
 
 
 @pytest.fixture

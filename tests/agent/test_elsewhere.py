@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent import loader
-from tests.agent.world import INSTANCE
-from tests.web import NOT_FOUND, SILENT
+from tests.agent.support import loader
+from tests.agent.support.world import INSTANCE
+from tests.support.http_server import NOT_FOUND, SILENT
 
 MACHINE = "4c4c4544-0038-4a10-8056-b4c04f4d4d32"
 

@@ -18,7 +18,7 @@ import urllib3
 
 from deploy.release import edit
 from tests.agent import format_examples as examples
-from tests.agent import loader
+from tests.agent.support import loader
 
 RECORDED = Path(__file__).parent / "recorded/0.8.0"
 CHECKOUT = Path(__file__).parents[2]

@@ -5,9 +5,9 @@ from datetime import datetime
 
 import pytest
 
-from tests.agent import loader
-from tests.agent.units import write_program
-from tests.web import SILENT
+from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
+from tests.support.http_server import SILENT
 
 SERVES = "node1 has a majority's votes"
 

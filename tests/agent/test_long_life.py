@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent import loader
-from tests.agent.world import PERIOD
+from tests.agent.support import loader
+from tests.agent.support.world import PERIOD
 
 WATCHED = {"WATCHDOG_USEC": "1"}  # an older unit has no watchdog: the agent ends after one run
 

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.agent import loader
+from tests.agent.support import loader
 
 TIMER, JOB = "invoices.timer", "invoices.service"
 HOUR = 3600

@@ -11,10 +11,10 @@ from deploy.display.status import render_status
 from deploy.status.cluster_view import ClusterView
 from deploy.status.fetch import FetchResult
 from deploy.status.node_view import build_node_view
-from tests.agent import loader
+from tests.agent.support import loader
 from tests.agent.test_metrics import shown
 from tests.agent.test_notify import has_a_hook, messages, runs
-from tests.web import NOT_FOUND
+from tests.support.http_server import NOT_FOUND
 
 DAY = 86_400
 

@@ -6,9 +6,9 @@ import re
 import pytest
 
 from deploy.status.hints import format_hint
-from tests.agent import loader
-from tests.agent.loader import Reason, get_reason_code
-from tests.agent.units import write_program
+from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.loader import Reason, get_reason_code
 
 FAILED = Reason("service_failed", "its service failed: a.service", unit="a.service", disk="")
 

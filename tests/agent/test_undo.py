@@ -5,9 +5,9 @@ import shutil
 import subprocess
 
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.agent import loader
-from tests.agent.units import write_program
-from tests.agent.world import wait_until
+from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.world import wait_until
 
 UNDO = (CHECKOUT_DIR / "agent/scripts/undo.sh").read_text(encoding="utf-8")
 BLOCKS = """

@@ -33,7 +33,7 @@ from tests.azure.operators import mutations
 from tests.azure.test_faults import Nth, deletes, puts
 from tests.deploy.test_operate import NODES
 from tests.deploy.test_operate import cluster as sites  # noqa: F401 - a fixture
-from tests.web import Page
+from tests.support.http_server import Page
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
 from tests.deploy import test_releases
-from tests.web import Page
+from tests.support.http_server import Page
 
 cluster = test_releases.cluster
 PASSWORD = "correct horse battery staple"  # noqa: S105 - of nobody

@@ -20,11 +20,11 @@ from deploy.release.edit import build_first_release
 from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import get_state_dir
-from tests.agent.loader import SOURCE
-from tests.agent.world import installed
+from tests.agent.support.loader import SOURCE
+from tests.agent.support.world import installed
 from tests.deploy.test_publish import listing
-from tests.keys import make_ssh_key
-from tests.web import Page, open_web_servers
+from tests.support.http_server import Page, open_web_servers
+from tests.support.ssh_keys import make_ssh_key
 
 COMPANYS = {
     "etc/apache2/sites-enabled/shop.conf": "<VirtualHost *:8080>",

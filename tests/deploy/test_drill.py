@@ -30,7 +30,7 @@ from deploy.status.node_view import NodeView
 from tests.deploy import test_releases
 from tests.deploy.test_operate import turns
 from tests.deploy.test_release import MINE, NODES
-from tests.web import NOT_FOUND, Page
+from tests.support.http_server import NOT_FOUND, Page
 
 cluster = test_releases.cluster
 

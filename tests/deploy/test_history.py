@@ -9,9 +9,9 @@ import pytest
 
 from agent.util.reason import Reason, collect_reason_fields
 from deploy.root_command import history_command
-from tests.agent import loader
+from tests.agent.support import loader
 from tests.deploy import test_operate
-from tests.web import Page
+from tests.support.http_server import Page
 
 NOW = 0.0
 cluster = test_operate.cluster

@@ -14,7 +14,7 @@ from deploy.release.edit import (
 )
 from deploy.release.signing import decrypt_text, format_allowed_signers
 from deploy.root_command import plan_command
-from tests.agent import loader
+from tests.agent.support import loader
 from tests.deploy.test_release import MINE, NODES
 
 HOOK = "https://hooks.example.com/" + "long" * 300

@@ -26,8 +26,15 @@ from deploy.status.cluster_view import (
 )
 from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
 from deploy.util.checkout import DEFAULT_NODES_FILE
-from tests.agent.clock import LONG
-from tests.web import NOT_FOUND, SILENT, Page, Site, make_status_page, open_web_servers
+from tests.agent.support.fake_clock import LONG
+from tests.support.http_server import (
+    NOT_FOUND,
+    SILENT,
+    Page,
+    Site,
+    make_status_page,
+    open_web_servers,
+)
 
 NODES = ("node1", "node2", "node3")
 

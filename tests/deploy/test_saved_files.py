@@ -14,7 +14,7 @@ from deploy.cluster.setup_files import read_setup_files
 from deploy.release.signing import read_public_key, sign_data
 from deploy.util.files import write_atomically
 from tests.conftest import CHECKOUT
-from tests.keys import make_ssh_key
+from tests.support.ssh_keys import make_ssh_key
 
 NODES = (CHECKOUT / "nodes_info.json").read_text()
 SAVED = {

@@ -20,7 +20,7 @@ from deploy.cli.cluster_selection import (
 from deploy.operations import apply_release as order
 from deploy.root_command import root_command
 from deploy.state_dir import get_state_dir
-from tests.keys import make_ssh_key
+from tests.support.ssh_keys import make_ssh_key
 
 REFUSED = "refused"
 SHOP, MAIL = "shop", "mail"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from deploy.release.bundle import bundle_modules
-from tests.deploy.test_floors import list_defined_names
+from tests.deploy.test_import_layers import list_defined_names
 
 CHECKOUT = Path(__file__).parents[2]
 PAGE = CHECKOUT / "docs/architecture.md"

@@ -13,7 +13,7 @@ import pytest
 
 from deploy.cluster.settings import Settings
 from deploy.root_command import root_command
-from tests.agent import loader
+from tests.agent.support import loader
 
 CHECKOUT = Path(__file__).parents[2]
 FOLDERS = ("agent", "deploy", "systemd", "tests", "docs")

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from deploy.lab import disk, rootfs
 from deploy.lab.variants import qemu, vm_image
-from tests.target import serve_disk
+from tests.support.scsi_target import serve_disk
 
 SUITE = "bookworm"
 LUN = 3

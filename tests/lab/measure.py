@@ -22,8 +22,8 @@ from tempfile import TemporaryDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.lab.cluster import BootedLab, busy_cores, lab
 from tests.lab.sampler import LOAD_BALANCER, longest_gap_seconds, moments_with_two
+from tests.lab.support.cluster import BootedLab, busy_cores, lab
 from tests.lab.writes import overlaps
 
 DRILL_SECONDS = 180

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.lab.cluster import CHECKOUT, VERB_SECONDS
+from tests.lab.support.cluster import CHECKOUT, VERB_SECONDS
 from tests.lab.test_lab_verbs import without_a_lab
 
 LAB = f"{sys.executable} -m deploy lab"

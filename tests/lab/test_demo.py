@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from deploy.lab import process
-from tests.lab.roles import make_slow, settle
+from tests.lab.experiments.roles import make_slow, settle
 from tests.lab.test_faults import writers
 from tests.lab.writes import overlaps
 

@@ -13,9 +13,9 @@ import pytest
 
 from deploy.lab import demo
 from tests.conftest import select_cases_for_run
-from tests.lab.cluster import lab, verb
 from tests.lab.days import deploy_web_site, frozen_disk, give_disk, reload_systemd, upgrade
-from tests.lab.roles import make_slow, settle
+from tests.lab.experiments.roles import make_slow, settle
+from tests.lab.support.cluster import lab, verb
 from tests.lab.test_lab import same
 from tests.lab.writes import overlaps, tenures
 

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from tests.conftest import NO_LAB
-from tests.package import CHECKOUT, install_package, make_decoy_files, run_command
+from tests.support.packaging import CHECKOUT, install_package, make_decoy_files, run_command
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
-from tests.lab.cluster import CHECKOUT, verb
+from tests.lab.support.cluster import CHECKOUT, verb
 from tests.lab.test_lab import labs
 
 pytestmark = pytest.mark.lab

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 from deploy.lab import LAB_STATE_DIR
 from deploy.root_command import status_command
 from deploy.status.fetch import fetch_url
-from tests.lab.cluster import CHECKOUT, lab, verb
 from tests.lab.distance import move_apart
+from tests.lab.support.cluster import CHECKOUT, lab, verb
 from tests.lab.test_lab_verbs import nothing
 from tests.lab.test_running import ADDRESSES, BILLING, join, on
 

@@ -18,7 +18,7 @@ import requests
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.lab.cluster import BootedLab, again_and_again, verb
+from tests.lab.support.cluster import BootedLab, again_and_again, verb
 from tests.lab.test_lab_verbs import without_a_lab
 
 BILLING = CHECKOUT_DIR / "docs/applications/billing"

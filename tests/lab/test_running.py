@@ -11,11 +11,11 @@ import requests
 
 from deploy.lab import BOOTSTRAP_URL, LAB_STATE_DIR
 from deploy.state_dir import get_state_dir
-from tests.keys import make_ssh_key
-from tests.lab.cluster import CHECKOUT, lab, verb
 from tests.lab.prepare import DATABASE, PACEMAKER
 from tests.lab.sampler import Sampler, longest_gap_seconds, moments_with_two
+from tests.lab.support.cluster import CHECKOUT, lab, verb
 from tests.lab.test_lab_verbs import nothing
+from tests.support.ssh_keys import make_ssh_key
 
 ADDRESSES = {"node1": "198.51.100.4", "node2": "198.51.100.5", "node3": "198.51.100.6"}
 BILLING = CHECKOUT / "docs/applications/billing"

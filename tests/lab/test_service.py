@@ -9,8 +9,8 @@ import pytest
 
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
-from tests.lab import fates
-from tests.lab.cluster import CHECKOUT, build_of, lab, systems, verb
+from tests.lab.experiments import fates
+from tests.lab.support.cluster import CHECKOUT, build_of, lab, systems, verb
 from tests.lab.test_lab_verbs import without_a_lab
 from tests.lab.test_upgrade import (
     AGENT,
@@ -109,7 +109,7 @@ PACKAGES = {
 @without_a_lab
 @pytest.mark.parametrize("suite", systems())
 def test_the_agent_says_of_each_unit_what_was_done_to_it(suite):
-    """`python -m tests.lab.fates` plays any number of cases. These have found faults."""
+    """`python -m tests.lab.experiments.fates` plays any number of cases. These have found faults."""
     machine = fates.Machine(suite)
     for seed in (8, 150, 234, 295):
         fates.Case(machine, seed).plays()

@@ -12,10 +12,10 @@ from deploy.cli.lab import resolve_lab_config
 from deploy.lab import state
 from deploy.lab.variants import qemu, vm_image
 from tests.conftest import NO_LAB
-from tests.lab.cluster import lab
-from tests.lab.pauses import NEVER, paused
+from tests.lab.experiments.pauses import NEVER, paused
+from tests.lab.support.cluster import lab
 from tests.lab.test_lab_verbs import CURL, lab_of, traces
-from tests.target import find_target_daemon
+from tests.support.scsi_target import find_target_daemon
 
 BESIDE_TWO_CONTAINERS = pytest.param((3, 20, 2, 5, ("node1",)), marks=pytest.mark.long)
 beside_two_containers = pytest.mark.parametrize(

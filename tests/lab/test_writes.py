@@ -15,7 +15,7 @@ from deploy.lab.collector import Collector, CollectorServer, WriteRecord, read_w
 from deploy.lab.writer import TIMEOUT_SECONDS
 from deploy.status.cluster_view import parse_demo_writes
 from deploy.status.fetch import fetch_url
-from tests.lab.roles import FAULTS, kind_of
+from tests.lab.experiments.roles import FAULTS, kind_of
 from tests.lab.test_service import wait
 from tests.lab.writes import longest_silence_seconds, overlaps, tenures
 

@@ -7,7 +7,12 @@ import pytest
 
 from deploy.release.edit import serialize_release
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.protocol.before import (
+from tests.protocol.clusters import AGENT, OFTEN, seeds
+from tests.protocol.simulate import unrecovered
+from tests.protocol.simulator.conditions import conditions_of
+from tests.protocol.simulator.faults import Faults
+from tests.protocol.simulator.laws import TwoActive
+from tests.protocol.support.old_releases import (
     FIRST,
     LAST,
     THIRD,
@@ -23,11 +28,6 @@ from tests.protocol.before import (
     released,
     replaced,
 )
-from tests.protocol.clusters import AGENT, OFTEN, seeds
-from tests.protocol.simulate import unrecovered
-from tests.protocol.simulator.conditions import conditions_of
-from tests.protocol.simulator.faults import Faults
-from tests.protocol.simulator.laws import TwoActive
 from tests.protocol.test_releases import release
 
 PACE = replace(OFTEN, pause_seconds=5)

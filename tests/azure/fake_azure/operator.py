@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from tests.azure.fake_azure.azure import SUBSCRIPTION, TENANT, FakeAzure
 from tests.azure.fake_azure.server import CLIENT, SECRET
-from tests.keys import make_ssh_key
+from tests.support.ssh_keys import make_ssh_key
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 LIMIT_SECONDS = 300

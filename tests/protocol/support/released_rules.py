@@ -8,7 +8,7 @@ import json
 from types import SimpleNamespace
 
 from deploy.release.edit import serialize_release
-from tests.protocol.before import fields_of, get
+from tests.protocol.support.old_releases import fields_of, get
 
 
 def namespace(fields):

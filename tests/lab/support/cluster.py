@@ -41,7 +41,7 @@ from deploy.release.signing import find_signing_key
 from deploy.status.fetch import fetch_url
 from tests.lab.sampler import LOAD_BALANCER, Sampler, longest_gap_seconds, moments_with_two
 
-CHECKOUT = Path(__file__).parents[2]
+CHECKOUT = Path(__file__).parents[3]
 VERB_SECONDS = 180
 FORGET = """
 systemctl stop loader.service

@@ -2,7 +2,7 @@
 
 One real web server answers for all of them; who is asked is told by the address. A node's files lie
 under a temporary root, and systemd is a stand-in on its socket that notes what it was asked. The
-agent's clock is one that a test has in its hand (tests/agent/clock.py).
+agent's clock is one that a test has in its hand (tests/agent/support/fake_clock.py).
 """
 
 import contextlib
@@ -28,13 +28,13 @@ from typing import NamedTuple
 
 import requests
 
-from tests.agent import loader
-from tests.agent.clock import LONG, Clock, asks_by, goes_by, patiently
-from tests.agent.loader import SOURCE
-from tests.agent.units import SYSTEMD_RUN, Systemd, ask, write_program
-from tests.keys import make_ssh_key
+from tests.agent.support import loader
+from tests.agent.support.fake_clock import LONG, Clock, asks_by, goes_by, patiently
+from tests.agent.support.fake_systemd import SYSTEMD_RUN, Systemd, ask, write_program
+from tests.agent.support.loader import SOURCE
+from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
 from tests.support.patching import ExistingGlobals
-from tests.web import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
+from tests.support.ssh_keys import make_ssh_key
 
 RUN_PROGRAM = loader.run_command
 _HOOKS = {}  # In a forked process: functions of the agent by name, and what wraps each.
@@ -46,7 +46,7 @@ EVENTS = "/metadata/scheduledevents"
 PIPE_BYTES = 1 << 20
 PERIOD = 4
 PROCESSES = multiprocessing.get_context("forkserver")
-PROCESSES.set_forkserver_preload(["tests.agent.world"])
+PROCESSES.set_forkserver_preload(["tests.agent.support.world"])
 
 
 QUICK_OPENSSL = f"""

@@ -1,6 +1,6 @@
 """Change the role of a lab with a service again and again: do two nodes ever run it at once?
 
-    python -m tests.lab.roles --changes 12 --seed 1 --results FILE
+    python -m tests.lab.experiments.roles --changes 12 --seed 1 --results FILE
 
 Needs root. Each call boots a lab, and adds a line of JSON to FILE for each fault. Kinds come in
 rounds, in an order that the seed says. The service takes 3 s to start, and goes on
@@ -28,9 +28,9 @@ from deploy.lab import COLLECTOR_IP, collector, demo, process
 from deploy.lab.container import find_init_pid
 from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
-from tests.lab.cluster import BootedLab, lab, verb
 from tests.lab.measure import row
 from tests.lab.sampler import moments_with_two
+from tests.lab.support.cluster import BootedLab, lab, verb
 from tests.lab.writes import longest_silence_seconds, overlaps, tenures
 
 START_SECONDS = 3

@@ -14,8 +14,8 @@ from deploy.cluster.plan import Probe
 from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
 from deploy.release.edit import build_agent
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.deploy.test_floors import list_defined_names
-from tests.package import run_command
+from tests.deploy.test_import_layers import list_defined_names
+from tests.support.packaging import run_command
 
 SOURCE = build_agent().decode()
 DISK_SOURCE = bundle_modules(CHECKOUT_DIR, DISK_ENTRY_MODULE)

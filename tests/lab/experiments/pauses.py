@@ -1,6 +1,6 @@
 """Pause the active node, a virtual machine, again and again: does a second one answer beside it?
 
-    python -m tests.lab.pauses --seconds 3 5 8 15 30 --phases 10 --step-clock-after 0 1 never
+    python -m tests.lab.experiments.pauses --seconds 3 5 8 15 30 --phases 10 --step-clock-after 0 1 never
 
 Needs root and QEMU. Node1 stands still at random moments of its own period (the seed is printed),
 and its wall clock is set right so long after it goes on. Every node is asked all the time, as often
@@ -20,8 +20,8 @@ from itertools import takewhile
 from rich.console import Console
 from rich.table import Table
 
-from tests.lab.cluster import BootedLab, lab
 from tests.lab.sampler import Sampler, answers_beside, longest_gap_seconds
+from tests.lab.support.cluster import BootedLab, lab
 
 NEVER = "never"
 

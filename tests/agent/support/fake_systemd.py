@@ -11,7 +11,7 @@ from functools import partial
 from multiprocessing.connection import Client, Listener
 from pathlib import Path
 
-from tests.agent import loader
+from tests.agent.support import loader
 
 TARGET, STOP = loader.ACTIVE_TARGET, loader.STOP_UNIT
 UPDATES, SETUP = "patch.service", "setup.service"

@@ -1,6 +1,6 @@
 """Planned stops and moves on a busy machine: none may kill the service, or come to nothing.
 
-    python -m tests.lab.stops --stops 20 --reboots 10 --undrains 10
+    python -m tests.lab.experiments.stops --stops 20 --reboots 10 --undrains 10
 
 Needs root. Ends with 1 if a service that needs 4 s to stop was killed, if nobody was active for
 more than 10 s after `undrain`, or if two nodes were active.
@@ -15,7 +15,7 @@ from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
 from deploy.release.edit import drain_node, undrain_node
-from tests.lab.cluster import BootedLab, busy_cores, lab, publish_changed
+from tests.lab.support.cluster import BootedLab, busy_cores, lab, publish_changed
 from tests.lab.writes import overlaps
 
 MOVE_SECONDS, ROUND_SECONDS = 10, 300

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from deploy.cluster.settings import Settings
-from tests.agent import loader
+from tests.agent.support import loader
 
 CHECKOUT = Path(__file__).parents[2]
 

@@ -1,6 +1,6 @@
 """What is done to the units of one booted machine, and what the agent says of each of them.
 
-There is no cluster. `python -m tests.lab.fates 300 100` plays the cases 100 to 399; it needs root,
+There is no cluster. `python -m tests.lab.experiments.fates 300 100` plays the cases 100 to 399; it needs root,
 and a machine of its own (tests/own_machine.sh).
 """
 
@@ -16,7 +16,7 @@ from deploy.lab.network import NAME_PREFIX
 from deploy.lab.process import run_checked
 from deploy.release.edit import build_agent
 from deploy.util.files import ensure_directory
-from tests.agent import loader
+from tests.agent.support import loader
 
 NAME = "fates"
 NODES = {

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-CHECKOUT = Path(__file__).parents[1]
+CHECKOUT = Path(__file__).parents[2]
 DECOY_MODULE = "raise SystemExit('somebody else has this name, too')\n"
 
 
