@@ -15,9 +15,16 @@ from agent.util.json_codec import to_json, values_by_key
 from deploy.cli.azure import azure_command
 from deploy.cli.check import check_command
 from deploy.cli.cluster_selection import cluster_option
+from deploy.cli.drill import drill_command
 from deploy.cli.join import join_command
 from deploy.cli.lab import lab_command
-from deploy.cli.options import all_setting_options, parse_path, setting_options
+from deploy.cli.options import (
+    all_setting_options,
+    key_option,
+    parse_duration,
+    parse_path,
+    setting_options,
+)
 from deploy.cli.roles import RELEASE_COMMANDS
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import read_nodes, read_nodes_info
@@ -28,8 +35,7 @@ from deploy.display.history import render_history_table, save_history_plot
 from deploy.display.plan import print_plan
 from deploy.display.status import print_status_changes, render_status, show_live_status
 from deploy.lab import BOOTSTRAP_URL
-from deploy.operations.apply_release import key_option, parse_duration, resolve_signing_key
-from deploy.operations.drill import drill_command
+from deploy.operations.apply_release import resolve_signing_key
 from deploy.prove.cli import prove_command
 from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent
 from deploy.release.publish import load_cached_release

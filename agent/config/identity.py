@@ -17,10 +17,12 @@ from agent.config.nodes_info import (
     read_nodes,
 )
 from agent.config.release import load_current_release
-from agent.util.files import Paths, read_optional_text, try_write_atomic
-from agent.util.http_client import BackgroundTasks, http_request
+from agent.util.background import BackgroundTasks
+from agent.util.files import read_optional_text, try_write_atomic
+from agent.util.http_client import http_request
 from agent.util.http_types import RequestError
 from agent.util.json_codec import read_json, to_json
+from agent.util.paths import Paths
 
 METADATA_URL = "http://169.254.169.254/metadata"
 INSTANCE_DOCUMENT = "instance?api-version=2021-02-01&format=json"

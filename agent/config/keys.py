@@ -4,7 +4,8 @@ import re
 from pathlib import Path
 
 from agent import ConfigError
-from agent.util.files import Paths, read_optional_text, read_required_text, write_atomic
+from agent.util.files import read_optional_text, read_required_text, write_atomic
+from agent.util.paths import Paths
 
 HEX_KEY_PATTERN = re.compile("[0-9a-fA-F]{64}")
 

@@ -4,8 +4,9 @@ import re
 from typing import Any
 
 from agent import ConfigError
-from agent.util.files import Paths, read_required_text
+from agent.util.files import read_required_text
 from agent.util.json_codec import parse_json
+from agent.util.paths import Paths
 
 NODE_NAME_PATTERN = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,62}[A-Za-z0-9])?")
 ADDRESS_PATTERN = re.compile(r"[0-9a-zA-Z.:-]{1,253}")

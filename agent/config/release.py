@@ -9,8 +9,8 @@ from agent import ConfigError
 from agent.config.nodes_info import Nodes, validate_nodes
 from agent.config.timing import derive_timing
 from agent.util.clocks import format_utc
-from agent.util.files import Paths
 from agent.util.json_codec import UNKNOWN_KEYS, from_json, json_fields, parse_json
+from agent.util.paths import Paths
 
 SIGNATURE_NAMESPACE = "azure-active-passive-cluster"
 MAX_RELEASE_BYTES, MAX_AGENT_BYTES = 1 << 16, 1 << 20

@@ -2,21 +2,18 @@
 
 import re
 from collections.abc import Mapping
-from dataclasses import Field, dataclass, field, fields, replace
+from dataclasses import Field, dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
 from agent import ConfigError
-from agent.config.release import SERVICE_SETTING_NAMES, Release
 from agent.config.timing import (
     BASE_TIMING_SETTINGS,
     Timing,
     choose_default_cycle_seconds,
     derive_timing,
 )
-from agent.service.records import known_units
-from agent.util.files import Paths, read_optional_text, read_required_text
-from agent.util.json_codec import values_by_key
+from agent.util.files import read_required_text
 
 SettingValue = TypeVar("SettingValue")
 SINGLE_LINE_PATTERN = r"[^\x00-\x1f\x7f]*"
@@ -161,23 +158,3 @@ def read_agent_settings(path: Path) -> AgentSettings:
         return build_agent_settings(parse_conf_text(text))
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
-
-
-def load_effective_settings(paths: Paths, release: "Release | None") -> AgentSettings:
-    """The settings of this node. What the newest release says wins. Raises `BadInput`."""
-    settings = read_agent_settings(paths.loader_conf)
-    if release:  # those of the service come into `loader.conf`, as times do (install.py)
-        of_cluster = {*SHARED_SETTING_FIELDS} - {*SERVICE_SETTING_NAMES}
-        agreed = values_by_key(release.settings).items()
-        settings = replace(settings, **{name: of for name, of in agreed if name in of_cluster})
-    period = settings.timing.period_seconds
-    look = settings.timing.look_seconds
-    pause = settings.timing.pause_seconds
-    if "Type=oneshot" in (
-        read_optional_text(paths.agent_unit) or ""
-    ):  # an old unit kills a run of several looks
-        look = period
-    # The first node that gets an application needs the others' votes for as long as a service does.
-    is_for_service = known_units(paths) or (release and release.application)
-    stop = settings.stop_seconds if is_for_service else 0
-    return replace(settings, timing=derive_timing(period, look, pause, stop))

@@ -15,9 +15,10 @@ from agent.runtime.feature import Feature
 from agent.runtime.keeper import is_lease_valid
 from agent.runtime.peer_client import format_node_url
 from agent.update.install import write_index_page
-from agent.util.files import Paths, read_optional_text, try_write_atomic
+from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
+from agent.util.paths import Paths
 from agent.util.reason import Reason
 
 LEASE_IGNORED_REASON = Reason(

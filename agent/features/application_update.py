@@ -28,10 +28,11 @@ from agent.service.records import known_units, linked_units
 from agent.service.status import ServiceState, format_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.update.release_client import decrypt_with_keys
-from agent.util.commands import run_systemd_command, try_systemctl
-from agent.util.files import Paths, read_optional_text, write_atomic
+from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json
+from agent.util.paths import Paths
 from agent.util.reason import Reason, get_reason_code, get_reason_fields
+from agent.util.systemctl import run_systemd_command, try_systemctl
 
 APPLICATION_TRIAL_SECONDS = 100.0
 """So long a new version has to serve. A service that crashes again and again has failed by then."""

@@ -14,7 +14,8 @@ from agent.runtime.feature import Feature
 from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.clocks import read_boot_clock
 from agent.util.commands import run_command
-from agent.util.files import Paths, read_optional_text
+from agent.util.files import read_optional_text
+from agent.util.paths import Paths
 from agent.util.reason import Reason
 
 BACKUP_FILE_PATTERN = re.compile(

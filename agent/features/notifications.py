@@ -18,10 +18,11 @@ from agent.rules.effects import CycleResult
 from agent.rules.explain import format_node_outages
 from agent.runtime.feature import Feature
 from agent.update.release_client import decrypt_with_keys
-from agent.util.files import Paths, write_atomic
+from agent.util.files import write_atomic
 from agent.util.http_client import http_request, request_with_proxy_fallback
 from agent.util.http_types import RequestError
 from agent.util.json_codec import read_json, to_json
+from agent.util.paths import Paths
 
 ALERT_DELAY_SECONDS = 60.0  # a failover or the restart of a node is over by then
 MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0  # at the latest, after it was refused

@@ -13,10 +13,11 @@ from agent.protocol.context import LocalStatus
 from agent.protocol.rank import TIER_NORMAL
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
-from agent.util.files import Paths, try_write_atomic, write_atomic
+from agent.util.files import try_write_atomic, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.json_codec import from_json, read_json
 from agent.util.log import log_to_journal
+from agent.util.paths import Paths
 from agent.util.reason import Reason
 
 SCHEDULED_EVENTS_PATH = "scheduledevents?api-version=2020-07-01"

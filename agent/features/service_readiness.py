@@ -10,9 +10,10 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.service.records import find_unguarded_unit, known_units, linked_units
 from agent.service.status import ManagedUnit
-from agent.util.commands import try_systemctl
-from agent.util.files import Paths, read_optional_text, write_atomic
+from agent.util.files import read_optional_text, write_atomic
+from agent.util.paths import Paths
 from agent.util.reason import Reason
+from agent.util.systemctl import try_systemctl
 
 
 def find_setup_problem(paths: Paths) -> str:

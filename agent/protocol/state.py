@@ -11,8 +11,9 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Grant, Marker, Term
 from agent.protocol.rank import TIER_LAST_RESORT, Rank
 from agent.util.clocks import read_raw_clock
-from agent.util.files import Paths, read_optional_text, write_atomic
+from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import from_json, json_array, json_fields, read_json
+from agent.util.paths import Paths
 
 
 @json_array

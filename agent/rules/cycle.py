@@ -32,7 +32,8 @@ from agent.rules.effects import (
     StartService,
 )
 from agent.rules.explain import explain_role
-from agent.rules.ranking import CycleView, Observation, compute_rank
+from agent.rules.observation import CycleView, Observation
+from agent.rules.ranking import compute_rank
 from agent.rules.role import (
     Decision,
     decide_role,

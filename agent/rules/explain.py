@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from agent.protocol.context import ClusterContext
 from agent.protocol.rank import TIER_LAST_RESORT_ACTIVE
 from agent.protocol.state import ElectionState
-from agent.rules.ranking import CycleView
+from agent.rules.observation import CycleView
 from agent.rules.role import Decision
 from agent.util.reason import Reason
 

@@ -21,23 +21,26 @@ from agent.protocol.state import ElectionState, create_initial_state
 from agent.rules.cycle import build_outgoing_markers, process_poll_responses
 from agent.rules.effects import CycleResult
 from agent.rules.explain import explain_role
-from agent.rules.ranking import CycleView, Observation
+from agent.rules.observation import CycleView, Observation
 from agent.rules.role import decide_role
 from agent.runtime.executor import EffectExecutor, create_executor
 from agent.runtime.feature import Feature
-from agent.runtime.status_page import find_unfit_reason, log_cycle_trace
+from agent.runtime.status_page import find_unfit_reason
+from agent.runtime.trace_log import log_cycle_trace
 from agent.service.query import refresh_service_status
 from agent.service.records import enabled_units, has_cluster_drop_in, known_units
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.update.install import find_apache_config_error
 from agent.update.release_client import SELF_CHECK_PASSED_MESSAGE
+from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import run_command
 from agent.util.disk_usage import find_full_disk
-from agent.util.files import Paths, read_optional_text
-from agent.util.http_client import BackgroundTasks, create_session
+from agent.util.files import read_optional_text
+from agent.util.http_client import create_session
 from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
+from agent.util.paths import Paths
 
 READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")  # the verbs that change nothing
 DOCKER_RESTART_POLICY_PATTERN = re.compile(

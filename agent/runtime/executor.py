@@ -38,7 +38,7 @@ from agent.rules.effects import (
     Sleep,
     StartService,
 )
-from agent.rules.ranking import Observation
+from agent.rules.observation import Observation
 from agent.runtime.history import HistoryRecorder
 from agent.runtime.keeper import demote_node, ensure_keeper, is_lease_valid, write_lease_deadlines
 from agent.runtime.os_patching import apply_patch_progress, read_patch_progress
@@ -49,13 +49,14 @@ from agent.service.status import ServiceState
 from agent.update.install import find_outdated_files
 from agent.update.manifest import find_edited_file_warning
 from agent.update.trial import find_build_rejection
+from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
-from agent.util.commands import notify_watchdog
-from agent.util.files import Paths, hash_file, read_optional_text, remove_path, write_atomic
-from agent.util.http_client import BackgroundTasks
+from agent.util.files import hash_file, read_optional_text, remove_path, write_atomic
 from agent.util.http_types import HttpResponse
 from agent.util.json_codec import to_json
+from agent.util.paths import Paths
 from agent.util.reason import Reason
+from agent.util.systemctl import notify_watchdog
 
 PREFETCH_LEAD_SECONDS = 0.5  # an answer from the web site comes within that
 FSCK_TIMEOUT_SECONDS = 86_400.0  # for the largest disk that Azure has, if it has errors

@@ -6,7 +6,7 @@ from typing import Any
 from agent.protocol.context import LocalStatus
 from agent.rules.effects import CycleResult
 from agent.runtime.executor import EffectExecutor
-from agent.util.http_client import BackgroundTasks
+from agent.util.background import BackgroundTasks
 
 
 class Feature:

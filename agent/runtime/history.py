@@ -11,8 +11,9 @@ from agent.protocol.state import ElectionState
 from agent.rules.effects import CycleResult
 from agent.rules.votes import compute_lease_expiry
 from agent.util.clocks import format_utc
-from agent.util.files import Paths, read_optional_text, write_atomic
+from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import from_json, to_json
+from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields
 
 HISTORY_RETENTION_SECONDS, MAX_HISTORY_BYTES = 90 * 86_400, 500_000

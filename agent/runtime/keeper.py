@@ -10,8 +10,9 @@ from agent.service.status import INACTIVE_STATES, ServiceState
 from agent.service.systemd import STOP_UNIT
 from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.clocks import read_boot_clock, read_raw_clock
-from agent.util.commands import SYSTEMD_COMMAND_TIMEOUT_SECONDS, run_systemd_command
-from agent.util.files import Paths, read_optional_text, remove_path, write_atomic
+from agent.util.files import read_optional_text, remove_path, write_atomic
+from agent.util.paths import Paths
+from agent.util.systemctl import SYSTEMD_COMMAND_TIMEOUT_SECONDS, run_systemd_command
 
 KEEPER_UNIT_PROPERTIES = (
     *("DefaultDependencies=no", "IgnoreOnIsolate=yes"),  # a shutdown stops it last

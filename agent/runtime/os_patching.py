@@ -9,9 +9,10 @@ from agent.config.timing import MIN_READY_CYCLES
 from agent.protocol.context import OS_PATCH_REASON, ClusterContext, PendingUpdate
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import describe_update_blocker, find_update_due_reason
-from agent.util.commands import run_systemd_command
-from agent.util.files import Paths, read_optional_text, write_atomic
+from agent.util.files import read_optional_text, write_atomic
+from agent.util.paths import Paths
 from agent.util.reason import Reason
+from agent.util.systemctl import run_systemd_command
 
 PATCH_STEP_DESCRIPTIONS = {
     "lists": "looks for updates",

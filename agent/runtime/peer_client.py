@@ -8,7 +8,8 @@ import requests
 
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import ElectionState
-from agent.util.http_client import BackgroundTasks, http_request
+from agent.util.background import BackgroundTasks
+from agent.util.http_client import http_request
 from agent.util.http_types import ConnectionClosedError, HttpResponse, RequestError
 
 

@@ -23,10 +23,11 @@ from agent.update.trial import (
     record_good_trial_run,
     replace_agent,
 )
+from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS
-from agent.util.files import Paths, hash_file, read_optional_text
-from agent.util.http_client import BackgroundTasks
+from agent.util.files import hash_file, read_optional_text
+from agent.util.paths import Paths
 
 
 class SelfUpdater:

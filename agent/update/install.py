@@ -30,10 +30,12 @@ from agent.update.render_files import (
     render_node_files,
 )
 from agent.update.trial import save_rollback_snapshot
-from agent.util.commands import run_command, run_logged_command, run_systemd_command
-from agent.util.files import Paths, hash_file, read_optional_text, write_atomic
+from agent.util.commands import run_command, run_logged_command
+from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.json_codec import values_by_key
+from agent.util.paths import Paths
+from agent.util.systemctl import run_systemd_command
 
 CHRONY_UNIT_GLOB = "chrony.servic[e]"  # a glob, so systemctl skips chrony if it is not running
 FileContents = dict[Path, str]  # what each should have in it, "" for a file that has to go

@@ -9,7 +9,8 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from agent.util.files import Paths, hash_file, read_optional_text, write_atomic
+from agent.util.files import hash_file, read_optional_text, write_atomic
+from agent.util.paths import Paths
 
 INSTALLER_FILES = (
     "/etc/bootstrap/download.py",

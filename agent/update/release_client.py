@@ -28,7 +28,6 @@ from agent.config.release import (
 )
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS, run_command
 from agent.util.files import (
-    Paths,
     hash_file,
     read_optional_text,
     read_required_text,
@@ -39,6 +38,7 @@ from agent.util.http_client import http_request, request_with_proxy_fallback
 from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
 from agent.util.log import log_to_journal
+from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields
 
 SELF_CHECK_PASSED_MESSAGE = "self-check passed"

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from agent.config.release import Release
 from agent.update.manifest import TRIAL_FILES_UNTIL_0_5_0, find_file_conflict, update_manifest
-from agent.util.commands import run_systemd_command, try_systemctl
-from agent.util.files import Paths, read_optional_text, write_atomic
+from agent.util.files import read_optional_text, write_atomic
+from agent.util.paths import Paths
+from agent.util.systemctl import run_systemd_command, try_systemctl
 
 MAX_TRIAL_ATTEMPTS = 3  # of a build on a node
 PEER_CONTACT_TIMEOUT_SECONDS = 600  # how long a trial waits until it hears of others

@@ -13,7 +13,8 @@ from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.update.install import get_apache_instance, list_boot_units
 from agent.update.manifest import is_file_unmodified, list_state_files, read_owned_files
 from agent.util.commands import run_logged_command
-from agent.util.files import Paths, read_optional_text
+from agent.util.files import read_optional_text
+from agent.util.paths import Paths
 
 REMOVE_PORT_GUARD_COMMAND = "ip rule delete table 70080; ip route flush table 70080; true"
 """Undoes guard.sh."""

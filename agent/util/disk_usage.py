@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from agent.util.files import Paths
+from agent.util.paths import Paths
 
 FULL_DISK_PERCENT = 99
 

@@ -7,8 +7,9 @@ import re
 import sys
 from typing import TextIO
 
-from agent.util.files import Paths, open_regular_file, read_optional_text, try_write_atomic
+from agent.util.files import open_regular_file, read_optional_text, try_write_atomic
 from agent.util.json_codec import read_json
+from agent.util.paths import Paths
 
 
 def log_to_journal(sentence: str, *, warning: bool = False) -> None:

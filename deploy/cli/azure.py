@@ -1,7 +1,5 @@
 """`python -m deploy azure ...`: options in, one of the verbs out."""
 
-import gc
-import importlib
 import json
 from pathlib import Path
 from typing import Any
@@ -13,8 +11,8 @@ from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
 from deploy.cli.options import CommandT, all_setting_options, parse_path
 from deploy.cluster.settings import Settings, load_settings
+from deploy.operations.azure_import import import_azure_operations
 from deploy.state_dir import get_state_dir
-from deploy.util.environment import format_install_hint
 
 
 def azure_target_options(command: CommandT) -> CommandT:
@@ -94,24 +92,6 @@ def down_command(
 def create_plain_console() -> Console:
     """Azure's words as they are: no markup in them, and lines that a terminal wraps."""
     return Console(markup=False, highlight=False, soft_wrap=True)
-
-
-def import_azure_operations() -> Any:
-    """The module that needs Azure's packages, loaded only by the verbs that do.
-
-    The SDK's thousands of classes live as long as the process does: keeping the garbage collector
-    off them saves half of the 2 s that loading and leaving them behind would take.
-    """
-    gc.disable()
-    try:
-        return importlib.import_module("deploy.operations.azure")
-    except ModuleNotFoundError as error:
-        raise CommandError(
-            f"{error.name} is not installed: {format_install_hint('azure')}."
-        ) from error
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 def resolve_target_and_settings(

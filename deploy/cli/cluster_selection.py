@@ -4,17 +4,20 @@ What `--cluster` names; else the file of `--config`; else a lab that is up; else
 `cluster.toml` in this folder names; else the only one that this computer knows.
 """
 
+import functools
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 
 from deploy import CommandError
-from deploy.cli.options import parse_path
+from deploy.cli.options import CommandFunction, key_option, parse_path
 from deploy.cluster.settings import SETTINGS_FILE, Settings, read_cluster_toml
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
+from deploy.operations.apply_release import ClusterSession
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import get_program_command
 
@@ -23,7 +26,6 @@ CLUSTER_OPTION_HELP = (
     f"Name or state folder of the cluster.  [{CLUSTER_ENV_VAR}; the lab; that of {SETTINGS_FILE}; the only"
     " one]"
 )
-CommandFunction = Callable[..., None]
 
 
 def get_state_root() -> Path:
@@ -163,3 +165,16 @@ def make_cluster_option(
 
 
 cluster_option = make_cluster_option(select_cluster_for_read)
+
+
+def release_options(verb: CommandFunction) -> CommandFunction:
+    """Give a verb the options that make its `caller`: which cluster, whose key, and `--json`."""
+
+    @make_cluster_option(select_cluster_for_change)
+    @key_option
+    @click.option("--json", "as_json", is_flag=True, help="What happened, as JSON.")
+    @functools.wraps(verb)
+    def with_caller(folder: Path, key: str, *, as_json: bool, **others: Any) -> None:
+        verb(ClusterSession(key, as_json, folder), **others)
+
+    return with_caller

@@ -15,9 +15,9 @@ from agent.config.nodes_info import VM_NAME_KEY
 from agent.config.release import Release
 from agent.update.manifest import list_state_files
 from agent.update.render_files import DEDICATED_APACHE_SUBSTITUTIONS, render_node_files
-from agent.util.files import Paths
+from agent.util.paths import Paths
 from deploy import CommandError
-from deploy.cli.options import parse_path
+from deploy.cli.options import key_option, parse_path
 from deploy.cli.publish import publish_to_directory
 from deploy.cloud_init import ENABLE_DISK_COMMANDS, PRIVATE_FILE_MODES, render_first_boot_files
 from deploy.cluster.nodes_info import NodesInfo, read_nodes, read_nodes_info
@@ -25,7 +25,7 @@ from deploy.cluster.plan import Plan, build_plan
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.settings import Settings, load_settings
 from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
-from deploy.operations.apply_release import OperatorSession, key_option
+from deploy.operations.apply_release import OperatorSession
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR

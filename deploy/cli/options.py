@@ -1,5 +1,6 @@
 """The options of verbs that take settings."""
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -51,3 +52,33 @@ def make_setting_option(name: str) -> Callable[[CommandT], CommandT]:
         metavar="|".join(allowed) if isinstance(allowed, tuple) else bounds,
         help=about + (f"  [{default}]" if default else ""),
     )
+
+
+CommandFunction = Callable[..., None]
+
+
+def parse_duration(text: str) -> int:
+    """A length of time like 90s, 30m, 1h or 2d, in seconds."""
+    found = re.fullmatch(r"(\d{1,6})([smhd])", text)
+    if not found:
+        raise click.BadParameter(f"{text!r}: use a time like 90s, 30m, 1h or 2d.")
+    return int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
+
+
+def duration_option(usual: str) -> Callable[[CommandFunction], CommandFunction]:
+    """Give a verb the option that says for how long."""
+    return click.option(
+        *("--for", "seconds"),
+        type=parse_duration,
+        default=usual,
+        show_default=True,
+        help="How long.",
+    )
+
+
+key_option = click.option(
+    "--key",
+    default="",
+    help="File of the SSH key that signs.  [signing_key in cluster.toml; of a lab its own; else the"
+    " first in ~/.ssh]",
+)

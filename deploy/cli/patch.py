@@ -7,12 +7,8 @@ import click
 
 from agent.config.release import Release
 from deploy import CommandError
-from deploy.operations.apply_release import (
-    ChangeRequest,
-    ClusterSession,
-    execute_request,
-    release_options,
-)
+from deploy.cli.cluster_selection import release_options
+from deploy.operations.apply_release import ChangeRequest, ClusterSession, execute_request
 from deploy.release.edit import require_node
 from deploy.release.signing import run_openssl_enc
 from deploy.state_dir import StateDir

@@ -19,7 +19,7 @@ from deploy.cli.cluster_selection import (
     resolve_cluster,
     select_cluster_for_publish,
 )
-from deploy.cli.options import parse_path
+from deploy.cli.options import key_option, parse_path
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import (
     SETTINGS_FILE,
@@ -35,7 +35,6 @@ from deploy.operations.apply_release import (
     ClusterSession,
     OperatorSession,
     announce_and_publish,
-    key_option,
     open_release_site,
     require_root_for_lab,
     resolve_signing_key,

@@ -1,39 +1,27 @@
 """The verbs that change the order, who may be active, and the keys."""
 
-import secrets
-import time
 from collections.abc import Iterator
 from itertools import takewhile
-from pathlib import Path
 
 import click
 
 from agent.config.release import Release
 from deploy import CommandError
-from deploy.cli.options import parse_path
+from deploy.cli.cluster_selection import release_options
+from deploy.cli.keys import keys_command
+from deploy.cli.options import duration_option, parse_duration
 from deploy.cli.patch import patch_command
 from deploy.cli.publish import publish_command
-from deploy.operations.apply_release import (
-    ChangeRequest,
-    ClusterSession,
-    duration_option,
-    execute_request,
-    parse_duration,
-    release_options,
-)
+from deploy.operations.apply_release import ChangeRequest, ClusterSession, execute_request
+from deploy.operations.eligibility import is_failback_immediate, list_eligible_nodes
 from deploy.release.edit import (
     ReleaseEdit,
-    add_signer,
     drain_node,
-    remove_signer,
-    rotate_cluster_key,
     set_failback,
     set_node_order,
     set_preferred_node,
     undrain_node,
 )
-from deploy.release.signing import read_public_key
-from deploy.state_dir import StateDir
 from deploy.status.cluster_view import ClusterView, fetch_cluster_view, find_lagging_nodes
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.hints import collect_reason_codes
@@ -64,20 +52,6 @@ def is_expected_node_active(view: ClusterView, release: Release) -> bool:
     return (
         not is_failback_immediate(release) or view.active in list_eligible_nodes(view, release)[:1]
     )
-
-
-def is_failback_immediate(release: Release) -> bool:
-    """Whether the first node that could be active takes the role from any other one at once."""
-    waits = release.preferred or release.settings.failback_seconds
-    return not (waits or release.find_no_failback_reason(time.time()))
-
-
-def list_eligible_nodes(view: ClusterView, release: Release) -> list[str]:
-    """The nodes that could be active now, in order."""
-    well = {node.node for node in view.nodes if node.role != "unknown" and not node.unfit}
-    leaves = {node.node for node in view.nodes if node.backoff_seconds or node.is_declining_role}
-    others = {*release.drained, *(leaves - {view.active})}
-    return [name for name in release.nodes if name in well - others]
 
 
 def describe_nodes_in_backoff(view: ClusterView, release: Release) -> Iterator[str]:
@@ -247,47 +221,6 @@ def failback_command(caller: ClusterSession, rule: str, seconds: int | None) -> 
 
 
 # ---- Keys
-
-
-@click.group("keys")
-def keys_command() -> None:
-    """Say who may sign releases, and replace the cluster's key."""
-
-
-@keys_command.command("add")
-@click.argument("file", type=parse_path)
-@release_options
-def keys_add_command(caller: ClusterSession, file: Path) -> None:
-    """Let the owner of the public key in FILE sign releases, too."""
-    public = read_public_key(file)
-    execute_request(caller, ChangeRequest(lambda release: add_signer(release, public)))
-
-
-@keys_command.command("remove")
-@click.argument("file", type=parse_path)
-@release_options
-def keys_remove_command(caller: ClusterSession, file: Path) -> None:
-    """Let the owner of the public key in FILE sign no more releases."""
-    public = read_public_key(file)
-    execute_request(caller, ChangeRequest(lambda release: remove_signer(release, public)))
-
-
-@keys_command.command("rotate")
-@release_options
-def keys_rotate_command(caller: ClusterSession) -> None:
-    """Give all nodes a new cluster key, encrypted with the old one.
-
-    Who knows the old key and can read the web site knows the new one: this is for routine. After a
-    leak bring a new key to each node by hand, or make the cluster anew.
-    """
-    state = StateDir(caller.state_dir)
-    if state.read_key() is None:
-        raise CommandError(f"{state.key_file}: not there: copy it from the computer that has it.")
-
-    new_key = secrets.token_hex(32)
-    execute_request(
-        caller, ChangeRequest(lambda release: rotate_cluster_key(release, new_key, state.key_file))
-    )
 
 
 RELEASE_COMMANDS = (

@@ -4,7 +4,6 @@ import functools
 import json
 import math
 import os
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
@@ -17,14 +16,9 @@ from rich.console import Console
 
 from agent.config.release import Release
 from deploy import CommandError
-from deploy.cli.azure import import_azure_operations
-from deploy.cli.cluster_selection import (
-    CommandFunction,
-    make_cluster_option,
-    select_cluster_for_change,
-)
 from deploy.cluster.settings import SETTINGS_FILE, read_cluster_toml
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
+from deploy.operations.azure_import import import_azure_operations
 from deploy.release.application_files import encrypt_application_files
 from deploy.release.edit import (
     AGENT_FILE_NAME,
@@ -121,46 +115,6 @@ class ClusterSession(OperatorSession):
 
 
 # ---- Options
-
-
-def parse_duration(text: str) -> int:
-    """A length of time like 90s, 30m, 1h or 2d, in seconds."""
-    found = re.fullmatch(r"(\d{1,6})([smhd])", text)
-    if not found:
-        raise click.BadParameter(f"{text!r}: use a time like 90s, 30m, 1h or 2d.")
-    return int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
-
-
-def duration_option(usual: str) -> Callable[[CommandFunction], CommandFunction]:
-    """Give a verb the option that says for how long."""
-    return click.option(
-        *("--for", "seconds"),
-        type=parse_duration,
-        default=usual,
-        show_default=True,
-        help="How long.",
-    )
-
-
-key_option = click.option(
-    "--key",
-    default="",
-    help="File of the SSH key that signs.  [signing_key in cluster.toml; of a lab its own; else the"
-    " first in ~/.ssh]",
-)
-
-
-def release_options(verb: CommandFunction) -> CommandFunction:
-    """Give a verb the options that make its `caller`: which cluster, whose key, and `--json`."""
-
-    @make_cluster_option(select_cluster_for_change)
-    @key_option
-    @click.option("--json", "as_json", is_flag=True, help="What happened, as JSON.")
-    @functools.wraps(verb)
-    def with_caller(folder: Path, key: str, *, as_json: bool, **others: Any) -> None:
-        verb(ClusterSession(key, as_json, folder), **others)
-
-    return with_caller
 
 
 def resolve_signing_key(given: str, folder: Path | None) -> Path:

@@ -1,33 +1,21 @@
 """The verb `drill`: moves the role and back while it measures, and writes a page about that."""
 
-import json
 import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain
-from pathlib import Path
-
-import click
 
 from agent import __version__
 from agent.config.release import Release
 from agent.config.timing import compute_max_failover_seconds, derive_timing
 from agent.runtime.history import format_utc_ms
 from deploy import CommandError
-from deploy.cli.azure import import_azure_operations
-from deploy.cli.lab import handle_termination_signals, set_node_power
-from deploy.cli.options import parse_path
-from deploy.cli.roles import is_failback_immediate, list_eligible_nodes
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.apply_release import (
     ChangeRequest,
     ClusterSession,
-    open_release_site,
     publish_change,
-    release_options,
-    require_latest_release,
-    require_root_for_lab,
     resolve_signing_key,
     wait_until_applied,
 )
@@ -40,25 +28,24 @@ from deploy.operations.availability_sampler import (
     find_served_intervals,
     list_active_nodes,
 )
+from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.drill_report import (
     DrillMove,
     DrillReport,
-    format_report_lines,
-    render_report_html,
 )
+from deploy.operations.eligibility import is_failback_immediate, list_eligible_nodes
+from deploy.operations.lab import handle_termination_signals, set_node_power
 from deploy.release.edit import ReleaseEdit, format_key_label, set_preferred_node
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
+from deploy.status.cluster_view import ClusterView, poll_cluster_views
 from deploy.status.fetch import load_cluster_endpoints
-from deploy.util.files import write_atomically
 
 PREFERENCE_TTL_SECONDS = 600
 """If this computer is lost during the drill, the nodes forget its preference after this time."""
 
 FAILOVER_TIMEOUT_SECONDS = 120.0
 REJOIN_TIMEOUT_SECONDS = 900.0  # Azure starts a machine, and the node's turn comes
-EXIT_DRILL_FAILED = 1
 SETTLE_SECONDS = 3.0
 """Between two moves clients are served for so long: each has a gap of its own."""
 
@@ -246,40 +233,3 @@ def execute_drill(drill: Drill, successor: str, view: ClusterView) -> DrillRepor
             for target, own in samples.items()
         },
     )
-
-
-@click.command("drill")
-@click.option(
-    "--crash", is_flag=True, help="Switch the active node off, instead of a planned move."
-)
-@click.option(
-    "--page", "file", type=parse_path, help="Where the page goes.  [drill-TIME.html, here]"
-)
-@release_options
-def drill_command(caller: ClusterSession, file: Path | None, *, crash: bool) -> None:
-    """Move the role and back, and measure what clients notice.
-
-    Writes a page for your records. The cluster is left as it was, also after Ctrl-C.
-
-    Exit code 0: within the promised limits; 1: not so; 2: error, or nobody could take over.
-    """
-    folder = caller.state_dir
-    require_root_for_lab(folder)
-    view = fetch_cluster_view(load_cluster_endpoints(folder))
-    with open_release_site(folder) as site:
-        release = require_latest_release(
-            site, folder, resolve_signing_key(caller.signing_key, folder)
-        ).release
-    successor = choose_drill_target(view, release, crash=crash)
-    drill = Drill(caller, release, view.active or "", crash)
-    if crash:
-        drill.validate_power_control()
-    report = execute_drill(drill, successor, view)
-    file = file or Path(f"drill-{report.started_at[:16].replace(':', '')}Z.html")
-    write_atomically(file, render_report_html(report).encode())
-    if caller.as_json:
-        click.echo(json.dumps(report.as_json(), indent=2))
-    for line in format_report_lines(report):
-        caller.echo(line)
-    caller.echo(f"The page is {file}.")
-    click.get_current_context().exit(0 if report.has_passed else EXIT_DRILL_FAILED)

@@ -14,9 +14,9 @@ from typing import Any
 import click
 
 from agent.util.json_codec import keys_to_attributes, to_json
+from deploy.cli.drill import drill_command
 from deploy.cli.roles import order_command
 from deploy.cluster.plan import Probe
-from deploy.operations.drill import drill_command
 from deploy.operations.drill_report import DrillMove, DrillReport, list_anomalies
 from deploy.prove import node_checks
 from deploy.prove.client import (

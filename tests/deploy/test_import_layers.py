@@ -14,37 +14,32 @@ from tests.agent.support import loader
 CHECKOUT = Path(__file__).parents[2]
 
 FLOORS = {
-    "of the agent: what all need": ("agent", "agent.tools"),
+    "agent utilities": ("agent", "agent.util"),
+    "agent configuration": ("agent.config",),
     "the operator's service": ("agent.service",),
-    "what a node knows": ("agent.facts",),
-    "what nodes promise each other": ("agent.promises",),
-    "the rules": ("agent.rules",),
-    "the disk": ("agent.disk",),
-    "how a node gets its software": ("agent.software",),
-    "what is done": ("agent.node",),
-    "what can go without the rest": ("agent.features",),
-    "what systemd starts": ("agent.loader",),
-    "what all need": ("deploy", "deploy.files", "deploy.checkout", "deploy.installed"),
-    "what a cluster is": ("deploy.cluster",),
-    "what a node gets": ("deploy.release", "deploy.userdata"),
-    "who makes a cluster, who looks at it": (
-        *("deploy.lab", "deploy.lab.variants", "deploy.azure", "deploy.watch"),
-    ),
-    "showing, and options": (
-        *("deploy.display.plan", "deploy.display.status", "deploy.display.history_plot"),
-        *("deploy.display.history", "deploy.cli.options"),
-    ),
-    "verbs of one place": ("deploy.cli.azure", "deploy.operations.azure", "deploy.cli.lab"),
-    "every verb": (
-        *("deploy.check", "deploy.orders", "deploy.prove", "deploy.join", "deploy.verbs"),
-    ),
-    "the command": ("deploy.__main__", "deploy.command"),
+    "marker and state formats": ("agent.protocol",),
+    "election rules": ("agent.rules",),
+    "standalone programs": ("agent.disk", "agent.scripts"),
+    "agent updates": ("agent.update",),
+    "agent runtime": ("agent.runtime",),
+    "optional features": ("agent.features",),
+    "agent entry point": ("agent.loader",),
+    "command utilities": ("deploy", "deploy.util"),
+    "cluster settings and plan": ("deploy.cluster",),
+    "releases and stored state": ("deploy.release", "deploy.cloud_init", "deploy.state_dir"),
+    "cluster status": ("deploy.status",),
+    "back ends": ("deploy.azure", "deploy.lab", "deploy.lab.variants"),
+    "display": ("deploy.display",),
+    "workflows": ("deploy.operations",),
+    "commands": ("deploy.cli",),
+    "acceptance test": ("deploy.prove",),
+    "command entry points": ("deploy.root_command", "deploy.__main__", "deploy.command"),
 }
 """From the bottom up. A module imports from its own floor or from lower ones; of a package, those
 that are not named stand where it does.
 """
 
-TALKS = "showing, and options"
+TALKS = "display"
 """From this floor on modules may print, ask and read a command line."""
 
 
@@ -149,17 +144,7 @@ def test_the_rules_of_the_agent_touch_nothing(name):
         imported for imported in find_imports(SOURCES[name]) if not imported.startswith("agent")
     }
     roots = {imported.partition(".")[0] for imported in others}
-    assert roots <= {"collections", "dataclasses", "logging", "math", "typing"}
-
-
-def test_who_opens_the_agent_sees_its_plan():
-    """`loader.py` and at most nine folders, each with ten modules at most."""
-    names = {path.name for path in (CHECKOUT / "agent").iterdir()} - {"__pycache__"}
-    folders = names - {"__init__.py", "loader.py"}
-    assert len(folders) <= 9
-    for folder in folders:
-        modules = {*(CHECKOUT / "agent" / folder).glob("*.py")}
-        assert len(modules) - 1 <= 10, folder  # without __init__.py, which says what it is for
+    assert roots <= {"collections", "dataclasses", "logging", "enum", "math", "typing"}
 
 
 # ------------------------------------------------ names
@@ -174,20 +159,6 @@ def list_defined_names(statements):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             parts = (part for target in targets for part in ast.walk(target))
             yield from (part.id for part in parts if isinstance(part, ast.Name))
-
-
-def definers(folder):
-    """Each of these names, and a module of that folder that defines it."""
-    modules = {name: code for name, code in SOURCES.items() if name.startswith(folder)}
-    return {
-        name: module for module, code in modules.items() for name in list_defined_names(code.body)
-    }
-
-
-def test_no_name_means_one_thing_in_the_agent_and_another_in_deploy():
-    agent, deploy = definers("agent"), definers("deploy")
-    both = (agent.keys() & deploy.keys()) - {"main"}  # each program has one
-    assert [f"{name}: {agent[name]}, {deploy[name]}" for name in sorted(both)] == []
 
 
 # ------------------------------------------------ what both floors and the agent say

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from deploy.cli.lab import ensure_network, tear_down_lab
 from deploy.lab import (
     LOAD_BALANCER_IP,
     OPERATOR_IP,
@@ -24,6 +23,7 @@ from deploy.lab import (
 )
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
+from deploy.operations.lab import ensure_network, tear_down_lab
 from deploy.util.files import write_atomically
 from tests.azure.fake_azure.azure import FakeAzure
 

@@ -8,9 +8,9 @@ import time
 import pytest
 
 from deploy import CommandError
-from deploy.cli.lab import resolve_lab_config
 from deploy.lab import state
 from deploy.lab.variants import qemu, vm_image
+from deploy.operations.lab import resolve_lab_config
 from tests.conftest import NO_LAB
 from tests.lab.experiments.pauses import NEVER, paused
 from tests.lab.support.cluster import lab

@@ -22,12 +22,12 @@ from rich.console import Console
 from rich.table import Table
 
 from agent.config.timing import compute_max_failover_seconds
-from deploy.cli.lab import handle_termination_signals
 from deploy.cluster.setup_files import SETUP_DIR
 from deploy.lab import COLLECTOR_IP, collector, demo, process
 from deploy.lab.container import find_init_pid
 from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
+from deploy.operations.lab import handle_termination_signals
 from tests.lab.measure import row
 from tests.lab.sampler import moments_with_two
 from tests.lab.support.cluster import BootedLab, lab, verb
