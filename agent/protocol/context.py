@@ -121,7 +121,7 @@ def apply_release_directives(
     """The members as this release wants them now."""
     maintained, look_seconds = release.is_in_maintenance(wall_seconds), members.timing.look_seconds
     prefer = None if maintained else release.preferred
-    members = members.with_local_status(pending=None) if maintained else members
+    members = members.with_local_status(pending_update=None) if maintained else members
     return members._replace(
         order=tuple(release.nodes),
         drained=tuple(release.drained),

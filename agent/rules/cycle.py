@@ -231,7 +231,7 @@ def run_cycle(
         if trouble:
             reason = reason if trouble in reason else f"{reason}; {trouble}"
             if not state.role and decision.serve_until is not None:  # others may be able
-                members = members.with_local_status(unfit=trouble)
+                members = members.with_local_status(unfit_reason=trouble)
         if moment.now_seconds >= until_seconds or (decision.is_settled and not trouble):
             break
         yield Sleep(members.timing.poll_interval_seconds)

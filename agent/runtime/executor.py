@@ -107,14 +107,16 @@ class EffectExecutor:
         self.build_rejection = find_build_rejection(paths, release.build)
         is_half_updated = read_patch_progress(paths).is_in_progress
         proven = not (self.context.local.on_trial or self.outdated_files or is_half_updated)
-        members = self.context.with_local_status(proven=proven)
+        members = self.context.with_local_status(is_proven=proven)
         self.context = members._replace(generation=release.generation)
 
     def build_context(self) -> ClusterContext:
         """The cluster as the release in effect wants it at this moment."""
         unsaved, enabled = self.paths.disk_flush_flag.exists(), enabled_units(self.paths)
-        members = self.context.with_local_status(unsaved=unsaved, leaving=self.is_leaving(unsaved))
-        members = members.with_local_status(enabled=enabled)
+        members = self.context.with_local_status(
+            has_unflushed_data=unsaved, is_leaving=self.is_leaving(unsaved)
+        )
+        members = members.with_local_status(enabled_units=enabled)
         if self.paths.disk_check_flag.exists():  # another node would have to start the check again
             members = members.with_local_status(start_seconds=FSCK_TIMEOUT_SECONDS)
         if not self.release:
@@ -130,7 +132,7 @@ class EffectExecutor:
                 if self.paths.loader_conf in self.outdated_files
                 else AGENT_UPDATE_REASON
             )
-            members = members.with_local_status(pending=PendingUpdate("build", build, why))
+            members = members.with_local_status(pending_update=PendingUpdate("build", build, why))
         return apply_release_directives(self.release, members, time.time())
 
     def is_leaving(self, unsaved: bool) -> bool:

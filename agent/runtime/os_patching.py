@@ -102,10 +102,10 @@ def apply_patch_progress(
     kind = "restarts" if now.is_in_progress else "patched"
     pending = PendingUpdate(kind, now.due_at, OS_PATCH_REASON, without)
     return members.with_local_status(
-        pending=pending if now.is_in_progress or (is_due and not drained) else None,
-        patched=last.due_at if last.step == "done" else 0,
-        updating=now.is_in_progress or now.is_on_trial,
-        unpatched=bool(last.describe_failure(drained=drained)),
+        pending_update=pending if now.is_in_progress or (is_due and not drained) else None,
+        patch_level=last.due_at if last.step == "done" else 0,
+        is_patching=now.is_in_progress or now.is_on_trial,
+        patch_failed=bool(last.describe_failure(drained=drained)),
     )
 
 

@@ -8,17 +8,17 @@ from deploy.util.checkout import CHECKOUT_DIR
 
 AWAY = '''"""An administrator works on this machine."""
 
-from agent.node.feature import Feature
-from agent.promises.members import Condition
+from agent.runtime.feature import Feature
+from agent.protocol.context import LocalStatus
 
 
 class Away(Feature):
     """As long as /etc/bootstrap/away exists."""
 
-    def before(self, condition: Condition) -> Condition:
+    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
         """Others should serve."""
-        why = "somebody works on it" if (self.paths.etc / "away").exists() else ""
-        return condition._replace(better_elsewhere=condition.better_elsewhere or why)
+        why = "somebody works on it" if (self.paths.config_dir / "away").exists() else ""
+        return condition._replace(avoid_reason=condition.avoid_reason or why)
 '''
 
 

@@ -66,5 +66,5 @@ def test_the_active_node_tells_the_others_of_a_job_until_it_has_ended(world, sta
     is_due(world, at, state)
     world.run()
     world.run()
-    assert world.shown_to("node2").due == {TIMER: at}
+    assert world.shown_to("node2").job_due_times == {TIMER: at}
     assert world.status()["warning"] == ""

@@ -118,7 +118,7 @@ def test_what_has_not_happened_for_too_long_is_told_with_the_remedy_while_it_is_
     assert remedy in world.status()["overdue"][name]
     assert remedy in in_status(world)
     assert shown(world)[f"overdue {name}"] == 1
-    assert world.shown_to("node2").overdue == name
+    assert world.shown_to("node2").overdue_tasks == name
     ends(world)
     runs(world, 2)
     assert not world.status()["overdue"][name]

@@ -102,7 +102,7 @@ def asks_by(clock):
 def patiently(run_program):
     """The agent's `run_program`, for programs that end."""
 
-    return lambda *words, **options: run_program(*words, **(options | {"seconds": LONG}))
+    return lambda *words, **options: run_program(*words, **(options | {"timeout_seconds": LONG}))
 
 
 def counted(question, clock, unanswered):
@@ -157,7 +157,7 @@ def goes_by(agent, clock):
     requests.Session.request = asks_by(clock)
     patched = ExistingGlobals(agent)
     patched.time = clock
-    patched.run_program = patiently(agent.run_command)
+    patched.run_command = patiently(agent.run_command)
     patched.queue = SimpleNamespace(
         SimpleQueue=queue_by(clock, agent.RequestError), Empty=queue.Empty
     )

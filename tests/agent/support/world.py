@@ -199,7 +199,7 @@ def _main(root, surroundings, clock, steps, words):
     agent.Paths.__init__.__defaults__ = (root,)
     patched = ExistingGlobals(agent)
     patched.METADATA_URL = metadata_url
-    patched.ask_systemd = partial(systemd, clock)
+    patched.run_systemd_command = partial(systemd, clock)
     if clock:
         goes_by(agent, clock)
     for name, wrap in _HOOKS.items():
