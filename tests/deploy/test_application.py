@@ -232,7 +232,7 @@ def test_a_version_with_which_clients_get_nothing_ends_publish_with_1(company, m
         waits = {"application": "another"} if name == "node3" and len(looks) < 4 else {}
         return company.node_tells(name) | waits
 
-    company.cluster.node_urls.balancer.pages["/status.json"] = answers
+    company.cluster.sites.balancer.pages["/status.json"] = answers
     company.cluster.tells = tells
     said = company.publishes(code=1)
     assert "clients: node1 is active, but the load balancer serves nobody" in said
@@ -298,7 +298,7 @@ def test_without_config_publish_says_what_differs_and_changes_none_of_it(company
 def test_status_names_the_version_of_each_node_and_what_becomes_of_a_new_one(company):
     company.publishes()
     version = company.application.version
-    sites = company.cluster.node_urls
+    sites = company.cluster.sites
     output = sites.status().output
     assert f"Application: {version} on node1, node2 and node3.\n" in output
     company.due["node3"] = [Reason("application_failed", "its new application failed")]

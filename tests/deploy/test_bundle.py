@@ -27,10 +27,10 @@ MODULES = {
     if not name.endswith("/__init__.py")  # which only says what is in that folder
 }
 DISK_MODULES = {name: MODULES.pop(name) for name in [*MODULES] if name.startswith("disk/")}
-for name in ("software/download.py", "software/port.py"):  # programs that need no other module
+for name in ("scripts/download.py", "scripts/port.py"):  # programs that need no other module
     del MODULES[name]
 TEXTS = EMBEDDED_FILES | {"disk.py": DISK_SOURCE}
-MODULES["software/node_texts.py"] = ast.parse(f"'The texts themselves'\nEMBEDDED_FILES = {TEXTS!r}")
+MODULES["update/embedded_files.py"] = ast.parse(f"'The texts themselves'\nEMBEDDED_FILES = {TEXTS!r}")
 PROGRAMS = (SOURCE, MODULES), (DISK_SOURCE, DISK_MODULES)
 
 
@@ -86,7 +86,7 @@ def test_in_a_checkout_a_bare_python_says_what_the_agent_is_and_starts_none():
 
 
 PROBED_IN = (
-    "agent/util/files.py",  # the agent makes it,
+      "agent/util/paths.py",  # the agent makes it,
     "agent/scripts/stop.sh",  # the keeper removes it,
     "agent/templates/apache.conf",  # and Apache refuses it by itself
     "agent/templates/index.html",

@@ -131,7 +131,7 @@ def test_the_page_says_if_a_limit_was_broken():
 @pytest.fixture
 def served(cluster, monkeypatch):
     """A cluster whose load balancer gives the active node's probe, too."""
-    cluster.node_urls.balancer.pages["/probe.html"] = Page()
+    cluster.sites.balancer.pages["/probe.html"] = Page()
     monkeypatch.setattr(drill, "SETTLE_SECONDS", 0.6)
     monkeypatch.setattr(availability_sampler, "SAMPLE_INTERVAL_SECONDS", 0.2)
     return cluster

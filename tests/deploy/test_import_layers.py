@@ -117,14 +117,14 @@ def test_the_rules_of_votes_know_the_promises_alone():
 
 def test_an_import_is_seen_wherever_it_stands():
     code = """
-import deploy.files
+import deploy.util.files
 def later():
-    from deploy.lab import cloud
+    from deploy.lab import cloud_services
     return importlib.import_module("deploy.operations.azure")
 """
-    assert needs("deploy.verbs", ast.parse(code)) == {
-        *("deploy", "deploy.files", "deploy.lab", "deploy.lab.cloud_services"),
-        *("deploy.azure", "deploy.operations.azure"),
+    assert needs("deploy.root_command", ast.parse(code)) == {
+        *("deploy", "deploy.util", "deploy.util.files", "deploy.lab", "deploy.lab.cloud_services"),
+        *("deploy.operations", "deploy.operations.azure"),
     }
 
 
@@ -175,7 +175,7 @@ def test_the_default_settings_are_the_agents(tmp_path):
 
 def test_a_command_begins_without_the_packages_that_few_verbs_need():
     """They take longer to load than all the rest."""
-    code = "import sys, deploy.verbs; print({*sys.argv[1:]} & sys.modules.keys())"
+    code = "import sys, deploy.root_command; print({*sys.argv[1:]} & sys.modules.keys())"
     heavy = ("azure", "importlib.metadata", "matplotlib", "requests", "yaml")
     words = [sys.executable, "-c", code, *heavy]
     assert subprocess.run(words, cwd=CHECKOUT, capture_output=True, check=True).stdout == b"set()\n"

@@ -149,7 +149,7 @@ def cut_all_off(cluster):
 
 def forward_tcp(cluster):
     """An application answers behind the load balancer: only a connection can be asked for."""
-    cluster.build_endpoints(load_balancer=cluster.balancer.url.replace("http:", "tcp:"))
+    cluster.endpoints(load_balancer=cluster.balancer.url.replace("http:", "tcp:"))
 
 
 def forward_tcp_to_a_node_that_is_down(cluster):
@@ -160,7 +160,7 @@ def forward_tcp_to_a_node_that_is_down(cluster):
 def reach_another_machine(cluster):
     """Where the operator is, an internal load balancer's address is somebody else's."""
     cluster.balancer.pages.clear()
-    cluster.build_endpoints(frontend="internal")
+    cluster.endpoints(frontend="internal")
 
 
 FAILED = "its service failed: app.service; the next try is in 8 s"
@@ -643,14 +643,14 @@ def test_a_silent_node_does_not_slow_down_watch(cluster, monkeypatch):
 
 
 def test_nodes_are_asked_at_the_clusters_own_port(cluster):
-    cluster.build_endpoints(cluster_port="1")
+    cluster.endpoints(cluster_port="1")
     reasons = [node["reason"] for node in cluster.view()["nodes"]]
     assert reasons == ["refuses connections"] * 3
 
 
 def test_whose_writes_arrive_at_the_demonstrations_collector_is_said(cluster):
     assert cluster.view()["writes"] is None
-    cluster.build_endpoints(collector=cluster.balancer.url)
+    cluster.endpoints(collector=cluster.balancer.url)
     writes = {"node": "node1", "term": 7, "since": 1e9, "age_seconds": 0.05}
     writes["refused"] = "node2 with term 5, 3 s ago"
     cluster.balancer.pages["/"] = Page(json.dumps(writes))
@@ -663,7 +663,7 @@ def test_whose_writes_arrive_at_the_demonstrations_collector_is_said(cluster):
     ("page", "problem"), [(Page("{}"), ""), (Page("[]"), "read"), (NOT_FOUND, "404")]
 )
 def test_a_collector_without_a_writer_or_an_answer_changes_no_verdict(page, problem, cluster):
-    cluster.build_endpoints(collector=cluster.balancer.url)
+    cluster.endpoints(collector=cluster.balancer.url)
     cluster.balancer.pages["/"] = page
     view, result = cluster.view(), cluster.status()
     assert view["writes"]["node"] == ""

@@ -17,7 +17,7 @@ NAME = "billing.trafficmanager.net"
 def named(cluster, monkeypatch):
     """A cluster whose name has these addresses in DNS."""
     port = cluster.balancer.url.rpartition(":")[2]
-    cluster.build_endpoints(load_balancer=f"http://{NAME}:{port}", frontend="dns")
+    cluster.endpoints(load_balancer=f"http://{NAME}:{port}", frontend="dns")
     addresses, ask = ["127.0.0.11"], socket.getaddrinfo
 
     def answer(name, *rest):
