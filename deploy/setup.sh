@@ -1,78 +1,99 @@
-# Sourced by deploy/try.sh and tests/run.sh, in the checkout: the packages of this machine, and a
-# Python environment in .venv with this checkout in it. What is there already is left alone.
+# Provides the functions that prepare a checkout: they install Debian packages and create the Python environment .venv.
+# deploy/try.sh and tests/run.sh source this file in the checkout's top directory, as root or as an ordinary user.
 #
-#   set_up lab|test|test-all [DEBIAN-PACKAGE...]
-#
-# Run by sudo, it leaves nothing in the checkout that the checkout's owner can't delete.
+# Whatever is already installed is left alone. After a run with sudo, the checkout's owner can still delete every file.
 
 # shellcheck shell=dash
 export PYTHONDONTWRITEBYTECODE=1
-umask 022                                          # others use what is made here
-export PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin" # `su` leaves them out, and apt needs them
+umask 022                                           # Other users need the files that are created here.
+export PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin" # apt needs these directories, and `su` leaves them out.
 python=.venv/bin/python
 
+# Usage: set_up lab|test|test-all [DEBIAN_PACKAGE...]
+# Create .venv for the given purpose. As root, install the packages first.
 set_up() {
     purpose=$1
     shift
     trap give_back EXIT
+    # dash runs the EXIT trap after a signal only if that signal is trapped too.
     trap 'exit 130' INT
     trap 'exit 143' TERM HUP
     if [ "$(id -u)" = 0 ]; then
         install_packages "$@"
     fi
-    python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' || {
+    if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
         echo "python3 is older than 3.10: use Debian 12, Ubuntu 22.04 or newer." >&2
         exit 2
-    }
+    fi
     make_environment "$purpose"
-    # Else each command compiles all of it: none of them writes byte code.
+    # No later command writes bytecode, so without this each one would compile all modules again.
     "$python" -m compileall -q agent deploy
 }
 
-# become_root SCRIPT [ARGUMENT...]: run it again as root. Comes back where this user can't: without `sudo`, without
-# the right to use it, or where it wants a password and nobody can type one.
+# Usage: become_root SCRIPT [ARGUMENT...]
+# Replace this process with the script, run by sudo. Return if the user is root already or cannot use sudo.
 become_root() {
-    if [ "$(id -u)" != 0 ] && command -v sudo >/dev/null &&
-        { sudo -n true 2>/dev/null || { true </dev/tty; } 2>/dev/null && sudo true; }; then
+    if [ "$(id -u)" != 0 ] && command -v sudo >/dev/null && can_use_sudo; then
         exec sudo sh "$@"
     fi
 }
 
+# Succeed if sudo accepts this user. Let it ask for a password only if there is a terminal.
+can_use_sudo() {
+    if sudo -n true 2>/dev/null || { true </dev/tty; } 2>/dev/null; then
+        sudo true
+    else
+        return 1
+    fi
+}
+
+# Usage: install_packages DEBIAN_PACKAGE...
 install_packages() {
     missing=
     for package in "$@"; do
-        dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>&1 |
-            grep -q '^installed' || missing="$missing $package"
+        if ! dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>&1 | grep -q '^installed'; then
+            missing="$missing $package"
+        fi
     done
     if [ -n "$missing" ]; then
         echo "Installing$missing"
         export DEBIAN_FRONTEND=noninteractive
         apt-get -qq -o DPkg::Lock::Timeout=120 update
-        # shellcheck disable=SC2086 - one word a package
+        # shellcheck disable=SC2086 # Each package is one word.
         apt-get -qq -o DPkg::Lock::Timeout=120 install -y --no-install-recommends $missing
     fi
 }
 
+# Usage: make_environment lab|test|test-all
+# Install the checkout into .venv, unless that was already done with the same setup.sh and pyproject.toml.
 make_environment() {
-    made_for=.venv/made-for-$1
-    recipe=$(cat deploy/setup.sh pyproject.toml | cksum)
-    if [ "$(cat "$made_for" 2>/dev/null)" = "$recipe" ]; then
+    checksum_file=.venv/made-for-$1
+    checksum=$(cat deploy/setup.sh pyproject.toml | cksum)
+    if [ "$(cat "$checksum_file" 2>/dev/null)" = "$checksum" ]; then
         return
     fi
     echo "Making the Python environment .venv"
-    "$python" -m pip --version >/dev/null 2>&1 || python3 -m venv --clear .venv
-    # A later `sudo .venv/bin/python -m deploy` leaves no byte code of root's either.
-    site=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-    echo 'import sys; sys.dont_write_bytecode = True' >"$site/no-byte-code.pth"
-    case $1 in lab) this=. ;; *) this=".[$1]" ;; esac # the tests have extras of their own
-    "$python" -m pip --quiet --disable-pip-version-check --no-input install --editable "$this"
-    echo "$recipe" >"$made_for"
+    if ! "$python" -m pip --version >/dev/null 2>&1; then
+        python3 -m venv --clear .venv
+    fi
+    # Python runs this line at every start, so a later `sudo .venv/bin/python -m deploy` leaves no root-owned bytecode.
+    site_packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+    echo 'import sys; sys.dont_write_bytecode = True' >"$site_packages/no-byte-code.pth"
+    case $1 in
+        lab) requirement=. ;;
+        *) requirement=".[$1]" ;; # `test` and `test-all` are extras in pyproject.toml.
+    esac
+    "$python" -m pip --quiet --disable-pip-version-check --no-input install --editable "$requirement"
+    echo "$checksum" >"$checksum_file"
 }
 
+# Make the checkout's owner the owner of the files that root has created in it.
 give_back() {
     if [ "$(id -u)" = 0 ]; then
-        for made in .venv build ./*.egg-info $(find agent deploy tests -name __pycache__); do
-            [ ! -e "$made" ] || chown -R --no-dereference "$(stat -c %u:%g .)" "$made"
+        for created in .venv build ./*.egg-info $(find agent deploy tests -name __pycache__); do
+            if [ -e "$created" ]; then
+                chown -R --no-dereference "$(stat -c %u:%g .)" "$created"
+            fi
         done
     fi
 }

@@ -1,5 +1,8 @@
 #!/bin/sh
-# sh deploy/try.sh: three booted nodes on this machine, one of them active.
+# Boots a lab of three nodes on this machine, waits until one of them is active, and prints the cluster's status.
+#
+# Usage: sh deploy/try.sh
+# It needs root, and runs itself again with sudo if it can. It installs the packages that are missing.
 set -eu
 CDPATH="" cd -- "$(dirname "$0")/.."
 . deploy/setup.sh
@@ -11,12 +14,13 @@ if [ "$(id -u)" != 0 ]; then
 fi
 set_up lab python3-venv systemd-container mmdebstrap nftables iproute2 util-linux curl \
     openssh-client openssl
+
 active_passive=.venv/bin/active-passive
 "$active_passive" lab up
 echo "Waiting until one node is active and served"
-tries=60
-until "$active_passive" status >/dev/null || [ "$tries" = 0 ]; do
-    tries=$((tries - 1))
+attempts_left=60
+until "$active_passive" status >/dev/null || [ "$attempts_left" = 0 ]; do
+    attempts_left=$((attempts_left - 1))
     sleep 1
 done
 "$active_passive" status

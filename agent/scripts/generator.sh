@@ -1,76 +1,122 @@
 #!/bin/sh
-# Starts nothing without the role: all that belongs to the service gets one condition more: that the agent asked for a
-# start and nothing has stopped it since. So neither a package that is upgraded on a passive node, nor a restart that
-# systemd still owes, nor a hand runs a second one. The agent writes down what that is, as systemd tells it: this script
-# can't ask. It knows by itself what joins by `systemctl enable`, and the service of its name that a timer, a path or a
-# socket starts. systemd runs it at each boot and each daemon-reload (systemd.generator(7)). A drop-in of that name in /etc
-# would hide these, so the names are the cluster's own.
+# Writes the drop-ins that keep the service from starting on a passive node.
+#
+# Usage: generator.sh OUTPUT_DIRECTORY
+# It is installed as a systemd generator, so systemd runs it as root at boot and at every daemon-reload
+# (systemd.generator(7)).
+#
+# Each unit of the service gets a start guard: the condition that /run/bootstrap/starts exists. The agent creates that
+# file on the active node, and stop.sh removes it. So neither a package upgrade, a pending restart nor an administrator
+# can start a second copy of the service.
+#
+# A generator cannot query systemd. This one finds the units that are enabled under active.target, and the services of
+# the same name that their timers, paths and sockets start. It reads all other units from a list that the agent keeps.
+#
+# A drop-in of the same name in /etc would hide a generated one, so all names end in "-of-cluster.conf".
 # shellcheck shell=dash
 set -eu
 umask 022
 
-joined=/etc/systemd/system/active.target disk=active-disk.service
-condition() {
-    mkdir -p "$1.d"
+output_dir=$1
+active_target=/etc/systemd/system/active.target
+unit_dir=${active_target%/*}
+disk_unit=active-disk.service
+
+# Usage: write_start_guard UNIT
+write_start_guard() {
+    mkdir -p "$output_dir/$1.d"
     {
-        # In `held` is what somebody has stopped, while the agent starts the rest.
+        # The directory `held` names the manually stopped units, which stay down while the agent starts the others.
         printf '[Unit]\nConditionPathExists=/run/bootstrap/starts\nConditionPathExists=!/run/bootstrap/held/%%n\n'
-        # Tells whether somebody has stopped it. A socket's connections would leave one behind each.
-        case $1 in *@.service) ;; *) echo 'Wants=wanted@%n.target' ;; esac
-        # It also stops before a shutdown unmounts the disk.
-        if [ -L "$joined.wants/$disk" ] && [ "${1##*/}" != $disk ]; then
-            printf 'Requires=%s\nAfter=%s srv-active.mount\n' $disk $disk
-        fi
-        # 143: it has ended by SIGTERM, as Java does. Who stops it by hand wants it stopped.
-        # What is left in active.slice is killed with the lease. The disk is still unmounted then.
+        # The sentinel wanted@.target shows whether somebody has stopped the unit. Templates get none, because each
+        # connection to a socket would leave one behind.
         case $1 in
-            */$disk) ;;
+            *@.service) ;;
+            *) echo 'Wants=wanted@%n.target' ;;
+        esac
+        # Units stop in the reverse of their start order, so at shutdown this one stops before the disk is unmounted.
+        if [ -L "$active_target.wants/$disk_unit" ] && [ "$1" != "$disk_unit" ]; then
+            printf 'Requires=%s\nAfter=%s srv-active.mount\n' "$disk_unit" "$disk_unit"
+        fi
+        # stop.sh kills everything in active.slice. The disk's unit stays outside, so that it can still unmount.
+        # Java and others exit with 143 after SIGTERM. That must not turn a manual stop into a failure.
+        case $1 in
+            "$disk_unit") ;;
             *.service) printf '[Service]\nSlice=active.slice\nSuccessExitStatus=143\n' ;;
         esac
-    } > "$1.d/role-of-cluster.conf"
+    } > "$output_dir/$1.d/role-of-cluster.conf"
 }
 
-own_file() {
-    for folder in "${joined%/*}" /run/systemd/system /usr/lib/systemd/system; do
+# Usage: find_unit_file UNIT
+# Print the path of the unit's file or of its template, or /dev/null if there is none.
+find_unit_file() {
+    for directory in "$unit_dir" /run/systemd/system /usr/lib/systemd/system; do
         for name in "$1" "${1%%@*}@.${1##*.}"; do
-            [ ! -f "$folder/$name" ] || { echo "$folder/$name" && return; }
+            if [ -f "$directory/$name" ]; then
+                echo "$directory/$name"
+                return
+            fi
         done
     done
-    echo /dev/null # another generator may just write it
+    echo /dev/null # Generators run in parallel, so another one may still be writing the file.
+}
+
+# Usage: write_cleanup_drop_in UNIT UNIT_FILE
+# If a stop is killed, kernel state such as an IP address can stay behind. So if stop.sh has listed the unit in
+# `killed`, its ExecStop= commands run again before its next start. Their result is ignored.
+write_cleanup_drop_in() {
+    {
+        echo '[Service]'
+        # shellcheck disable=SC2016 # systemd turns $$ into $, and sed turns \& into &.
+        run_if_killed='grep -sqxF -- "$$0" /run/bootstrap/killed \&\& "$$@"; :'
+        sed -n "s|^ExecStop=[-@:+!]*\(.*[^\\]\)$|ExecCondition=/bin/sh -c '$run_if_killed' %n \1|p" "$2"
+    } > "$output_dir/$1.d/left-by-stop-of-cluster.conf"
+}
+
+# Usage: write_start_limits UNIT UNIT_FILE
+# systemd applies drop-ins in the order of their names, so one from `systemctl edit` overrides these.
+write_start_limits() {
+    # A service that keeps restarting must fail in the end, so that another node takes over.
+    printf '[Unit]\nStartLimitIntervalSec=300\nStartLimitBurst=5\n' > "$output_dir/$1.d/limit-of-cluster.conf"
+    # The agent enforces `start_seconds` itself. The leading 0 lets every other drop-in override this one.
+    if ! grep -qE '^Timeout(Start)?Sec=' "$2"; then
+        printf '[Service]\nTimeoutStartSec=infinity\n' > "$output_dir/$1.d/0-start-of-cluster.conf"
+    fi
 }
 
 {
-    find "$joined.wants" "$joined.requires" -type l -printf '%f\n' 2> /dev/null || :
+    find "$active_target.wants" "$active_target.requires" -type l -printf '%f\n' 2> /dev/null || :
     cat /etc/bootstrap/service 2> /dev/null || :
-} | while read -r unit by; do
-    [ ! -e "${joined%/*}/$unit.d/bootstrap.conf" ] || continue # each node runs it for the cluster, as Apache
-    condition "$1/$unit"
-    # What a stop that was killed has left in the kernel, such as an address, goes before the next start.
-    file=$(own_file "$unit")
-    ! grep -qE '^RemainAfterExit=(yes|true|on|1)' "$file" || [ $unit = $disk ] || {
-        echo '[Service]'
-        again='grep -sqxF -- "$$0" /run/bootstrap/killed \&\& "$$@"; :'
-        sed -n "s|^ExecStop=[-@:+!]*\(.*[^\\]\)$|ExecCondition=/bin/sh -c '$again' %n \1|p" "$file"
-    } > "$1/$unit.d/left-by-stop-of-cluster.conf"
-    # A drop-in of the administrator with a later name, as `systemctl edit` writes it, may say otherwise.
+} | while read -r unit pulled_in_by; do
+    # A unit with this drop-in, such as Apache, works for the cluster and runs on every node.
+    if [ -e "$unit_dir/$unit.d/bootstrap.conf" ]; then
+        continue
+    fi
+    write_start_guard "$unit"
+
+    unit_file=$(find_unit_file "$unit")
+    if grep -qE '^RemainAfterExit=(yes|true|on|1)' "$unit_file" && [ "$unit" != "$disk_unit" ]; then
+        write_cleanup_drop_in "$unit" "$unit_file"
+    fi
+
     case $unit in
-        # A service that systemd starts again and again has failed: then another node tries. But a timer may start its job
-        # often, and helpers may fail.
         *.service)
-            [ ! "$by" ] && [ $unit != $disk ] && [ ! -L "$joined.wants/${unit%.*}.timer" ] || continue
-            printf '[Unit]\nStartLimitIntervalSec=300\nStartLimitBurst=5\n' > "$1/$unit.d/limit-of-cluster.conf"
-            # The agent ends its start after `start_seconds`. A drop-in of any other name comes later.
-            grep -qE '^Timeout(Start)?Sec=' "$file" ||
-                printf '[Service]\nTimeoutStartSec=infinity\n' > "$1/$unit.d/0-start-of-cluster.conf"
+            # Only primary services get limits. Auxiliary units may fail, and a timer may start its job often.
+            if [ -z "$pulled_in_by" ] && [ "$unit" != "$disk_unit" ] &&
+                [ ! -L "$active_target.wants/${unit%.*}.timer" ]; then
+                write_start_limits "$unit" "$unit_file"
+            fi
             ;;
         *.timer | *.path | *.socket)
-            condition "$1/${unit%.*}.service"
-            condition "$1/${unit%.*}@.service"
-            # The node that was active may have done what this one has missed.
-            case $unit in *.timer) printf '[Timer]\nPersistent=false\n' > "$1/$unit.d/limit-of-cluster.conf" ;; esac
+            write_start_guard "${unit%.*}.service"
+            write_start_guard "${unit%.*}@.service"
+            # A timer must not catch up on runs that it missed here: the node that was active may have done them.
+            case $unit in
+                *.timer) printf '[Timer]\nPersistent=false\n' > "$output_dir/$unit.d/limit-of-cluster.conf" ;;
+            esac
             ;;
     esac
 done
 
-# Agents up to 0.5.0, which a node may go back to, have systemd start this if the keeper of a lease was killed.
-ln -sf "${joined%/*}/stop-active.service" "$1/fence.service"
+# A node may roll back to an agent up to version 0.5.0. Those have systemd start fence.service if a keeper is killed.
+ln -sf "$unit_dir/stop-active.service" "$output_dir/fence.service"

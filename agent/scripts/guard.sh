@@ -1,18 +1,26 @@
-# Leaves the cluster's port to root, here and at the peers; guard.timer starts it each minute.
-# shellcheck shell=dash disable=SC2086 # one word an address
+# Reserves the cluster's port for root: no other user may listen on it here, or connect to it on any node.
+# guard.service runs it as root every minute, without arguments. Only clusters with their own port have it.
+# shellcheck shell=dash
 set -eu
 cd /etc/bootstrap
-# Not held: a release has just brought port.service, or an undo took it away for a while.
-[ "$(systemctl show --value -p NFileDescriptorStore port.service)" = 1 ] || systemctl restart port.service || :
-# A few hundred requests that an ordinary user of one node begins and does not end would silence another one's web server.
-# So the routing policy, which knows who asks (ip-rule(8)), lets only root connect there. Not by the port alone: the
-# application may need the same one elsewhere.
-table=70080 # greater than any port, and than what others count from 1
-release=$(find releases -name release.json 2> /dev/null | sort -V | tail -n 1)
-nodes=$(grep -oE '"(private|public)_ip": "[0-9.]+"' "${release:-nodes_info.json}" | cut -d '"' -f 4 | sort)
-if [ "$(ip route show table $table 2> /dev/null | cut -d ' ' -f 2 | sort)" != "$nodes" ]; then
-    ip route flush table $table 2> /dev/null || :
-    printf "route add prohibit %s table $table\n" $nodes | ip -batch -
+
+# systemd holds the socket of port.service in its file descriptor store. The store is empty if a release has just added
+# that unit, or if a rollback removed it for a while.
+if [ "$(systemctl show --value -p NFileDescriptorStore port.service)" != 1 ]; then
+    systemctl restart port.service || :
 fi
-[ "$(ip rule show table $table)" ] ||
+
+# An ordinary user of one node could block another node's web server with a few hundred unfinished requests. Routing
+# rules can match the user ID (ip-rule(8)), so a rule sends such connections to a table of `prohibit` routes. That table
+# lists only the nodes, because the application may need the same port on other hosts.
+table=70080 # This is above every port number and the small numbers that other software gives its tables.
+latest_release=$(find releases -name release.json 2> /dev/null | sort -V | tail -n 1)
+addresses=$(grep -oE '"(private|public)_ip": "[0-9.]+"' "${latest_release:-nodes_info.json}" | cut -d '"' -f 4 | sort)
+if [ "$(ip route show table $table 2> /dev/null | cut -d ' ' -f 2 | sort)" != "$addresses" ]; then
+    ip route flush table $table 2> /dev/null || :
+    # shellcheck disable=SC2086 # Each address is one word.
+    printf "route add prohibit %s table $table\n" $addresses | ip -batch -
+fi
+if [ -z "$(ip rule show table $table)" ]; then
     ip rule add priority 100 ipproto tcp dport @PORT@ uidrange 1-4294967294 table $table
+fi

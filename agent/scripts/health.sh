@@ -1,46 +1,91 @@
-# One round of the checks in health.d, in the order of their names: the first one that fails counts.
-# /run/bootstrap/health tells the agent: boot clock at the end, failures and successes in a row, 1 for
-# unhealthy; then why. That is public: what was printed (a password?) is in health.said, for root.
+# Runs the operator's checks in /etc/bootstrap/health.d once, in the order of their names, up to the first failure.
+# health.service runs it as root, without arguments. The agent also runs a copy (agent/features/health_checks.py).
+#
+# The result file has two lines, which the agent publishes:
+#
+#     UPTIME FAILURES SUCCESSES UNHEALTHY    The counts are of consecutive rounds. UNHEALTHY is 1 or 0.
+#     REASON                                 Which check failed most recently, and how.
+#
+# A check might print a password, so its last line of output goes to health.said, which only root can read.
 # shellcheck shell=dash
 set -u
 umask 022
 cd /etc/bootstrap || exit 1
-told=/run/bootstrap/health
+result_file=/run/bootstrap/health
 
-setting() {
-    number=$(sed -n "s/^\s*$1\s*[=:]\s*\([1-9][0-9]\{0,2\}\)\s*\$/\1/I;T;p;q" loader.conf 2> /dev/null)
-    echo "${number:-$2}"
+# Usage: read_setting NAME DEFAULT
+# Print the setting from loader.conf if it is a number from 1 to 999, or else the default.
+read_setting() {
+    value=$(sed -n "s/^\s*$1\s*[=:]\s*\([1-9][0-9]\{0,2\}\)\s*\$/\1/I;T;p;q" loader.conf 2> /dev/null)
+    echo "${value:-$2}"
 }
 
-fails() {
-    # The exit code, then the end of what was printed, which may be without one.
-    said=$({ { (exec timeout -k 1 "$limit" "$1" 2>&1 3>&-); echo $? >&3; } | tr -d '\0' | tail -c 9999; } 3>&1 2> /dev/null)
-    code=${said%%[!0-9]*}
-    [ "$code" != 0 ] || return 1
-    (umask 077; printf '%s\n' "$said" | sed 1d | grep . | tail -n 1 | tr -cd ' -~\n' | cut -c 1-999 > "$told.said")
-    why="exit code $code"
-    case $code in 124 | 137) why="no end in $limit s" ;; esac
-    why="${1##*/} failed ($why)"
+# Usage: run_check PATH
+# Succeed if the check passes. Otherwise set `reason`, and save the check's last line of output.
+run_check() {
+    # The exit code bypasses the pipe on descriptor 3, and tail prints only at the end of its input. So the result has
+    # the exit code on its first line, followed by the end of the output, however long that was.
+    result=$(
+        {
+            {
+                (exec timeout -k 1 "$timeout_seconds" "$1" 2>&1 3>&-)
+                echo $? >&3
+            } | tr -d '\0' | tail -c 9999
+        } 3>&1 2> /dev/null
+    )
+    exit_code=${result%%[!0-9]*}
+    if [ "$exit_code" = 0 ]; then
+        return 0
+    fi
+    (
+        umask 077
+        printf '%s\n' "$result" | sed 1d | grep . | tail -n 1 | tr -cd ' -~\n' | cut -c 1-999 > "$result_file.said"
+    )
+    case $exit_code in
+        124 | 137) reason="no end in $timeout_seconds s" ;; # timeout(1) has sent SIGTERM or SIGKILL.
+        *) reason="exit code $exit_code" ;;
+    esac
+    reason="${1##*/} failed ($reason)"
+    return 1
 }
 
-limit=$(setting health_seconds 5) failed=
+timeout_seconds=$(read_setting health_seconds 5)
+has_failed=
 for check in health.d/*; do
-    # Set aside: systemd's conditions do not count these either.
-    case $check in *~ | *.bak | *.old | *.new | *.swp | *.dpkg* | *.ucf* | *.rpm*) continue ;; esac
-    if [ -f "$check" ] && [ -x "$check" ] && fails "$check"; then
-        failed=yes
+    # Skip the backups of editors and package managers. systemd's ConditionDirectoryNotEmpty= ignores them too.
+    case $check in
+        *~ | *.bak | *.old | *.new | *.swp | *.dpkg* | *.ucf* | *.rpm*) continue ;;
+    esac
+    if [ -f "$check" ] && [ -x "$check" ] && ! run_check "$check"; then
+        has_failed=yes
         break
     fi
 done
 
-failures=0 successes=0 unhealthy=0 before=
-{ read -r _ failures successes unhealthy && IFS= read -r before; } 2> /dev/null < "$told"
-if [ "$failed" ]; then
-    failures=$((failures + 1)) successes=0
-    [ "$failures" -lt "$(setting unhealthy_after 3)" ] || unhealthy=1
+# Continue the counts of the previous round, if there was one.
+failures=0
+successes=0
+unhealthy=0
+previous_reason=
+{
+    read -r _ failures successes unhealthy && IFS= read -r previous_reason
+} 2> /dev/null < "$result_file"
+
+if [ -n "$has_failed" ]; then
+    failures=$((failures + 1))
+    successes=0
+    if [ "$failures" -ge "$(read_setting unhealthy_after 3)" ]; then
+        unhealthy=1
+    fi
 else
-    failures=0 successes=$((successes + 1)) why=$before
-    [ "$successes" -lt "$(setting healthy_after 2)" ] || unhealthy=0
+    failures=0
+    successes=$((successes + 1))
+    reason=$previous_reason
+    if [ "$successes" -ge "$(read_setting healthy_after 2)" ]; then
+        unhealthy=0
+    fi
 fi
-read -r now _ < /proc/uptime
-printf '%s %s %s %s\n%s\n' "$now" "$failures" "$successes" "$unhealthy" "$why" > "$told.tmp" && mv -f "$told.tmp" "$told"
+
+read -r uptime _ < /proc/uptime
+printf '%s %s %s %s\n%s\n' "$uptime" "$failures" "$successes" "$unhealthy" "$reason" > "$result_file.tmp" || exit
+mv -f "$result_file.tmp" "$result_file"

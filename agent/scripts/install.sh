@@ -1,25 +1,25 @@
-# Brings this node's agent up; install.service starts it again until it has succeeded. A run may die
-# at any line: the next one does all of them again. Of what the journal shows, the last command
-# is the one that failed.
-# shellcheck shell=dash
+# Installs Apache and the agent. install.service (until it succeeds) and join.sh run it as root, without arguments.
+# It is safe to interrupt and repeat. After a failure, the last command in the log is the one that failed.
+# shellcheck shell=dash disable=SC2086
 set -eux
 umask 022
 cd /etc/bootstrap
-[ ! -d first-boot ] || cp -p first-boot/* .  # a node that was made before has its own here
+if [ -d first-boot ]; then # Older nodes have these files in place.
+    cp -p first-boot/* .
+fi
 packages="apache2 logrotate openssh-client openssl python3-requests"
-# Not just whether their programs are there: an installation that died leaves packages half set up.
-# shellcheck disable=SC2086 - one word a package
+# Ask dpkg, because an interrupted installation leaves packages half configured.
 if [ "$(dpkg-query --show --showformat='${db:Status-Status} ' $packages)" != \
     "installed installed installed installed installed " ]; then
-    export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1  # it would restart this
-    dpkg --configure -a || :  # it waits for no other installer, as the two below do
+    export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 # needrestart would restart this unit.
+    dpkg --configure -a || : # Unlike apt-get, dpkg cannot wait for the lock.
     apt-get -o DPkg::Lock::Timeout=120 update
     apt-get -o DPkg::Lock::Timeout=120 install -y $packages
 fi
-# An agent that is here and well stays: it asks the web site for a newer one itself.
+# Keep an agent that works: it updates itself.
 passed="self-check passed"
 if [ ! -e loader.py ] || [ "$(timeout 30 python3 -B loader.py --self-check)" != "$passed" ]; then
-    # The web site is not to be trusted: an operator has signed which agent it is.
+    # The web site is not trusted: download.py verifies the operator's signature.
     python3 download.py agent @URL@ @OURS@ loader.tmp.py
     [ "$(timeout 30 python3 -B loader.tmp.py --self-check)" = "$passed" ]
     mv loader.tmp.py loader.py

@@ -1,104 +1,141 @@
-# Lists or installs the operating system's updates, as the agent has written into `patched` (agent/runtime/os_patching.py).
-# It may die at any line: the next start does all of them again. What the programs print is the journal's.
+# Lists or installs the operating system's updates. patch.service runs it as root, without arguments, and the output
+# goes to the journal. It is safe to interrupt at any line: the next start repeats the whole step.
+#
+# The agent (agent/runtime/os_patching.py) writes the request into /etc/bootstrap/patched, as "REQUEST STEP [DETAIL]".
+# This script replaces the step with its result:
+#
+#     lists       Check for updates. The result is `waits` if there are any, or else `done`.
+#     tells       Publish the list of updates for `patch --dry-run`. The result is `done`.
+#     installs    Install the updates. The result is `restarts`, followed by the ID of the current boot.
+#
+# The word `partly` after a result means that some updates could not be fetched. Any step can end with `failed`.
 # shellcheck shell=dash
 set -u
 umask 022
 cd /etc/bootstrap || exit 1
-read -r since step before < patched
+read -r request step previous_detail < patched
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C
 
-say() {
-    echo "$since $*" > patched.tmp && sync patched.tmp && mv patched.tmp patched # or the disk is full
+# Usage: save_result WORD...
+# If the disk is full, the file keeps its content.
+save_result() {
+    if echo "$request $*" > patched.tmp && sync patched.tmp; then
+        mv patched.tmp patched
+    fi
     sync .
 }
 
-# fail NAME CODE: `status` says the name, so it is one of ours.
-fail() {
-    say "failed $1 ended with exit code $2"
+# Usage: fail_step NAME EXIT_CODE
+# The agent publishes NAME in its status, so it must be a fixed text and never a program's output.
+fail_step() {
+    save_result "failed $1 ended with exit code $2"
     exit 1
 }
 
-# apt SECONDS VERB...; a new kernel is a new package.
-apt() {
-    seconds=$1
+# Usage: run_apt TIMEOUT_SECONDS ARGUMENT...
+# Upgrade-Allow-New is needed because each new kernel is a new package.
+run_apt() {
+    timeout_seconds=$1
     shift
-    timeout --kill-after=30 "$seconds" apt-get -o DPkg::Lock::Timeout=600 -o APT::Update::Error-Mode=any \
-        -o APT::Get::Upgrade-Allow-New=true -o APT::Get::Fix-Broken=true -o Dpkg::Options::=--force-confdef \
-        -o Dpkg::Options::=--force-confold --yes "$@" < /dev/null
+    timeout --kill-after=30 "$timeout_seconds" apt-get \
+        -o DPkg::Lock::Timeout=600 \
+        -o APT::Update::Error-Mode=any \
+        -o APT::Get::Upgrade-Allow-New=true \
+        -o APT::Get::Fix-Broken=true \
+        -o Dpkg::Options::=--force-confdef \
+        -o Dpkg::Options::=--force-confold \
+        --yes "$@" < /dev/null
 }
 
-# refresh TRIES: if a source stays away, the updates of the others are still worth having.
-refresh() {
+# Usage: refresh_package_lists MAX_ATTEMPTS
+# If a source stays unreachable, set `partly` and return: the updates from the other sources are still worth having.
+refresh_package_lists() {
     partly=
-    tries=1
-    until apt 300 update; do
+    attempt=1
+    until run_apt 300 update; do
         partly=partly
-        [ "$tries" -lt "$1" ] || return
-        tries=$((tries + 1))
-        sleep 60 # the daily one may be at it, and waits for nobody
+        if [ "$attempt" -ge "$1" ]; then
+            return 1
+        fi
+        attempt=$((attempt + 1))
+        sleep 60 # apt's daily job may hold the lock on the lists, and `apt-get update` does not wait for that lock.
     done
     partly=
 }
 
-# What was interrupted; it waits for no other installer.
-configure() {
+# Finish an interrupted installation. dpkg does not wait for the lock of another installer, so a failure is ignored.
+configure_pending_packages() {
     timeout 900 dpkg --configure --pending --force-confdef --force-confold || :
 }
 
-# Old kernels fill /boot. They go first: apt would unpack the new one before.
-remove_kernels() {
-    old=$(apt 60 upgrade --simulate -o APT::Get::AutomaticRemove::Kernels=true | sed -n 's/^Remv \(linux-[^ ]*[0-9]\.[0-9][^ ]*\) .*/\1/p')
-    # shellcheck disable=SC2086 # a word for each
-    [ -z "$old" ] || timeout 900 dpkg --purge $old || :
+# Old kernels fill /boot. They are removed before the upgrade, because apt would unpack the new kernel first.
+remove_old_kernels() {
+    old_kernels=$(
+        run_apt 60 upgrade --simulate -o APT::Get::AutomaticRemove::Kernels=true |
+            sed -n 's/^Remv \(linux-[^ ]*[0-9]\.[0-9][^ ]*\) .*/\1/p'
+    )
+    if [ -n "$old_kernels" ]; then
+        # shellcheck disable=SC2086 # Each package is one word.
+        timeout 900 dpkg --purge $old_kernels || :
+    fi
 }
 
-# Names of the packages that apt would install.
-names() {
+# Read the output of `apt-get --simulate`, and print the names of the packages that it would install.
+extract_package_names() {
     sed -n 's/^Inst \([^ ]*\) .*/\1/p'
 }
 
-# `upgrade` removes nothing, so it keeps back what replaces a package; `dist-upgrade` leaves out only what people or Ubuntu hold.
-note_kept_back() {
+# Create the file `kept_back` if `dist-upgrade` would install more than `upgrade`. `upgrade` never removes a package, so
+# it keeps back updates that replace one. `dist-upgrade` skips only what an administrator or Ubuntu holds back.
+record_kept_back() {
     rm -f kept_back
-    apt 60 dist-upgrade --simulate | names | grep -vxF "$(echo "$listed" | names)" > /dev/null && : > kept_back
+    if run_apt 60 dist-upgrade --simulate | extract_package_names |
+        grep -vxF "$(echo "$upgrade_plan" | extract_package_names)" > /dev/null; then
+        : > kept_back
+    fi
 }
 
-# Which updates a node lacks is for the operator alone, who has the cluster's key (`patch --dry-run`).
-tell() {
+# Missing updates reveal a node's weaknesses, so the list is encrypted with the cluster key, which the operator has.
+publish_update_list() {
     page=/var/www/html/updates
-    { echo "$since"; echo "$listed" | sed -n 's/^Inst //p'; } |
-        openssl enc -e -aes-256-cbc -pbkdf2 -iter 100000 -salt -pass file:cluster.key -out "$page.tmp" &&
-        mv "$page.tmp" "$page"
+    {
+        echo "$request"
+        echo "$upgrade_plan" | sed -n 's/^Inst //p'
+    } | openssl enc -e -aes-256-cbc -pbkdf2 -iter 100000 -salt -pass file:cluster.key -out "$page.tmp" || return
+    mv "$page.tmp" "$page"
 }
 
 case $step in
-lists | tells)
-    refresh 5
-    listed=$(apt 60 upgrade --simulate) || fail "apt-get upgrade --simulate" $?
-    note_kept_back
-    if [ "$step" = tells ]; then
-        tell || fail openssl $?
-        say "done" "$before" # a list changes nothing
-    elif echo "$listed" | grep -q '^\(Inst\|Conf\) '; then
-        say waits
-    else
-        say "done" $partly
-    fi
-    ;;
-installs)
-    configure
-    refresh 1 # since this node looked, newer ones may have replaced those
-    remove_kernels
-    had=$(dpkg-query --show)
-    apt 3000 upgrade --fix-missing --no-remove || {
-        code=$?
-        configure
-        # Half installed is failed. What could not be had has left the node as it was: the rest counts.
-        [ -z "$(dpkg --audit)" ] && [ "$(dpkg-query --show)" != "$had" ] || fail "apt-get upgrade" "$code"
-        partly=partly
-    }
-    apt 60 clean || : # else a year of downloads stays
-    timeout 60 systemctl restart apache2.service || fail "the restart of Apache" $?
-    say "restarts $(cat /proc/sys/kernel/random/boot_id)" $partly
-    ;;
+    lists | tells)
+        refresh_package_lists 5
+        upgrade_plan=$(run_apt 60 upgrade --simulate) || fail_step "apt-get upgrade --simulate" $?
+        record_kept_back
+        if [ "$step" = tells ]; then
+            publish_update_list || fail_step openssl $?
+            save_result "done" "$previous_detail" # A dry run leaves the previous result as it was.
+        elif echo "$upgrade_plan" | grep -q '^\(Inst\|Conf\) '; then
+            save_result waits
+        else
+            save_result "done" $partly
+        fi
+        ;;
+    installs)
+        configure_pending_packages
+        refresh_package_lists 1 # The mirror may have replaced some packages since they were listed.
+        remove_old_kernels
+        packages_before=$(dpkg-query --show)
+        run_apt 3000 upgrade --fix-missing --no-remove || {
+            exit_code=$?
+            configure_pending_packages
+            # The step has failed if a package is half installed, or if nothing has changed. Otherwise only some
+            # downloads are missing, and the rest of the upgrade counts.
+            if [ -n "$(dpkg --audit)" ] || [ "$(dpkg-query --show)" = "$packages_before" ]; then
+                fail_step "apt-get upgrade" "$exit_code"
+            fi
+            partly=partly
+        }
+        run_apt 60 clean || : # apt-get keeps downloaded packages until it is told to delete them.
+        timeout 60 systemctl restart apache2.service || fail_step "the restart of Apache" $?
+        save_result "restarts $(cat /proc/sys/kernel/random/boot_id)" $partly
+        ;;
 esac

@@ -1,9 +1,17 @@
-# The agent has crashed three times in a row (OnFailure= of loader.service), and something of a release is on trial.
+# Starts a rollback if the agent keeps crashing while a release is on trial.
+# rollback.service runs it as root, without arguments, after three crashes in a row (OnFailure= of loader.service).
 # shellcheck shell=dash
 set -eu
 cd /etc/bootstrap/undo
-# With exit code 2 a run says what is wrong on this node. And the one that brought this was another agent's.
-[ "$(systemctl show --value -p ExecMainStatus loader.service)" != 2 ] || exit 0
-[ "$(systemctl show --value -p InvocationID loader.service)" != "$(cat brought_by)" ] || exit 0
+
+# Exit code 2 is not a crash: the agent has reported a problem of this node.
+if [ "$(systemctl show --value -p ExecMainStatus loader.service)" = 2 ]; then
+    exit 0
+fi
+# The process that installed the release was still the previous agent, so its failure says nothing about the new one.
+if [ "$(systemctl show --value -p InvocationID loader.service)" = "$(cat brought_by)" ]; then
+    exit 0
+fi
+# The prefix <4> makes the journal record the line as a warning.
 echo "<4>loader.py crashes on trial: undo.service brings back what was there before"
 systemctl start --no-block undo.service

@@ -1,92 +1,142 @@
-# Sets the application up: runs the first file of setup.sha256 until it has succeeded, with growing
-# pauses. Its output is the journal's (`journalctl -u setup.service`), and setup.done says that it has
-# succeeded. What failed is in setup.failed, and public; the last line printed (a password?) in setup.said,
-# for root. What the first-boot document had no room for comes from the web site: which content it is,
-# the document says. So does a later version, which a release names (agent/features/application_update.py).
+# Sets up the operator's application: runs its setup script until that succeeds, with growing delays between attempts.
+# setup.service runs it as root, without arguments. To see its output, run `journalctl -u setup.service`.
+#
+# Files that did not fit into the first-boot document are downloaded from the web site. So are the files of later
+# versions, which a release names (agent/features/application_update.py). All must match their listed SHA-256.
+#
+# Files in /etc/bootstrap:
+#
+#     setup.sha256     The digest and name of each file of the application. The first one is the setup script.
+#     setup.version    The version, if it comes from a release. Its files are then encrypted on the web site.
+#     setup.before     The file lists of earlier versions, back to the last one that was set up successfully.
+#     setup/           The application's files.
+#     setup.run/       A copy of them, in which the setup script runs.
+#     setup.tries      Exists during an attempt. The agent does not switch to another version meanwhile.
+#     setup.done       Exists once an attempt has succeeded.
+#     setup.failed     Why the last attempt failed. The agent publishes this.
+#     setup.said       The last line of output. Only root can read it, because it might contain a password.
 # shellcheck shell=dash
 set -u
 umask 022
 cd /etc/bootstrap || exit 1
-read -r _ first < setup.sha256
+read -r _ setup_script < setup.sha256
 
-is_whole() {
+# Usage: has_digest SHA256 PATH
+has_digest() {
     echo "$1  $2" | sha256sum --check --status --strict
 }
 
-# With each of the cluster's keys that this node has.
-decrypt() {
+# Usage: decrypt_download SHA256 NAME
+# During a key rotation the node has two cluster keys, so try each until the digest matches.
+decrypt_download() {
     mv "setup/.$2" setup.secret
+    # shellcheck disable=SC2013 # A key is one word.
     for key in $(cut -c -64 cluster.key.next cluster.key 2> /dev/null); do
-        KEY=$key openssl enc -d -aes-256-cbc -pbkdf2 -iter 100000 -pass env:KEY -in setup.secret -out "setup/.$2" 2> /dev/null
-        ! is_whole "$1" "setup/.$2" 2> /dev/null || break
+        KEY=$key openssl enc -d -aes-256-cbc -pbkdf2 -iter 100000 -pass env:KEY \
+            -in setup.secret -out "setup/.$2" 2> /dev/null
+        if has_digest "$1" "setup/.$2" 2> /dev/null; then
+            break
+        fi
     done
     rm setup.secret
 }
 
-fetch() {
-    from=setup/$1
-    [ ! -e setup.version ] || from=application/$(cat setup.version) # a release's, and encrypted
-    timeout 300 python3 download.py file @URL@"/$from/$2" "setup/.$2" || return
-    [ ! -e setup.version ] || decrypt "$1" "$2"
-    is_whole "$1" "setup/.$2" || { echo "$2 is not what the first-boot document or the release says"; return 1; }
-    case $(head -c 4 "setup/.$2" | tr -d '\000') in # as in the document: systemd warns of units that may run
+# Usage: fetch_file SHA256 NAME
+# Download the file under a hidden name, verify it, and move it into place.
+fetch_file() {
+    site_dir=setup/$1
+    if [ -e setup.version ]; then
+        site_dir=application/$(cat setup.version)
+    fi
+    timeout 300 python3 download.py file @URL@"/$site_dir/$2" "setup/.$2" || return
+    if [ -e setup.version ]; then
+        decrypt_download "$1" "$2"
+    fi
+    if ! has_digest "$1" "setup/.$2"; then
+        echo "$2 is not what the first-boot document or the release says"
+        return 1
+    fi
+    # As in the first-boot document, only programs are executable: systemd warns about executable unit files.
+    case $(head -c 4 "setup/.$2" | tr -d '\000') in
         '#!'* | ?ELF) chmod 755 "setup/.$2" ;;
         *) chmod 644 "setup/.$2" ;;
     esac
     mv -f "setup/.$2" "setup/$2"
 }
 
-# Files that versions since the last success had brought, by their lists, and this one does not.
-outdated() {
-    [ ! -e setup.before ] || cut -c 67- setup.before | grep -vxF "$(cut -c 67- setup.sha256)"
+# Print the names of the files that earlier versions shipped and this version does not. Names begin in column 67.
+list_obsolete_files() {
+    if [ -e setup.before ]; then
+        cut -c 67- setup.before | grep -vxF "$(cut -c 67- setup.sha256)"
+    fi
 }
 
-# Their units leave the service, once this version has succeeded: as long as they are linked, generator.sh guards them.
-unlink_outdated() {
-    outdated | while read -r name; do
-        # A version may enable what an earlier one has left there.
-        grep -rqF -- "$name" setup.run || find ../systemd/system/active.target.wants -lname "*/$name" ! -name active-disk.service -delete
+# Remove obsolete units from active.target. This waits until the new version is set up, because generator.sh guards a
+# unit only as long as it is linked there.
+disable_obsolete_units() {
+    list_obsolete_files | while read -r name; do
+        # Keep a unit that this version mentions: it may enable a file that an earlier version installed.
+        if ! grep -rqF -- "$name" setup.run; then
+            find ../systemd/system/active.target.wants -lname "*/$name" ! -name active-disk.service -delete
+        fi
     done
-    [ ! -e setup.before ] || systemctl daemon-reload
+    if [ -e setup.before ]; then
+        systemctl daemon-reload
+    fi
     rm -f setup.before
 }
 
-once() {
-    # In a copy: a try may change them, and the next one is to find them as they came.
-    rm -rf setup.run && mkdir -p setup setup.run || return
-    outdated | while read -r name; do rm -f "setup/$name"; done
+# Fetch the missing files and run the setup script once.
+attempt_setup() {
+    # The script may change its files, so each attempt gets a fresh copy.
+    rm -rf setup.run || return
+    mkdir -p setup setup.run || return
+    list_obsolete_files | while read -r name; do
+        rm -f "setup/$name"
+    done
     while read -r digest name; do
-        is_whole "$digest" "setup/$name" 2> /dev/null || fetch "$digest" "$name" || {
-            echo "fetching $name failed (exit code $?)" > setup.failed
-            return 1
-        }
+        if ! has_digest "$digest" "setup/$name" 2> /dev/null; then
+            fetch_file "$digest" "$name" || {
+                echo "fetching $name failed (exit code $?)" > setup.failed
+                return 1
+            }
+        fi
         cp -p "setup/$name" setup.run || return
     done < setup.sha256
-    # A try that a reboot cut off may have left half a package, and then apt installs no other one.
+    # A reboot during an earlier attempt may have left a package half configured. apt then refuses to install others.
     DEBIAN_FRONTEND=noninteractive dpkg --configure -a || :
-    (cd setup.run && "./$first") && return
-    echo "$first failed (exit code $?)" > setup.failed
-    return 1
+    (cd setup.run && "./$setup_script") || {
+        echo "$setup_script failed (exit code $?)" > setup.failed
+        return 1
+    }
 }
 
-keep_last() {
-    last=
+# Copy standard input to standard output, and save its last line in setup.said.
+save_last_line() {
+    last_line=
     while IFS= read -r line || [ -n "$line" ]; do
         printf '%s\n' "$line"
-        last=$line
+        last_line=$line
     done
-    (umask 077 && printf '%s\n' "$last" > setup.said)
+    (umask 077 && printf '%s\n' "$last_line" > setup.said)
 }
 
-pause=5
+delay_seconds=5
 until [ -e setup.done ]; do
-    : > setup.tries # meanwhile the agent brings no other version
-    { once 2>&1 && unlink_outdated && sync -f . && : > setup.done; } | keep_last
+    : > setup.tries
+    # Everything that the attempt wrote must be on the disk before setup.done is.
+    if attempt_setup 2>&1 && disable_obsolete_units && sync -f .; then
+        : > setup.done
+    fi | save_last_line
     rm -f setup.tries
-    [ -e setup.done ] && break
-    echo "$first has not succeeded: again in $pause s"
-    sleep "$pause"
-    pause=$((pause * 2))
-    [ "$pause" -le 600 ] || pause=600
+    if [ -e setup.done ]; then
+        break
+    fi
+    echo "$setup_script has not succeeded: again in $delay_seconds s"
+    sleep "$delay_seconds"
+    delay_seconds=$((delay_seconds * 2))
+    if [ "$delay_seconds" -gt 600 ]; then
+        delay_seconds=600
+    fi
 done
 rm -f setup.failed setup.said

@@ -1,138 +1,244 @@
-# Ends a tenure: Apache refuses the probe, the probe goes, and all that runs with the role stops. What is left when its
-# time is over is killed, by control groups: neither agent, Python, systemd, disk nor network need answer.
+# Ends a tenure, which is this node's time in the active role: makes Apache refuse the probe, removes the probe, and
+# stops the service. Processes that are left at the deadline are killed through their cgroups. That works even if the
+# agent, systemd, the disk or the network hangs.
 #
-#     stop.sh                at once: stop-active.service, and bootup.service after a crash
-#     stop.sh TERM FOLDER    when the lease of that term is over: its keeper, which runs a copy in /run (agent/runtime/keeper.py).
-#                            FOLDER is Apache's. systemd starts it again after the keeper, with $SERVICE_RESULT: if that
-#                            was stopped or killed, the lease ends at once.
+# Usage, as root:
 #
-# In /run/bootstrap, `lease` has the term, when its probe has to go, and when all that runs with it has to be killed, in
-# hundredths of a second since boot. The agent moves both ahead at each look. `starts` is there while units may start, and
-# `stops` until they have stopped: for how many seconds they may, and their names. `groups` has their control groups.
-# shellcheck shell=dash disable=SC2086,SC2317 # one word a unit; a trap calls `end_at_once`
+#     stop.sh                   Demote at once. Run by stop-active.service, and by bootup.service at boot.
+#     stop.sh TERM DIRECTORY    Wait until the lease of TERM expires, then demote. DIRECTORY is Apache's document root.
+#
+# The second form is the keeper (agent/runtime/keeper.py), which runs a copy of this script in /run. When the keeper
+# ends, systemd runs the same command again as ExecStopPost=, with $SERVICE_RESULT set. If the keeper was stopped or
+# killed, that second run demotes the node without waiting.
+#
+# Files in /run/bootstrap. Times are in centiseconds since boot.
+#
+#     lease          The term, the time to remove the probe, and the time to kill the service. The agent moves both
+#                    times ahead in each cycle.
+#     lease_until    The wall-clock time from which Apache refuses the probe.
+#     keeper         The term and the process ID of the keeper. It tells the agent that the keeper is waiting.
+#     starts         Exists while units may start. It holds the stop timeout in seconds, then the names of the units.
+#     stops          The file `starts`, renamed. It exists until the units have stopped.
+#     groups         The cgroups of the units, one per line.
+#     frozen         The term whose probe could not be removed because the file system was frozen.
+#     killed         The units that failed while they were being stopped. See generator.sh.
+#
+# The shell exits if it cannot fork, for example when memory has run out. The EXIT trap then fences the node, so
+# fence_immediately and the functions that it calls must use only shell builtins, and no subshell.
+#
+# Lists of units are split into words on purpose (SC2086), and a trap calls fence_immediately (SC2317).
+# shellcheck shell=dash disable=SC2086,SC2317
 set -uf
-cd /run/bootstrap && exec 2> /dev/null || exit
-own_term=${1-} html=${2-/var/www/html} keeper_ended=${SERVICE_RESULT-}
-[ "$keeper_ended" != success ] || exit 0
-dying=50 # hundredths of a second: so much later a process that is killed is gone
+cd /run/bootstrap || exit
+exec 2> /dev/null || exit
 
-read_clock() {
-    read -r up _ < /proc/uptime
-    now=${up%.*}${up#*.}
-}
+own_term=${1-}
+html=${2-/var/www/html}
+keeper_result=${SERVICE_RESULT-}
+kill_delay_cs=50 # A killed process may take this long to disappear.
 
-kill_all() {
-    for group in $groups; do echo 1 > "/sys/fs/cgroup/$group/cgroup.kill"; done
-}
-
-# Where no program can be started, as without memory, the shell ends. This needs none.
-end_at_once() {
-    [ "${groups-}" ] || read_groups
-    ! read -r term _ < lease || [ "$term" != "$own_term" ] || echo 0 > lease_until
-    kill_all
-    wait
-}
-
-read_groups() {
-    groups=active.slice
-    while read -r group; do groups="$groups $group"; done < groups
-}
-
-# What is still to be done waits for nobody: the next tenure may begin.
-leave() {
-    trap wait EXIT # for the probe, on a disk that a backup has frozen
+if [ "$keeper_result" = success ]; then
     exit 0
+fi
+
+# Set now_cs to the time since boot. /proc/uptime always has two decimals.
+read_clock() {
+    read -r uptime _ < /proc/uptime
+    now_cs=${uptime%.*}${uptime#*.}
 }
 
-# ------------------------------------------------ a keeper waits
+read_cgroups() {
+    cgroups=active.slice
+    while read -r cgroup; do
+        cgroups="$cgroups $cgroup"
+    done < groups
+}
 
-# What can't be read ends the lease.
-wait_for_its_end() {
-    while read -r term moment _ < lease && read_clock; do
-        [ "$term" = "$own_term" ] || leave # a later tenure has its own keeper
-        left=$((moment - now))
-        [ $left -gt 0 ] && [ ! "$keeper_ended" ] || break
-        [ "${said-}" ] || echo "$own_term $$" > keeper
-        said=yes
-        sleep "${left}e-2" || break
+kill_cgroups() {
+    for cgroup in $cgroups; do
+        echo 1 > "/sys/fs/cgroup/$cgroup/cgroup.kill"
     done
 }
 
-# Stopped before its moment. The next tenure may begin just now: it writes `lease`, then `starts`, so they are read the
-# other way round.
-has_stopped() {
-    [ -e starts ] || [ -e stops ] || [ -e lease ] || return 0
-    read -r term _ < lease && [ "$term" != "$own_term" ]
+# End the lease and kill the service, without starting a process.
+fence_immediately() {
+    if [ -z "${cgroups-}" ]; then
+        read_cgroups
+    fi
+    if read -r lease_term _ < lease && [ "$lease_term" = "$own_term" ]; then
+        echo 0 > lease_until
+    fi
+    kill_cgroups
+    wait
 }
 
-trap end_at_once EXIT
-if [ "$own_term" ]; then
+# Exit and kill nothing, because a new term may already have begun on this node.
+exit_without_fencing() {
+    trap wait EXIT # The removal of the probe may be blocked on a file system that a backup has frozen.
+    exit 0
+}
+
+# Return when the lease of this term has expired. A lease that cannot be read counts as expired.
+wait_for_lease_expiry() {
+    while read -r lease_term expiry_cs _ < lease && read_clock; do
+        if [ "$lease_term" != "$own_term" ]; then
+            exit_without_fencing # A later term has its own keeper.
+        fi
+        remaining_cs=$((expiry_cs - now_cs))
+        if [ "$remaining_cs" -le 0 ] || [ -n "$keeper_result" ]; then
+            break
+        fi
+        if [ -z "${keeper_announced-}" ]; then
+            echo "$own_term $$" > keeper
+        fi
+        keeper_announced=yes
+        sleep "${remaining_cs}e-2" || break
+    done
+}
+
+# Succeed if another run of this script has already ended this term. A new term may be beginning at this moment. The
+# agent writes `lease` before `starts`, so they are read in the opposite order.
+has_term_ended() {
+    if [ ! -e starts ] && [ ! -e stops ] && [ ! -e lease ]; then
+        return 0
+    fi
+    read -r lease_term _ < lease && [ "$lease_term" != "$own_term" ]
+}
+
+# Set remaining_cs to the time until the service must be killed, and succeed if it is positive. The service is killed at
+# the stop deadline or at the time in `lease`, whichever is earlier. During a planned stop the agent renews the lease.
+has_time_left() {
+    if ! read -r _ _ kill_at_cs < lease || ! [ "$kill_at_cs" -le "$stop_deadline_cs" ]; then
+        kill_at_cs=$stop_deadline_cs
+    fi
+    read_clock
+    remaining_cs=$((kill_at_cs - now_cs))
+    [ "$remaining_cs" -gt 0 ]
+}
+
+# Usage: list_units STATES UNIT...
+# On a busy machine, systemctl can take a second to respond.
+list_units() {
+    # shellcheck disable=SC2145 # The first argument becomes the value of --state.
+    timeout 2 systemctl list-units --all --plain --no-legend --full --state="$@"
+}
+
+list_failed_units() {
+    list_units failed $units | cut -d ' ' -f 1
+}
+
+# ---- Step 1: as the keeper, wait until the lease expires.
+
+trap fence_immediately EXIT
+if [ -n "$own_term" ]; then
+    # If the keeper is stopped, it fails, and the run by ExecStopPost= demotes the node.
     trap 'trap - EXIT; exit 1' TERM
-    wait_for_its_end
+    wait_for_lease_expiry
 fi
 
-# ------------------------------------------------ the probe
+# ---- Step 2: withdraw the probe.
 
-echo 0 > lease_until # Apache refuses it, also where no program can be started
+echo 0 > lease_until # Apache refuses the probe from here on, even if no process can be started.
 {
     rm -f "$html/probe.html" "$html/.probe.html" &
     sleep 0.1
-    # It waits for a frozen disk, or behind the agent, which does: that is no failure of this node.
-    ! grep -qE 'rwsem|unlink' "/proc/$!/wchan" || echo "$own_term" > frozen
+    # On a frozen file system, rm blocks in the kernel, either by itself or on a lock that the blocked agent holds.
+    # The agent does not count that as a failure of this node.
+    if grep -qE 'rwsem|unlink' "/proc/$!/wchan"; then
+        echo "$own_term" > frozen
+    fi
     wait
 } &
-[ ! "$own_term" ] || ! has_stopped || leave
+if [ -n "$own_term" ] && has_term_ended; then
+    exit_without_fencing
+fi
 
-# ------------------------------------------------ what runs with the role
+# ---- Step 3: forbid starts, and have the service killed at the deadline.
 
-# Nothing starts any more; what did is known until it has stopped, to the agent and to other stops.
-[ ! -e starts ] || cat stops >> starts
+# No unit can start without `starts`. Its content stays in `stops`, for the agent and for other runs of this script,
+# followed by the content of any earlier stop that has not finished.
+if [ -e starts ]; then
+    cat stops >> starts
+fi
 mv -f starts stops
-read -r most _ < stops || most=10 # the latest tenure's
-read_groups # systemd forgets them as they stop
+read -r stop_seconds _ < stops || stop_seconds=10 # The first line belongs to the latest term.
+read_cgroups # This must come first, because systemd forgets the cgroup of a unit that has stopped.
 read_clock
-until=$((now + most * 100 - dying))
+stop_deadline_cs=$((now_cs + stop_seconds * 100 - kill_delay_cs))
 
-# No longer than its lease: the agent renews that while it stops a service as planned.
-time_is_left() {
-    read -r _ _ last < lease && [ "$last" -le $until ] || last=$until
-    read_clock
-    left=$((last - now))
-    [ $left -gt 0 ]
-}
-
-while [ -e stops ]; do # beside the rest, which may take long on a busy machine
-    time_is_left || { kill_all; left=20; } # and again soon: systemd may still start something
-    [ $left -lt 50 ] || left=50 # the agent may change its lease, and another stop may be quicker
-    sleep "${left}e-2"
+# This loop runs in the background, because step 4 can be slow on a busy machine.
+while [ -e stops ]; do
+    if ! has_time_left; then
+        kill_cgroups
+        remaining_cs=20 # Kill again soon, because systemd may still start a process.
+    fi
+    # Wake up at least twice a second: the agent may change the lease, or another run may finish the stop.
+    if [ "$remaining_cs" -ge 50 ]; then
+        remaining_cs=50
+    fi
+    sleep "${remaining_cs}e-2"
 done &
-killer=$!
+killer_pid=$!
 
-folder=/etc/systemd/system units=
+# ---- Step 4: stop the units through systemd.
+
+# Collect the units that are enabled under active.target, that the agent has recorded, or that were started.
+unit_dir=/etc/systemd/system
+units=
 for unit in $(
-    find $folder -path '*/active.target.[wr]*/*' -type l -printf '%f '
+    find $unit_dir -path '*/active.target.[wr]*/*' -type l -printf '%f '
     cut -d ' ' -f 1 /etc/bootstrap/service
     cut -s -d ' ' -f 2- stops
-); do [ -e "$folder/$unit.d/bootstrap.conf" ] || units="$units $unit"; done # each node runs that for the cluster, as Apache
-[ "$units" ] || { kill $killer; leave; }
+); do
+    # A unit with this drop-in, such as Apache, works for the cluster and runs on every node.
+    if [ ! -e "$unit_dir/$unit.d/bootstrap.conf" ]; then
+        units="$units $unit"
+    fi
+done
+if [ -z "$units" ]; then
+    kill "$killer_pid"
+    exit_without_fencing
+fi
+
 : >> stops
-units="active.target $units" before= web=
-listed() { timeout 2 systemctl list-units --all --plain --no-legend --full --state="$@"; } # on a busy machine, it takes a second
-failed() { listed failed $units | cut -d ' ' -f 1; }
-! time_is_left || before=$(failed) web=$(listed active apache2*.service | cut -d ' ' -f 1)
-timeout "$most" systemctl stop active.slice $units
-# Apache may have to stop with the service, and serves the cluster, too. One of the service's own does not start now.
-[ ! "$web" ] || timeout 2 systemctl start --no-block $web
-for _ in 1 2 3 4; do # a systemd that stood still has to hear of it before it starts anything again
-    [ -e stops ] || { kill $killer; leave; } # another stop was quicker, and the next tenure may have begun
-    kill_all
-    left=$(listed active,activating,reloading,deactivating $units) || left=unknown
-    [ "$left" ] || break
+units="active.target $units"
+failed_before=
+running_apaches=
+if has_time_left; then
+    failed_before=$(list_failed_units)
+    running_apaches=$(list_units active apache2*.service | cut -d ' ' -f 1)
+fi
+timeout "$stop_seconds" systemctl stop active.slice $units
+
+# A dependency may have stopped Apache along with the service, but the cluster needs it. An Apache that belongs to the
+# service does not start here, because `starts` is gone.
+if [ -n "$running_apaches" ]; then
+    timeout 2 systemctl start --no-block $running_apaches
+fi
+
+# If systemd was hung, it has to receive the stop request before it restarts any of the killed units.
+for _ in 1 2 3 4; do
+    if [ ! -e stops ]; then
+        # Another run has finished the stop, and a new term may have begun.
+        kill "$killer_pid"
+        exit_without_fencing
+    fi
+    kill_cgroups
+    still_running=$(list_units active,activating,reloading,deactivating $units) || still_running=unknown
+    if [ -z "$still_running" ]; then
+        break
+    fi
     timeout 1 systemctl stop active.slice $units
 done
-kill $killer
-# What failed by being stopped counts as stopped; a failure of before stays.
-failed | grep -vxF "$before" | tee -a killed | xargs -r -d '\n' timeout 2 systemctl reset-failed
-[ ! "$left" ] || exit 0 # killed once more
-[ ! -e stops ] || rm -f lease stops
-leave
+kill "$killer_pid"
+
+# A unit that failed only because of this stop counts as stopped. Earlier failures stay visible.
+list_failed_units | grep -vxF "$failed_before" | tee -a killed | xargs -r -d '\n' timeout 2 systemctl reset-failed
+
+if [ -n "$still_running" ]; then
+    exit 0 # The EXIT trap kills once more, and `stops` tells the agent that the stop has not finished.
+fi
+if [ -e stops ]; then
+    rm -f lease stops
+fi
+exit_without_fencing
