@@ -653,7 +653,7 @@ def open_world(root, monkeypatch, *, real=False, **options):
     if not real:
         now = PROCESSES.Value("d", loader.read_boot_clock(), lock=False)
         ExistingGlobals(loader, monkeypatch).time = Clock(now, time.time() - now.value)
-        ExistingGlobals(loader, monkeypatch).run_program = patiently(RUN_PROGRAM)
+        ExistingGlobals(loader, monkeypatch).run_command = patiently(RUN_PROGRAM)
         monkeypatch.setattr(requests.Session, "request", asks_by(loader.time))
     with open_web_servers() as cloud:
         world = World(root, cloud, **options)
