@@ -658,6 +658,6 @@ def open_world(root, monkeypatch, *, real=False, **options):
     with open_web_servers() as cloud:
         world = World(root, cloud, **options)
         monkeypatch.setenv("PATH", str(world.programs), prepend=":")
-        ExistingGlobals(loader, monkeypatch).ask_systemd = world.systemd.ask
+        ExistingGlobals(loader, monkeypatch).run_systemd_command = world.systemd.ask
         yield world
         world.systemd.listener.close()
