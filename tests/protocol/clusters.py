@@ -31,9 +31,9 @@ def surround(monkeypatch, made, agents=(AGENT,)):
         patched = ExistingGlobals(agent, monkeypatch)
         patched.time = clock
         if agent is AGENT:
-            patched.ask_systemd = made.ask_systemd
+            patched.run_systemd_command = made.ask_systemd
         else:  # An earlier release keeps its names.
-            monkeypatch.setattr(agent, "run_systemd_command", made.ask_systemd)
+            monkeypatch.setattr(agent, "ask_systemd", made.ask_systemd)
 
 
 def started(conditions=CALM, *, seed=1, agent=AGENT, prepare=lambda _: None):

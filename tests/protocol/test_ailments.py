@@ -408,7 +408,7 @@ def test_a_node_takes_the_role_back_when_its_voters_have_its_settings():
     simulation = with_pauses((5, 0, 0))
     for name in ("node2", "node3"):
         times = AGENT.derive_timing(PERIOD, 2, 5)
-        simulation.members[name] = simulation.members[name]._replace(times=times)
+        simulation.members[name] = simulation.members[name]._replace(timing=times)
     assert simulation.seconds_without(60) <= 1.5
     assert simulation.active() == ["node1"]
 

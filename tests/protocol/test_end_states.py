@@ -37,7 +37,7 @@ def end_states(checkout, hours):
 
 
 def test_another_name_in_the_agent_changes_no_end_state(tmp_path):
-    other = copied(tmp_path, "AS_ACTIVE", "ANOTHER_NAME")
+    other = copied(tmp_path, "ACTIVE_TIER_BY_PASSIVE_TIER", "ANOTHER_NAME")
     assert end_states(other, 0.05) == end_states(CHECKOUT, 0.05)
 
 

@@ -17,7 +17,7 @@ MOST_SECONDS = 600
 HOME_SECONDS = 120
 """So long the role may take after that until it is with the first node that can serve."""
 
-USUAL = {"drained": [], "prefer": None, "maintenance_until": None, "failback": "auto"}
+USUAL = {"drained": [], "preferred": None, "maintenance_until": None, "failback": "auto"}
 
 
 class Night:
@@ -26,16 +26,21 @@ class Night:
     def __init__(self, simulation, seed):
         self.simulation, self.draw = simulation, random.Random(seed)
         self.text, self.generation, self.log = "one", 1, []
-        self.told = {**USUAL, "patch": 0, "build": OLD, "order": list(simulation.order)}
+        self.told = {
+            **USUAL,
+            "patch_requested_at": 0,
+            "build": OLD,
+            "order": list(simulation.order),
+        }
         self.told["start_seconds"] = None
 
     def publish(self, **changes):
         """Each node hears of it when it asks."""
         self.log.append((round(self.simulation.now), self.text, changes))
         self.told |= changes
-        prefer = self.told["prefer"]
+        prefer = self.told["preferred"]
         if self.told["maintenance_until"] or (prefer and prefer.node in self.told["drained"]):
-            self.told["prefer"] = None
+            self.told["preferred"] = None
         self.generation += 1
         self.simulation.publish_all(self.generation, self.text, **self.told)
 
@@ -43,10 +48,10 @@ class Night:
         """An order, another agent, or updates."""
         draw, now, names = self.draw, int(self.simulation.now), self.simulation.order
         prefer = AGENT.PreferredNode(draw.choice(names), now + draw.choice([60, 300, 3600]))
-        wishes = [{"drained": [draw.choice(names)]}, {"drained": []}, {"prefer": prefer}]
+        wishes = [{"drained": [draw.choice(names)]}, {"drained": []}, {"preferred": prefer}]
         wishes += [{"order": draw.sample(names, len(names))}, {"failback": "never"}]
-        wishes += [{"maintenance_until": now + draw.choice([60, 300])}, {"patch": now}]
-        wishes += [{"patch": now}, {"start_seconds": draw.randrange(61, 99)}]
+        wishes += [{"maintenance_until": now + draw.choice([60, 300])}, {"patch_requested_at": now}]
+        wishes += [{"patch_requested_at": now}, {"start_seconds": draw.randrange(61, 99)}]
         self.publish(**draw.choice([*wishes, {"build": draw.choice("12") * 64}]))
 
     def version(self):
@@ -98,7 +103,7 @@ class Night:
 
 def has_failed(simulation):
     """Whether `publish` has ended with that."""
-    return any(room.now.step.state == "failed" for _, room in simulation.rooms.values())
+    return any(room.state.rollout_step.state == "failed" for _, room in simulation.rooms.values())
 
 
 def missing(simulation, told, text):
@@ -108,16 +113,18 @@ def missing(simulation, told, text):
         "application": [name for name in names if simulation.has(name) != text],
         "agent": [name for name in names if simulation.nodes[name].build != told["build"]],
         "settings": [n for n in names if simulation.start_seconds[n] != told["start_seconds"]],
-        "updates": [n for n in names if simulation.step_of(n)[:2] != (told["patch"], "done")],
+        "updates": [
+            n for n in names if simulation.step_of(n)[:2] != (told["patch_requested_at"], "done")
+        ],
     }
-    lacking["updates"] *= bool(told["patch"]) and not simulation.off
+    lacking["updates"] *= bool(told["patch_requested_at"]) and not simulation.off
     return {what: names for what, names in lacking.items() if names}
 
 
 def has_given_up(simulation, text):
     """Whether the version has failed since it was last published."""
     wanted = simulation.application(text)
-    steps = [room.now.step for _, room in simulation.rooms.values()]
+    steps = [room.state.rollout_step for _, room in simulation.rooms.values()]
     return ("failed", wanted.version, wanted.publication) in {
         (step.state, step.version, step.publication) for step in steps
     }
@@ -140,7 +147,11 @@ def play(seed, opened):
         simulation.run_for(night.draw.choice([3, 20, 20, 250]) * night.draw.random())
     night.text = "last"
     # To replace an agent or its settings, or to restart, a node needs a majority without it.
-    is_new = (night.told["build"], night.told["start_seconds"], night.told["patch"]) != (
+    is_new = (
+        night.told["build"],
+        night.told["start_seconds"],
+        night.told["patch_requested_at"],
+    ) != (
         OLD,
         None,
         0,
@@ -209,5 +220,5 @@ def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, clu
     is_spared = all(state.node_outage or state.rank.tier >= AGENT.TIER_UNFIT for state in states)
     reached = others if is_spared else simulation.order
     updates = {simulation.step_of(name).step for name in reached}
-    assert updates == {"done"} or not night.told["patch"], seen
+    assert updates == {"done"} or not night.told["patch_requested_at"], seen
     assert {simulation.nodes[name].build for name in reached} == {night.told["build"]}, seen

@@ -93,7 +93,7 @@ def test_a_node_that_never_could_serve_never_has_the_role(count, active, calm):
 def test_an_unfit_node_stops_where_the_operator_wants_nobody_rather_than_it(calm):
     simulation = started(calm)
     for name, members in simulation.members.items():
-        simulation.members[name] = members.with_local_status(stops_unfit=True)
+        simulation.members[name] = members.with_local_status(stop_when_unfit=True)
     are_unfit(simulation, "node1")
     simulation.run_for(100)
     assert simulation.roles() == ["node1", "node2"]  # an heir comes first

@@ -30,7 +30,7 @@ def test_no_order_of_steps_makes_two_of_three_nodes_active(more, states):
 @pytest.mark.parametrize(
     "variant",
     [
-        pytest.param(each, id=each.label, marks=LONG if "WITNESS" in each.macros else ())
+        pytest.param(each, id=each.name, marks=LONG if "WITNESS" in each.macros else ())
         for each in BROKEN
     ],
 )

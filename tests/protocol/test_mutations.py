@@ -27,7 +27,7 @@ def test_every_mutation_applies_to_the_agent():
 
 
 def test_the_control_is_a_separate_copy_of_the_agent():
-    assert load_agent(mutations.CONTROL).State is not load_agent().State
+    assert load_agent(mutations.CONTROL).ElectionState is not load_agent().ElectionState
 
 
 def test_a_mutation_ignores_formatting_and_stays_in_its_scope():

@@ -100,7 +100,7 @@ class Laws(Network):
     @property
     def slowest(self):
         """The times of the node whose votes bind longest."""
-        return max((each.times for each in self.members.values()), key=lambda t: t.promise_seconds)
+        return max((each.timing for each in self.members.values()), key=lambda t: t.promise_seconds)
 
     def note_paused(self, node, seconds):
         """A pause is over; what the protocol does not absorb is excused for a while."""

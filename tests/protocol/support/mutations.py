@@ -602,7 +602,7 @@ ONE_ACTIVE_NODE = by_name(
     Mutation(
         "count_votes",
         "marker.vote",
-        "Grant(members.node_name, state.incarnation_id, state.request_ms, members.times.promise_seconds, 0.0, "
+        "Grant(members.node_name, state.incarnation_id, state.request_ms, members.timing.promise_seconds, 0.0, "
         "state.term) if state.is_candidate and voter == members.node_name else marker.vote",
         name="the own vote not bound",
     ),
@@ -631,13 +631,13 @@ RELEASES = by_name(
     Mutation(
         "find_outdated_release_reason",
         "newer and late",
-        "newer and late and state.last_logged_role",
+        "newer and late and state.role",
         name="who is behind stands",
     ),
     Mutation(
         "ElectionState",
-        'outdated_cycles: Annotated[int, "outdated_cycles"] = 1000',
-        'outdated_cycles: Annotated[int, "outdated_cycles"] = 0',
+        'outdated_cycles: Annotated[int, "behind_looks"] = 1000',
+        'outdated_cycles: Annotated[int, "behind_looks"] = 0',
         name="a node that was off has time to take a release",
     ),
     Mutation(
@@ -700,7 +700,7 @@ ONE_RUNNING_SERVICE = by_name(
     ),
     Mutation(
         "step_down",
-        'replace(state, last_logged_role="stopping", is_candidate=renew_votes, phase_since=now)',
+        'replace(state, role="stopping", is_candidate=renew_votes, phase_since=now)',
         "relinquish_votes(state)",
         name="votes are free before the service has stopped",
     ),
@@ -783,8 +783,8 @@ KEEPS_LOST_VOTES = Mutation(
 )
 NO_RENEWAL_WHILE_STOPPING = Mutation(
     "step_down",
-    'replace(state, last_logged_role="stopping", is_candidate=renew_votes, phase_since=now)',
-    'replace(state, last_logged_role="stopping", is_candidate=False, phase_since=now)',
+    'replace(state, role="stopping", is_candidate=renew_votes, phase_since=now)',
+    'replace(state, role="stopping", is_candidate=False, phase_since=now)',
     name="the lease is not renewed while the service stops",
 )
 LATE_NODE_BACKS_OFF = Mutation(

@@ -41,7 +41,7 @@ def released(commit):
         join = checkout / "deploy/release/join.py"
         bundler = checkout / "deploy/release/bundle.py"
         if bundler.exists():
-            code = runpy.run_path(str(bundler))["one_file"](checkout)
+            code = runpy.run_path(str(bundler))["bundle_modules"](checkout)
         elif join.exists():
             code = runpy.run_path(str(join))["joined"](checkout)
         else:  # it was one file
@@ -139,7 +139,7 @@ class Last:
             "pending": pending
             and {
                 "kind": pending.kind,
-                "value": pending.value,
+                "value": pending.target,
                 "why": str(pending.reason),
                 "without": pending.skipped_node,
             },
@@ -313,19 +313,19 @@ class Last:
         fields = {name: defaults[name] for name in self.absent_state} | fields_of(old)
         kept = fields_of(fields["kept"])
         return state_class(self.today)(
-            epoch=fields["epoch"],
-            hold_until_seconds=fields["hold_until_seconds"],
-            stamp=fields["stamp"],
-            asks=fields["asks"],
+            incarnation_id=fields["epoch"],
+            holdoff_ends_at=fields["hold_until_seconds"],
+            request_ms=fields["stamp"],
+            is_candidate=fields["asks"],
             role=fields["role"],
             term=fields["term"],
-            began_seconds=fields["began_seconds"],
-            finished=fields["finished"],
+            cycle_started_at=fields["began_seconds"],
+            cycle_finished=fields["finished"],
             failures=fields["failures"],
-            failed_seconds=fields["failed_seconds"],
+            last_failed_at=fields["failed_seconds"],
             late_starts=fields["late_starts"],
             wall_offset_seconds=fields["wall_offset_seconds"],
-            kept=self.today.Term(
+            highest_voted_term=self.today.Term(
                 number=kept["number"], candidate=kept["candidate"], incarnation_id=kept["epoch"]
             ),
             released_state=old,
@@ -392,7 +392,7 @@ class Last:
             reason=get(outcome, "reason"),
         )
 
-    def first_state(self, epoch, start, times, promised_seconds):
+    def create_initial_state(self, epoch, start, times, promised_seconds):
         """Return the state with which the released agent begins after a boot."""
         old = self.call_old("first_state", epoch, start, self.old_times(times), promised_seconds)
         return self.todays_state(old)
@@ -402,7 +402,7 @@ class Last:
         options = {} if self.leaves_by_itself else {"leaving": is_leaving}
         return self.call_old("looks", lambda: self.old_node(members_now()), *arguments, **options)
 
-    def looks(self, members_now, state, start, until_seconds, *, leaving=False):
+    def run_cycles(self, members_now, state, start, until_seconds, *, leaving=False):
         """Run the released agent's looks, and yield today's effects."""
         members = None
 
@@ -522,7 +522,7 @@ class Before(Last):
         options = {
             "leaving": is_leaving,
             "makes_way": lambda: str(condition().avoid_reason or ""),
-            "unfit": lambda: str(condition().unfit or condition().unhealthy or ""),
+            "unfit": lambda: str(condition().unfit_reason or condition().unhealthy_reason or ""),
         }
         return self.call_old("looks", self.old_members(members_now()), *arguments, **options)
 
@@ -564,7 +564,7 @@ def replaced(simulation, name, agent, *, apart=False):
     node, before = simulation.nodes[name], type(simulation.agents[name])
     simulation.kill_agent(name)
     # What the disk says: with a service, votes of earlier releases bind for longer.
-    times = simulation.members[name].times
+    times = simulation.members[name].timing
     promise_seconds = times.promise_seconds
     if isinstance(adapter := simulation.agents[name], Last):
         promise_seconds = get(adapter.old_times(times), "promise_seconds")

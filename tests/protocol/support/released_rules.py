@@ -1,6 +1,6 @@
 """The update rules and the application feature of a released agent, with today's interface.
 
-As in before.py, names of the released agent are strings, and today's names are not.
+As in old_releases.py, names of the released agent are strings, and today's names are not.
 """
 
 import functools
@@ -44,24 +44,24 @@ class ReleasedRules:
             adapter.last_release = release, old
         return adapter.last_release[1]
 
-    def why_next(self, members, _markers, *, active):
+    def find_update_due_reason(self, members, _markers, *, is_active):
         """Ask the released agent, with the markers that it saw last."""
         adapter = self.adapter
         markers = get(get(adapter.released_outcome, "seen"), "markers")
-        options = {"active": active}
+        options = {"active": is_active}
         return adapter.call_old("why_next", adapter.old_members(members), markers, **options)
 
-    def why_unable(self, _outcome):
+    def find_unfit_reason(self, _outcome):
         """Return nothing: only `patch` would use the answer."""
         return ""
 
-    def patch(self, *_):
+    def advance_patching(self, *_):
         """Do nothing: nobody orders updates in these clusters."""
 
     def old_settings(self):
         """Return the settings for its application feature, which reads none in 0.6.0."""
 
-    def Applications(self, machine, _background, until):  # noqa: N802 - It stands in for a class.
+    def ApplicationUpdateFeature(self, machine, _background, until):  # noqa: N802 - It stands in for a class.
         """Return the released agent's application feature."""
         return ReleasedApplications(self, machine, until)
 
@@ -79,17 +79,17 @@ class ReleasedUpdateRules(ReleasedRules):
             order=fields["order"],
             generation=fields["generation"],
             drained=fields["drained"],
-            prefer=fields["prefer"],
+            preferred_node=fields["prefer"],
             failback_disabled=fields["keeps_active"],
             failback_cycles=fields["failback_looks"],
             local=self.adapter.todays_condition(fields["condition"], given.local),
         )
 
-    def members_by(self, release, members, wall_seconds):
+    def apply_release_directives(self, release, members, wall_seconds):
         arguments = self.old_release(release), self.adapter.old_members(members), wall_seconds
         return self.todays_members(self.adapter.call_old("members_by", *arguments), members)
 
-    def patched_here(self, paths):
+    def read_patch_progress(self, paths):
         old = self.adapter.call_old("patched_here", self.old_paths(paths))
         fields = {"is_on_trial": False} | fields_of(old)  # 0.7.0 has no trial of updates.
         return self.adapter.today.PatchProgress(
@@ -99,12 +99,12 @@ class ReleasedUpdateRules(ReleasedRules):
             is_on_trial=fields["is_on_trial"],
         )
 
-    def with_updates(self, members, updates, release):
+    def apply_patch_progress(self, members, updates, release):
         adapter = self.adapter
         patched = adapter.make_old(
             "Patched",
             {
-                "since": updates.since,
+                "since": updates.due_at,
                 "step": updates.step,
                 "detail": updates.detail,
                 "is_on_trial": updates.is_on_trial,
@@ -113,10 +113,10 @@ class ReleasedUpdateRules(ReleasedRules):
         arguments = adapter.old_members(members), patched, self.old_release(release)
         return self.todays_members(adapter.call_old("with_updates", *arguments), members)
 
-    def why_unable(self, _outcome):
+    def find_unfit_reason(self, _outcome):
         return self.adapter.call_old("why_unable", self.adapter.released_outcome)
 
-    def patch(self, paths, release, _outcome, unable):
+    def advance_patching(self, paths, release, _outcome, unable):
         arguments = self.old_paths(paths), self.old_release(release), self.adapter.released_outcome
         self.adapter.call_old("patch", *arguments, unable)
 
@@ -127,7 +127,7 @@ class ReleasedApplications:
     def __init__(self, rules, machine, until):
         self.rules = rules
         self.adapter = rules.adapter
-        self.machine = machine
+        self.executor = machine
         self.old_machine = namespace(
             {
                 "paths": rules.old_paths(machine.paths),
@@ -148,24 +148,24 @@ class ReleasedApplications:
 
     def call_old(self, name, *args):
         """Call a method of the feature, with the machine as the simulator has left it."""
-        release = self.rules.old_release(self.machine.release)
-        vars(self.old_machine).update({"release": release, "role": self.machine.role})
+        release = self.rules.old_release(self.executor.release)
+        vars(self.old_machine).update({"release": release, "role": self.executor.role})
         return get(self.feature, name)(*args)
 
     @property
-    def now(self):
+    def state(self):
         """The step that the feature knows. 0.6.0 has none."""
         step = fields_of(get(self.feature, "now")).get("step")
         adapter = self.adapter
         step = adapter.todays_step(fields_of(step)) if step else adapter.today.RolloutStep()
-        return SimpleNamespace(step=step)
+        return SimpleNamespace(rollout_step=step)
 
-    def before(self, condition):
+    def before_cycle(self, condition):
         changed = self.call_old("before", self.adapter.old_condition(condition))
         return self.adapter.todays_condition(changed, condition)
 
-    def after(self, _outcome):
+    def after_cycle(self, _outcome):
         return self.call_old("after", self.adapter.released_outcome)
 
-    def end(self):
+    def finish_run(self):
         return self.call_old("end")
