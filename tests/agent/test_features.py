@@ -34,7 +34,7 @@ def test_the_agent_runs_without_any_of_its_features_and_with_a_new_one(world, tm
         text, lines = re.subn(rf"^(from .* import |    ){name},?\n", "", text, flags=re.M)
         assert lines == 2
     (tmp_path / "agent/features/away.py").write_text(AWAY)
-    text = text.replace("\nfrom agent.f", "\nfrom agent.features.away import Away\nfrom agent.f", 1)
+    text = text.replace("\nfrom agent.c", "\nfrom agent.features.away import Away\nfrom agent.c", 1)
     program.write_text(text.replace("...] = (\n", "...] = (\n    Away,\n"))
     world.saw_its_peers()
     world.leads("node2")

@@ -52,7 +52,7 @@ def has_an_old_system(world):
 
 
 def has_ubuntu_pro(world):
-    file = world.root / loader.UBUNTU_PRO_TOKEN_PATH
+    file = world.root / loader.UBUNTU_PRO_ATTACHMENT_PATH
     file.parent.mkdir(parents=True)
     file.touch()
 

@@ -39,7 +39,9 @@ def ask(address, clock, *words):
         link.send(words)
         late_seconds, said = link.recv()
     limit_seconds = (
-        loader.ANSWER_SECONDS if "show" in words else loader.SYSTEMD_COMMAND_TIMEOUT_SECONDS
+        loader.SYSTEMD_QUERY_TIMEOUT_SECONDS
+        if "show" in words
+        else loader.SYSTEMD_COMMAND_TIMEOUT_SECONDS
     )
     if late_seconds:
         clock.wait(min(late_seconds, limit_seconds))

@@ -386,7 +386,7 @@ class World:
 
     def release(self, agent=None, **changes):
         """The next release: this node's agent and nodes, or others."""
-        code = (self.paths.agent_file.read_required_text() if agent is None else agent).encode()
+        code = (self.paths.agent_file.read_text() if agent is None else agent).encode()
         digest = hashlib.sha256(code).hexdigest()
         self.site(f"releases/{digest}/loader.py", Page(code))
         plain = {
