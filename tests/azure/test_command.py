@@ -12,9 +12,9 @@ from deploy.cloud_init import render_user_data
 from deploy.cluster.settings import Settings
 from deploy.release.edit import build_agent
 from deploy.release.publish import load_cached_release
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import NAME
-from tests.azure.operators import create_cluster, decoded, made, mutations, snapshot
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import create_cluster, decoded, made, mutations, snapshot
 
 # ---------------------------------------------------------------- up
 

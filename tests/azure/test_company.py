@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import NAME
-from tests.azure.operators import SCOPE, made
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import SCOPE, made
 from tests.azure.test_releases import on_cluster
 from tests.azure.test_service import NETWORKS, SUBNET, network_of_others
 from tests.azure.test_verbs import role

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from deploy.azure.diff import describe_differences, merge_desired
-from tests.azure.operators import ACCOUNT, BALANCER, FIREWALL, NETWORK, creation, wanted
+from tests.azure.support.helpers import ACCOUNT, BALANCER, FIREWALL, NETWORK, creation, wanted
 
 OTHERS = '"addressPrefixes": ["10.0.0.0/24", "10.1.0.0/16"]'
 SUBNET = "subnets[nodes].addressPrefix: nothing -> 10.0.0.0/24"

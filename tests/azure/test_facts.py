@@ -8,10 +8,10 @@ import pytest
 import requests
 
 from deploy.azure.resources import ResourceGroupScope
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import NAME
-from tests.azure.fake_azure.server import TOKEN
-from tests.azure.operators import (
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.fake_azure.server import TOKEN
+from tests.azure.support.helpers import (
     ACCOUNT,
     ADDRESS,
     BALANCER,
@@ -25,7 +25,7 @@ from tests.azure.operators import (
     wanted,
 )
 
-FACTS = json.loads((Path(__file__).parent / "fake_azure" / "facts.json").read_text())
+FACTS = json.loads((Path(__file__).parent / "support" / "fake_azure" / "facts.json").read_text())
 TOLD = (
     "Azure-AsyncNotification",
     "Azure-AsyncOperation",

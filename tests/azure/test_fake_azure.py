@@ -8,9 +8,9 @@ import pytest
 import requests
 
 from deploy.azure.resources import ResourceGroupScope
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import NAME
-from tests.azure.operators import (
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import (
     ACCOUNT,
     ADDRESS,
     BALANCER,

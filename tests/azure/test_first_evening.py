@@ -5,12 +5,12 @@ import shlex
 
 import pytest
 
-from tests.azure.fake_azure.az import SCRIPT
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.model import Fault
-from tests.azure.fake_azure.operator import NAME
-from tests.azure.fake_azure.server import TOKEN
-from tests.azure.operators import create_cluster, mutations
+from tests.azure.support.fake_azure.az import SCRIPT
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.fake_azure.server import TOKEN
+from tests.azure.support.helpers import create_cluster, mutations
 from tests.azure.test_faults import puts
 from tests.azure.test_identity import ANSWER, with_az
 

@@ -10,10 +10,10 @@ from azure.core.exceptions import ClientAuthenticationError
 
 from deploy.azure import credentials
 from deploy.azure.client import AzureTarget
-from tests.azure.fake_azure.az import SCRIPT
-from tests.azure.fake_azure.azure import SUBSCRIPTION, TENANT
-from tests.azure.fake_azure.server import MFA, TOKEN, TOKEN_OF_MACHINE, TOKEN_WITH_CLAIMS
-from tests.azure.operators import made, mutations
+from tests.azure.support.fake_azure.az import SCRIPT
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION, TENANT
+from tests.azure.support.fake_azure.server import MFA, TOKEN, TOKEN_OF_MACHINE, TOKEN_WITH_CLAIMS
+from tests.azure.support.helpers import made, mutations
 
 ENCODED_MFA = base64.b64encode(MFA.encode()).decode()
 TENANT_OF_OTHERS = "99999999-7777-8888-9999-000000000000"

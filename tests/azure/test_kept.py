@@ -8,8 +8,8 @@ import tarfile
 
 import pytest
 
-from tests.azure.fake_azure.operator import CHECKOUT
-from tests.azure.operators import made, mutations, snapshot
+from tests.azure.support.fake_azure.operator import CHECKOUT
+from tests.azure.support.helpers import made, mutations, snapshot
 from tests.azure.test_company import INSIDE
 from tests.azure.test_template import deployed, printed
 

@@ -9,8 +9,8 @@ import pytest
 from deploy.azure.resources import build_resources
 from deploy.cluster.plan import assign_addresses, build_plan
 from deploy.cluster.settings import merge_settings, read_cluster_toml
-from tests.azure.fake_azure.rules import firewall
-from tests.azure.operators import KEPT, SCOPE, SSH_KEY
+from tests.azure.support.fake_azure.rules import firewall
+from tests.azure.support.helpers import KEPT, SCOPE, SSH_KEY
 
 USUAL = """
 http: Tcp 80, 4 min, reset

@@ -27,9 +27,10 @@ from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKI
 from deploy.prove.run import CheckRunner, run_checks_and_clean_up
 from deploy.prove.temporary_cluster import TemporaryCluster, plan_temporary_cluster
 from deploy.status.fetch import load_cluster_endpoints
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.model import Fault
-from tests.azure.operators import mutations
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.helpers import mutations
+from tests.azure.support.prove import find_row, verdict
 from tests.azure.test_faults import Nth, deletes, puts
 from tests.deploy.test_operate import NODES
 from tests.deploy.test_operate import cluster as sites  # noqa: F401 - a fixture
@@ -46,16 +47,6 @@ def record(operator, tmp_path, monkeypatch):
     given = load_settings(operator.folder / "cluster.toml", {})
     cluster = plan_temporary_cluster(place, given, create_plain_console(), tmp_path)
     return CheckRunner(cluster, tmp_path / "page.html")
-
-
-def find_row(word):
-    (found,) = (check for check in CLUSTER_CHECKS if word in check.question)
-    return found
-
-
-def verdict(record, check):
-    record.run_check(check)
-    return record.results[-1].verdict
 
 
 @pytest.mark.long  # it waits, so that no busy machine is as late
@@ -333,7 +324,7 @@ def test_the_page_and_the_raw_answers_name_nobody(record, operator):
         verdict(record, CREATION_CHECK if not record.results else find_row(word))
     another_probe(operator.azure)
     verdict(record, find_row("second `azure up`"))
-    text = record.file.read_text() + record.json_file.read_text()
+    text = record.report_file.read_text() + record.json_file.read_text()
     endpoints = record.cluster.state.read_azure_endpoints()
     secrets = {SUBSCRIPTION, "Jane Doe", record.cluster.settings.name, endpoints["storage_account"]}
     secrets |= {operator.azure.url, str(operator.folder)}

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import NAME
-from tests.azure.operators import made, send, snapshot
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import made, send, snapshot
 from tests.azure.test_company import INSIDE
 from tests.azure.test_releases import on_cluster
 from tests.azure.test_service import NETWORKS, SUBNET, network_of_others

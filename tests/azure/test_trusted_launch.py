@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.azure.operators import create_cluster, made
+from tests.azure.support.helpers import create_cluster, made
 from tests.azure.test_template import deployed, printed
 
 NODES = ("node1", "node2", "node3")

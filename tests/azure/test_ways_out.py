@@ -7,10 +7,10 @@ import subprocess
 import pytest
 
 from deploy.azure.error_hints import ERROR_HINTS
-from tests.azure.fake_azure.az import EXPIRED
-from tests.azure.fake_azure.azure import TENANT
-from tests.azure.fake_azure.model import Fault
-from tests.azure.fake_azure.operator import NAME
+from tests.azure.support.fake_azure.az import EXPIRED
+from tests.azure.support.fake_azure.azure import TENANT
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.test_faults import puts
 from tests.azure.test_first_evening import newcomer  # noqa: F401 - a fixture
 from tests.azure.test_service import SUBNET, network_of_others

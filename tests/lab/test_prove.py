@@ -24,9 +24,9 @@ from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED
 from deploy.prove.run import CheckRunner
 from deploy.prove.temporary_cluster import plan_temporary_cluster
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import Operator
-from tests.azure.test_prove import find_row, verdict
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import Operator
+from tests.azure.support.prove import find_row, verdict
 from tests.conftest import NO_LAB
 from tests.lab.azure import booting_azure
 

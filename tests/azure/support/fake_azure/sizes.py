@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tests.azure.fake_azure.model import Refused
+from tests.azure.support.fake_azure.model import Refused
 
 ALL_ZONES = ("1", "2", "3")
 

@@ -15,9 +15,9 @@ import time
 from pathlib import Path
 
 from deploy.__main__ import main
-from tests.azure.fake_azure.certificate import make_certificate
-from tests.azure.fake_azure.operator import Operator
-from tests.azure.fake_azure.server import fake_azure
+from tests.azure.support.fake_azure.certificate import make_certificate
+from tests.azure.support.fake_azure.operator import Operator
+from tests.azure.support.fake_azure.server import fake_azure
 
 
 def rehearse(folder):

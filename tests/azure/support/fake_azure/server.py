@@ -9,13 +9,13 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
-from tests.azure.fake_azure.authorization import OPERATOR
-from tests.azure.fake_azure.az import claims_in
-from tests.azure.fake_azure.azure import TENANT, FakeAzure
-from tests.azure.fake_azure.blobs import STORAGE_TOKEN, answer_blob, answer_web
-from tests.azure.fake_azure.model import Answer, Record, Refused, Request
-from tests.azure.fake_azure.routes import routes
-from tests.azure.fake_azure.rules import retryable
+from tests.azure.support.fake_azure.authorization import OPERATOR
+from tests.azure.support.fake_azure.az import claims_in
+from tests.azure.support.fake_azure.azure import TENANT, FakeAzure
+from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN, answer_blob, answer_web
+from tests.azure.support.fake_azure.model import Answer, Record, Refused, Request
+from tests.azure.support.fake_azure.routes import routes
+from tests.azure.support.fake_azure.rules import retryable
 
 CLAIMS = base64.urlsafe_b64encode(json.dumps({"oid": OPERATOR}).encode()).decode().rstrip("=")
 TOKEN = f"e30.{CLAIMS}.sig"

@@ -5,9 +5,9 @@ import json
 import re
 from dataclasses import replace
 
-from tests.azure.fake_azure.expressions import evaluated, invalid
-from tests.azure.fake_azure.model import Answer, Refused
-from tests.azure.fake_azure.routes import routes
+from tests.azure.support.fake_azure.expressions import evaluated, invalid
+from tests.azure.support.fake_azure.model import Answer, Refused
+from tests.azure.support.fake_azure.routes import routes
 
 PATH = re.compile(
     r"(?i)^/subscriptions/(?P<subscription_id>[^/]+)/resourcegroups/(?P<resource_group_name>[^/]+)"

@@ -14,10 +14,10 @@ from deploy.azure.immutable_settings import ImmutableSettings
 from deploy.azure.resources import ResourceGroupScope, build_custom_data, build_resources
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import Settings
-from tests.azure.fake_azure.azure import SUBSCRIPTION
-from tests.azure.fake_azure.operator import NAME, SSH_KEY, Operator, write_private
-from tests.azure.fake_azure.routes import routes
-from tests.azure.fake_azure.server import TOKEN, fake_azure
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.operator import NAME, SSH_KEY, Operator, write_private
+from tests.azure.support.fake_azure.routes import routes
+from tests.azure.support.fake_azure.server import TOKEN, fake_azure
 
 MUTATIONS = ("PUT", "DELETE", "PATCH", "POST")
 SCOPE = ResourceGroupScope(SUBSCRIPTION, NAME)

@@ -4,8 +4,8 @@ import math
 import re
 import time
 
-from tests.azure.fake_azure.model import Answer, Refused
-from tests.azure.fake_azure.rules import refuse
+from tests.azure.support.fake_azure.model import Answer, Refused
+from tests.azure.support.fake_azure.rules import refuse
 
 OPERATOR = "22222222-3333-4444-5555-666666666666"
 """The id of whoever is signed in, which tokens name."""

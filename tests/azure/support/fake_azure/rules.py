@@ -11,9 +11,9 @@ import itertools
 import re
 from collections.abc import Mapping
 
-from tests.azure.fake_azure import disks
-from tests.azure.fake_azure.model import Refused
-from tests.azure.fake_azure.sizes import check_size
+from tests.azure.support.fake_azure import disks
+from tests.azure.support.fake_azure.model import Refused
+from tests.azure.support.fake_azure.sizes import check_size
 
 NAMES = {
     "microsoft.compute/disks": r"[A-Za-z0-9][\w.-]{0,78}\w",

@@ -15,11 +15,11 @@ from multiprocessing import forkserver
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.azure.fake_azure.azure import SUBSCRIPTION, TENANT, FakeAzure
-from tests.azure.fake_azure.server import CLIENT, SECRET
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION, TENANT, FakeAzure
+from tests.azure.support.fake_azure.server import CLIENT, SECRET
 from tests.support.ssh_keys import make_ssh_key
 
-CHECKOUT = Path(__file__).resolve().parents[3]
+CHECKOUT = Path(__file__).resolve().parents[4]
 LIMIT_SECONDS = 300
 """Of a command that hangs: on a busy machine an `up` takes more than a minute."""
 
@@ -31,7 +31,7 @@ FORKS = forkserver.ForkServer()
 
 A server of our own: Python's has loaded what the tests of the agent need.
 """
-FORKS.set_forkserver_preload(["tests.azure.fake_azure.rehearsal"])
+FORKS.set_forkserver_preload(["tests.azure.support.fake_azure.rehearsal"])
 START = threading.Lock()
 
 

@@ -15,8 +15,8 @@ import sys
 import time
 from dataclasses import dataclass, field
 
-from tests.azure.fake_azure.authorization import OPERATOR
-from tests.azure.fake_azure.blobs import STORAGE_TOKEN
+from tests.azure.support.fake_azure.authorization import OPERATOR
+from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN
 
 SCRIPT = f"""exec {sys.executable} -ISE -c '
 import json, ssl, sys, urllib.request

@@ -16,13 +16,13 @@ from typing import Any
 
 import yaml
 
-from tests.azure.fake_azure.authorization import PROVIDER as AUTHORIZATION
-from tests.azure.fake_azure.authorization import answer_authorization, deny, violation
-from tests.azure.fake_azure.az import Az
-from tests.azure.fake_azure.blobs import Account
-from tests.azure.fake_azure.deployments import PATH as DEPLOYMENT
-from tests.azure.fake_azure.deployments import deploy
-from tests.azure.fake_azure.model import (
+from tests.azure.support.fake_azure.authorization import PROVIDER as AUTHORIZATION
+from tests.azure.support.fake_azure.authorization import answer_authorization, deny, violation
+from tests.azure.support.fake_azure.az import Az
+from tests.azure.support.fake_azure.blobs import Account
+from tests.azure.support.fake_azure.deployments import PATH as DEPLOYMENT
+from tests.azure.support.fake_azure.deployments import deploy
+from tests.azure.support.fake_azure.model import (
     Answer,
     Body,
     Fault,
@@ -32,8 +32,8 @@ from tests.azure.fake_azure.model import (
     Request,
     is_poll,
 )
-from tests.azure.fake_azure.routes import routes
-from tests.azure.fake_azure.rules import (
+from tests.azure.support.fake_azure.routes import routes
+from tests.azure.support.fake_azure.rules import (
     IMAGES,
     NAMES,
     RULES,
@@ -42,9 +42,9 @@ from tests.azure.fake_azure.rules import (
     refuse,
     retryable,
 )
-from tests.azure.fake_azure.schemas import Reader
-from tests.azure.fake_azure.shapes import WHEN, completed, guid, shown
-from tests.azure.fake_azure.sizes import SIZES
+from tests.azure.support.fake_azure.schemas import Reader
+from tests.azure.support.fake_azure.shapes import WHEN, completed, guid, shown
+from tests.azure.support.fake_azure.sizes import SIZES
 
 SUBSCRIPTION = "11111111-2222-3333-4444-555555555555"
 TENANT = "66666666-7777-8888-9999-000000000000"

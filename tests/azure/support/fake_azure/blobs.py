@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote
 from xml.sax.saxutils import escape
 
-from tests.azure.fake_azure.model import Answer, Refused
+from tests.azure.support.fake_azure.model import Answer, Refused
 
 STORAGE_TOKEN = "a-token-for-storage"  # noqa: S105 - it opens nothing
 ERROR = '<?xml version="1.0"?><Error><Code>{}</Code><Message>{}</Message></Error>'

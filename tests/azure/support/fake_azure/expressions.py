@@ -7,7 +7,7 @@ import base64
 import re
 from collections.abc import Mapping
 
-from tests.azure.fake_azure.model import Refused
+from tests.azure.support.fake_azure.model import Refused
 
 TOKEN = re.compile(r"\s*(?:'((?:[^']|'')*)'|(-?\d+)|(\w+)|(.))")
 LONGEST = 24_576

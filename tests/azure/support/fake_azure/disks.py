@@ -3,7 +3,7 @@
 https://learn.microsoft.com/azure/virtual-machines/disks-shared, and what users report.
 """
 
-from tests.azure.fake_azure.model import Refused
+from tests.azure.support.fake_azure.model import Refused
 
 IN_FLUX = ("Creating", "Updating", "Deleting")
 MOST_LUN = 63
