@@ -1,4 +1,4 @@
-"""The verbs of `python -m deploy lab`."""
+"""The `lab` subcommands, which run a whole cluster on the local host and inject faults."""
 
 import os
 import signal
@@ -24,6 +24,7 @@ from deploy.lab import (
 )
 from deploy.lab.state import (
     LAB_SETTINGS,
+    Lab,
     load_running_lab,
     lock_lab,
     require_lab,
@@ -47,115 +48,139 @@ AGENT_LOG_PATH = "/var/log/bootstrap/logfile.log"
 
 @click.group("lab")
 def lab_command() -> None:
-    """Run a whole cluster on this machine, with nodes that boot."""
+    """Run a whole test cluster on this machine."""
     if sys.platform != "linux":
         raise CommandError(
             "the lab needs Linux, for its network and nodes: Debian 12, Ubuntu 22.04 or newer."
         )
-    os.umask(0o022)  # users inside the nodes read these files
-    # The PATH of `su` lacks the folders with programs for root.
+    os.umask(0o022)  # Unprivileged users in the nodes must be able to read the lab's files.
+    # After a plain `su`, PATH lacks the sbin directories.
     os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin:/sbin"
 
 
 @lab_command.command("up")
 @click.option(
-    "--vm", "machines", metavar="NODE", multiple=True, help="A virtual machine; again for more."
+    "--vm",
+    "machines",
+    metavar="NODE",
+    multiple=True,
+    help="Run NODE as a virtual machine instead of a container. Repeatable.",
 )
 @click.option(
     "--demo",
     is_flag=True,
     default=None,
-    help="A service that writes ten times a second to this machine: `watch` shows whose arrive.",
+    help="Run a demo service that writes ten times a second; `watch` shows which node writes.",
 )
 @click.option(
     "--suite",
     type=click.Choice(rootfs.list_supported_suites()),
-    help="Which Debian the nodes boot  [this machine's system].",
+    help="Distribution release that the nodes boot [default: the same as this machine].",
 )
 @click.option(
     "--commit",
-    help="Nodes and web site as that commit of this repository makes them, to be upgraded.",
+    help="Install the nodes and the web site from this Git commit, to test an upgrade.",
 )
 @click.option(
     "--lived-in",
     is_flag=True,
     default=None,
-    help="Nodes as companies have their servers: with a local time zone, hardened, and more.",
+    help="Customize the nodes like company servers: local time zones, hardening and more.",
 )
 @click.option(
     "--package",
     "packages",
     metavar="NAME",
     multiple=True,
-    help="One that nodes can install by apt-get, with all that it needs; again for more.",
+    help="Make a package and its dependencies available to apt-get on the nodes. Repeatable.",
 )
 @click.option(
     "--bare",
     is_flag=True,
     default=None,
-    help="Machines that run, and are no nodes yet: `join` makes a cluster of them.",
+    help="Boot machines without the agent, so that `join` can make a cluster of them.",
 )
 @click.option(
     "--round-trip-ms",
     type=click.IntRange(1, 2000),
-    help="From one node to another and back, as if each were in a region of its own.",
+    help="Add this round-trip time between nodes, as if they were in different regions.",
 )
 @click.option(
-    "--config", type=parse_path, help="File of settings; the lab takes those that it has."
+    "--config",
+    type=parse_path,
+    help="Settings file. Settings that do not apply to a lab are ignored.",
 )
 @setting_options("nodes", "setup", *LAB_SETTINGS)
-def up_command(**asked: Any) -> None:
-    """Make this machine the cloud, or repair the lab that is up.
+def up_command(**options: Any) -> None:
+    """Start the lab, or repair the running one.
 
-    Ends when every node has booted, and has your application: with exit code 1 if that has failed,
-    or clients don't reach it. Run again it starts what is missing and powers on every node, also
-    one that `lab off` put off; cuts and hangs stay until `lab heal` and `lab thaw`.
+    Waits until every node has booted and installed your application. Exits with code 1 if the
+    application fails or clients cannot reach it.
+
+    Running it again starts anything that is missing and powers on every node, even after `lab off`.
+    Cut links and hung agents remain until `lab heal` and `lab thaw`.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     with (
         lock_lab(),
         handle_termination_signals(signal.default_int_handler),
-        ExitStack() as unless_it_succeeds,
+        ExitStack() as cleanup_on_failure,
     ):
-        lab = resolve_lab_config(**asked)
+        lab = resolve_lab_config(**options)
         if load_running_lab() is None:
-            tear_down_lab()  # what a crashed `lab up` left
-            unless_it_succeeds.callback(tear_down_lab)
+            tear_down_lab()  # A crashed `lab up` may have left parts behind.
+            cleanup_on_failure.callback(tear_down_lab)
         bring_up_lab(lab)
-        unless_it_succeeds.pop_all()
-    console.print(f"Up after {time.monotonic() - began:.1f} s: {lab}.")
+        cleanup_on_failure.pop_all()
+    console.print(f"Up after {time.monotonic() - started_at:.1f} s: {lab}.")
+    _print_lab_notes(lab)
+    is_application_ready = wait_for_application(lab)
+    _print_suggested_commands(lab)
+    click.get_current_context().exit(0 if is_application_ready else 1)
+
+
+def _print_lab_notes(lab: Lab) -> None:
+    """Print the lab's limitations compared with Azure, and any customizations of its nodes."""
     for port in lab.plan.ports:
         if port.protocol == "Udp":
             console.print(f"UDP port {port.number} is not forwarded in the lab, only on Azure.")
-    for each in lab.plan.nodes if lab.lived_in else ():
-        console.print(f"{each.name}: {', '.join(lab.get_customizations(each.name))}.")
+    if lab.lived_in:
+        for member in lab.plan.nodes:
+            console.print(f"{member.name}: {', '.join(lab.get_customizations(member.name))}.")
     if lab.plan.settings.disk_gib:
         console.print(disk.describe_shared_disk(lab))
-    has_application = wait_for_application(lab)
+
+
+def _print_suggested_commands(lab: Lab) -> None:
+    """Print a few commands to try on a lab that has just started."""
     console.print("Try:")
-    if (url := cloud_services.build_endpoints(lab.plan)["load_balancer"]).startswith("http:"):
-        inside = f"{get_program_command()} lab shell {lab.plan.nodes[-1].name} "
-        console.print(f"  {inside * (lab.plan.settings.frontend == 'internal')}curl -i {url}/")
-    for verb in ("status", "watch", "lab off node1", "lab down"):
-        console.print(f"  {get_program_command()} {verb}")
-    click.get_current_context().exit(0 if has_application else 1)
+    program = get_program_command()
+    url = cloud_services.build_endpoints(lab.plan)["load_balancer"]
+    if url.startswith("http:"):
+        curl = f"curl -i {url}/"
+        if lab.plan.settings.frontend == "internal":
+            # An internal load balancer is reachable only from the nodes' network.
+            curl = f"{program} lab shell {lab.plan.nodes[-1].name} {curl}"
+        console.print(f"  {curl}")
+    for command in ("status", "watch", "lab off node1", "lab down"):
+        console.print(f"  {program} {command}")
 
 
 @lab_command.command("down")
 def down_command() -> None:
-    """Remove the lab: its nodes, networks and files."""
+    """Remove the lab's nodes, networks and files."""
     with lock_lab():
-        what = "The lab is down" if LAB_STATE_DIR.exists() else "No lab was up"
+        outcome = "The lab is down" if LAB_STATE_DIR.exists() else "No lab was up"
         tear_down_lab()
     console.print(
-        f"{what}; the root file systems in {LAB_CACHE_DIR} stay, so that the next `up` is fast."
+        f"{outcome}; the root file systems in {LAB_CACHE_DIR} stay, so that the next `up` is fast."
     )
 
 
 @lab_command.command("off")
 @click.argument("name", metavar="NODE")
 def off_command(name: str) -> None:
-    """Cut the node's power: every process dies at once."""
+    """Cut a node's power, killing all its processes at once."""
     set_node_power(name, is_on=False)
     console.print(f"{name} is off.")
 
@@ -163,7 +188,7 @@ def off_command(name: str) -> None:
 @lab_command.command("on")
 @click.argument("name", metavar="NODE")
 def on_command(name: str) -> None:
-    """Power the node on again, and wait until it has booted."""
+    """Power a node on and wait until it has booted."""
     set_node_power(name, is_on=True)
     console.print(f"{name} has booted.")
 
@@ -171,22 +196,24 @@ def on_command(name: str) -> None:
 @lab_command.command("cut")
 @click.argument("sender", metavar="A")
 @click.argument("receiver", metavar="B")
-@click.option("--one-way", is_flag=True, help="Only what A begins; B still reaches A.")
+@click.option(
+    "--one-way", is_flag=True, help="Block only connections from A to B; B still reaches A."
+)
 def cut_command(sender: str, receiver: str, one_way: bool) -> None:
-    """Drop every packet between the nodes A and B.
+    """Drop all packets between nodes A and B.
 
-    One way it is as if a security group of B refused A: what A begins towards B is dropped, on
-    connections that stand already too; what B begins is answered.
+    With --one-way, B behaves as if its security group denied A. Connections opened by A are
+    blocked, including established ones. Connections opened by B keep working.
     """
     with lock_running_lab() as lab:
         network.cut_link(lab.get_node(sender), lab.get_node(receiver), one_way=one_way)
-    what = "gets no answer from" if one_way else "is cut off from"
-    console.print(f"{sender} {what} {receiver}.")
+    outcome = "gets no answer from" if one_way else "is cut off from"
+    console.print(f"{sender} {outcome} {receiver}.")
 
 
 @lab_command.command("heal")
 def heal_command() -> None:
-    """Undo all cuts."""
+    """Restore all links that `lab cut` has cut."""
     with lock_running_lab():
         network.heal_links()
     console.print("All nodes reach each other again.")
@@ -195,9 +222,10 @@ def heal_command() -> None:
 @lab_command.command("hang")
 @click.argument("name", metavar="NODE")
 def hang_command(name: str) -> None:
-    """Stop the node's agent like a hung process.
+    """Make a node's agent hang.
 
-    Its Apache and the keeper of its lease go on.
+    Apache keeps running. So does the keeper, the process that demotes the node when its lease
+    expires.
     """
     with lock_running_lab() as lab:
         node.hang_agent(lab.get_node(name))
@@ -207,7 +235,7 @@ def hang_command(name: str) -> None:
 @lab_command.command("freeze")
 @click.argument("name", metavar="NODE")
 def freeze_command(name: str) -> None:
-    """Stop every process of the node where it stands."""
+    """Suspend all processes of a node."""
     with lock_running_lab() as lab:
         node.freeze(lab.get_node(name))
     console.print(f"{name} stands still.")
@@ -216,7 +244,7 @@ def freeze_command(name: str) -> None:
 @lab_command.command("thaw")
 @click.argument("name", metavar="NODE")
 def thaw_command(name: str) -> None:
-    """Undo `freeze` and `hang`: what was stopped goes on."""
+    """Resume a node after `lab freeze` or `lab hang`."""
     with lock_running_lab() as lab:
         node.thaw(lab.get_node(name))
     console.print(f"{name} goes on.")
@@ -230,17 +258,17 @@ def thaw_command(name: str) -> None:
     "notice_seconds",
     metavar="SECONDS",
     type=float,
-    help="From now; 0: it has begun  [as Azure, which gives 30 s to 15 min].",
+    help="Time until the event; 0 means it has started [default: as on Azure, 30 s to 15 min].",
 )
 def announce_command(name: str, kind: str, notice_seconds: float | None) -> None:
-    """Announce what Azure would do to the node: a scheduled event.
+    """Announce an Azure scheduled event to a node.
 
-    It begins when the node has approved it, or at its time. Only told: `freeze`, `off` and `on` do
-    it.
+    The event starts when the node approves it or the notice period ends. It is only announced: use
+    `lab freeze`, `lab off` and `lab on` to carry it out.
     """
-    usual_seconds = events.NOTICE_SECONDS[kind]
+    default_seconds = events.NOTICE_SECONDS[kind]
     with lock_running_lab() as lab:
-        seconds = usual_seconds if notice_seconds is None else notice_seconds
+        seconds = default_seconds if notice_seconds is None else notice_seconds
         event = events.announce_event(events.EVENTS_FILE, lab.get_node(name).name, kind, seconds)
     console.print(f"{name}: {kind} within {seconds:g} s, as event {event['EventId']}.")
 
@@ -248,7 +276,7 @@ def announce_command(name: str, kind: str, notice_seconds: float | None) -> None
 @lab_command.command("withdraw")
 @click.argument("name", metavar="NODE")
 def withdraw_command(name: str) -> None:
-    """End the node's scheduled events, as Azure does after them."""
+    """Remove a node's scheduled events, as Azure does once they are over."""
     with lock_running_lab() as lab:
         count = events.withdraw_events(events.EVENTS_FILE, lab.get_node(name).name)
     console.print(f"{name}: {count} scheduled events are over.")
@@ -261,47 +289,57 @@ def withdraw_command(name: str) -> None:
     "--step-clock-after",
     metavar="SECONDS",
     type=click.FloatRange(0, MAX_WAIT_SECONDS),
-    help="Set its wall clock right so long after it goes on; 0: at once [default: never].",
+    help="Correct the VM's wall clock this long after it resumes [default: never].",
 )
 def pause_command(name: str, seconds: float, step_clock_after: float | None) -> None:
-    """Let a virtual machine and its clocks stand still for SECONDS."""
+    """Pause a virtual machine, including its clocks, for SECONDS."""
     with lock_running_lab() as lab, handle_termination_signals(signal.default_int_handler):
-        box = node.get_container(lab.get_node(name))
-        began, ended = qemu.pause_vm(box, seconds, step_clock_after)
-    moments = [datetime.fromtimestamp(moment, timezone.utc) for moment in (began, ended)]
-    first, last = (moment.isoformat(timespec="milliseconds") for moment in moments)
-    console.print(f"{name} stood still from {first} to {last}.")
+        guest = node.get_container(lab.get_node(name))
+        paused_at, resumed_at = qemu.pause_vm(guest, seconds, step_clock_after)
+    console.print(f"{name} stood still from {_format_utc(paused_at)} to {_format_utc(resumed_at)}.")
+
+
+def _format_utc(timestamp: float) -> str:
+    return datetime.fromtimestamp(timestamp, timezone.utc).isoformat(timespec="milliseconds")
 
 
 @lab_command.command("shell", context_settings={"allow_interspersed_args": False})
 @click.argument("name", metavar="NODE")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 def shell_command(name: str, command: tuple[str, ...]) -> None:
-    """Run COMMAND on the node as root, or open a shell.
+    """Run COMMAND as root on a node, or open a shell there.
 
-    Its exit code is passed on.
+    Exits with the command's exit code.
 
-    One word is a line for a shell there, as with ssh: 'systemctl status loader | head -n 3'.
-    Several are a program and its arguments, which it gets as they are: sh -c 'exit 7'.
+    A single argument is run by a shell, as with ssh: 'systemctl status loader | head -n 3'. Several
+    arguments are passed unchanged as a program and its arguments: sh -c 'exit 7'.
     """
-    words = command[1:] if command[:1] == ("--",) else command
-    if len(words) == 1:
-        words = ("bash", "-c", *words)
-    line = node.build_exec_command(require_lab().get_node(name), words or ("bash", "--login"))
-    os.execvp(line[0], line)  # noqa: S606 - there is no shell to fool
+    if command[:1] == ("--",):
+        command = command[1:]
+    if not command:
+        command = ("bash", "--login")
+    elif len(command) == 1:
+        command = ("bash", "-c", command[0])
+    argv = node.build_exec_command(require_lab().get_node(name), command)
+    os.execvp(argv[0], argv)  # noqa: S606 - No shell on the host interprets the arguments.
 
 
 @lab_command.command("logs")
 @click.argument("name", metavar="NODE")
-@click.option("-f", "--follow", is_flag=True, help="Go on as the log grows.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing lines as they are logged.")
 def logs_command(name: str, follow: bool) -> None:
-    """Print the log of the node's agent."""
-    of = require_lab().get_node(name)
-    tail = ["tail", "--lines=+1", *(["--follow=name", "--retry"] if follow else [])]
-    if qemu.is_vm(node.get_container(of)):  # this computer can't read its disk
-        line = node.build_exec_command(of, [*tail, AGENT_LOG_PATH])
-    elif (log := node.get_container(of).root / AGENT_LOG_PATH.lstrip("/")).exists():
-        line = [*tail, str(log)]
+    """Print the log of a node's agent."""
+    member = require_lab().get_node(name)
+    guest = node.get_container(member)
+    host_log_path = guest.root / AGENT_LOG_PATH.lstrip("/")
+    tail = ["tail", "--lines=+1"]
+    if follow:
+        tail += ["--follow=name", "--retry"]
+    if qemu.is_vm(guest):
+        # The host cannot read a VM's disk, so `tail` runs inside the VM.
+        argv = node.build_exec_command(member, [*tail, AGENT_LOG_PATH])
+    elif host_log_path.exists():
+        argv = [*tail, str(host_log_path)]
     else:
         raise CommandError(f"{name} has no log yet: its agent did not run so far.")
-    os.execvp(line[0], line)  # noqa: S606
+    os.execvp(argv[0], argv)  # noqa: S606

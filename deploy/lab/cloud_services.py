@@ -1,10 +1,12 @@
-"""What the cloud does for the nodes: metadata, the web site, the load balancer. Real programs.
+"""Run the lab's stand-ins for Azure: the metadata service, the web site and the load balancer.
 
-Each runs in the fabric's network, at the address it would have for a node or for a user.
+Each one is a real server in the fabric (the router's network namespace). It listens at the address
+that nodes or clients expect.
 """
 
 import sys
 import time
+from http import HTTPStatus
 from pathlib import Path
 
 from deploy import CommandError
@@ -28,14 +30,14 @@ from deploy.status.fetch import fetch_url
 from deploy.util.files import write_atomically
 
 LAB_SITE_DIR = LAB_STATE_DIR / publish.SITE_DIR_NAME
-"""What the web site serves: `deploy.release.publish` fills it."""
+"""The web site's document root, which `deploy.release.publish` fills."""
 
 HAPROXY_STATS_PORT = 8404
 HAPROXY_STATS_URL = f"http://{LOAD_BALANCER_IP}:{HAPROXY_STATS_PORT}/stats;csv"
-"""Also of an internal load balancer: they are no business of its network."""
+"""The statistics stay reachable from the host even when the load balancer is internal."""
 
 COLLECTOR_LOG = LAB_STATE_DIR / "writes.log"
-"""What the collector of a demonstration has noted."""
+"""The file in which the collector records the demo service's writes."""
 
 READY_TIMEOUT_SECONDS = 15.0
 
@@ -65,70 +67,85 @@ DocumentRoot /srv/site
 
 
 def build_endpoints(plan: Plan, *, demo: bool = False) -> dict[str, str]:
-    """Where the lab's services are, as `azure up` writes it of a cluster there."""
-    return {
-        **plan.build_endpoints(get_load_balancer_ip(plan), f"http://{WEB_SITE_IP}"),
-        **({"collector": f"http://{COLLECTOR_IP}:{collector.COLLECTOR_PORT}"} if demo else {}),
-        "load_balancer_stats": HAPROXY_STATS_URL,
-    }
+    """Return the URLs of the lab's services, in the format that `azure up` uses for a cluster."""
+    endpoints = dict(plan.build_endpoints(get_load_balancer_ip(plan), f"http://{WEB_SITE_IP}"))
+    if demo:
+        endpoints["collector"] = f"http://{COLLECTOR_IP}:{collector.COLLECTOR_PORT}"
+    endpoints["load_balancer_stats"] = HAPROXY_STATS_URL
+    return endpoints
 
 
 def get_load_balancer_ip(plan: Plan) -> str:
-    """Where the load balancer is reached: by this machine, or by the nodes' network alone."""
+    """Return the load balancer's frontend address, which is private for an internal frontend."""
     return plan.balancer_ip if plan.settings.frontend == "internal" else LOAD_BALANCER_IP
 
 
-def start_services(checkout: Path, plan: Plan, lower: Path, *site_options: str) -> None:
-    """Start the metadata service, the web site and the load balancer, each unless it runs."""
+def start_services(checkout: Path, plan: Plan, rootfs_dir: Path, *site_options: str) -> None:
+    """Start the metadata service, the web site and the load balancer, unless they are running.
+
+    `site_options` are additional systemd-nspawn options for the web site's container.
+    """
     nodes_file = str(LAB_STATE_DIR / "nodes_info.json")
     start_lab_module(
         checkout, "metadata", nodes_file, plan.settings.frontend, *map(str, plan.ports)
     )
-    mounts = f"--bind-ro={LAB_SITE_DIR}:/srv/site", *site_options
-    _start_server_container("web-site", lower, APACHE_CONFIG, "apache2 -DFOREGROUND -f", *mounts)
-    _start_server_container("load-balancer", lower, render_haproxy_config(plan), "haproxy -db -f")
+    mounts = [f"--bind-ro={LAB_SITE_DIR}:/srv/site", *site_options]
+    _start_server_container(
+        "web-site", rootfs_dir, APACHE_CONFIG, "apache2 -DFOREGROUND -f", *mounts
+    )
+    _start_server_container(
+        "load-balancer", rootfs_dir, render_haproxy_config(plan), "haproxy -db -f"
+    )
 
 
 def wait_for_services(demo: bool) -> None:
-    """Wait until web site and load balancer answer, and our own services run.
+    """Wait for the web site and the load balancer, and check that the other services are running.
 
-    Raises `Refusal` with the end of the log of what does not: the log itself may go with the lab.
+    Raises `CommandError` for a service that has failed. The message quotes the end of its log,
+    because the log may be deleted together with the lab.
     """
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
-    for url, box in (
-        (f"http://{WEB_SITE_IP}/bootstrap/nodes_info.json", "web-site"),
-        (HAPROXY_STATS_URL, "load-balancer"),
-    ):
-        while (answer := fetch_url(url)).status_code != 200:
-            if time.monotonic() > deadline:
-                said = process.read_log_tail(
-                    Container(box, FABRIC_NAMESPACE).directory / "console.log"
-                )
-                raise CommandError(
-                    f"{url}: {answer.description}; the log of the {box} ends:\n{said}"
-                )
-            time.sleep(process.POLL_INTERVAL_SECONDS)
-    for name in ("metadata", "collector") if demo else ("metadata",):
+    _wait_for_http("web-site", f"http://{WEB_SITE_IP}/bootstrap/nodes_info.json", deadline)
+    _wait_for_http("load-balancer", HAPROXY_STATS_URL, deadline)
+    modules = ("metadata", "collector") if demo else ("metadata",)
+    for name in modules:
         if not process.is_running(name):
-            said = process.read_log_tail(LAB_STATE_DIR / f"{name}.log")
-            raise CommandError(f"the {name} service ended; its log ends:\n{said}")
+            log_tail = process.read_log_tail(LAB_STATE_DIR / f"{name}.log")
+            raise CommandError(f"the {name} service ended; its log ends:\n{log_tail}")
+
+
+def _wait_for_http(container_name: str, url: str, deadline: float) -> None:
+    """Poll `url` until it returns status 200, or raise `CommandError` at the monotonic deadline."""
+    while (response := fetch_url(url)).status_code != HTTPStatus.OK:
+        if time.monotonic() > deadline:
+            log = Container(container_name, FABRIC_NAMESPACE).directory / "console.log"
+            log_tail = process.read_log_tail(log)
+            raise CommandError(
+                f"{url}: {response.description}; the log of the {container_name} ends:\n{log_tail}"
+            )
+        time.sleep(process.POLL_INTERVAL_SECONDS)
 
 
 def compute_probe_interval(plan: Plan) -> float:
-    """How often the load balancer asks: as on Azure, or faster so that it follows a fast lab."""
+    """Return the seconds between health probes: as on Azure, or fewer if the period is short."""
     return min(plan.probe.interval_seconds, plan.settings.period_seconds / 4)
 
 
 def render_haproxy_config(plan: Plan) -> str:
-    """HAProxy's configuration: streams, as Azure's; without a node that answers 200, nothing.
+    """Return an HAProxy configuration that imitates Azure Load Balancer.
 
-    Azure's forwards the attempt to connect, so clients notice at once if nobody takes it. HAProxy
-    has accepted by then, and hangs up: without a retry, and soon (`HANG_UP_SECONDS` of ask.py).
-    A server without a port gets the one that the client asked for. HAProxy forwards no UDP.
+    It forwards TCP streams, and only to nodes whose health probe returns 200. HAProxy cannot
+    forward UDP. A server line without a port uses the port that the client connected to.
+
+    Azure forwards the connection attempt itself, so clients notice at once when no node accepts it.
+    HAProxy has already accepted the connection by then. It therefore hangs up quickly and without a
+    retry, within `DISCONNECT_WAIT_SECONDS` of `deploy.status.fetch`.
     """
     probe = plan.probe
-    every = f"inter {compute_probe_interval(plan) * 1000:.0f}ms"
-    check = f"check port {probe.port} {every} rise {probe.threshold} fall {probe.threshold}"
+    interval_option = f"inter {compute_probe_interval(plan) * 1000:.0f}ms"
+    check = (
+        f"check port {probe.port} {interval_option} rise {probe.threshold} fall {probe.threshold}"
+    )
     headers = (
         f"hdr Host {LOAD_BALANCER_IP} hdr User-Agent 'Load Balancer Agent' hdr Connection close"
     )
@@ -161,31 +178,34 @@ frontend stats
 
 
 def render_haproxy_frontend(plan: Plan) -> str:
-    """Where HAProxy takes connections; nothing where UDP alone is forwarded."""
+    """Return HAProxy's frontend section, or an empty string if the cluster has no TCP port."""
     address = get_load_balancer_ip(plan)
     ports = [port.number for port in plan.ports if port.protocol == "Tcp"]
+    if not ports:
+        return ""
     binds = "".join(f"    bind {address}:{port}\n" for port in ports)
-    return f"frontend public\n{binds}    default_backend nodes\n" if ports else ""
+    return f"frontend public\n{binds}    default_backend nodes\n"
 
 
-def start_lab_module(checkout: Path, module: str, *words: str) -> None:
-    """Start a module of `deploy.lab` in the fabric, unless it runs.
+def start_lab_module(checkout: Path, module: str, *arguments: str) -> None:
+    """Run a module of `deploy.lab` as a daemon in the lab's network, unless it is running.
 
-    Python finds it in the folder where it starts, which some have told it not to look at.
+    Python has to find the module in its working directory, so PYTHONSAFEPATH is unset.
     """
     if process.is_running(module):
         return
     python = ["env", "--unset=PYTHONSAFEPATH", sys.executable, "-B", "-m", f"deploy.lab.{module}"]
-    command = ["ip", "netns", "exec", FABRIC_NAMESPACE, *python, *words]
+    command = ["ip", "netns", "exec", FABRIC_NAMESPACE, *python, *arguments]
     process.start_in_cgroup(module, command, log=LAB_STATE_DIR / f"{module}.log", cwd=checkout)
 
 
 def _start_server_container(
-    name: str, lower: Path, config: str, command: str, *options: str
+    name: str, rootfs_dir: Path, config: str, command: str, *options: str
 ) -> None:
-    box = Container(name, FABRIC_NAMESPACE)
-    if box.is_running:
+    """Run `command` in a container, with the path of `config` appended, unless it is running."""
+    server = Container(name, FABRIC_NAMESPACE)
+    if server.is_running:
         return
-    mount_overlay(lower, box.directory)
-    write_atomically(box.root / "etc/lab.conf", config.encode())
-    container.start_container(box, *options, "--as-pid2", *command.split(), "/etc/lab.conf")
+    mount_overlay(rootfs_dir, server.directory)
+    write_atomically(server.root / "etc/lab.conf", config.encode())
+    container.start_container(server, *options, "--as-pid2", *command.split(), "/etc/lab.conf")

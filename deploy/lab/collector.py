@@ -1,11 +1,11 @@
-"""The storage of the lab's demonstration: takes lines of `writer`, and refuses an older term.
+"""The storage server of the lab's demo. It records writes and rejects those of an older term.
 
     python -m deploy.lab.collector FILE
 
-Each line goes into FILE, behind the moment of its arrival (wall clock, seconds) and whether it was
-"taken" or "refused". What is refused is answered and hung up on: a storage that compares the term
-stops a writer from before, even one that slept through everything. A GET at the same port tells in
-JSON who writes.
+Each line from `writer` is appended to FILE, after its arrival time (Unix seconds) and the word
+"taken" or "refused". A refused writer gets an error and is disconnected. This demonstrates fencing:
+storage that compares election terms stops a former active node, even one that was paused during the
+whole failover. An HTTP GET on the same port returns a JSON summary of who is writing.
 """
 
 import json
@@ -22,18 +22,18 @@ from deploy.lab import COLLECTOR_IP
 COLLECTOR_PORT = 7001
 READ_TIMEOUT_SECONDS = 5.0
 MAX_LOG_BYTES = 4 << 20
-"""Of the file, an hour and a half of ten lines a second; the one before it is kept, too."""
+"""The log is rotated at this size, which is about 90 minutes of writes. One old log is kept."""
 MAX_LINE_BYTES = 200
 
 
 class WriteRecord(NamedTuple):
-    """A line, and when it arrived; times in seconds of the wall clock."""
+    """One line that the demo service sent to the collector. Times are Unix seconds."""
 
     received_at: float
     accepted: bool
     node: str
     sequence: int
-    sent_at: float  # the node's own
+    sent_at: float  # This time is from the node's clock.
     term: int
 
     def __str__(self) -> str:
@@ -43,43 +43,49 @@ class WriteRecord(NamedTuple):
 
 
 def parse_write(line: str, arrival: float, *, accepted: bool = True) -> WriteRecord:
-    """A line of `writer`; raises `ValueError` for any other."""
-    node, sequence, sent, term = line.split()
+    """Parse a "NODE SEQUENCE TIME TERM" line, or raise `ValueError` if it is malformed."""
+    node, sequence, sent_at, term = line.split()
     if not node.isprintable():
         raise ValueError(f"{node!r} is no name")
-    return WriteRecord(arrival, accepted, node, int(sequence), float(sent), int(term))
+    return WriteRecord(arrival, accepted, node, int(sequence), float(sent_at), int(term))
 
 
 def get_rotated_path(file: Path) -> Path:
-    """The file that was full."""
+    """Return the path to which the log `file` is moved when it is full."""
     return file.with_name(f"{file.name}.1")
 
 
 def read_writes(file: Path) -> Iterator[WriteRecord]:
-    """All that the collector has noted, as it arrived."""
+    """Yield the writes in the collector's rotated and current logs, oldest first."""
     for path in (get_rotated_path(file), file):
-        text = path.read_text(encoding="utf-8") if path.exists() else ""
-        for line in text.splitlines(keepends=True):
-            if line.endswith("\n"):  # else it is being written
-                arrival, verdict, words = line.split(" ", 2)
-                yield parse_write(words, float(arrival), accepted=verdict == "taken")
+        if not path.exists():
+            continue
+        for line in path.read_text(encoding="utf-8").splitlines(keepends=True):
+            if line.endswith("\n"):  # A line without a newline is still being written.
+                arrival, verdict, sent_line = line.split(" ", 2)
+                yield parse_write(sent_line, float(arrival), accepted=verdict == "taken")
 
 
 class Collector:
-    """What was taken and refused so far, in a file of bounded size."""
+    """Accepts or refuses the demo service's writes, and records them in a rotating log."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
-        self.highest_term = 0  # the greatest seen
-        self.term_started_at = 0.0  # the first line taken of it
-        self.last_writes: dict[bool, WriteRecord] = {}  # taken or not -> the newest
+        self.highest_term = 0
+        self.term_started_at = 0.0  # This is when the highest term's first write arrived.
+        # The latest accepted write is stored under True, and the latest refused one under False.
+        self.last_writes: dict[bool, WriteRecord] = {}
         self._lock = Lock()
         for write in read_writes(file):
             self._track_write(write)
         self._log = file.open("a", encoding="utf-8")
 
     def record_line(self, line: str) -> WriteRecord:
-        """Note a line; raises `ValueError` for what is none of `writer`."""
+        """Log a line from the demo service and return its record, marked as accepted or refused.
+
+        A write is refused if a higher election term has been seen. Raises `ValueError` for a
+        malformed line.
+        """
         with self._lock:
             write = parse_write(line, time.time())
             write = write._replace(accepted=write.term >= self.highest_term)
@@ -94,29 +100,32 @@ class Collector:
 
     def _track_write(self, write: WriteRecord) -> None:
         if write.accepted and write.term > self.highest_term:
-            self.highest_term, self.term_started_at = write.term, write.received_at
+            self.highest_term = write.term
+            self.term_started_at = write.received_at
         self.last_writes[write.accepted] = write
 
     def build_summary(self) -> dict[str, object]:
-        """Who writes, since when, how old the last line is; and whom it refused last, in words."""
+        """Summarize the latest accepted and refused writes. The result is empty without any."""
         with self._lock:
-            now, taken, refused = (
-                time.time(),
-                self.last_writes.get(True),
-                self.last_writes.get(False),
-            )
+            now = time.time()
+            accepted = self.last_writes.get(True)
+            refused = self.last_writes.get(False)
         summary: dict[str, object] = {}
-        if taken:
-            summary = {"node": taken.node, "term": taken.term, "since": self.term_started_at}
-            summary["age_seconds"] = round(now - taken.received_at, 3)
+        if accepted:
+            summary = {
+                "node": accepted.node,
+                "term": accepted.term,
+                "since": self.term_started_at,
+                "age_seconds": round(now - accepted.received_at, 3),
+            }
         if refused:
-            ago = f"{now - refused.received_at:.0f} s ago"
-            summary["refused"] = f"{refused.node} with term {refused.term}, {ago}"
+            age = f"{now - refused.received_at:.0f} s ago"
+            summary["refused"] = f"{refused.node} with term {refused.term}, {age}"
         return summary
 
 
 class CollectorServer(socketserver.ThreadingTCPServer):
-    """A thread for each connection."""
+    """The collector's TCP server, which handles each connection in its own thread."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -127,33 +136,33 @@ class CollectorServer(socketserver.ThreadingTCPServer):
 
 
 class CollectorHandler(socketserver.StreamRequestHandler):
-    """Lines of one writer, or one question."""
+    """Handles one connection: either a stream of writes, or an HTTP GET for the summary."""
 
     server: CollectorServer
     timeout = READ_TIMEOUT_SECONDS
     disable_nagle_algorithm = True
 
     def handle(self) -> None:
-        """Answer each line, until one is refused or none comes."""
+        """Reply to each line until a write is refused, or the client disconnects or times out."""
+        collector = self.server.collector
         try:
             while line := self.rfile.readline(MAX_LINE_BYTES).decode("utf-8", "replace"):
                 if line.startswith("GET "):
-                    return self._send_summary()
-                write = self.server.collector.record_line(line)
-                term = self.server.collector.highest_term
-                answer = (
-                    "taken" if write.accepted else f"refused: term {write.term} is before {term}"
-                )
-                self.wfile.write(f"{answer}\n".encode())
+                    self._send_summary()
+                    return
+                write = collector.record_line(line)
                 if not write.accepted:
-                    return None
+                    reply = f"refused: term {write.term} is before {collector.highest_term}\n"
+                    self.wfile.write(reply.encode())
+                    return
+                self.wfile.write(b"taken\n")
         except ValueError:
             self.wfile.write(b"refused: use node, sequence, seconds, term\n")
         except OSError:
-            pass  # the writer is gone, or silent for too long
-        return None
+            pass  # The writer has disconnected or timed out.
 
     def _send_summary(self) -> None:
+        """Skip the HTTP request headers, and respond with the collector's summary as JSON."""
         while self.rfile.readline(MAX_LINE_BYTES).strip():
             pass
         body = json.dumps(self.server.collector.build_summary())

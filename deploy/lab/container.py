@@ -1,6 +1,8 @@
-"""A root file system in a box: an overlay of it, its own processes, one of the lab's networks.
+"""Start, stop and enter the lab's systemd-nspawn containers.
 
-The nodes are booted in such a box; the web site and the load balancer are one command each in it.
+A container has an overlay of the root file system, its own processes, and one of the lab's network
+namespaces. A node's container boots systemd. The containers of the web site and the load balancer
+run a single command.
 """
 
 import os
@@ -17,49 +19,60 @@ from deploy.lab.network import NAME_PREFIX
 INIT_TIMEOUT_SECONDS = 10.0
 NSPAWN_STATE_DIR = Path("/run/systemd/nspawn")
 NSPAWN_COMMAND = [
-    *("systemd-nspawn", "--quiet", "--keep-unit", "--register=no", "--console=pipe"),
-    # The node's own: no name server, time zone or journal of this machine in it.
-    *("--resolv-conf=off", "--timezone=off", "--link-journal=no"),
+    "systemd-nspawn",
+    "--quiet",
+    "--keep-unit",
+    "--register=no",
+    "--console=pipe",
+    # Keep the host's name servers, time zone and journal out of the container.
+    "--resolv-conf=off",
+    "--timezone=off",
+    "--link-journal=no",
 ]
 
 CLEAN_ENV_PREFIX = [
-    *("env", "-i", "HOME=/root", "LANG=C.UTF-8"),
+    "env",
+    "-i",
+    "HOME=/root",
+    "LANG=C.UTF-8",
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     f"TERM={os.environ.get('TERM', 'dumb')}",
 ]
-"""Begins a command in a node: nothing else of this machine's is in its environment."""
+"""Runs a command in a node without inheriting the host's environment."""
 
 REAPER_PREFIX = ["/bin/sh", "-c", '"$@"; exit $?', "sh"]
-"""Goes before a command that enters a box. `nsenter` itself would stop for ever with a command that
-is stopped, as all are in a shutdown: and a box whose dead nobody fetches does not end.
+"""Makes a shell, instead of `nsenter`, the parent of a command that runs in a container.
+
+A shutdown sends SIGSTOP to every process. When its child is stopped, `nsenter` stops itself too,
+and never reaps the child. A container with an unreaped process cannot exit.
 """
 
 
 @dataclass(frozen=True)
 class Container:
-    """One box: `name` is its hostname, its control group and its folder in the lab's state."""
+    """A container of the lab. Its `name` is also its hostname, cgroup and directory name."""
 
     name: str
-    namespace: str  # of the network
+    namespace: str  # This is the name of its network namespace.
 
     @property
     def directory(self) -> Path:
-        """Holds root (the mounted overlay), upper (what was changed in it) and console.log."""
+        """Return the directory that holds the container's file system layers and console.log."""
         return LAB_STATE_DIR / "containers" / self.name
 
     @property
     def root(self) -> Path:
-        """The box's file system as this machine sees it."""
+        """Return the host path at which the container's file system is mounted."""
         return self.directory / "root"
 
     @property
     def is_running(self) -> bool:
-        """Whether any process lives in the box."""
+        """Return whether any process in the container is alive."""
         return process.is_running(self.name)
 
 
 def start_container(container: Container, *arguments: str) -> None:
-    """Start the box: `arguments` end the command line of systemd-nspawn."""
+    """Start the container, passing the additional `arguments` to systemd-nspawn."""
     _remove_leftovers(container)
     command = [
         "env",
@@ -75,36 +88,39 @@ def start_container(container: Container, *arguments: str) -> None:
 
 
 def stop_container(container: Container) -> None:
-    """Kill everything in the box at once; its file system stays."""
+    """Kill all processes in the container at once, and keep its file system."""
     process.kill_cgroup(container.name)
     _remove_leftovers(container)
 
 
 def stop_all_containers() -> None:
-    """Kill everything in every box that there is, also after a crash of `lab up`."""
+    """Kill all processes of the lab, including any that a crashed `lab up` left behind."""
     process.kill_all_cgroups()
-    for folder in (LAB_STATE_DIR / "containers").glob("*"):
-        _remove_leftovers(Container(folder.name, namespace=""))
+    for directory in (LAB_STATE_DIR / "containers").glob("*"):
+        _remove_leftovers(Container(directory.name, namespace=""))
 
 
 def build_exec_command(container: Container, command: Sequence[str]) -> list[str]:
-    """The command line that runs `command` in the box as its root.
+    """Return the command line that runs `command` as root inside the container.
 
-    Raises `Refusal` if nothing runs in the box.
+    Raises `CommandError` if the container is not running.
     """
     namespaces = "--mount --uts --ipc --net --pid --cgroup"
-    enter = ["nsenter", f"--target={find_init_pid(container)}", *namespaces.split(), "--no-fork"]
-    return [*enter, *REAPER_PREFIX, *CLEAN_ENV_PREFIX, *command]
+    nsenter = ["nsenter", f"--target={find_init_pid(container)}", *namespaces.split(), "--no-fork"]
+    return [*nsenter, *REAPER_PREFIX, *CLEAN_ENV_PREFIX, *command]
 
 
 def require_running(container: Container) -> None:
-    """Raise `Refusal` if nothing runs in the box."""
+    """Raise `CommandError` if the container is not running."""
     if not container.is_running:
         raise CommandError(f"{container.name} is off: `lab on {container.name}` starts it.")
 
 
 def find_init_pid(container: Container) -> int:
-    """The process that has number 1 in the box, by its number on this machine."""
+    """Return the host PID of the container's init process, waiting for it to start.
+
+    Raises `CommandError` if the container is off, or if no init process appears in time.
+    """
     deadline = time.monotonic() + INIT_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         require_running(container)
@@ -118,18 +134,23 @@ def find_init_pid(container: Container) -> int:
 
 
 def _is_namespace_init(pid: int) -> bool:
+    """Return whether the process is PID 1 of a PID namespace directly below the host's."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
     except (FileNotFoundError, ProcessLookupError):
-        return False  # it ended meanwhile
-    numbers = next(line for line in status.splitlines() if line.startswith("NSpid:")).split()
-    return len(numbers) == 3 and numbers[-1] == "1"
+        return False  # The process has exited.
+    # The NSpid line lists the process's PID in each namespace, from the outermost inwards.
+    nspid_line = next(line for line in status.splitlines() if line.startswith("NSpid:"))
+    pids = nspid_line.split()[1:]
+    return len(pids) == 2 and pids[-1] == "1"
 
 
 def _remove_leftovers(container: Container) -> None:
-    """Remove what a killed systemd-nspawn leaves: the next one would stumble over it."""
-    for kind in ("propagate", "unix-export"):
-        unmount_and_remove(NSPAWN_STATE_DIR / kind / f"{NAME_PREFIX}{container.name}")
+    """Remove the mounts and lock of a killed systemd-nspawn, which would block the next start."""
+    for subdirectory in ("propagate", "unix-export"):
+        unmount_and_remove(NSPAWN_STATE_DIR / subdirectory / f"{NAME_PREFIX}{container.name}")
     if container.root.exists():
-        root = container.root.stat()
-        (NSPAWN_STATE_DIR / f"locks/inode-{root.st_dev}:{root.st_ino}").unlink(missing_ok=True)
+        root_stat = container.root.stat()
+        (NSPAWN_STATE_DIR / f"locks/inode-{root_stat.st_dev}:{root_stat.st_ino}").unlink(
+            missing_ok=True
+        )

@@ -1,4 +1,4 @@
-"""The lab's demonstration: a service that runs with the role, and says in lines who it runs on."""
+"""The demo service of `lab up --demo`, which runs on the active node and reports its name."""
 
 from pathlib import Path
 
@@ -32,7 +32,7 @@ WantedBy=active.target
 
 
 def build_setup_files() -> SetupFiles:
-    """What each node gets, and runs once."""
+    """Return the files, by name, that install the demo service on a node."""
     return {
         "setup.sh": SETUP_SCRIPT.encode(),
         DEMO_UNIT_NAME: DEMO_UNIT_TEXT.encode(),

@@ -1,4 +1,4 @@
-"""Mounts of the lab, and the removal of folders that may have some below them."""
+"""Mount overlay file systems, and safely remove directories that may contain mounts."""
 
 import shutil
 from pathlib import Path
@@ -8,33 +8,39 @@ from deploy.lab.process import run_checked
 from deploy.util.files import ensure_directory
 
 
-def mount_overlay(lower: Path, folder: Path) -> None:
-    """Mount `folder`/root: what `lower` holds, with what was changed kept in `folder`/upper."""
-    root, upper, work = folder / "root", folder / "upper", folder / "work"
+def mount_overlay(lower: Path, directory: Path) -> None:
+    """Mount a writable overlay of `lower` at `directory`/root, unless it is already mounted.
+
+    Changes are stored in `directory`/upper.
+    """
+    root = directory / "root"
+    upper = directory / "upper"
+    work = directory / "work"
     for path in (root, upper, work):
         ensure_directory(path)
-    if root not in list_mounts_below(folder):
+    if root not in list_mounts_below(directory):
         options = f"lowerdir={lower},upperdir={upper},workdir={work}"
         run_checked(["mount", "-t", "overlay", "overlay", "-o", options, str(root)])
 
 
-def list_mounts_below(folder: Path) -> list[Path]:
-    """What is mounted at `folder` or below it, the innermost first."""
+def list_mounts_below(directory: Path) -> list[Path]:
+    """Return the mount points at or below `directory`, innermost first."""
     lines = Path("/proc/self/mounts").read_text(encoding="utf-8").splitlines()
+    # The second field is the mount point, in which the kernel escapes spaces in octal.
     mounted = [Path(line.split()[1].replace("\\040", " ")) for line in lines]
-    return [path for path in reversed(mounted) if path.is_relative_to(folder)]
+    return [path for path in reversed(mounted) if path.is_relative_to(directory)]
 
 
-def unmount_and_remove(folder: Path) -> None:
-    """Unmount everything below `folder`, then delete it; absent is fine.
+def unmount_and_remove(directory: Path) -> None:
+    """Unmount everything below `directory`, and delete the directory if it exists.
 
-    Raises `Refusal` rather than delete through a mount that stays.
+    Raises `CommandError` if a mount remains, so that no files are deleted through it.
     """
-    for path in list_mounts_below(folder):
+    for path in list_mounts_below(directory):
         run_checked(["umount", "--lazy", str(path)])
-    if list_mounts_below(folder):
+    if list_mounts_below(directory):
         raise CommandError(
-            f"{list_mounts_below(folder)[0]} cannot be unmounted: see `fuser -vm` on it."
+            f"{list_mounts_below(directory)[0]} cannot be unmounted: see `fuser -vm` on it."
         )
-    if folder.exists():
-        shutil.rmtree(folder)
+    if directory.exists():
+        shutil.rmtree(directory)

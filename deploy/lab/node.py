@@ -1,6 +1,5 @@
-"""A node: a booted system that gets the first-boot document as a virtual machine would."""
+"""Install, power and disturb lab nodes, which boot with cloud-init user data like Azure VMs."""
 
-import contextlib
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,7 +22,7 @@ ExecStartPre=/bin/sh -c 'kill -STOP $$$$'
 END
 systemctl daemon-reload
 """
-"""Later runs stop before they do anything, and no time limit ends them: like a hung process."""
+"""Stops the agent. Later invocations stop themselves before doing anything, and never time out."""
 
 THAW_SCRIPT = """
 rm -f /run/systemd/system/loader.service.d/hang.conf
@@ -31,116 +30,141 @@ systemctl kill --signal=CONT loader.service
 systemctl daemon-reload
 systemctl kill --signal=CONT loader.service || true
 """
-"""Twice, because a run may have begun, and stopped, before systemd forgot about the hang."""
+"""Sends SIGCONT twice, because the agent may start and stop itself again before the reload."""
 
 
 NOCLOUD_SEED_DIR = "var/lib/cloud/seed/nocloud"
-"""Where cloud-init looks for the first-boot document.
+"""The directory in which cloud-init looks for user data.
 
 https://cloudinit.readthedocs.io/en/latest/reference/datasources/nocloud.html
 """
 
 
 def get_container(node: Node) -> Container:
-    """The box that is the node: a container, or a virtual machine."""
+    """Return the `Container` that identifies the node's files and processes, even for a VM."""
     return Container(node.name, network.get_namespace_name(node))
 
 
-def install_container(node: Node, lower: Path, user_data: str, habits: Sequence[str] = ()) -> None:
-    """Make the node's disk, with the first-boot document in it; `habits` as of `lived_in`."""
-    is_new = not get_container(node).root.exists()
-    mount_overlay(lower, get_container(node).directory)
-    if is_new and habits:
-        customized_host.apply_customizations(get_container(node).root, habits)
-    write_seed(get_container(node).root / NOCLOUD_SEED_DIR, node.name, user_data)
-    packages.configure_apt(get_container(node).root)
+def install_container(
+    node: Node, rootfs_dir: Path, user_data: str, customizations: Sequence[str] = ()
+) -> None:
+    """Prepare the file system of a container node, including its cloud-init user data.
+
+    The `customizations` of `lab up --lived-in` are applied only to a new file system.
+    """
+    guest = get_container(node)
+    is_new = not guest.root.exists()
+    mount_overlay(rootfs_dir, guest.directory)
+    if is_new and customizations:
+        customized_host.apply_customizations(guest.root, customizations)
+    write_seed(guest.root / NOCLOUD_SEED_DIR, node.name, user_data)
+    packages.configure_apt(guest.root)
 
 
 def install_vm(
-    node: Node, plan: Plan, boot: Path, user_data: str, habits: Sequence[str] = ()
+    node: Node, plan: Plan, boot_dir: Path, user_data: str, customizations: Sequence[str] = ()
 ) -> None:
-    """Make the node a virtual machine, with the first-boot document; one that is there stays."""
-    if not qemu.is_vm(get_container(node)):
-        layer = qemu.write_overlay_layer(get_container(node), plan, node)
-        write_seed(layer / NOCLOUD_SEED_DIR, node.name, user_data)
-        packages.configure_apt(layer)
-        if habits:
-            customized_host.apply_customizations(layer, habits)
-        qemu.create_vm(get_container(node), node, boot)
+    """Create a QEMU VM for the node with its cloud-init user data, unless the VM exists."""
+    guest = get_container(node)
+    if qemu.is_vm(guest):
+        return
+    layer = qemu.write_overlay_layer(guest, plan, node)
+    write_seed(layer / NOCLOUD_SEED_DIR, node.name, user_data)
+    packages.configure_apt(layer)
+    if customizations:
+        customized_host.apply_customizations(layer, customizations)
+    qemu.create_vm(guest, node, boot_dir)
 
 
 def write_seed(seed: Path, name: str, user_data: str) -> None:
-    """The files that cloud-init reads; the document holds the cluster's key: for root alone."""
+    """Write the node's hostname and user data into cloud-init's NoCloud directory `seed`.
+
+    Only root may read the user data, because it contains the cluster key.
+    """
     identity = f"instance-id: {name}\nlocal-hostname: {name}\n"
     write_atomically(seed / "meta-data", identity.encode())
     write_atomically(seed / "user-data", user_data.encode(), mode=0o600)
 
 
 def power_on(node: Node) -> None:
-    """Boot the node from its disk, if it does not run already; does not wait."""
+    """Start booting the node unless it is running, and return without waiting."""
     network.set_node_online(node, online=True)
-    if get_container(node).is_running:
+    guest = get_container(node)
+    if guest.is_running:
         return
-    if qemu.is_vm(get_container(node)):
-        qemu.start_vm(get_container(node))
-    else:
-        # As on any machine: root may close connections, has a firewall, and runs containers.
-        images = get_container(node).directory / "images"  # they can't be in an overlay
-        ensure_directory(images)
-        options = ["--capability=CAP_NET_ADMIN", "--system-call-filter=@keyring"]
-        options += [f"--bind={images}:/var/lib/containers", *disk.build_nspawn_options()]
-        container.start_container(get_container(node), "--boot", *options)
+    if qemu.is_vm(guest):
+        qemu.start_vm(guest)
+        return
+    # Container images cannot be stored on an overlay file system, so they get a bind mount.
+    images = guest.directory / "images"
+    ensure_directory(images)
+    options = [
+        # As on a real VM, root can close connections, set up a firewall and run containers.
+        "--capability=CAP_NET_ADMIN",
+        "--system-call-filter=@keyring",
+        f"--bind={images}:/var/lib/containers",
+        *disk.build_nspawn_options(),
+    ]
+    container.start_container(guest, "--boot", *options)
 
 
 def power_off(node: Node) -> None:
-    """Silence the node's addresses first, so that no dying process says goodbye; then kill it."""
+    """Cut the node's power: drop its packets, then kill all its processes.
+
+    The packets are dropped first, so that peers do not see connections being closed.
+    """
     network.set_node_online(node, online=False)
     container.stop_container(get_container(node))
 
 
 def wait_until_booted(node: Node, deadline: float) -> str:
-    """Wait until systemd and cloud-init have nothing left to do; gives the units that failed.
+    """Wait for the node to finish booting, and return systemd's list of failed units, if any.
 
-    One that was still shutting down is powered on again as soon as it is off. `deadline` on the
-    monotonic clock, in seconds. Raises `Refusal` with the end of the console if it passes.
+    A node that was still shutting down is powered on again, once. Raises `CommandError` if it goes
+    off again, or if `deadline` (in seconds on the monotonic clock) passes.
     """
-    state, shut_down = "", False
+    guest = get_container(node)
+    state = None
+    was_restarted = False
     while state not in ("running", "degraded"):
-        left = deadline - time.monotonic()
-        if not get_container(node).is_running and not shut_down:
-            shut_down = True
+        remaining_seconds = deadline - time.monotonic()
+        if not guest.is_running and not was_restarted:
+            was_restarted = True
             power_on(node)
-        if left <= 0 or not get_container(node).is_running:
-            said = process.read_log_tail(get_container(node).directory / "console.log")
-            raise CommandError(f"{node.name} did not finish its boot; its console ends:\n{said}")
-        if not qemu.is_vm(get_container(node)) or qemu.is_reachable(get_container(node)):
-            state = _wait_for_system_state(node, left)
+        if remaining_seconds <= 0 or not guest.is_running:
+            log_tail = process.read_log_tail(guest.directory / "console.log")
+            raise CommandError(
+                f"{node.name} did not finish its boot; its console ends:\n{log_tail}"
+            )
+        if not qemu.is_vm(guest) or qemu.is_reachable(guest):
+            state = _wait_for_system_state(node, remaining_seconds)
         time.sleep(process.POLL_INTERVAL_SECONDS)
-    return _run_script(node, "systemctl --failed --plain --no-legend", 60)
+    return _run_script(node, "systemctl --failed --plain --no-legend", timeout_seconds=60)
 
 
 def _wait_for_system_state(node: Node, seconds: float) -> str:
-    """What systemd says of the node once it has booted; empty where it can't be asked."""
-    with contextlib.suppress(CommandError):  # it ends
-        # It fails at once as long as there is no D-Bus to ask.
-        wait = f"timeout {seconds:.1f} systemctl is-system-running --wait || true"
-        return _run_script(node, wait, seconds + 5)
-    return ""
+    """Return systemd's state after the node has booted, or "" if systemd cannot be queried."""
+    # systemctl fails immediately until D-Bus is available.
+    script = f"timeout {seconds:.1f} systemctl is-system-running --wait || true"
+    try:
+        return _run_script(node, script, timeout_seconds=seconds + 5)
+    except CommandError:
+        return ""  # The node is shutting down.
 
 
 def freeze(node: Node) -> None:
-    """Stop every process of the node where it stands. Raises `Refusal` for one that is off."""
+    """Suspend all processes of the node. Raises `CommandError` if the node is off."""
     container.require_running(get_container(node))
     process.set_frozen(node.name, frozen=True)
 
 
 def hang_agent(node: Node) -> None:
-    """Stop the agent where it stands, and later runs as soon as they start; the rest goes on."""
+    """Make the node's agent hang, even across restarts, while all other processes keep running."""
     _run_script(node, HANG_SCRIPT)
 
 
 def thaw(node: Node) -> None:
-    """Undo `hang_agent` and `freeze`, and a pause that was cut off: what was stopped goes on."""
+    """Resume a node after `freeze`, `hang_agent` or an interrupted VM pause."""
     container.require_running(get_container(node))
     process.set_frozen(node.name, frozen=False)
     if qemu.is_vm(get_container(node)):
@@ -149,14 +173,17 @@ def thaw(node: Node) -> None:
 
 
 def build_exec_command(node: Node, command: Sequence[str]) -> list[str]:
-    """The command line that runs `command` in the node as root; raises `Refusal` if it is off."""
+    """Return the command line that runs `command` as root on the node.
+
+    Raises `CommandError` if the node is off.
+    """
     if qemu.is_vm(get_container(node)):
         return qemu.build_exec_command(get_container(node), command)
     return container.build_exec_command(get_container(node), command)
 
 
-def _run_script(node: Node, script: str, seconds: float = 20) -> str:
-    """What a shell script prints that runs in the node. Raises `Refusal` if it fails."""
+def _run_script(node: Node, script: str, timeout_seconds: float = 20) -> str:
+    """Run a shell script on the node and return its output. Raises `CommandError` if it fails."""
     return process.run_checked(
-        build_exec_command(node, ("sh", "-c", script)), timeout_seconds=seconds
+        build_exec_command(node, ("sh", "-c", script)), timeout_seconds=timeout_seconds
     ).strip()

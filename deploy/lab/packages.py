@@ -1,6 +1,7 @@
-"""Packages for the lab's nodes, which have no way out: its web site is their package source.
+"""Serve Debian packages from the lab's web site, because the nodes have no internet access.
 
-What `apt-get` downloads here is verified as on any machine; the nodes trust the lab.
+`apt-get` verifies the packages as usual when the host downloads them. The nodes trust the lab's
+repository without a signature.
 """
 
 import hashlib
@@ -16,7 +17,7 @@ from deploy.util.files import ensure_directory, write_atomically
 
 APT_TIMEOUT_SECONDS = 600
 REPOSITORY_DIR = LAB_SITE_DIR / "packages"
-"""Is there if this lab has packages."""
+"""Exists only if the lab was started with `--package`."""
 
 APT_SOURCE_LINE = f"deb [trusted=yes] http://{WEB_SITE_IP}/packages ./\n"
 APT_CONFIG = """\
@@ -24,32 +25,36 @@ Dir::Etc::SourceList "/etc/apt/lab.list";
 Dir::Etc::SourceParts "/dev/null";
 APT::Install-Recommends "true";
 """
-"""Of a node's `apt-get`: no other source answers, and it installs as much as on Azure."""
+"""Makes a node use only the lab's repository, and install recommended packages as on Azure."""
 
 
 def get_cache_path(suite: str, names: Sequence[str]) -> Path:
-    """Where these packages are or will be, for nodes with the root file system of that suite."""
-    wanted = "\0".join([rootfs.get_cache_path(suite).name, *sorted(names)])
-    return LAB_CACHE_DIR / f"packages-{suite}-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
+    """Return the cache directory for the named packages of a suite. It may not exist yet."""
+    recipe = "\0".join([rootfs.get_cache_path(suite).name, *sorted(names)])
+    return LAB_CACHE_DIR / f"packages-{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
 
 
 def ensure_downloaded(suite: str, names: Sequence[str]) -> None:
-    """Download these packages, and all that they need on such a node, where they are not there."""
+    """Download the named packages and their dependencies, unless they are already cached."""
     rootfs.build_once(
         get_cache_path(suite, names),
-        lambda folder: download_packages(rootfs.get_cache_path(suite), names, folder),
+        lambda directory: download_packages(rootfs.get_cache_path(suite), names, directory),
     )
 
 
-def download_packages(root: Path, names: Sequence[str], folder: Path) -> None:
-    """Make `folder` a package source with what these packages bring to `root`. Raises `Refusal`."""
-    ensure_directory(folder)
+def download_packages(root: Path, names: Sequence[str], directory: Path) -> None:
+    """Build an APT repository in `directory` with the named packages and their dependencies.
+
+    Dependencies that the root file system `root` already has are left out. Raises `CommandError` if
+    a download fails.
+    """
+    ensure_directory(directory)
     options = {
         "Dir": root,
-        "Dir::State": folder,
+        "Dir::State": directory,
         "Dir::State::status": root / "var/lib/dpkg/status",
-        "Dir::Cache": folder,
-        "Dir::Cache::Archives": folder,
+        "Dir::Cache": directory,
+        "Dir::Cache::Archives": directory,
         "APT::Sandbox::User": "root",
         "APT::Install-Recommends": "true",
         "Debug::NoLocking": "true",
@@ -60,18 +65,17 @@ def download_packages(root: Path, names: Sequence[str], folder: Path) -> None:
         run_checked(
             [*apt, "install", "--download-only", "--", *names], timeout_seconds=APT_TIMEOUT_SECONDS
         )
-    except CommandError as refusal:
-        said = str(refusal).partition("E: ")[2].partition("\n")[0] or str(refusal)
-        raise CommandError(f"--package {' '.join(names)}: {said}") from None
-    shutil.rmtree(folder / "lists")
-    write_atomically(
-        folder / "Packages",
-        "\n".join(map(build_index_entry, sorted(folder.glob("*.deb")))).encode(),
-    )
+    except CommandError as error:
+        # apt-get starts its error lines with "E: ".
+        apt_error = str(error).partition("E: ")[2].partition("\n")[0]
+        raise CommandError(f"--package {' '.join(names)}: {apt_error or error}") from None
+    shutil.rmtree(directory / "lists")
+    entries = [build_index_entry(package) for package in sorted(directory.glob("*.deb"))]
+    write_atomically(directory / "Packages", "\n".join(entries).encode())
 
 
 def build_index_entry(package: Path) -> str:
-    """What a package source says of that file. Its name becomes one that needs no escapes."""
+    """Rename a .deb file so that its URL needs no escaping, and return its APT index entry."""
     file = package.rename(package.with_name(package.name.replace("%", "-")))
     digest = hashlib.sha256(file.read_bytes()).hexdigest()
     fields = run_checked(["dpkg-deb", "--field", str(file)])
@@ -79,7 +83,10 @@ def build_index_entry(package: Path) -> str:
 
 
 def prepare_bind_options(suite: str, names: Sequence[str]) -> list[str]:
-    """What gives the packages to the web site's container."""
+    """Create a mount point for the packages in the web site, and return the systemd-nspawn options.
+
+    Without packages, nothing is created and the list is empty.
+    """
     if not names:
         return []
     ensure_directory(REPOSITORY_DIR)
@@ -87,7 +94,7 @@ def prepare_bind_options(suite: str, names: Sequence[str]) -> list[str]:
 
 
 def configure_apt(root: Path) -> None:
-    """Let a node with this file system install from the lab alone, if this has packages."""
+    """Point APT in the file system `root` at the lab's package repository, if there is one."""
     if REPOSITORY_DIR.exists():
         write_atomically(root / "etc/apt/lab.list", APT_SOURCE_LINE.encode())
         write_atomically(root / "etc/apt/apt.conf.d/99source", APT_CONFIG.encode())

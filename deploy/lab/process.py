@@ -1,7 +1,7 @@
-"""Processes of the lab: short ones are waited for, long ones live in a control group each.
+"""Run the lab's commands, and keep each long-running process in its own cgroup.
 
-A control group (cgroup2) is what makes power-off exact: every process of a node dies at once, and
-`lab down` finds them all, also after a crash of `lab up`.
+With cgroup2, a power-off kills all processes of a node at once, and `lab down` finds every process
+even after `lab up` has crashed.
 """
 
 import contextlib
@@ -17,6 +17,7 @@ PARENT_CGROUP = PROJECT_NAME
 START_TIMEOUT_SECONDS = 5.0
 KILL_TIMEOUT_SECONDS = 10.0
 POLL_INTERVAL_SECONDS = 0.02
+LOG_TAIL_LINES = 15
 
 
 def run_checked(
@@ -26,16 +27,16 @@ def run_checked(
     timeout_seconds: float = 20,
     cgroup: str = "",
 ) -> str:
-    """The standard output of a short command that was given `text` on standard input.
+    """Run a command and return its standard output. Raise `CommandError` on failure or timeout.
 
-    With a `group`, what it starts can be killed by that name, also after a crash of ours.
-    Raises `Refusal` with what the command said, if it fails or takes longer than `seconds`.
+    If `cgroup` is given, the command runs in that cgroup, so that its processes can be killed even
+    after this program has crashed.
     """
-    words = " ".join(command)
+    command_line = " ".join(command)
     if cgroup:
         command = _wrap_in_cgroup(cgroup, command)
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             input=stdin_text,
             capture_output=True,
@@ -45,21 +46,21 @@ def run_checked(
             check=False,
         )
     except subprocess.TimeoutExpired:
-        raise CommandError(f"`{words}` did not end within {timeout_seconds:g} s.") from None
+        raise CommandError(f"`{command_line}` did not end within {timeout_seconds:g} s.") from None
     except OSError as error:
-        raise CommandError(f"`{words}` can't be run: {error.strerror}.") from error
-    if done.returncode != 0:
-        said = done.stderr.strip() or done.stdout.strip() or f"exit code {done.returncode}"
-        raise CommandError(f"`{words}` failed: {said}")
-    return done.stdout
+        raise CommandError(f"`{command_line}` can't be run: {error.strerror}.") from error
+    if result.returncode != 0:
+        details = result.stderr.strip() or result.stdout.strip() or f"exit code {result.returncode}"
+        raise CommandError(f"`{command_line}` failed: {details}")
+    return result.stdout
 
 
 def start_in_cgroup(
     group: str, command: Sequence[str], *, log: Path, cwd: Path = Path("/")
 ) -> None:
-    """Start a long-running command in a control group of its own; its output goes to `log`.
+    """Start a long-running command in the cgroup `group`, and append its output to `log`.
 
-    When this returns the group has the process, or the process has ended already.
+    Waits briefly until the process has joined the cgroup or has exited.
     """
     with log.open("ab") as output:
         child = subprocess.Popen(
@@ -76,36 +77,38 @@ def start_in_cgroup(
 
 
 def read_log_tail(log: Path) -> str:
-    """The last lines of a log; empty where there is none."""
+    """Return the last lines of a log file, or an empty string if the file does not exist."""
     if not log.exists():
         return ""
-    return "\n".join(log.read_text(encoding="utf-8", errors="replace").splitlines()[-15:])
+    return "\n".join(
+        log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_TAIL_LINES:]
+    )
 
 
 def is_running(group: str) -> bool:
-    """Whether any process of the group is alive."""
+    """Return whether any process in the cgroup is alive."""
     events = _find_parent_cgroup() / group / "cgroup.events"
     return events.exists() and "populated 1" in events.read_text(encoding="utf-8")
 
 
 def iter_pids(group: str) -> Iterator[int]:
-    """The processes of the group and of the groups below it."""
-    for folder, _, _ in os.walk(_find_parent_cgroup() / group):
-        with contextlib.suppress(OSError):  # the group has gone meanwhile, which `walk` forgives
-            yield from map(int, Path(folder, "cgroup.procs").read_text(encoding="utf-8").split())
+    """Yield the PIDs in the cgroup and in its descendants."""
+    for directory, _, _ in os.walk(_find_parent_cgroup() / group):
+        with contextlib.suppress(OSError):  # The cgroup may have been removed in the meantime.
+            yield from map(int, Path(directory, "cgroup.procs").read_text(encoding="utf-8").split())
 
 
 def set_frozen(group: str, frozen: bool) -> None:
-    """Stop every process of the group where it stands, or let them go on."""
+    """Suspend or resume all processes in the cgroup."""
     (_find_parent_cgroup() / group / "cgroup.freeze").write_text(
         "1" if frozen else "0", encoding="ascii"
     )
 
 
 def kill_cgroup(group: str) -> None:
-    """Kill every process of the group at once, frozen ones too, and remove the group.
+    """Kill all processes in the cgroup at once, including frozen ones, and remove the cgroup.
 
-    Raises `Refusal` if one of them survives for ten seconds (a stuck disk, for example).
+    Raises `CommandError` if a process survives the timeout, for example because of a stuck disk.
     """
     path = _find_parent_cgroup() / group
     if not path.exists():
@@ -120,13 +123,14 @@ def kill_cgroup(group: str) -> None:
 
 
 def kill_all_cgroups() -> None:
-    """Kill every process of the lab and remove its control groups."""
-    kill_cgroup("")
-    # On a hybrid host systemd-nspawn mirrors its group in the systemd hierarchy.
+    """Kill all processes of the lab and remove its cgroups."""
+    kill_cgroup("")  # The empty name selects the lab's parent cgroup.
+    # On a host with hybrid cgroups, systemd-nspawn also creates its cgroup in the v1 hierarchy.
     _remove_cgroup_tree(Path("/sys/fs/cgroup/systemd") / PARENT_CGROUP)
 
 
 def _wrap_in_cgroup(group: str, command: Sequence[str]) -> list[str]:
+    """Create the cgroup, and return a command line that runs `command` inside it."""
     path = _find_parent_cgroup() / group
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -134,19 +138,19 @@ def _wrap_in_cgroup(group: str, command: Sequence[str]) -> list[str]:
         raise CommandError(
             f"{path}: {error.strerror}: the lab needs cgroup2 mounted where root may write."
         ) from error
-    # The shell moves itself before it becomes the command: no child can escape the group.
+    # The shell joins the cgroup before it executes the command, so no child process can escape.
     return ["/bin/sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(path), *command]
 
 
 def _find_parent_cgroup() -> Path:
-    """The folder of the lab's groups; raises `Refusal` on a machine without cgroup2."""
+    """Return the directory of the lab's cgroups. Raises `CommandError` without cgroup2."""
     for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines():
-        _, mount, kind, *_ = line.split()
-        if kind == "cgroup2":
-            return Path(mount) / PARENT_CGROUP
+        _, mount_point, fs_type, *_ = line.split()
+        if fs_type == "cgroup2":
+            return Path(mount_point) / PARENT_CGROUP
     raise CommandError("no cgroup2 in /proc/mounts: the lab needs it, and Linux 5.14 or newer.")
 
 
 def _remove_cgroup_tree(path: Path) -> None:
-    for folder, _, _ in os.walk(path, topdown=False):
-        Path(folder).rmdir()
+    for directory, _, _ in os.walk(path, topdown=False):
+        Path(directory).rmdir()

@@ -1,6 +1,6 @@
-"""The root file systems that nodes boot: each made once by mmdebstrap, from this machine's sources.
+"""Build and cache the root file systems of lab nodes, using mmdebstrap and the host's APT sources.
 
-So nodes have this machine's system, or on Debian another one of `SUITES`.
+Nodes run the host's distribution release. On Debian they can run any of `DEBIAN_SUITES`.
 """
 
 import hashlib
@@ -18,13 +18,28 @@ from deploy.lab.process import read_log_tail, run_checked
 from deploy.util.files import ensure_directory
 
 DEBIAN_SUITES = ("bookworm", "trixie")
-"""Debian 12, and 13, whose systemd is newer than that of Ubuntu 24.04: either can make both."""
+"""Debian 12 and 13. Each can build the other, and 13 has a newer systemd than Ubuntu 24.04."""
 
 PACKAGES = [
-    *("systemd", "systemd-sysv", "dbus", "cloud-init", "netbase", "tzdata", "ca-certificates"),
-    *("apache2", "haproxy", "logrotate", "python3", "python3-requests"),
-    *("curl", "iproute2", "iputils-ping", "procps", "openssh-server"),
-    *("locales", "needrestart"),
+    "systemd",
+    "systemd-sysv",
+    "dbus",
+    "cloud-init",
+    "netbase",
+    "tzdata",
+    "ca-certificates",
+    "apache2",
+    "haproxy",
+    "logrotate",
+    "python3",
+    "python3-requests",
+    "curl",
+    "iproute2",
+    "iputils-ping",
+    "procps",
+    "openssh-server",
+    "locales",
+    "needrestart",
 ]
 
 APT_SOURCE_FILES = (
@@ -33,7 +48,8 @@ APT_SOURCE_FILES = (
     Path("/etc/apt/sources.list"),
 )
 
-# Left out of an image's usual list: SSH keys, locales, users, disks, boot loader, DHCP.
+# Unlike a cloud image, this omits the modules for SSH keys, locales, users, disks, the boot loader
+# and DHCP.
 CLOUD_CONFIG = """\
 datasource_list: [NoCloud]
 network: {config: disabled}
@@ -42,17 +58,24 @@ cloud_config_modules: [runcmd]
 cloud_final_modules: [package-update-upgrade-install, scripts-user, final-message]
 """
 
-# Nothing that would ask a network that is not there; HAProxy is the load balancer's alone, and ssh
-# is for virtual machines, which have a unit of their own for it.
+# Most of these units need a network that the lab lacks. HAProxy runs only in the load balancer's
+# container, and VMs start sshd from a unit of their own.
 MASKED_UNITS = [
-    *("apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "motd-news.timer"),
-    *("systemd-networkd.service", "systemd-networkd-wait-online.service"),
-    *("systemd-resolved.service", "systemd-timesyncd.service", "haproxy.service"),
-    *("ssh.service", "ssh.socket"),
+    "apt-daily.timer",
+    "apt-daily-upgrade.timer",
+    "dpkg-db-backup.timer",
+    "motd-news.timer",
+    "systemd-networkd.service",
+    "systemd-networkd-wait-online.service",
+    "systemd-resolved.service",
+    "systemd-timesyncd.service",
+    "haproxy.service",
+    "ssh.service",
+    "ssh.socket",
 ]
 
 UPGRADE_PACKAGE_DIR = "/var/cache/upgrade"
-"""Has a libc6 that is the installed one with a higher version, for a night of upgrades."""
+"""Holds a copy of the installed libc6 with a higher version number, to simulate an upgrade."""
 
 REPACK_LIBC_HOOK = f"""\
 set -e
@@ -68,23 +91,26 @@ rm -r new
 CUSTOMIZE_HOOKS = (
     f"printf '%s' '{CLOUD_CONFIG}' > \"$1/etc/cloud/cloud.cfg.d/90-lab.cfg\"",
     *(f'ln -sf /dev/null "$1/etc/systemd/system/{unit}"' for unit in MASKED_UNITS),
-    # They look at disks and at init scripts, and would take half of the time of a daemon-reload.
+    # systemd's generators scan disks and init scripts, which takes half of a daemon-reload's time.
     'mkdir -p "$1/etc/systemd/system-generators"',
     'for generator in "$1"/lib/systemd/system-generators/systemd-*; do'
     ' ln -s /dev/null "$1/etc/systemd/system-generators/$(basename "$generator")"; done',
-    # Empty, not "uninitialized": the latter would enable every unit at first boot.
+    # The machine ID is left empty, because "uninitialized" would enable every unit at first boot.
     ': > "$1/etc/machine-id"',
     'rm -f "$1/etc/hostname" "$1/etc/resolv.conf" "$1"/etc/ssh/ssh_host_*',
     'chroot "$1" localedef -i de_DE -f UTF-8 de_DE.UTF-8',
     REPACK_LIBC_HOOK,
 )
 
-BUILD_TIMEOUT_SECONDS = 3600  # about a minute, where nothing else is at work
+BUILD_TIMEOUT_SECONDS = 3600  # A build takes about a minute on an idle host.
 CACHE_RETENTION_SECONDS = 7 * 24 * 3600
 
 
 def get_cache_path(suite: str) -> Path:
-    """Where the root file system of this recipe, this suite and these sources is or will be."""
+    """Return the cache directory of a suite's root file system, which may not exist yet.
+
+    The name includes a hash of all build inputs, so that changing one causes a rebuild.
+    """
     recipe = "\0".join(
         [suite, platform.machine(), render_apt_sources(suite), *PACKAGES, *CUSTOMIZE_HOOKS]
     )
@@ -92,56 +118,69 @@ def get_cache_path(suite: str) -> Path:
 
 
 def ensure_built(suite: str) -> None:
-    """Build the root file system of that suite where it is not there; about a minute."""
+    """Build the suite's root file system unless it is cached. This takes about a minute."""
     hooks = (f"--customize-hook={hook}" for hook in CUSTOMIZE_HOOKS)
     build_once(
         get_cache_path(suite),
-        lambda folder: run_mmdebstrap(suite, folder, "minbase", PACKAGES, *hooks),
+        lambda directory: run_mmdebstrap(suite, directory, "minbase", PACKAGES, *hooks),
     )
 
 
-def build_once(whole: Path, build_in: Callable[[Path], object]) -> None:
-    """Build a folder if it is missing, one process at a time. Once complete, it is named `whole`.
+def build_once(target: Path, build_in: Callable[[Path], object]) -> None:
+    """Create the cache directory `target` by calling `build_in`, unless it already exists.
 
-    Then older ones of its kind are removed, if no lab uses them and no other checkout may.
+    The build runs under a lock in a temporary directory, which is renamed once it is complete.
+    Unused entries of the same kind are then removed, except recent ones, which another checkout may
+    need.
     """
-    import fcntl  # noqa: PLC0415 - the other verbs are for any computer
+    import fcntl  # noqa: PLC0415 - Other commands must work on systems without fcntl.
 
     ensure_directory(LAB_CACHE_DIR)
     with (LAB_CACHE_DIR / ".lock").open("w", encoding="utf-8") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # its owner gives up after BUILD_SECONDS
-        if whole.exists():
+        fcntl.flock(lock, fcntl.LOCK_EX)  # The holder's build has a timeout, so this wait ends.
+        if target.exists():
             return
-        folder = LAB_CACHE_DIR / "building"
-        unmount_and_remove(folder)
-        build_in(folder)
-        folder.rename(whole)
-        for old in LAB_CACHE_DIR.glob(f"{whole.name.rpartition('-')[0]}-*"):
-            if time.time() - old.stat().st_ctime > CACHE_RETENTION_SECONDS and not is_in_use(old):
-                unmount_and_remove(old)
+        directory = LAB_CACHE_DIR / "building"
+        unmount_and_remove(directory)
+        build_in(directory)
+        directory.rename(target)
+        name_without_hash = target.name.rpartition("-")[0]
+        for entry in LAB_CACHE_DIR.glob(f"{name_without_hash}-*"):
+            age_seconds = time.time() - entry.stat().st_ctime
+            if age_seconds > CACHE_RETENTION_SECONDS and not is_in_use(entry):
+                unmount_and_remove(entry)
 
 
-def is_in_use(folder: Path) -> bool:
-    """Whether a lab has it: below a container's file system, or as a virtual machine's disk."""
+def is_in_use(directory: Path) -> bool:
+    """Return whether any overlay mount or QEMU command line refers to the cache directory."""
     for file in (*Path("/proc").glob("[0-9]*/mounts"), *Path("/proc").glob("[0-9]*/cmdline")):
-        with suppress(OSError):  # it has ended meanwhile
-            if f"={folder}" in file.read_text(encoding="utf-8", errors="replace"):
+        with suppress(OSError):  # The process may have exited.
+            if f"={directory}" in file.read_text(encoding="utf-8", errors="replace"):
                 return True
     return False
 
 
 def run_mmdebstrap(
-    suite: str, folder: Path, variant: str, packages: Sequence[str], *options: str
+    suite: str, directory: Path, variant: str, packages: Sequence[str], *options: str
 ) -> None:
-    """Make `folder` of packages of that suite, and of what they depend on.
+    """Build a root file system in `directory` from `packages` and their dependencies.
 
-    Raises `Refusal` with the end of mmdebstrap's log.
+    Raises `CommandError` with the end of mmdebstrap's log if the build fails.
     """
     log = LAB_CACHE_DIR / "rootfs.log"
     log.unlink(missing_ok=True)
-    command = ["mmdebstrap", "--mode=root", f"--variant={variant}", f"--logfile={log}"]
-    command += ['--aptopt=APT::Install-Recommends "false"', f"--include={','.join(packages)}"]
-    command += [*options, suite, str(folder), "-"]
+    command = [
+        "mmdebstrap",
+        "--mode=root",
+        f"--variant={variant}",
+        f"--logfile={log}",
+        '--aptopt=APT::Install-Recommends "false"',
+        f"--include={','.join(packages)}",
+        *options,
+        suite,
+        str(directory),
+        "-",  # The APT sources are read from standard input.
+    ]
     try:
         run_checked(
             command,
@@ -149,41 +188,43 @@ def run_mmdebstrap(
             timeout_seconds=BUILD_TIMEOUT_SECONDS,
             cgroup="rootfs",
         )
-    except CommandError as refusal:
-        said = read_log_tail(log) or str(refusal)
-        if "is not signed" in said:
+    except CommandError as error:
+        details = read_log_tail(log) or str(error)
+        if "is not signed" in details:
             raise CommandError(
                 f"the packages of {suite} can't be verified: `apt-get install"
                 " debian-archive-keyring` brings the keys that are missing."
             ) from None
         raise CommandError(
-            f"mmdebstrap could not build {folder} (it has {BUILD_TIMEOUT_SECONDS} s); {log} ends:\n{said}"
+            f"mmdebstrap could not build {directory} (it has {BUILD_TIMEOUT_SECONDS} s);"
+            f" {log} ends:\n{details}"
         ) from None
 
 
 def list_supported_suites() -> tuple[str, ...]:
-    """Those that this machine can make."""
+    """Return the code names of the distribution releases that this host can build for nodes."""
     return DEBIAN_SUITES if get_host_codename() in DEBIAN_SUITES else (get_host_codename(),)
 
 
 def get_host_codename() -> str:
-    """The code name of this machine's system, e.g. `bookworm` or `noble`; empty without any."""
+    """Return the host's distribution code name, such as `bookworm`, or "" if it is unknown."""
     with suppress(OSError):
         return platform.freedesktop_os_release().get("VERSION_CODENAME", "")
     return ""
 
 
 def render_apt_sources(suite: str) -> str:
-    """The package sources of this machine, with that suite in the place of its own."""
+    """Return the host's APT sources, with the host's code name replaced by `suite`."""
     texts = [file.read_text(encoding="utf-8") for file in APT_SOURCE_FILES if file.exists()]
-    text, own = next((text for text in texts if "deb" in text), ""), get_host_codename()
-    if not text or not own:
+    sources = next((content for content in texts if "deb" in content), "")
+    host_codename = get_host_codename()
+    if not sources or not host_codename:
         raise CommandError(
             f"the lab needs Debian or Ubuntu: VERSION_CODENAME in /etc/os-release, and package"
             f" sources in one of {', '.join(map(str, APT_SOURCE_FILES))}."
         )
-    if suite != own and own not in text:
+    if suite != host_codename and host_codename not in sources:
         raise CommandError(
-            f"the package sources must say `{own}` for a lab of {suite}, not `stable`."
+            f"the package sources must say `{host_codename}` for a lab of {suite}, not `stable`."
         )
-    return re.sub(rf"\b{own}\b", suite, text)
+    return re.sub(rf"\b{host_codename}\b", suite, sources)

@@ -1,4 +1,4 @@
-"""Create, update and remove the lab."""
+"""Create, update and remove the lab, which is a whole cluster running on the local host."""
 
 import signal
 import time
@@ -15,7 +15,7 @@ from agent.util.json_codec import keys_to_attributes
 from deploy import CommandError
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import build_nodes_info, read_nodes
-from deploy.cluster.plan import Node
+from deploy.cluster.plan import Node, Plan
 from deploy.cluster.settings import read_cluster_toml
 from deploy.cluster.setup_files import SetupFiles, read_setup_files
 from deploy.display.status import create_progress_display
@@ -76,84 +76,87 @@ from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
 
 BOOT_TIMEOUT_SECONDS = 120.0
-
-
-VM_BOOT_TIMEOUT_SECONDS = 600.0  # alone it takes about 40 s, on a busy computer longer
-
-
+VM_BOOT_TIMEOUT_SECONDS = 600.0  # A VM boots in about 40 s on an idle host.
 MAX_WAIT_SECONDS = 3600
 
-
 APPLICATION_GRACE_SECONDS = 30.0
-"""A node runs `setup.sh` again if it failed, and a service may need a moment to start."""
-
+"""How long a failure is tolerated: nodes retry `setup.sh`, and a service needs time to start."""
 
 TERMINATION_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
 
-
 LIVE_SETTINGS = (*SERVICE_SETTING_NAMES, "scheduled_events")
-"""The settings that `lab up` changes while the lab is up, beside `setup`."""
+"""The settings, besides `setup`, that `lab up` can change in a running lab."""
 
 
 console = Console(highlight=False, soft_wrap=True)
 
 
-def resolve_lab_config(config: Path | None = None, **asked: Any) -> Lab:
-    """The lab to bring up: as asked, else as it is up, else as the checkout has it.
+def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
+    """Return the lab configuration that `lab up` should apply.
 
-    `asked`: the options of `lab up`, None or nothing for those that were not given; they go before
-    the file `config`, of which a lab takes the settings that it has. Raises
-    `Refusal` if another lab is up: its nodes have their disks and settings already.
+    The command-line `options` take precedence over the file `config`, then the running lab, then
+    the checkout's defaults. An option that is None or an empty tuple was not given. Raises
+    `CommandError` if a lab is running and the change would require reinstalling its nodes.
     """
     existing = load_running_lab()
     given = read_cluster_toml(config) if config else {}
-    given |= {name: value for name, value in asked.items() if value not in (None, ())}
-    members = (
-        ()
-        if "nodes" in given
-        else existing.plan.nodes
-        if existing
-        else read_nodes(DEFAULT_NODES_FILE)
-    )
-    settings = get_lab_settings(existing.plan) if existing else {}
-    if existing and given.get("period_seconds", 0) not in (0, settings["period_seconds"]):
-        del settings["look_seconds"]  # its default depends on the period
-    settings |= {name: given[name] for name in ("nodes", *LAB_SETTINGS) if name in given}
-    plan = build_lab_plan(members, **settings)
-    kind = {name: given[name] for name in VARIANT_OPTIONS if name in given}
-    if "machines" in kind:
-        kind["machines"] = frozenset(kind["machines"])
-    if given.keys() & {"setup", "demo"}:
-        kind["setup"] = load_setup_files(given.get("setup", ()), with_demo="demo" in given)
-    lab = replace(
-        existing or Lab(plan), plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, kind)
-    )
+    given |= {name: value for name, value in options.items() if value not in (None, ())}
+    plan = _resolve_plan(given, existing)
+
+    overrides = {name: given[name] for name in VARIANT_OPTIONS if name in given}
+    if "machines" in overrides:
+        overrides["machines"] = frozenset(overrides["machines"])
+    if "setup" in given or "demo" in given:
+        overrides["setup"] = load_setup_files(given.get("setup", ()), with_demo="demo" in given)
+    base = existing or Lab(plan)
+    lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
+
     for name in lab.machines:
-        lab.get_node(name)
+        lab.get_node(name)  # This raises an error for an unknown node.
     if existing and lab != apply_live_settings(existing, lab):
         raise CommandError(f"{existing} from {existing.checkout} is up: `lab down` first.")
-    named = frozenset(given)  # the rest stays as the newest release has it
-    return replace(lab, plan=replace(plan, settings=replace(plan.settings, explicit_names=named)))
+    # Settings that were not given explicitly keep their values from the latest release.
+    settings = replace(plan.settings, explicit_names=frozenset(given))
+    return replace(lab, plan=replace(plan, settings=settings))
 
 
-def apply_live_settings(existing: Lab, lab: Lab) -> Lab:
-    """The running lab, with those wishes for another one that a release can bring."""
-    if existing.demo or existing.bare or existing.commit:  # `lab up` publishes none to them
-        return existing
-    changed = {name: getattr(lab.plan.settings, name) for name in LIVE_SETTINGS}
+def _resolve_plan(given: Mapping[str, Any], existing: Lab | None) -> Plan:
+    """Return a cluster plan in which the `given` settings override those of the running lab."""
+    nodes: tuple[Node, ...]
+    if "nodes" in given:
+        nodes = ()  # The plan creates the requested number of new nodes.
+    elif existing:
+        nodes = existing.plan.nodes
+    else:
+        nodes = read_nodes(DEFAULT_NODES_FILE)
+    settings = {}
+    if existing:
+        settings = get_lab_settings(existing.plan)
+        new_period = given.get("period_seconds")
+        if new_period and new_period != settings["period_seconds"]:
+            del settings["look_seconds"]  # Its default depends on the period.
+    settings |= {name: given[name] for name in ("nodes", *LAB_SETTINGS) if name in given}
+    return build_lab_plan(nodes, **settings)
+
+
+def apply_live_settings(existing: Lab, requested: Lab) -> Lab:
+    """Return `existing` with those settings from `requested` that can change while it runs."""
+    if existing.demo or existing.bare or existing.commit:
+        return existing  # `lab up` publishes no changed settings to these kinds of lab.
+    changed = {name: getattr(requested.plan.settings, name) for name in LIVE_SETTINGS}
     settings = replace(existing.plan.settings, **changed)
-    return replace(existing, plan=replace(existing.plan, settings=settings), setup=lab.setup)
+    return replace(existing, plan=replace(existing.plan, settings=settings), setup=requested.setup)
 
 
 def load_setup_files(setup: tuple[str, ...], *, with_demo: bool) -> SetupFiles:
-    """The files that were asked for, the demonstration's or the operator's; empty for none."""
+    """Return the application files to install: the demo's, or any given with `--setup`."""
     if setup and with_demo:
         raise CommandError("--demo sets up an application of its own: use it without --setup.")
     return demo.build_setup_files() if with_demo else read_setup_files(setup)
 
 
 def bring_up_lab(lab: Lab) -> None:
-    """Make what is not there: root file system, network, services, nodes; wait for the nodes."""
+    """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
     if lab.packages and not packages.get_cache_path(lab.suite, lab.packages).exists():
@@ -165,7 +168,7 @@ def bring_up_lab(lab: Lab) -> None:
         ensure_network(lab)
         disk.ensure_shared_disk(lab)
     with show_timed_step("Metadata service, web site, load balancer"):
-        documents = prepare_user_data(lab)
+        user_data_by_node = prepare_user_data(lab)
         options = packages.prepare_bind_options(lab.suite, lab.packages)
         cloud_services.start_services(
             lab.checkout, lab.plan, rootfs.get_cache_path(lab.suite), *options
@@ -176,12 +179,12 @@ def bring_up_lab(lab: Lab) -> None:
             )
         cloud_services.wait_for_services(lab.demo)
     with show_timed_step(f"Boot of {len(lab.plan.nodes)} nodes"):
-        boot_nodes(lab, documents)
+        boot_nodes(lab, user_data_by_node)
     save_endpoints(lab)
 
 
 def ensure_boot_images(suite: str, *, machines: bool) -> None:
-    """Build what nodes of that suite boot, where it is not there."""
+    """Build the suite's root file system, and the VM image if `machines` is set, unless cached."""
     if machines:
         qemu.require_vm_support()
     if not rootfs.get_cache_path(suite).exists():
@@ -193,41 +196,43 @@ def ensure_boot_images(suite: str, *, machines: bool) -> None:
 
 
 def publish_lab_release(lab: Lab) -> Release:
-    """The agent of the checkout for the lab's nodes, signed with a key that the lab has for it.
+    """Publish the checkout's agent and the lab's settings as a signed release, and return it.
 
-    What the operator's verbs have changed since stays: order, drained nodes, and the like.
+    The lab has its own signing key. Changes made by other commands, such as the node order and
+    drained nodes, are carried over from the previous release.
     """
-    site, key, now = (
-        DirectorySite(cloud_services.LAB_SITE_DIR),
-        find_signing_key("", LAB_STATE_DIR),
-        time.time(),
-    )
-    before, signers = (
-        fetch_and_cache_release(site, LAB_STATE_DIR, key),
-        format_allowed_signers([read_public_key(key)]),
-    )
-    settings, nodes = lab.plan.settings, build_nodes_info(lab.plan)
-    first = build_first_release(settings, nodes, build_agent(), signers, cluster=LAB_CLUSTER_NAME)
-    wanted = set_agent_and_addresses(before.release, nodes, now) if before else first
+    site = DirectorySite(cloud_services.LAB_SITE_DIR)
+    key = find_signing_key("", LAB_STATE_DIR)
+    now = time.time()
+    previous = fetch_and_cache_release(site, LAB_STATE_DIR, key)
+    signers = format_allowed_signers([read_public_key(key)])
+    settings = lab.plan.settings
+    nodes = build_nodes_info(lab.plan)
+
+    release = build_first_release(settings, nodes, build_agent(), signers, cluster=LAB_CLUSTER_NAME)
+    if previous:
+        release = set_agent_and_addresses(previous.release, nodes, now)
     settings = replace(settings, explicit_names=settings.explicit_names & {*LIVE_SETTINGS, "setup"})
-    wanted, files, _ = build_next_release(
-        wanted, settings, lab.setup, LAB_STATE_DIR / "cluster.key"
+    release, files, _ = build_next_release(
+        release, settings, lab.setup, LAB_STATE_DIR / "cluster.key"
     )
-    for line in (
-        describe_release_changes(drop_expired_directives(before.release, now), wanted)
-        if before
-        else ()
-    ):
-        console.print(f"{line}: one node after the other gets it")
+    if previous:
+        current = drop_expired_directives(previous.release, now)
+        for change in describe_release_changes(current, release):
+            console.print(f"{change}: one node after the other gets it")
+
     published = publish_release(
-        site, before, wanted, key=key, now=now, code=build_agent(), files=files
+        site, previous, release, key=key, now=now, code=build_agent(), files=files
     )
     cache_release(LAB_STATE_DIR, published.after)
     return published.after.release
 
 
 def ensure_network(lab: Lab) -> None:
-    """Make the missing parts, and stop what ran in a namespace that is gone: it starts anew."""
+    """Create the missing parts of the lab's network.
+
+    Processes whose network namespace has disappeared are killed, so that they are started afresh.
+    """
     plan = lab.plan
     existing = network.list_namespaces()
     if network.FABRIC_NAMESPACE not in existing:
@@ -235,29 +240,29 @@ def ensure_network(lab: Lab) -> None:
         network.remove_network()
         existing = []
         network.create_fabric(plan)
-    for each in plan.nodes:
-        if network.get_namespace_name(each) not in existing:
-            process.kill_cgroup(each.name)
-            network.create_node_network(plan, each, is_vm=each.name in lab.machines)
+    for member in plan.nodes:
+        if network.get_namespace_name(member) not in existing:
+            process.kill_cgroup(member.name)
+            network.create_node_network(plan, member, is_vm=member.name in lab.machines)
             if lab.round_trip_ms:
-                network.add_latency(each, lab.round_trip_ms)
-            if PROXIED in lab.get_customizations(each.name):
-                network.require_proxy(each)
+                network.add_latency(member, lab.round_trip_ms)
+            if PROXIED in lab.get_customizations(member.name):
+                network.require_proxy(member)
 
 
 def prepare_user_data(lab: Lab) -> dict[str, str]:
-    """The first-boot document of each node, whose release is on the web site."""
+    """Fill the lab's web site, and return each node's cloud-init user data by node name."""
     if lab.bare:
         nodes = format_json(build_nodes_info(lab.plan)).encode()
         DirectorySite(cloud_services.LAB_SITE_DIR).write("bootstrap/nodes_info.json", nodes)
-        return dict.fromkeys((each.name for each in lab.plan.nodes), "#cloud-config\n{}\n")
+        return dict.fromkeys((member.name for member in lab.plan.nodes), "#cloud-config\n{}\n")
     if lab.commit:
         return old_release.ensure_user_data(lab)
     release = publish_lab_release(lab)
     key = (LAB_STATE_DIR / "cluster.key").read_text(encoding="utf-8").strip()
     return {
-        each.name: render_user_data(
-            each.name,
+        member.name: render_user_data(
+            member.name,
             build_nodes_info(lab.plan),
             replace(lab.plan.settings, name=LAB_CLUSTER_NAME),
             bootstrap_url=BOOTSTRAP_URL,
@@ -265,68 +270,94 @@ def prepare_user_data(lab: Lab) -> dict[str, str]:
             allowed_signers=release.allowed_signers,
             setup=lab.setup,
         )
-        for each in lab.plan.nodes
+        for member in lab.plan.nodes
     }
 
 
-def boot_nodes(lab: Lab, documents: Mapping[str, str]) -> None:
-    """Boot the nodes that do not run, all at the same time, and wait for them."""
-    for name, content in find_omitted_setup_files(documents.values(), lab.setup).items():
+def boot_nodes(lab: Lab, user_data_by_node: Mapping[str, str]) -> None:
+    """Install and boot, in parallel, all nodes that are not running, and wait for them."""
+    for name, content in find_omitted_setup_files(user_data_by_node.values(), lab.setup).items():
         DirectorySite(cloud_services.LAB_SITE_DIR).write(name, content)
-    for each in lab.plan.nodes:
-        document, habits = documents[each.name], lab.get_customizations(each.name)
-        if each.name in lab.machines:
-            node.install_vm(each, lab.plan, vm_image.get_cache_path(lab.suite), document, habits)
+    for member in lab.plan.nodes:
+        user_data = user_data_by_node[member.name]
+        customizations = lab.get_customizations(member.name)
+        if member.name in lab.machines:
+            node.install_vm(
+                member, lab.plan, vm_image.get_cache_path(lab.suite), user_data, customizations
+            )
         else:
-            node.install_container(each, rootfs.get_cache_path(lab.suite), document, habits)
-        node.power_on(each)
+            node.install_container(
+                member, rootfs.get_cache_path(lab.suite), user_data, customizations
+            )
+        node.power_on(member)
     wait_for_boot(lab.plan.nodes)
 
 
 def wait_for_boot(nodes: Iterable[Node]) -> None:
-    """Wait until the nodes have booted. If a unit failed there, this only says so."""
-    began = time.monotonic()
-    # Virtual machines last: while one boots, the shorter time of a container would run out.
-    for each in sorted(nodes, key=lambda each: qemu.is_vm(node.get_container(each))):
-        emulated = qemu.is_vm(node.get_container(each))
-        seconds = VM_BOOT_TIMEOUT_SECONDS if emulated else BOOT_TIMEOUT_SECONDS
-        if failed := node.wait_until_booted(each, began + seconds):
-            console.print(f"{each.name} booted, but a unit failed: {failed}")
+    """Wait until the nodes have booted. Failed units are printed, but are not an error."""
+    started_at = time.monotonic()
+    # VMs come last, because the containers' shorter timeout would expire while waiting for a VM.
+    for member in sorted(nodes, key=_is_vm):
+        timeout_seconds = VM_BOOT_TIMEOUT_SECONDS if _is_vm(member) else BOOT_TIMEOUT_SECONDS
+        failed_units = node.wait_until_booted(member, started_at + timeout_seconds)
+        if failed_units:
+            console.print(f"{member.name} booted, but a unit failed: {failed_units}")
+
+
+def _is_vm(member: Node) -> bool:
+    return qemu.is_vm(node.get_container(member))
 
 
 def wait_for_application(lab: Lab) -> bool:
-    """Wait until all nodes have the operator's version, and say where clients reach it, if so."""
+    """Wait for the `--setup` application to be rolled out, and print the result.
+
+    Returns whether all nodes that are not drained have it and clients are served. Returns True at
+    once if `lab up` does not roll out an application in this lab.
+    """
     if not lab.setup or lab.demo or lab.bare or lab.commit:
         return True
-    release, since = load_cached_release(LAB_STATE_DIR), 0.0
-    version = release and release.application and release.application.version
+    release = load_cached_release(LAB_STATE_DIR)
+    application = release.application if release else None
+    version = application.version if application else None
+
+    grace_started_at = None
     with show_timed_step("Your application on all nodes"):
         for view in poll_cluster_views(load_cluster_endpoints(LAB_STATE_DIR), MAX_WAIT_SECONDS):
-            due = [node.get_reason_fields("application_due") for node in view.nodes]
+            reasons = [member.get_reason_fields("application_due") for member in view.nodes]
             has_failed = any(
-                collect_reason_codes(reason) & APPLICATION_FAILURE_CODES for reason in due
+                collect_reason_codes(reason) & APPLICATION_FAILURE_CODES for reason in reasons
             )
-            have_it = all(node.drained or node.application == version for node in view.nodes)
-            if have_it and view.verdict == "served":
+            is_installed = all(
+                member.drained or member.application == version for member in view.nodes
+            )
+            is_served = view.verdict == "served"
+            if is_installed and is_served:
                 break
-            since = (since or time.monotonic()) if have_it or has_failed else 0.0
-            if since and time.monotonic() - since >= APPLICATION_GRACE_SECONDS:
+            if not is_installed and not has_failed:
+                grace_started_at = None  # The rollout is still in progress.
+                continue
+            if grace_started_at is None:
+                grace_started_at = time.monotonic()
+            if time.monotonic() - grace_started_at >= APPLICATION_GRACE_SECONDS:
                 break
-    for each in view.nodes:
-        if each.application_due:
-            console.print(f"{each.node}: {each.application_due}.", markup=False)
+
+    for member in view.nodes:
+        if member.application_due:
+            console.print(f"{member.node}: {member.application_due}.", markup=False)
     console.print(view.summary, markup=False)
-    ports = [port.number for port in lab.plan.ports if port.protocol == "Tcp"]
-    sites = ", ".join(
-        f"{cloud_services.get_load_balancer_ip(lab.plan)}:{number}" for number in ports
-    )
-    if view.verdict == "served":
-        console.print(f"Clients reach your application at {sites}.")
-    return have_it and view.verdict == "served"
+    if is_served:
+        console.print(f"Clients reach your application at {_format_client_addresses(lab.plan)}.")
+    return is_installed and is_served
+
+
+def _format_client_addresses(plan: Plan) -> str:
+    """Return the load balancer's TCP endpoints as a comma-separated list of IP:PORT."""
+    ip = cloud_services.get_load_balancer_ip(plan)
+    return ", ".join(f"{ip}:{port.number}" for port in plan.ports if port.protocol == "Tcp")
 
 
 def set_node_power(name: str, *, is_on: bool) -> None:
-    """Cut a node's power, or give it back and wait until it has booted."""
+    """Power a lab node off, or power it on and wait until it has booted."""
     with lock_running_lab() as lab:
         if is_on:
             node.power_on(lab.get_node(name))
@@ -336,7 +367,7 @@ def set_node_power(name: str, *, is_on: bool) -> None:
 
 
 def tear_down_lab() -> None:
-    """Remove everything of a lab, whole or not; what is not there is no error."""
+    """Remove the lab's processes, network and files, even if it was only partly created."""
     container.stop_all_containers()
     network.remove_network()
     unmount_and_remove(LAB_STATE_DIR)
@@ -346,29 +377,31 @@ def tear_down_lab() -> None:
 
 @contextmanager
 def lock_running_lab() -> Iterator[Lab]:
-    """The lab that is up, while no other command changes it."""
+    """Yield the running lab while holding the lock that keeps other commands from changing it."""
     with lock_lab():
         yield require_lab()
 
 
 @contextmanager
-def show_timed_step(what: str) -> Iterator[None]:
-    """Show what is going on, with a clock, and how long it took in the end."""
-    began = time.monotonic()
+def show_timed_step(description: str) -> Iterator[None]:
+    """Show a progress indicator while the block runs, and then print how long it took."""
+    started_at = time.monotonic()
     with create_progress_display(console) as progress:
-        progress.add_task(what, total=None)
+        progress.add_task(description, total=None)
         yield
-    console.print(f"{what}: {time.monotonic() - began:.1f} s")
+    console.print(f"{description}: {time.monotonic() - started_at:.1f} s")
 
 
 @contextmanager
 def handle_termination_signals(handler: Any) -> Iterator[None]:
-    """What Ctrl-C, `kill` and a closed terminal do meanwhile. What was ignored stays so."""
-    known = [getattr(signal, name) for name in TERMINATION_SIGNALS if hasattr(signal, name)]
-    heard = [number for number in known if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, handler) for number in heard}
+    """Temporarily install `handler` for SIGINT, SIGTERM and SIGHUP, except for ignored ones."""
+    available = [getattr(signal, name) for name in TERMINATION_SIGNALS if hasattr(signal, name)]
+    previous_handlers = {}
+    for number in available:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            previous_handlers[number] = signal.signal(number, handler)
     try:
         yield
     finally:
-        for number, previous in before.items():
-            signal.signal(number, previous)
+        for number, previous_handler in previous_handlers.items():
+            signal.signal(number, previous_handler)

@@ -1,4 +1,5 @@
-"""Kinds of nodes for those who change this project. Others may leave this folder out.
+"""Special kinds of lab nodes, which mainly concern developers of this project.
 
-Virtual machines, nodes of an earlier commit, and nodes as companies have their servers.
+These are QEMU VMs, nodes installed from an earlier commit, and nodes that are customized like
+typical company servers.
 """

@@ -1,4 +1,4 @@
-"""Nodes as companies have their servers: what was done to them before they joined a cluster."""
+"""Customize lab nodes like typical company servers, for `lab up --lived-in`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -7,7 +7,7 @@ from deploy.lab import PROXY_ADDRESS
 from deploy.util.files import ensure_directory, write_atomically
 
 SYMLINK_PREFIX = "-> "
-"""What follows this is no text, but where a symbolic link leads."""
+"""Marks a value in `CUSTOMIZATIONS` as a symlink target instead of file content."""
 
 UNIT_SYMLINK_PREFIX = f"{SYMLINK_PREFIX}/etc/systemd/system/"
 
@@ -42,59 +42,66 @@ Restart=always
 WantedBy=multi-user.target
 """
 
+# `lab up` prints these names of the customizations.
+HARDENED = "hidepid=2 and /tmp noexec"
+STRICT_UMASK = "umask 027"
+GERMAN_LOCALE = "German messages and numbers"
+NEEDRESTART = "needrestart restarts services"
+GOLDEN_IMAGE = "an image without machine-id"
+PROXIED = "a proxy as the way out"
+MONITORED = "monitoring"
+
 CUSTOMIZATIONS: dict[str, dict[str, str]] = {
-    "hidepid=2 and /tmp noexec": {
+    HARDENED: {
         "etc/systemd/system/hardening.service": HARDENING_UNIT,
         "etc/systemd/system/sysinit.target.wants/hardening.service": UNIT_SYMLINK_PREFIX
         + "hardening.service",
     },
-    "umask 027": {
+    STRICT_UMASK: {
         "etc/profile.d/umask.sh": "umask 027\n",
         "etc/systemd/system/service.d/umask.conf": "[Service]\nUMask=0027\n",
     },
-    "German messages and numbers": {
+    GERMAN_LOCALE: {
         "etc/locale.conf": "LANG=de_DE.UTF-8\n",
         "etc/default/locale": "LANG=de_DE.UTF-8\n",
     },
-    "needrestart restarts services": {
-        "etc/needrestart/conf.d/company.conf": "$nrconf{restart} = 'a';\n"
-    },
-    "an image without machine-id": {
+    NEEDRESTART: {"etc/needrestart/conf.d/company.conf": "$nrconf{restart} = 'a';\n"},
+    GOLDEN_IMAGE: {
         "etc/machine-id": "uninitialized\n",
-        "etc/systemd/system/systemd-firstboot.service": f"{SYMLINK_PREFIX}/dev/null",  # has no console here
+        # systemd-firstboot is masked because it has no console to prompt on.
+        "etc/systemd/system/systemd-firstboot.service": f"{SYMLINK_PREFIX}/dev/null",
     },
-    "a proxy as the way out": {
+    PROXIED: {
         "etc/systemd/system.conf.d/proxy.conf": "[Manager]\n"
         f"DefaultEnvironment=http_proxy=http://{PROXY_ADDRESS} https_proxy=http://{PROXY_ADDRESS}\n"
     },
-    "monitoring": {
+    MONITORED: {
         "etc/sysusers.d/monitoring.conf": "u monitoring 1000 - /var/empty\n",
         "etc/systemd/system/monitoring.service": MONITORING_UNIT,
         "etc/systemd/system/multi-user.target.wants/monitoring.service": UNIT_SYMLINK_PREFIX
         + "monitoring.service",
     },
 }
-"""What somebody did there -> files, path -> text."""
-
-HARDENED, STRICT_UMASK, GERMAN_LOCALE, NEEDRESTART, GOLDEN_IMAGE, PROXIED, MONITORED = (
-    CUSTOMIZATIONS
-)
+"""The files of each customization, as a mapping from path to content."""
 
 HOST_PROFILES = (
     ("Europe/Berlin", HARDENED, GERMAN_LOCALE, NEEDRESTART),
     ("America/New_York", HARDENED, STRICT_UMASK, NEEDRESTART, GOLDEN_IMAGE),
     ("Australia/Lord_Howe", STRICT_UMASK, GERMAN_LOCALE, NEEDRESTART, PROXIED, MONITORED),
 )
-"""Time zones with summer time, and what was done there. A fourth node is as the first."""
+"""Each node's time zone (all with daylight saving) and customizations. More nodes repeat them."""
 
 
-def apply_customizations(root: Path, habits: Sequence[str]) -> None:
-    """Write all that into a file system that has not booted yet."""
-    time_zone, *others = habits
+def apply_customizations(root: Path, profile: Sequence[str]) -> None:
+    """Write a host profile into the file system `root`, which must not have booted yet.
+
+    A profile is a time zone followed by names from `CUSTOMIZATIONS`.
+    """
+    time_zone, *names = profile
     files = {"etc/localtime": f"{SYMLINK_PREFIX}/usr/share/zoneinfo/{time_zone}"}
-    files |= {"etc/timezone": f"{time_zone}\n"}
-    for habit in others:
-        files |= CUSTOMIZATIONS[habit]
+    files["etc/timezone"] = f"{time_zone}\n"
+    for name in names:
+        files |= CUSTOMIZATIONS[name]
     for path, text in files.items():
         if text.startswith(SYMLINK_PREFIX):
             ensure_directory((root / path).parent)

@@ -1,7 +1,7 @@
-"""A node that is a real virtual machine: QEMU, the containers' root file system, Debian's kernel.
+"""Run a lab node as a QEMU VM, with the containers' root file system and Debian's kernel.
 
-It shows what a container can't: while it is paused, its clocks stand still. Its disks are the root
-file system (read only, made once) and its own layer above it, an overlay as a container's is.
+Unlike a container, a VM can be paused with its clocks stopped. It has two disks: the shared,
+read-only root file system, and its own writable layer, which is overlaid on the first.
 """
 
 import contextlib
@@ -41,7 +41,7 @@ KVM_PROBE_TIMEOUT_SECONDS = 5.0
 MONITOR_TIMEOUT_SECONDS = 10.0
 SET_CLOCK_TIMEOUT_SECONDS = 30.0
 
-# `lab shell` comes from the gateway, so `lab cut` does not stop it.
+# `lab shell` connects to this sshd from the gateway address, so `lab cut` does not affect it.
 SHELL_UNIT = """\
 [Unit]
 Description=What the lab's own commands talk to
@@ -64,23 +64,32 @@ UseDNS no
 """
 
 MASKED_UNITS = (
-    *("dev-hugepages.mount", "dev-mqueue.mount", "sys-kernel-debug.mount"),
-    *("sys-kernel-tracing.mount", "sys-kernel-config.mount", "sys-fs-fuse-connections.mount"),
-    *("modprobe@.service", "kmod-static-nodes.service", "systemd-pstore.service", "getty.target"),
-    *("e2scrub_reap.service", "e2scrub_all.timer", "fstrim.timer"),
+    "dev-hugepages.mount",
+    "dev-mqueue.mount",
+    "sys-kernel-debug.mount",
+    "sys-kernel-tracing.mount",
+    "sys-kernel-config.mount",
+    "sys-fs-fuse-connections.mount",
+    "modprobe@.service",
+    "kmod-static-nodes.service",
+    "systemd-pstore.service",
+    "getty.target",
+    "e2scrub_reap.service",
+    "e2scrub_all.timer",
+    "fstrim.timer",
 )
-"""What systemd does not do in a container either: it takes time to emulate."""
+"""Units that do not run in a container either, and that would slow down an emulated boot."""
 
 SET_CLOCK_SCRIPT = """
 import time
 print("ready", flush=True)
 time.clock_settime(time.CLOCK_REALTIME, float(input()))
 """
-"""It waits through the pause, and sets the clock as soon as it is told what is right."""
+"""Starts in the VM before a pause, and sets the clock as soon as it reads the time from stdin."""
 
 
 def require_vm_support() -> None:
-    """Raise `Refusal` on a computer that can't have a virtual machine in its lab."""
+    """Raise `CommandError` unless this host is x86-64 Debian with the tools to run lab VMs."""
     if platform.machine() != "x86_64":
         raise CommandError(f"--vm needs an x86-64 computer, this one is {platform.machine()}.")
     if platform.freedesktop_os_release().get("ID") != "debian":
@@ -88,23 +97,24 @@ def require_vm_support() -> None:
     missing = [tool for tool in REQUIRED_TOOLS if shutil.which(tool) is None]
     if missing:
         raise CommandError(
-            f"{', '.join(missing)} not found: `apt-get install --no-install-recommends {REQUIRED_PACKAGES}`"
-            " brings what --vm needs."
+            f"{', '.join(missing)} not found: `apt-get install --no-install-recommends"
+            f" {REQUIRED_PACKAGES}` brings what --vm needs."
         )
 
 
-def is_vm(box: Container) -> bool:
-    """Whether the box is a virtual machine."""
-    return _get_config_path(box).exists()
+def is_vm(guest: Container) -> bool:
+    """Return whether the lab node was created as a QEMU VM rather than as a container."""
+    return _get_config_path(guest).exists()
 
 
-def write_overlay_layer(box: Container, plan: Plan, node: Node) -> Path:
-    """Begin the machine's own layer with what is the lab's in it; gives the folder it is in.
+def write_overlay_layer(guest: Container, plan: Plan, node: Node) -> Path:
+    """Write the VM's SSH, network and systemd files for its writable disk, and return their root.
 
-    One key does for both ends: who has it is root on both.
+    One SSH key serves as both host key and client key, because anyone who can read it is already
+    root on both sides.
     """
-    upper = box.directory / "layer" / "upper"
-    key = box.directory / "key"
+    upper = guest.directory / "layer" / "upper"
+    key = guest.directory / "key"
     ensure_directory(upper)
     key.unlink(missing_ok=True)
     run_checked(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "lab", "-f", str(key)])
@@ -124,32 +134,32 @@ def write_overlay_layer(box: Container, plan: Plan, node: Node) -> Path:
 
 
 def render_network_script(plan: Plan, node: Node) -> str:
-    """Run before systemd is: the network is there from the start, as a container's is."""
+    """Return the script that sets up the VM's network before systemd starts, as for a container."""
     return (
         f"ip link set lo up\nip address add {node.private_ip}/{get_prefix_length(plan)} dev eth0\n"
         f"ip link set eth0 up\nip route add default via {get_gateway_ip(plan)}\n"
     )
 
 
-def create_vm(box: Container, node: Node, boot: Path) -> None:
-    """Make the machine of the layer that was begun: its disk, how it is started and spoken to."""
-    ensure_directory(box.directory / "layer" / "work")
-    vm_image.create_ext4_image(box.directory / "layer", box.directory / "disk", "1G")
-    unmount_and_remove(box.directory / "layer")
-    write_atomically(box.directory / "ssh.conf", render_ssh_config(box, node).encode())
+def create_vm(guest: Container, node: Node, boot_dir: Path) -> None:
+    """Create the VM's disk from the files of `write_overlay_layer`, and save its configuration."""
+    ensure_directory(guest.directory / "layer" / "work")
+    vm_image.create_ext4_image(guest.directory / "layer", guest.directory / "disk", "1G")
+    unmount_and_remove(guest.directory / "layer")
+    write_atomically(guest.directory / "ssh.conf", render_ssh_config(guest, node).encode())
     write_json(
-        _get_config_path(box),
-        {"command": build_qemu_command(box, node, boot, detect_accelerator(boot))},
+        _get_config_path(guest),
+        {"command": build_qemu_command(guest, node, boot_dir, detect_accelerator(boot_dir))},
     )
 
 
-def render_ssh_config(box: Container, node: Node) -> str:
-    """How ssh reaches the machine under the name `machine`."""
+def render_ssh_config(guest: Container, node: Node) -> str:
+    """Return an ssh_config in which the host alias `machine` connects to the VM as root."""
     return f"""\
 Host machine
     HostName {node.private_ip}
     User root
-    IdentityFile {box.directory}/key
+    IdentityFile {guest.directory}/key
     IdentitiesOnly yes
     KexAlgorithms curve25519-sha256
     Ciphers aes128-gcm@openssh.com
@@ -161,169 +171,166 @@ Host machine
 """
 
 
-def build_qemu_command(box: Container, node: Node, boot: Path, accelerated_by: str) -> list[str]:
-    """The command line of the machine; `boot`: the folder that `kernel` made."""
-    return [
-        *("ip", "netns", "exec", FABRIC_NAMESPACE, QEMU_BINARY, "-nodefaults", "-no-user-config"),
-        *("-machine", f"pc,accel={accelerated_by}", "-cpu", "max", "-m", "512"),
-        *(
-            "-display",
-            "none",
-            "-serial",
-            "stdio",
-            "-qmp",
-            f"unix:{_get_monitor_path(box)},server,wait=off",
-        ),
-        *("-kernel", str(boot / "vmlinuz"), "-initrd", str(boot / "initramfs")),
-        *("-append", "console=ttyS0 quiet mitigations=off random.trust_cpu=on"),
-        *("-drive", f"file={boot / 'root'},format=raw,if=virtio,readonly=on"),
-        # What QEMU has written is there when it is killed; a crash of this computer ends the lab.
-        *("-drive", f"file={box.directory / 'disk'},format=raw,if=virtio,cache=unsafe"),
-        *(disk.build_qemu_options(node.name) if disk.DISK_IMAGE.exists() else ()),
-        *("-netdev", f"tap,id=net,ifname={get_fabric_interface(node)},script=no,downscript=no"),
-        *("-device", f"virtio-net-pci,netdev=net,mac={get_mac_address(node)},romfile="),
-    ]
+def build_qemu_command(guest: Container, node: Node, boot_dir: Path, accelerator: str) -> list[str]:
+    """Return the command line that runs the VM, booting the image files in `boot_dir`."""
+    command = ["ip", "netns", "exec", FABRIC_NAMESPACE, QEMU_BINARY]
+    command += ["-nodefaults", "-no-user-config"]
+    command += ["-machine", f"pc,accel={accelerator}", "-cpu", "max", "-m", "512"]
+    command += ["-display", "none", "-serial", "stdio"]
+    command += ["-qmp", f"unix:{_get_monitor_path(guest)},server,wait=off"]
+    command += ["-kernel", str(boot_dir / "vmlinuz"), "-initrd", str(boot_dir / "initramfs")]
+    command += ["-append", "console=ttyS0 quiet mitigations=off random.trust_cpu=on"]
+    command += ["-drive", f"file={boot_dir / 'root'},format=raw,if=virtio,readonly=on"]
+    # cache=unsafe loses nothing when QEMU is killed, and a host crash ends the lab anyway.
+    command += ["-drive", f"file={guest.directory / 'disk'},format=raw,if=virtio,cache=unsafe"]
+    if disk.DISK_IMAGE.exists():
+        command += disk.build_qemu_options(node.name)
+    interface = get_fabric_interface(node)
+    command += ["-netdev", f"tap,id=net,ifname={interface},script=no,downscript=no"]
+    command += ["-device", f"virtio-net-pci,netdev=net,mac={get_mac_address(node)},romfile="]
+    return command
 
 
-def detect_accelerator(boot: Path) -> str:
-    """`kvm` where a machine with it runs, else `tcg`, the emulator: a device may be there in vain.
+def detect_accelerator(boot_dir: Path) -> str:
+    """Return "kvm" if QEMU can run a VM with KVM on this host, and otherwise "tcg" (emulation).
 
-    A kernel without a root panics within a second or two, and the machine ends.
+    /dev/kvm can exist without working, so this boots a kernel without a root file system. If KVM
+    works, the kernel panics within a second or two and QEMU exits.
     """
     if not os.access("/dev/kvm", os.R_OK | os.W_OK):
         return "tcg"
-    trial = [
-        QEMU_BINARY,
-        "-nodefaults",
-        "-no-user-config",
-        "-machine",
-        "pc,accel=kvm",
-        "-cpu",
-        "max",
-    ]
-    trial += ["-display", "none", "-no-reboot", "-kernel", str(boot / "vmlinuz")]
+    command = [QEMU_BINARY, "-nodefaults", "-no-user-config"]
+    command += ["-machine", "pc,accel=kvm", "-cpu", "max", "-display", "none", "-no-reboot"]
+    command += ["-kernel", str(boot_dir / "vmlinuz"), "-append", "panic=-1"]
     try:
-        run_checked(
-            [*trial, "-append", "panic=-1"], timeout_seconds=KVM_PROBE_TIMEOUT_SECONDS, cgroup="kvm"
-        )
+        run_checked(command, timeout_seconds=KVM_PROBE_TIMEOUT_SECONDS, cgroup="kvm")
     except CommandError:
         return "tcg"
     return "kvm"
 
 
-def start_vm(box: Container) -> None:
-    """Start the machine with the disk it has."""
-    command = read_json_object(_get_config_path(box))["command"]
-    process.start_in_cgroup(box.name, command, log=box.directory / "console.log")
+def start_vm(guest: Container) -> None:
+    """Start the VM with its saved QEMU command line and its existing disk."""
+    command = read_json_object(_get_config_path(guest))["command"]
+    process.start_in_cgroup(guest.name, command, log=guest.directory / "console.log")
 
 
-def build_exec_command(box: Container, command: Sequence[str]) -> list[str]:
-    """The command line that runs `command` in the machine as its root.
+def build_exec_command(guest: Container, command: Sequence[str]) -> list[str]:
+    """Return the SSH command line that runs `command` as root in the VM.
 
-    Raises `Refusal` if it is off.
+    Raises `CommandError` if the VM is off.
     """
-    require_running(box)
-    terminal = ["-t"] if sys.stdin.isatty() and sys.stdout.isatty() else []
-    words = shlex.join([*CLEAN_ENV_PREFIX, *command])
-    ssh = ["ssh", "-F", str(box.directory / "ssh.conf"), *terminal, "machine", words]
+    require_running(guest)
+    tty_option = ["-t"] if sys.stdin.isatty() and sys.stdout.isatty() else []
+    remote_command = shlex.join([*CLEAN_ENV_PREFIX, *command])
+    ssh = ["ssh", "-F", str(guest.directory / "ssh.conf"), *tty_option, "machine", remote_command]
     return ["ip", "netns", "exec", FABRIC_NAMESPACE, *ssh]
 
 
-def is_reachable(box: Container) -> bool:
-    """Whether the machine has booted so far that it runs commands."""
+def is_reachable(guest: Container) -> bool:
+    """Return whether the VM has booted far enough to run commands over SSH."""
     with contextlib.suppress(CommandError):
-        run_checked(build_exec_command(box, ["true"]))
+        run_checked(build_exec_command(guest, ["true"]))
         return True
     return False
 
 
-def pause_vm(box: Container, seconds: float, step_clock_after: float | None) -> tuple[float, float]:
-    """Let the machine and its clocks stand still; gives from when to when, wall clock, seconds.
+def pause_vm(
+    guest: Container, seconds: float, step_clock_after: float | None
+) -> tuple[float, float]:
+    """Pause the VM and its clocks for `seconds`, and return the start and end as Unix times.
 
-    `step_clock_after` so many seconds after it goes on, its wall clock is set right, as a host's
-    time sample does it; None: never. Raises `Refusal` if it is off, or is no virtual machine.
+    Unless `step_clock_after` is None, the VM's wall clock is corrected that many seconds after it
+    resumes, as the hypervisor's time synchronization would do. Raises `CommandError` if the node is
+    off or is a container.
     """
-    require_running(box)
-    if not is_vm(box):
+    require_running(guest)
+    if not is_vm(guest):
         raise CommandError(
-            f"{box.name} is a container, and shares this computer's clocks: `lab up --vm"
-            f" {box.name}` makes a virtual machine of it; `lab freeze` stops its processes."
+            f"{guest.name} is a container, and shares this computer's clocks: `lab up --vm"
+            f" {guest.name}` makes a virtual machine of it; `lab freeze` stops its processes."
         )
-    with contextlib.ExitStack() as at_the_end:
+    with contextlib.ExitStack() as stack:
         if step_clock_after is not None:
-            within = seconds + step_clock_after
-            set_clock = at_the_end.enter_context(prepare_clock_step(box, within))
-        tell = at_the_end.enter_context(connect_monitor(box))
-        tell("stop")
-        began = time.time()
+            delay_seconds = seconds + step_clock_after
+            set_clock = stack.enter_context(prepare_clock_step(guest, delay_seconds))
+        execute = stack.enter_context(connect_monitor(guest))
+        execute("stop")
+        paused_at = time.time()
         try:
             time.sleep(seconds)
         finally:
-            tell("cont")
-        ended = time.time()
+            execute("cont")
+        resumed_at = time.time()
         if step_clock_after is not None:
             time.sleep(step_clock_after)
             set_clock()
-    return began, ended
+    return paused_at, resumed_at
 
 
-def resume_vm(box: Container) -> None:
-    """Undo a pause that was not ended."""
-    with connect_monitor(box) as tell:
-        tell("cont")
+def resume_vm(guest: Container) -> None:
+    """Resume a VM that an interrupted `lab pause` has left paused."""
+    with connect_monitor(guest) as execute:
+        execute("cont")
 
 
 @contextmanager
-def connect_monitor(box: Container) -> Iterator[Callable[[str], None]]:
-    """Commands to QEMU: https://www.qemu.org/docs/master/interop/qmp-spec.html.
+def connect_monitor(guest: Container) -> Iterator[Callable[[str], None]]:
+    """Connect to the VM's QEMU monitor, and yield a function that executes a QMP command.
 
-    Raises `Refusal` where it does not answer, or refuses.
+    Raises `CommandError` if the monitor is unreachable or rejects a command. See
+    https://www.qemu.org/docs/master/interop/qmp-spec.html.
     """
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(MONITOR_TIMEOUT_SECONDS)
-            connection.connect(str(_get_monitor_path(box)))
-            with connection.makefile("rw", encoding="utf-8") as lines:
+            connection.connect(str(_get_monitor_path(guest)))
+            with connection.makefile("rw", encoding="utf-8") as stream:
 
-                def tell(command: str) -> None:
-                    lines.write(json.dumps({"execute": command}) + "\n")
-                    lines.flush()
-                    while "return" not in (said := json.loads(lines.readline() or "{}")):
-                        if "event" not in said and "QMP" not in said:
-                            raise CommandError(f"QEMU refuses {command} to {box.name}: {said}.")
+                def execute(command: str) -> None:
+                    stream.write(json.dumps({"execute": command}) + "\n")
+                    stream.flush()
+                    while True:
+                        reply = json.loads(stream.readline() or "{}")
+                        if "return" in reply:
+                            return
+                        # Asynchronous events and the "QMP" greeting may precede the result.
+                        if "event" not in reply and "QMP" not in reply:
+                            raise CommandError(f"QEMU refuses {command} to {guest.name}: {reply}.")
 
-                tell("qmp_capabilities")
-                yield tell
+                execute("qmp_capabilities")
+                yield execute
     except OSError as error:
-        raise CommandError(f"the monitor of {box.name} does not answer: {error}.") from error
+        raise CommandError(f"the monitor of {guest.name} does not answer: {error}.") from error
 
 
 @contextmanager
-def prepare_clock_step(box: Container, seconds: float) -> Iterator[Callable[[], None]]:
-    """What sets the machine's wall clock right, within `seconds` from now.
+def prepare_clock_step(guest: Container, seconds: float) -> Iterator[Callable[[], None]]:
+    """Yield a function that sets the VM's wall clock to the host's. Call it within `seconds`.
 
-    All that takes time is done before. Raises `Refusal` where it can't be set.
+    SSH and Python are started in advance, so that the step itself is immediate. Raises
+    `CommandError` if the clock cannot be set.
     """
-    inside = build_exec_command(box, ["python3", "-u", "-c", SET_CLOCK_SCRIPT])
-    command = ["timeout", f"{SET_CLOCK_TIMEOUT_SECONDS + seconds}", *inside]
+    ssh_command = build_exec_command(guest, ["python3", "-u", "-c", SET_CLOCK_SCRIPT])
+    command = ["timeout", f"{SET_CLOCK_TIMEOUT_SECONDS + seconds}", *ssh_command]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, bufsize=1) as child:
-        if next(iter(child.stdout or ()), "") != "ready\n":
-            raise CommandError(f"the clock of {box.name} can't be set: it runs no command.")
+        if child.stdout is None or child.stdout.readline() != "ready\n":
+            raise CommandError(f"the clock of {guest.name} can't be set: it runs no command.")
 
         def set_clock() -> None:
             child.communicate(f"{time.time()}\n")
             if child.returncode:
                 raise CommandError(
-                    f"the clock of {box.name} was not set: exit code {child.returncode}."
+                    f"the clock of {guest.name} was not set: exit code {child.returncode}."
                 )
 
         yield set_clock
 
 
-def _get_config_path(box: Container) -> Path:
-    return box.directory / "machine.json"
+def _get_config_path(guest: Container) -> Path:
+    return guest.directory / "machine.json"
 
 
-def _get_monitor_path(box: Container) -> Path:
-    return box.directory / "monitor"
+def _get_monitor_path(guest: Container) -> Path:
+    return guest.directory / "monitor"

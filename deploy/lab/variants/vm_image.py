@@ -1,7 +1,7 @@
-"""What a virtual machine boots, made once: Debian's cloud kernel, the root file system as a disk.
+"""Build and cache the files that lab VMs boot: Debian's cloud kernel, an initramfs and a disk.
 
-The kernel finds its disks by modules from a small initramfs, which lays the machine's own layer
-over the root file system and hands over to systemd.
+The small initramfs loads the disk drivers, overlays the VM's writable layer on the root file
+system, and starts systemd.
 """
 
 import hashlib
@@ -17,13 +17,20 @@ from deploy.util.files import ensure_directory, write_atomically
 
 PACKAGES = ("linux-image-cloud-amd64", "busybox-static")
 KERNEL_MODULES = (
-    *("virtio_pci", "virtio_blk", "virtio_net", "crc32c_generic", "ext4", "overlay", "rtc_cmos"),
-    *("virtio_scsi", "sd_mod"),  # of the disk that goes with the role
+    "virtio_pci",
+    "virtio_blk",
+    "virtio_net",
+    "crc32c_generic",
+    "ext4",
+    "overlay",
+    "rtc_cmos",
+    "virtio_scsi",
+    "sd_mod",  # The two SCSI modules are for the shared disk.
 )
-ROOT_DISK_SIZE = "2G"  # sparse: it takes what the files take
+ROOT_DISK_SIZE = "2G"  # The image is a sparse file.
 MKFS_TIMEOUT_SECONDS = 600
 
-# The clock's chip says whole seconds: what is right is known when it goes on to the next one.
+# The hardware clock reports whole seconds, so the script sets the time just as the second changes.
 INIT_SCRIPT = """\
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
@@ -44,11 +51,14 @@ exec switch_root /root /sbin/init
 """
 INITRAMFS_DIRS = ("bin", "dev", "layer", "lib", "lower", "proc", "root", "sys")
 
-DIRECTORY_MODE, EXECUTABLE_MODE, FILE_MODE = 0o040755, 0o100755, 0o100644
+CPIO_MAGIC = "070701"
+DIRECTORY_MODE = 0o040755
+EXECUTABLE_MODE = 0o100755
+FILE_MODE = 0o100644
 
 
 def get_cache_path(suite: str) -> Path:
-    """The folder where `vmlinuz`, `initramfs` and `root` (a disk) of this recipe are or will be."""
+    """Return the cache directory for a suite's VM boot files, which may not exist yet."""
     recipe = "\0".join(
         [rootfs.get_cache_path(suite).name, *PACKAGES, *KERNEL_MODULES, INIT_SCRIPT, ROOT_DISK_SIZE]
     )
@@ -56,85 +66,96 @@ def get_cache_path(suite: str) -> Path:
 
 
 def ensure_built(suite: str) -> None:
-    """Make them where they are not there, of the root file system that is; takes some seconds."""
-    rootfs.build_once(get_cache_path(suite), lambda folder: build_boot_files(folder, suite))
+    """Build the VM boot files unless they are cached. The suite's root file system must exist."""
+    rootfs.build_once(get_cache_path(suite), lambda directory: build_boot_files(directory, suite))
 
 
-def build_boot_files(folder: Path, suite: str) -> None:
-    """Make them there."""
-    packages = folder / "packages"
-    ensure_directory(folder)
-    # Unpacked alone: nothing is installed, here or there.
+def build_boot_files(directory: Path, suite: str) -> None:
+    """Write a VM's kernel (`vmlinuz`), `initramfs` and root disk (`root`) into `directory`."""
+    packages = directory / "packages"
+    ensure_directory(directory)
+    # The "extract" variant only unpacks the packages, without installing them anywhere.
     rootfs.run_mmdebstrap(suite, packages, "extract", PACKAGES)
-    write_atomically(folder / "vmlinuz", find_package_file(packages, "boot/vmlinuz-*").read_bytes())
-    write_atomically(folder / "initramfs", build_initramfs(packages))
+    write_atomically(
+        directory / "vmlinuz", find_package_file(packages, "boot/vmlinuz-*").read_bytes()
+    )
+    write_atomically(directory / "initramfs", build_initramfs(packages))
     create_ext4_image(
-        rootfs.get_cache_path(suite), folder / "root", ROOT_DISK_SIZE, "-O", "^has_journal"
+        rootfs.get_cache_path(suite), directory / "root", ROOT_DISK_SIZE, "-O", "^has_journal"
     )
     unmount_and_remove(packages)
 
 
 def create_ext4_image(content: Path, disk: Path, size: str, *options: str) -> None:
-    """Make a disk, for root alone, with an ext4 file system that holds what `content` holds."""
+    """Create the ext4 image `disk`, readable only by its owner, from the directory `content`."""
     write_atomically(disk, b"", mode=0o600)
     command = ["mkfs.ext4", "-q", "-F", *options, "-d", str(content), str(disk), size]
     run_checked(command, timeout_seconds=MKFS_TIMEOUT_SECONDS)
 
 
 def build_initramfs(packages: Path) -> bytes:
-    """The first file system: `INIT`, its shell, and the modules in the order they are loaded in."""
-    modules = {
-        file.name.split(".ko")[0].replace("-", "_"): file for file in packages.glob("**/*.ko*")
-    }
-    needed: dict[str, bytes] = {}
+    """Return an initramfs with the init script, BusyBox and modules from the unpacked packages."""
+    module_files = {}
+    for file in packages.glob("**/*.ko*"):
+        module_name = file.name.split(".ko")[0].replace("-", "_")
+        module_files[module_name] = file
+    modules: dict[str, bytes] = {}
     for name in KERNEL_MODULES:
-        add_module(name, modules, needed)
+        add_module(name, module_files, modules)
+    busybox = find_package_file(packages, "**/bin/busybox")
     entries = dict.fromkeys(INITRAMFS_DIRS, (DIRECTORY_MODE, b""))
-    entries["init"] = EXECUTABLE_MODE, INIT_SCRIPT.encode()
-    entries["bin/busybox"] = (
-        EXECUTABLE_MODE,
-        find_package_file(packages, "**/bin/busybox").read_bytes(),
-    )
-    entries["modules"] = FILE_MODE, "\n".join(needed).encode()
-    entries |= {f"lib/{name}": (FILE_MODE, content) for name, content in needed.items()}
+    entries["init"] = (EXECUTABLE_MODE, INIT_SCRIPT.encode())
+    entries["bin/busybox"] = (EXECUTABLE_MODE, busybox.read_bytes())
+    # The init script loads the modules in the order of this list.
+    entries["modules"] = (FILE_MODE, "\n".join(modules).encode())
+    for name, content in modules.items():
+        entries[f"lib/{name}"] = (FILE_MODE, content)
     return build_cpio_archive(entries)
 
 
-def add_module(name: str, modules: dict[str, Path], needed: dict[str, bytes]) -> None:
-    """Add a module's content after those that it needs; what the kernel has built in is none."""
-    if name in needed or name not in modules:
+def add_module(name: str, module_files: dict[str, Path], contents: dict[str, bytes]) -> None:
+    """Add a kernel module to `contents`, after the modules that it depends on.
+
+    A module that has no file is built into the kernel, and is skipped.
+    """
+    if name in contents or name not in module_files:
         return
-    content = modules[name].read_bytes()
-    if modules[name].suffix == ".xz":
+    content = module_files[name].read_bytes()
+    if module_files[name].suffix == ".xz":
         content = lzma.decompress(content)
     depends = re.search(rb"\0depends=([^\0]*)\0", content)
-    for other in depends[1].decode().split(",") if depends else []:
-        add_module(other.replace("-", "_"), modules, needed)
-    needed[name] = content
+    if depends:
+        for dependency in depends[1].decode().split(","):
+            add_module(dependency.replace("-", "_"), module_files, contents)
+    contents[name] = content
 
 
 def build_cpio_archive(entries: dict[str, tuple[int, bytes]]) -> bytes:
-    """A cpio archive as the kernel unpacks it, of path -> (mode, content).
+    """Return a "newc" cpio archive of `entries`, which maps each path to its mode and content.
 
     https://docs.kernel.org/driver-api/early-userspace/buffer-format.html
     """
+    trailer = ("TRAILER!!!", (0, b""))
     parts = []
-    for number, (name, (mode, content)) in enumerate([*entries.items(), ("TRAILER!!!", (0, b""))]):
-        fields = (number, mode, 0, 0, 1, 0, len(content), 0, 0, 0, 0, len(name) + 1, 0)
-        head = f"070701{''.join(f'{field:08X}' for field in fields)}{name}\0".encode()
-        parts += [pad_to_four_bytes(head), pad_to_four_bytes(content)]
+    for inode, (name, (mode, content)) in enumerate([*entries.items(), trailer]):
+        # The header fields are the inode, mode, UID, GID, link count, mtime, file size, four
+        # device numbers, name size and checksum.
+        fields = (inode, mode, 0, 0, 1, 0, len(content), 0, 0, 0, 0, len(name) + 1, 0)
+        hex_fields = "".join(f"{field:08X}" for field in fields)
+        header = f"{CPIO_MAGIC}{hex_fields}{name}\0".encode()
+        parts += [pad_to_four_bytes(header), pad_to_four_bytes(content)]
     return b"".join(parts)
 
 
-def pad_to_four_bytes(text: bytes) -> bytes:
-    """The text and as many zeros as make it end at a multiple of four."""
-    return text + bytes(-len(text) % 4)
+def pad_to_four_bytes(data: bytes) -> bytes:
+    """Return `data` padded with zero bytes to a multiple of four bytes."""
+    return data + bytes(-len(data) % 4)
 
 
-def find_package_file(folder: Path, pattern: str) -> Path:
-    """The one file of that pattern; raises `Refusal` where there is none."""
-    for found in folder.glob(pattern):
-        return found
+def find_package_file(directory: Path, pattern: str) -> Path:
+    """Return the first file in `directory` that matches the glob, or raise `CommandError`."""
+    for path in directory.glob(pattern):
+        return path
     raise CommandError(
         f"no {pattern} in the packages {', '.join(PACKAGES)}: is this Debian 12 or newer?"
     )
