@@ -1,1 +1,1 @@
-"""The click commands and their options."""
+"""Define the click commands and their options. Longer workflows are in `deploy.operations`."""

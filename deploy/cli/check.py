@@ -1,4 +1,4 @@
-"""`check`: whether the nodes could go on with what they are told now."""
+"""The `check` command, which validates the configuration on the nodes of the local lab."""
 
 import subprocess
 
@@ -12,39 +12,39 @@ from deploy.status.cluster_view import fetch_cluster_view
 from deploy.status.fetch import load_cluster_endpoints
 
 NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
-CHECK_TIMEOUT_SECONDS = 1500  # a round of health checks may take 1200
+CHECK_TIMEOUT_SECONDS = 1500  # One round of health checks may take up to 1200 seconds.
+EXIT_CHECK_FAILED = 2
 
 
 @click.command("check")
 @click.argument("names", metavar="[NODE]...", nargs=-1)
 @click.pass_context
 def check_command(context: click.Context, names: tuple[str, ...]) -> None:
-    """Find mistakes on the lab's nodes before they take effect.
+    """Check the lab's nodes for configuration mistakes.
 
-    It looks at settings, health checks, your service and Apache.
+    This covers the settings, the health checks, your service and Apache. For any other cluster,
+    run `sudo python3 /etc/bootstrap/loader.py check` on a node.
 
-    On a node of any other cluster: `sudo python3 /etc/bootstrap/loader.py check`.
-
-    Exit code 0: nothing is wrong; 2: something is, a node can't be asked, or nobody is active.
+    The exit code is 0 if all is well, and 2 if a check fails, a node is unreachable, or no node is
+    active.
     """
     if not LAB_STATE_DIR.exists():
         command = f"sudo {' '.join(NODE_CHECK_ARGV)}"
         raise CommandError(f"no lab is up here. On a node of another cluster run `{command}`.")
     lab = require_lab()
-    nodes = [lab.get_node(name) for name in names] or lab.plan.nodes
-    codes = []
+    nodes = [lab.get_node(name) for name in names] if names else lab.plan.nodes
+    has_failed = False
     for node in nodes:
         click.echo(f"{node.name}:")
         try:
-            line = build_exec_command(node, NODE_CHECK_ARGV)
-            codes.append(
-                subprocess.run(line, timeout=CHECK_TIMEOUT_SECONDS, check=False).returncode
-            )
-        except CommandError as refusal:
-            click.echo(str(refusal), err=True)
-            codes.append(2)
+            argv = build_exec_command(node, NODE_CHECK_ARGV)
+            if subprocess.run(argv, timeout=CHECK_TIMEOUT_SECONDS, check=False).returncode != 0:
+                has_failed = True
+        except CommandError as error:
+            click.echo(str(error), err=True)
+            has_failed = True
     view = fetch_cluster_view(load_cluster_endpoints(LAB_STATE_DIR))
     if view.active is None:
         click.echo(view.summary, err=True)
-        codes.append(2)
-    context.exit(2 if any(codes) else 0)
+        has_failed = True
+    context.exit(EXIT_CHECK_FAILED if has_failed else 0)

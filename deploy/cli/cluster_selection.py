@@ -1,7 +1,8 @@
-"""Which cluster a command means: one rule for all of them.
+"""Select the cluster that a command acts on.
 
-What `--cluster` names; else the file of `--config`; else a lab that is up; else the cluster that
-`cluster.toml` in this folder names; else the only one that this computer knows.
+The first of these applies: the `--cluster` option, the cluster named in the `--config` file, a
+running local lab, the cluster named in `./cluster.toml`, or the only cluster on this computer.
+A cluster is identified by its state directory, which holds its addresses and its key.
 """
 
 import functools
@@ -23,141 +24,167 @@ from deploy.util.environment import get_program_command
 
 CLUSTER_ENV_VAR = "ACTIVE_PASSIVE_CLUSTER"
 CLUSTER_OPTION_HELP = (
-    f"Name or state folder of the cluster.  [{CLUSTER_ENV_VAR}; the lab; that of {SETTINGS_FILE}; the only"
-    " one]"
+    f"Name or state folder of the cluster.  [{CLUSTER_ENV_VAR}, else a running lab, else the"
+    f" cluster in {SETTINGS_FILE}, else the only known cluster]"
 )
 
 
 def get_state_root() -> Path:
-    """Where this computer has the state folders of its clusters."""
+    """Return the directory that contains the state directories of this user's clusters."""
     return get_state_dir(Settings.name).path.parent
 
 
 def list_local_clusters() -> dict[str, Path]:
-    """The state folders on this computer, by the cluster's name; the lab is not among them."""
-    folders = (file.parent for file in sorted(get_state_root().glob("*/endpoints.json")))
-    return {folder.name: folder for folder in folders}
+    """Return the state directory of each cluster on this computer by name, excluding the lab."""
+    endpoints_files = sorted(get_state_root().glob("*/endpoints.json"))
+    return {file.parent.name: file.parent for file in endpoints_files}
 
 
 def is_lab_up() -> bool:
-    """Whether a lab is up. Raises `Refusal` for one that is half there."""
+    """Return whether a local lab cluster is running. Raise `CommandError` if it is half created."""
     if not LAB_STATE.exists():
         return False
     if StateDir(LAB_STATE).endpoints_file.exists():
         return True
     raise CommandError(
-        f"a lab is being made, or was left half made: wait, run `{get_program_command()} lab down`, or name"
-        " another cluster with --cluster."
+        f"a lab is being made, or was left half made: wait, run `{get_program_command()} lab down`,"
+        " or name another cluster with --cluster."
     )
 
 
-def resolve_cluster(given: str, *, allow_new: bool = False) -> Path:
-    """The state folder that an operator means. Folders of other programs may have such a name.
+def resolve_cluster(name_or_path: str, *, allow_new: bool = False) -> Path:
+    """Return the state directory for a `--cluster` value, or raise `CommandError` if it is unknown.
 
-    `or_new`: it may be that of a first cluster, which is not there yet.
+    A cluster name takes precedence over an unrelated directory of the same name. With `allow_new`,
+    a path that does not exist is accepted as long as this computer has no cluster at all.
     """
-    folder, known = parse_path(given), list_local_clusters()
-    if StateDir(folder).endpoints_file.exists():
-        return folder
-    if given == LAB_NAME and LAB_STATE.exists():
-        if given in known:
-            raise CommandError(f"--cluster {given}: use {LAB_STATE} or {known[given]}.")
+    path = parse_path(name_or_path)
+    clusters = list_local_clusters()
+    if StateDir(path).endpoints_file.exists():
+        return path
+    if name_or_path == LAB_NAME and LAB_STATE.exists():
+        if LAB_NAME in clusters:
+            raise CommandError(f"--cluster {LAB_NAME}: use {LAB_STATE} or {clusters[LAB_NAME]}.")
         return LAB_STATE
-    if given in known:
-        return known[given]
-    names = [LAB_NAME] * LAB_STATE.exists() + [*known]
-    if folder.exists() or (allow_new and not names):
-        return folder
-    others = f"use --cluster {' or --cluster '.join(names)}, or " if names else ""
+    if name_or_path in clusters:
+        return clusters[name_or_path]
+    names = list(clusters)
+    if LAB_STATE.exists():
+        names.insert(0, LAB_NAME)
+    if path.exists() or (allow_new and not names):
+        return path
+    alternatives = f"use --cluster {' or --cluster '.join(names)}, or " if names else ""
     raise CommandError(
-        f"no cluster {given!r}: {others}copy its state folder into {get_state_root()}, from the computer"
-        " that made it."
+        f"no cluster {name_or_path!r}: {alternatives}copy its state folder into"
+        f" {get_state_root()}, from the computer that made it."
     )
 
 
 def read_cluster_name(file: Path) -> str:
-    """The name of the cluster in a file of settings, "" if it has none."""
+    """Return the cluster name in a settings file, or "" if the file or the name is missing."""
     return str(read_cluster_toml(file).get("name", "")) if file.exists() else ""
 
 
-def resolve_configured_cluster(name: str, file: Path, known: Mapping[str, Path]) -> Path:
-    """The state folder of the cluster that a file of settings names."""
-    if name in known:
-        return known[name]
-    folder = get_state_dir(name).path
-    lab = f" In the lab, use `{get_program_command()} lab up --config {file}`." * LAB_STATE.exists()
+def resolve_configured_cluster(name: str, file: Path, clusters: Mapping[str, Path]) -> Path:
+    """Return the state directory of the cluster named in a settings file.
+
+    Raise `CommandError` if it is not among the `clusters` on this computer.
+    """
+    if name in clusters:
+        return clusters[name]
+    state_dir = get_state_dir(name).path
+    lab_hint = ""
+    if LAB_STATE.exists():
+        lab_hint = f" In the lab, use `{get_program_command()} lab up --config {file}`."
     raise CommandError(
         f"{file} names the cluster {name}, which this computer does not know: copy its state folder"
-        f" to {folder}, from the computer that made it, or name another with --cluster.{lab}"
+        f" to {state_dir}, from the computer that made it, or name another with --cluster."
+        f"{lab_hint}"
     )
 
 
-def select_default_cluster(known: Mapping[str, Path]) -> Path:
-    """The cluster that a command means if it names none. Raises `Refusal`."""
+def select_default_cluster(clusters: Mapping[str, Path]) -> Path:
+    """Return the state directory to use without `--cluster`.
+
+    Raise `CommandError` if there is no cluster, or no single obvious one.
+    """
     if is_lab_up():
         return LAB_STATE
     if name := read_cluster_name(SETTINGS_FILE):
-        return resolve_configured_cluster(name, SETTINGS_FILE, known)
-    if len(known) == 1:
-        return next(iter(known.values()))
-    raise CommandError(format_cluster_choices(known))
+        return resolve_configured_cluster(name, SETTINGS_FILE, clusters)
+    if len(clusters) == 1:
+        return next(iter(clusters.values()))
+    raise CommandError(format_cluster_choices(clusters))
 
 
-def format_cluster_choices(known: Mapping[str, Path]) -> str:
-    """What an operator can name."""
-    if not known:
+def format_cluster_choices(clusters: Mapping[str, Path]) -> str:
+    """Return an error message that lists the clusters to choose from, or says that none exists."""
+    if not clusters:
         return (
-            f"this computer knows no cluster: `{get_program_command()} lab up` makes one here. For another,"
-            f" copy its state folder into {get_state_root()}, from the computer that made it."
+            f"this computer knows no cluster: `{get_program_command()} lab up` makes one here."
+            f" For another, copy its state folder into {get_state_root()}, from the computer that"
+            " made it."
         )
-    return f"which cluster? Use --cluster {' or --cluster '.join(known)}."
+    return f"which cluster? Use --cluster {' or --cluster '.join(clusters)}."
 
 
-def select_cluster_for_read(given: str | None) -> Path:
-    """The cluster of a command that changes nothing."""
-    if given:
-        return resolve_cluster(given)
-    known = list_local_clusters()
-    folder = select_default_cluster(known)
-    if folder != LAB_STATE:  # not on standard output, which programs may read
-        click.echo(f"Cluster {folder.name}:", err=True)
-    elif known:
-        others = " or ".join(f"--cluster {name}" for name in known)
+def select_cluster_for_read(cluster_argument: str | None) -> Path:
+    """Return the state directory of the cluster for a read-only command.
+
+    A cluster that was chosen by default is named on stderr, because programs may parse stdout.
+    """
+    if cluster_argument:
+        return resolve_cluster(cluster_argument)
+    clusters = list_local_clusters()
+    state_dir = select_default_cluster(clusters)
+    if state_dir != LAB_STATE:
+        click.echo(f"Cluster {state_dir.name}:", err=True)
+    elif clusters:
+        others = " or ".join(f"--cluster {name}" for name in clusters)
         click.echo(f"The lab. For another cluster: {others}.", err=True)
-    return folder
+    return state_dir
 
 
-def select_cluster_for_change(given: str | None) -> Path:
-    """The cluster of a command that changes something: if nobody named it, he has to confirm it."""
-    folder = select_cluster_for_read(given)
-    if not given and folder != LAB_STATE:
+def select_cluster_for_change(cluster_argument: str | None) -> Path:
+    """Return the state directory of the cluster to change.
+
+    If `--cluster` was not given, ask for confirmation, unless the cluster is the local lab.
+    """
+    state_dir = select_cluster_for_read(cluster_argument)
+    if not cluster_argument and state_dir != LAB_STATE:
         if not sys.stdin.isatty():
-            raise CommandError(f"nobody is here to confirm that: use --cluster {folder.name}.")
-        click.confirm(f"Change {folder.name}?", abort=True)
-    return folder
+            raise CommandError(f"nobody is here to confirm that: use --cluster {state_dir.name}.")
+        click.confirm(f"Change {state_dir.name}?", abort=True)
+    return state_dir
 
 
-def select_cluster_for_publish(given: str | None, config: Path | None) -> Path:
-    """The cluster that gets this checkout's agent. Beside a lab, any other one is to be named."""
-    known = list_local_clusters()
-    if not given and config and (name := read_cluster_name(config)):
-        return resolve_configured_cluster(name, config, known)
-    if not given and known and is_lab_up():
-        raise CommandError(format_cluster_choices({LAB_NAME: LAB_STATE} | known))
-    return select_cluster_for_read(given)
+def select_cluster_for_publish(cluster_argument: str | None, config: Path | None) -> Path:
+    """Return the state directory of the cluster that `publish` should update.
+
+    While a local lab runs next to other clusters, the operator must name the cluster explicitly.
+    """
+    clusters = list_local_clusters()
+    if not cluster_argument and config and (name := read_cluster_name(config)):
+        return resolve_configured_cluster(name, config, clusters)
+    if not cluster_argument and clusters and is_lab_up():
+        raise CommandError(format_cluster_choices({LAB_NAME: LAB_STATE} | clusters))
+    return select_cluster_for_read(cluster_argument)
 
 
 def make_cluster_option(
-    meant: Callable[[str | None], Path],
+    select_cluster: Callable[[str | None], Path],
 ) -> Callable[[CommandFunction], CommandFunction]:
-    """Give a verb the option that names its cluster, as the state folder."""
+    """Return a `--cluster` option that passes the selected cluster to a command as `state_dir`."""
 
-    def found(context: click.Context, _: click.Parameter, given: str | None) -> Path | None:
-        return None if context.resilient_parsing else meant(given)  # True while a shell completes
+    def resolve_value(context: click.Context, _: click.Parameter, value: str | None) -> Path | None:
+        if context.resilient_parsing:  # Click sets this during shell completion.
+            return None
+        return select_cluster(value)
 
     return click.option(
-        *("--cluster", "folder"),
-        callback=found,
+        "--cluster",
+        "state_dir",
+        callback=resolve_value,
         envvar=CLUSTER_ENV_VAR,
         metavar="NAME|FOLDER",
         help=CLUSTER_OPTION_HELP,
@@ -167,14 +194,14 @@ def make_cluster_option(
 cluster_option = make_cluster_option(select_cluster_for_read)
 
 
-def release_options(verb: CommandFunction) -> CommandFunction:
-    """Give a verb the options that make its `caller`: which cluster, whose key, and `--json`."""
+def release_options(command: CommandFunction) -> CommandFunction:
+    """Add `--cluster`, `--key` and `--json` to a command, and pass them as a `ClusterSession`."""
 
     @make_cluster_option(select_cluster_for_change)
     @key_option
-    @click.option("--json", "as_json", is_flag=True, help="What happened, as JSON.")
-    @functools.wraps(verb)
-    def with_caller(folder: Path, key: str, *, as_json: bool, **others: Any) -> None:
-        verb(ClusterSession(key, as_json, folder), **others)
+    @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+    @functools.wraps(command)
+    def run_with_session(state_dir: Path, key: str, *, as_json: bool, **arguments: Any) -> None:
+        command(ClusterSession(key, as_json, state_dir), **arguments)
 
-    return with_caller
+    return run_with_session

@@ -1,4 +1,4 @@
-"""The `drill` command."""
+"""The `drill` command, which tests a failover on a running cluster."""
 
 import json
 from pathlib import Path
@@ -28,36 +28,38 @@ EXIT_DRILL_FAILED = 1
 
 @click.command("drill")
 @click.option(
-    "--crash", is_flag=True, help="Switch the active node off, instead of a planned move."
+    "--crash", is_flag=True, help="Power off the active node instead of doing a planned switchover."
 )
 @click.option(
-    "--page", "file", type=parse_path, help="Where the page goes.  [drill-TIME.html, here]"
+    "--page", "report_file", type=parse_path, help="File for the HTML report.  [./drill-TIME.html]"
 )
 @release_options
-def drill_command(caller: ClusterSession, file: Path | None, *, crash: bool) -> None:
-    """Move the role and back, and measure what clients notice.
+def drill_command(session: ClusterSession, report_file: Path | None, *, crash: bool) -> None:
+    """Fail over and back, and measure the outage for clients.
 
-    Writes a page for your records. The cluster is left as it was, also after Ctrl-C.
+    The result is saved as an HTML report. The cluster is restored afterwards, even after Ctrl-C.
 
-    Exit code 0: within the promised limits; 1: not so; 2: error, or nobody could take over.
+    The exit code is 0 if the outages were within the promised limits, 1 if not, and 2 on an error
+    or if no other node could take over.
     """
-    folder = caller.state_dir
-    require_root_for_lab(folder)
-    view = fetch_cluster_view(load_cluster_endpoints(folder))
-    with open_release_site(folder) as site:
-        release = require_latest_release(
-            site, folder, resolve_signing_key(caller.signing_key, folder)
-        ).release
+    state_dir = session.state_dir
+    require_root_for_lab(state_dir)
+    view = fetch_cluster_view(load_cluster_endpoints(state_dir))
+    with open_release_site(state_dir) as site:
+        key = resolve_signing_key(session.signing_key, state_dir)
+        release = require_latest_release(site, state_dir, key).release
     successor = choose_drill_target(view, release, crash=crash)
-    drill = Drill(caller, release, view.active or "", crash)
+    drill = Drill(session, release, view.active or "", is_crash_drill=crash)
     if crash:
         drill.validate_power_control()
     report = execute_drill(drill, successor, view)
-    file = file or Path(f"drill-{report.started_at[:16].replace(':', '')}Z.html")
-    write_atomically(file, render_report_html(report).encode())
-    if caller.as_json:
+    if report_file is None:
+        start_minute = report.started_at[: len("YYYY-MM-DDTHH:MM")].replace(":", "")
+        report_file = Path(f"drill-{start_minute}Z.html")
+    write_atomically(report_file, render_report_html(report).encode())
+    if session.as_json:
         click.echo(json.dumps(report.as_json(), indent=2))
     for line in format_report_lines(report):
-        caller.echo(line)
-    caller.echo(f"The page is {file}.")
+        session.echo(line)
+    session.echo(f"The page is {report_file}.")
     click.get_current_context().exit(0 if report.has_passed else EXIT_DRILL_FAILED)

@@ -20,40 +20,40 @@ from deploy.state_dir import StateDir
 
 @click.group("keys")
 def keys_command() -> None:
-    """Say who may sign releases, and replace the cluster's key."""
+    """Manage the signing keys and the cluster key."""
 
 
 @keys_command.command("add")
 @click.argument("file", type=parse_path)
 @release_options
-def keys_add_command(caller: ClusterSession, file: Path) -> None:
-    """Let the owner of the public key in FILE sign releases, too."""
-    public = read_public_key(file)
-    execute_request(caller, ChangeRequest(lambda release: add_signer(release, public)))
+def keys_add_command(session: ClusterSession, file: Path) -> None:
+    """Allow the public key in FILE to sign releases."""
+    public_key = read_public_key(file)
+    execute_request(session, ChangeRequest(lambda release: add_signer(release, public_key)))
 
 
 @keys_command.command("remove")
 @click.argument("file", type=parse_path)
 @release_options
-def keys_remove_command(caller: ClusterSession, file: Path) -> None:
-    """Let the owner of the public key in FILE sign no more releases."""
-    public = read_public_key(file)
-    execute_request(caller, ChangeRequest(lambda release: remove_signer(release, public)))
+def keys_remove_command(session: ClusterSession, file: Path) -> None:
+    """Stop accepting releases signed by the public key in FILE."""
+    public_key = read_public_key(file)
+    execute_request(session, ChangeRequest(lambda release: remove_signer(release, public_key)))
 
 
 @keys_command.command("rotate")
 @release_options
-def keys_rotate_command(caller: ClusterSession) -> None:
+def keys_rotate_command(session: ClusterSession) -> None:
     """Give all nodes a new cluster key, encrypted with the old one.
 
-    Who knows the old key and can read the web site knows the new one: this is for routine. After a
-    leak bring a new key to each node by hand, or make the cluster anew.
+    Use this for routine rotation only: anyone who has the old key and can read the web site can
+    decrypt the new key. After a leak, copy a new key to each node by hand, or recreate the cluster.
     """
-    state = StateDir(caller.state_dir)
+    state = StateDir(session.state_dir)
     if state.read_key() is None:
         raise CommandError(f"{state.key_file}: not there: copy it from the computer that has it.")
 
     new_key = secrets.token_hex(32)
     execute_request(
-        caller, ChangeRequest(lambda release: rotate_cluster_key(release, new_key, state.key_file))
+        session, ChangeRequest(lambda release: rotate_cluster_key(release, new_key, state.key_file))
     )

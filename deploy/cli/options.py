@@ -1,4 +1,4 @@
-"""The options of verbs that take settings."""
+"""Click options and argument types that several commands share."""
 
 import re
 from collections.abc import Callable
@@ -11,74 +11,88 @@ from deploy.cluster.settings import SETTING_FIELDS, SETTINGS_FILE, format_settin
 from deploy.util.files import expand_user_path
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
+CommandFunction = Callable[..., None]
+
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
-def parse_path(given: str | Path) -> Path:
-    """The type of an option that names a file. No shell expands the `~` of `--to=~/site`."""
-    return expand_user_path(str(given))
+def parse_path(value: str | Path) -> Path:
+    """Convert an argument to a path and expand `~`, which shells leave alone in `--to=~/site`."""
+    return expand_user_path(str(value))
 
 
 def all_setting_options(command: CommandT) -> CommandT:
-    """Give a verb `--config` and an option for every setting."""
-    return click.option(
-        "--config",
-        type=parse_path,
-        help=f"File of settings.  [{SETTINGS_FILE}, if it is there]",
-    )(setting_options(*SETTING_FIELDS)(command))
+    """Add `--config` and one option per cluster setting to a command."""
+    add_settings = setting_options(*SETTING_FIELDS)
+    add_config = click.option(
+        "--config", type=parse_path, help=f"Settings file.  [{SETTINGS_FILE}, if it exists]"
+    )
+    return add_config(add_settings(command))
 
 
 def setting_options(*names: str) -> Callable[[CommandT], CommandT]:
-    """Give a verb the options of these settings."""
+    """Return a decorator that adds one option for each named cluster setting to a command."""
 
-    def with_options(command: CommandT) -> CommandT:
+    def add_options(command: CommandT) -> CommandT:
         for name in reversed(names):
             command = make_setting_option(name)(command)
         return command
 
-    return with_options
+    return add_options
 
 
 def make_setting_option(name: str) -> Callable[[CommandT], CommandT]:
-    """The option of a setting. Without it the verb gets None or ()."""
-    row, default = SETTING_FIELDS[name], format_setting_value(SETTING_FIELDS[name].default)
-    is_list, allowed = isinstance(row.default, tuple), row.metadata["allowed"]
-    bounds = f"{allowed[0]}-{allowed[-1]}" if isinstance(allowed, range) else None
-    about = row.metadata["about"] + " Repeat it for more." * is_list
+    """Return the click option for a cluster setting. Its value is None or () if it is omitted."""
+    field = SETTING_FIELDS[name]
+    is_list = isinstance(field.default, tuple)
+
+    allowed = field.metadata["allowed"]
+    metavar = None
+    if isinstance(allowed, tuple):
+        metavar = "|".join(allowed)
+    elif isinstance(allowed, range):
+        metavar = f"{allowed[0]}-{allowed[-1]}"
+
+    help_text = field.metadata["about"]
+    if is_list:
+        help_text += " May be repeated."
+    if default := format_setting_value(field.default):
+        help_text += f"  [{default}]"
+
     return click.option(
         f"--{name.replace('_', '-')}",
-        type=str if is_list else type(row.default),
+        type=str if is_list else type(field.default),
         multiple=is_list,
         default=None,
-        metavar="|".join(allowed) if isinstance(allowed, tuple) else bounds,
-        help=about + (f"  [{default}]" if default else ""),
+        metavar=metavar,
+        help=help_text,
     )
 
 
-CommandFunction = Callable[..., None]
-
-
 def parse_duration(text: str) -> int:
-    """A length of time like 90s, 30m, 1h or 2d, in seconds."""
-    found = re.fullmatch(r"(\d{1,6})([smhd])", text)
-    if not found:
+    """Convert a duration such as 90s, 30m, 1h or 2d to seconds."""
+    match = re.fullmatch(r"(\d{1,6})([smhd])", text)
+    if not match:
         raise click.BadParameter(f"{text!r}: use a time like 90s, 30m, 1h or 2d.")
-    return int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]]
+    count, unit = match.groups()
+    return int(count) * SECONDS_PER_UNIT[unit]
 
 
-def duration_option(usual: str) -> Callable[[CommandFunction], CommandFunction]:
-    """Give a verb the option that says for how long."""
+def duration_option(default: str) -> Callable[[CommandFunction], CommandFunction]:
+    """Return a `--for` option that passes a duration to a command as `seconds`."""
     return click.option(
-        *("--for", "seconds"),
+        "--for",
+        "seconds",
         type=parse_duration,
-        default=usual,
+        default=default,
         show_default=True,
-        help="How long.",
+        help="How long it lasts.",
     )
 
 
 key_option = click.option(
     "--key",
     default="",
-    help="File of the SSH key that signs.  [signing_key in cluster.toml; of a lab its own; else the"
-    " first in ~/.ssh]",
+    help="SSH key file for signing releases.  [signing_key in cluster.toml, the lab's own key, or"
+    " the first key in ~/.ssh]",
 )

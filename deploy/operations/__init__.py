@@ -1,1 +1,1 @@
-"""What an operator asks of a running cluster: a release that the nodes go by."""
+"""Workflows of several steps that the commands run, such as publishing a release or a drill."""

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
+from enum import Enum
 from typing import Annotated, Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -37,6 +38,15 @@ AZURE_PROBE_SOURCE_IP = "168.63.129.16"
 MIN_VERSION_FOR_TIMING, MIN_VERSION_FOR_APPLICATION = (0, 4), (0, 6)
 """The first versions whose nodes take other times from a release, and install updates; and that get
 their application by a release."""
+
+
+class Verdict(str, Enum):
+    """The overall state of the cluster, as a client sees it."""
+
+    SERVED = "served"  # Exactly one node is active, and clients reach it.
+    UNSERVED = "unserved"  # One node is active, but clients do not reach its service.
+    NO_ACTIVE_NODE = "nobody"
+    MULTIPLE_ACTIVE = "disagreement"  # More than one node answers its probe with 200.
 
 
 class DemoWrites(NamedTuple):

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from deploy.cli.join import render_join_script
 from deploy.cluster.settings import Settings
+from deploy.operations.join import render_join_script
 from deploy.release.edit import build_first_release
 from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key

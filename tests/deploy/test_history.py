@@ -8,7 +8,7 @@ import time
 import pytest
 
 from agent.util.reason import Reason, collect_reason_fields
-from deploy.root_command import history_command
+from deploy.cli.status import history_command
 from tests.agent.support import loader
 from tests.deploy import test_operate
 from tests.support.http_server import Page

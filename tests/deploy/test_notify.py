@@ -5,6 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from deploy.cli.plan import plan_command
 from deploy.cluster.settings import Settings
 from deploy.release.edit import (
     build_first_release,
@@ -13,7 +14,6 @@ from deploy.release.edit import (
     set_webhook,
 )
 from deploy.release.signing import decrypt_text, format_allowed_signers
-from deploy.root_command import plan_command
 from tests.agent.support import loader
 from tests.deploy.test_release import MINE, NODES
 

@@ -12,10 +12,10 @@ import pytest
 from click.testing import CliRunner
 
 from deploy.cli.roles import describe_nodes_in_backoff, is_expected_node_active
+from deploy.cli.status import status_command, watch_command
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import Settings
 from deploy.release.edit import build_first_release
-from deploy.root_command import status_command, watch_command
 from deploy.status import fetch
 from deploy.status.cluster_view import (
     ClusterView,

@@ -12,8 +12,8 @@ from urllib.request import urlopen
 import pytest
 from click.testing import CliRunner
 
+from deploy.cli.status import status_command
 from deploy.lab import LAB_STATE_DIR
-from deploy.root_command import status_command
 from deploy.status.fetch import fetch_url
 from tests.lab.distance import move_apart
 from tests.lab.support.cluster import CHECKOUT, lab, verb

@@ -1,0 +1,96 @@
+"""The `agent` and `user-data` commands, which print the files that a node is installed from."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agent.config.keys import read_key
+from agent.util.json_codec import values_by_key
+from deploy.cli.options import key_option, parse_path, setting_options
+from deploy.cloud_init import find_omitted_setup_files, render_user_data
+from deploy.cluster.nodes_info import read_nodes_info
+from deploy.cluster.plan import build_plan
+from deploy.cluster.settings import LOADER_CONF_SETTINGS, load_settings
+from deploy.cluster.setup_files import read_setup_files
+from deploy.lab import BOOTSTRAP_URL
+from deploy.operations.apply_release import resolve_signing_key
+from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent
+from deploy.release.publish import load_cached_release
+from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.state_dir import get_state_dir
+from deploy.util.checkout import DEFAULT_NODES_FILE
+
+CLUSTER_KEY_HELP = (
+    "File with the cluster key. If a release.json is next to it, that supplies the cluster's name,"
+    " settings and allowed signers; otherwise only your key may sign releases."
+    "  [cluster.key in the cluster's state folder, created if missing]"
+)
+
+
+@click.command("agent")
+def agent_command() -> None:
+    """Print the agent, bundled into the one file that nodes run."""
+    click.echo(build_agent(), nl=False)
+
+
+@click.command("user-data")
+@click.argument("node")
+@click.option(
+    "--nodes-info",
+    type=parse_path,
+    default=DEFAULT_NODES_FILE,
+    help="File with the addresses of the nodes.",
+)
+@click.option("--bootstrap-url", default=BOOTSTRAP_URL, show_default=True)
+@click.option("--cluster-key", "key_file", type=parse_path, help=CLUSTER_KEY_HELP)
+@setting_options("name", *LOADER_CONF_SETTINGS, "setup")
+@key_option
+def user_data_command(
+    node: str,
+    nodes_info: Path,
+    bootstrap_url: str,
+    key_file: Path | None,
+    *,
+    key: str,
+    **options: Any,
+) -> None:
+    """Print the cloud-init user data for NODE.
+
+    Keep the output secret: it contains the cluster key.
+
+    Settings come from cluster.toml or the defaults, as they do when `publish --to` creates the
+    first release.
+    """
+    overrides = {name: value for name, value in options.items() if value not in (None, ())}
+    state = get_state_dir(load_settings(None, overrides).name)
+    key_dir = key_file.parent if key_file else state.path
+    release = load_cached_release(key_dir)
+    if release:
+        release_values = values_by_key(release.settings)
+        published = {name: release_values[name] for name in RELEASE_CLUSTER_SETTINGS}
+        overrides = {"name": release.cluster} | published | overrides
+    settings = build_plan(load_settings(None, overrides)).settings
+    setup_files = read_setup_files(settings.setup)
+    if release:
+        allowed_signers = release.allowed_signers
+    else:
+        public_key = read_public_key(resolve_signing_key(key, key_dir))
+        allowed_signers = format_allowed_signers([public_key])
+    user_data = render_user_data(
+        node,
+        read_nodes_info(nodes_info),
+        settings,
+        bootstrap_url=bootstrap_url,
+        cluster_key=read_key(key_file).hex() if key_file else state.ensure_key(),
+        allowed_signers=allowed_signers,
+        setup=setup_files,
+    )
+    if key_file is None:
+        click.echo(f"user-data: the cluster's key is that of {state.key_file}.", err=True)
+    if omitted_paths := find_omitted_setup_files([user_data], setup_files):
+        base_url = bootstrap_url.rstrip("/")
+        urls = [base_url + path.removeprefix("bootstrap") for path in omitted_paths]
+        click.echo(f"user-data: it has no room for setup; serve {', '.join(urls)}.", err=True)
+    # Write bytes, because Windows would translate the line endings of text.
+    click.echo(user_data.encode(), nl=False)

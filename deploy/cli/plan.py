@@ -1,0 +1,38 @@
+"""The `plan` command, which previews a cluster without creating it."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Console
+
+from deploy.cli.options import all_setting_options, parse_path
+from deploy.cluster.nodes_info import read_nodes
+from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
+from deploy.cluster.settings import load_settings
+from deploy.cluster.setup_files import read_setup_files
+from deploy.display.plan import print_plan
+from deploy.state_dir import apply_saved_region
+
+
+@click.command("plan")
+@all_setting_options
+@click.option("--nodes-info", type=parse_path, help="File with the addresses of existing VMs.")
+@click.option("--json", "as_json", is_flag=True, help="Print the whole plan as JSON.")
+def plan_command(
+    config: Path | None, nodes_info: Path | None, *, as_json: bool, **options: Any
+) -> None:
+    """Print what `azure up` would create, without signing in."""
+    existing_nodes: tuple[Node, ...] = ()
+    network = DEFAULT_NETWORK
+    if nodes_info:
+        existing_nodes = read_nodes(nodes_info)
+        network = ""
+    settings = apply_saved_region(load_settings(config, options))
+    plan = build_plan(settings, existing_nodes, network=network)
+    read_setup_files(plan.settings.setup)  # The files are read only to validate them.
+    if as_json:
+        click.echo(json.dumps(plan.to_json(), indent=2))
+    else:
+        print_plan(plan, Console())

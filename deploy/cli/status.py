@@ -1,0 +1,96 @@
+"""The `status`, `watch` and `history` commands, which report on a running cluster."""
+
+import contextlib
+import json
+import time
+from pathlib import Path
+
+import click
+from rich.console import Console
+
+from agent.util.json_codec import to_json
+from deploy.cli.cluster_selection import cluster_option
+from deploy.cli.options import (
+    parse_duration,
+    parse_path,
+)
+from deploy.display.history import render_history_table, save_history_plot
+from deploy.display.status import print_status_changes, render_status, show_live_status
+from deploy.status.cluster_view import Verdict, fetch_cluster_view, poll_cluster_views
+from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.history import fetch_history
+
+EXIT_NOT_SERVED = 3
+
+
+@click.command("status")
+@cluster_option
+@click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
+@click.pass_context
+def status_command(context: click.Context, state_dir: Path, as_json: bool) -> None:
+    """Show which node is active, and why.
+
+    The exit code is 0 if exactly one node is active and the load balancer serves it, 3 if not, and
+    2 on an error.
+    """
+    view = fetch_cluster_view(load_cluster_endpoints(state_dir))
+    if as_json:
+        click.echo(json.dumps(to_json(view), indent=2))
+    else:
+        Console().print(render_status(view))
+    context.exit(0 if view.verdict == Verdict.SERVED else EXIT_NOT_SERVED)
+
+
+@click.command("watch")
+@cluster_option
+@click.option(
+    "--seconds",
+    type=click.FloatRange(min=0),
+    help="Stop after this many seconds.  [run until Ctrl-C]",
+)
+def watch_command(state_dir: Path, seconds: float | None) -> None:
+    """Show a live `status` with the most recent changes.
+
+    If the output is a pipe or a file, print one line per change instead.
+    """
+    views = poll_cluster_views(load_cluster_endpoints(state_dir), seconds)
+    console = Console()
+    with contextlib.suppress(KeyboardInterrupt):
+        if console.is_terminal:
+            show_live_status(console, views)
+        else:
+            print_status_changes(views)
+
+
+@click.command("history")
+@cluster_option
+@click.option(
+    "--since",
+    "seconds",
+    type=parse_duration,
+    default="90d",
+    help="How far back to go, such as 12h or 1d.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, including all other events.")
+@click.option(
+    "--picture",
+    "plot_file",
+    type=parse_path,
+    help="Also save a timeline to this .svg or .png file.",
+)
+def history_command(state_dir: Path, seconds: int, as_json: bool, plot_file: Path | None) -> None:
+    """List when and why the active node changed.
+
+    Each row also shows how long no node was active. The nodes keep 90 days of history.
+    """
+    now = time.time()
+    since = now - seconds
+    cluster = load_cluster_endpoints(state_dir)
+    history = fetch_history(cluster, now)
+    if plot_file:
+        save_history_plot(history, [node.name for node in cluster.nodes], since, now, plot_file)
+    recent_history = history.filter_since(since)
+    if as_json:
+        click.echo(json.dumps(to_json(recent_history), indent=2))
+    else:
+        Console().print(render_history_table(recent_history))

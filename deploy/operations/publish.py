@@ -1,0 +1,294 @@
+"""Publish a release with this checkout's agent, and with new settings or application files."""
+
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from agent import ConfigError
+from agent.config.release import Release
+from agent.config.timing import BASE_TIMING_SETTINGS
+from agent.util.json_codec import values_by_key
+from deploy import CommandError
+from deploy.cluster.nodes_info import read_nodes_info
+from deploy.cluster.settings import (
+    SETTINGS_FILE,
+    Settings,
+    load_settings,
+    read_cluster_toml,
+    validate_setting_values,
+)
+from deploy.cluster.setup_files import read_setup_files
+from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
+from deploy.operations.apply_release import (
+    ChangeRequest,
+    ClusterSession,
+    OperatorSession,
+    announce_and_publish,
+    open_release_site,
+    require_root_for_lab,
+    resolve_signing_key,
+    wait_and_report,
+)
+from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
+from deploy.release.edit import (
+    AGENT_UPDATE_FIRST_HINT,
+    APPLICATION_SETTINGS,
+    ReleaseDraft,
+    build_agent,
+    build_first_release,
+    build_next_release,
+    describe_release_changes,
+    has_service_config,
+    set_agent_and_addresses,
+    set_node_order,
+)
+from deploy.release.publish import SITE_DIR_NAME, DirectorySite, fetch_and_cache_release
+from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.state_dir import StateDir
+from deploy.status.cluster_view import (
+    ClusterView,
+    fetch_cluster_view,
+    find_lagging_nodes,
+    list_unsupported_settings,
+)
+from deploy.status.fetch import load_cluster_endpoints
+from deploy.util.checkout import DEFAULT_NODES_FILE
+from deploy.util.environment import get_program_command
+from deploy.util.files import write_json
+
+MISSING_CLUSTER_KEY_WARNING = (
+    "setup: the nodes keep their application. To bring this one, name the cluster's state folder"
+    " with --cluster: it has the key."
+)
+DEFAULT_REQUEST = ChangeRequest()
+# Some settings are left out until every node has a newer agent. Such a request is never fulfilled,
+# so stop waiting as soon as the nodes have applied the release.
+AGENT_FIRST_REQUEST = ChangeRequest(
+    is_fulfilled=lambda _view, _release: False,
+    unfulfilled_message=f"what --config says {AGENT_UPDATE_FIRST_HINT}",
+    should_stop_waiting=lambda view, release: not find_lagging_nodes(view, release.generation),
+)
+
+
+class PreparedChange(NamedTuple):
+    """A release to publish, the files to upload with it, and the outcome to wait for."""
+
+    release: Release
+    files: dict[str, bytes]
+    request: ChangeRequest
+
+
+def load_validated_settings(config: Path | None, options: Mapping[str, str]) -> Settings:
+    """Load the settings for a running cluster, and raise `CommandError` for an invalid value.
+
+    Timing settings are not checked against each other here, because that needs the nodes' values.
+    """
+    settings = load_settings(config, options)
+    try:
+        validate_setting_values(settings, sorted(settings.explicit_names))
+    except ConfigError as error:
+        raise CommandError(f"{config or SETTINGS_FILE}: {error}") from error
+    return settings
+
+
+def publish_to_directory(
+    session: OperatorSession,
+    site: DirectorySite,
+    state_dir: Path | None,
+    nodes_info: Path | None,
+    config: Path | None,
+) -> Release:
+    """Write a release to a web server's directory and return it, without waiting for the nodes."""
+    key = resolve_signing_key(session.signing_key, state_dir)
+    try:
+        previous = fetch_and_cache_release(site, state_dir, key)
+        settings = load_validated_settings(config, {})
+        if previous:
+            release = prepare_agent_update(session, previous.release, nodes_info)
+        else:
+            nodes_file = nodes_info or DEFAULT_NODES_FILE
+            release = prepare_first_release(settings, nodes_file, settings.name, key)
+        if previous and not config and not has_service_config(release):
+            # Do not add an application to an existing cluster unless --config asks for it.
+            explicit_names = settings.explicit_names - set(APPLICATION_SETTINGS)
+            settings = replace(settings, explicit_names=explicit_names)
+        release, files, _ = apply_config_file(release, config or SETTINGS_FILE, settings, state_dir)
+        publication = announce_and_publish(
+            session,
+            site,
+            previous,
+            release,
+            key=key,
+            code=build_agent(),
+            files=files,
+            folder=state_dir,
+        )
+    except OSError as error:
+        raise CommandError(f"{site.location}: can't be written: {error}.") from error
+    release = publication.after.release
+    if session.as_json:
+        click.echo(json.dumps({"cluster": release.cluster, "generation": release.generation}))
+    return release
+
+
+def apply_config_file(
+    release: Release,
+    config: Path,
+    settings: Settings,
+    state_dir: Path | None,
+    deferred_settings: Iterable[str] = (),
+) -> ReleaseDraft:
+    """Return a draft of the next release with the `settings` that were loaded from `config`.
+
+    The release is unchanged if the file is missing or names another cluster. `deferred_settings`
+    are left out, because the agents on the nodes do not support them yet.
+    """
+    if settings.name != release.cluster or not config.exists():
+        return ReleaseDraft(release, {}, "")
+    has_key = state_dir is not None and StateDir(state_dir).read_key() is not None
+    if "notify" in settings.explicit_names and not has_key:
+        raise CommandError("notify: needs the cluster's key: name its state folder with --cluster.")
+    if "setup" in settings.explicit_names and settings.setup and not has_key:
+        settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
+        click.echo(MISSING_CLUSTER_KEY_WARNING, err=True)
+    setup_files = read_setup_files(settings.setup) if "setup" in settings.explicit_names else {}
+    key_file = StateDir(state_dir or Path()).key_file
+    try:
+        return build_next_release(release, settings, setup_files, key_file, deferred_settings)
+    except ConfigError as error:
+        raise CommandError(f"{config}: {error}") from error
+
+
+def publish_to_cluster(
+    session: ClusterSession, nodes_info: Path | None, config: Path | None, *, installed: bool
+) -> None:
+    """Publish a release to the cluster's web site, wait for the nodes to apply it, and exit."""
+    state = StateDir(session.state_dir)
+    require_root_for_lab(session.state_dir)
+    with open_release_site(session.state_dir) as site:
+        key = resolve_signing_key(session.signing_key, session.state_dir)
+        previous = fetch_and_cache_release(site, session.state_dir, key)
+        files: dict[str, bytes] = {}
+        request = DEFAULT_REQUEST
+        if previous is None:
+            release = prepare_first_release_for_running_nodes(state, nodes_info, config, key)
+        else:
+            release = prepare_agent_update(session, previous.release, nodes_info)
+            if config:
+                release, files, request = prepare_config_change(
+                    session, release, config, installed=installed
+                )
+            else:
+                print_config_drift(session, release)
+        publication = announce_and_publish(
+            session,
+            site,
+            previous,
+            release,
+            key=key,
+            code=build_agent(),
+            files=files,
+            folder=session.state_dir,
+        )
+    if nodes_info and state.is_on_azure:
+        write_json(state.nodes_file, read_nodes_info(nodes_info), directory_mode=0o700)
+    wait_and_report(session, publication, request, unreachable_exit_code=0)
+
+
+def prepare_config_change(
+    session: ClusterSession, release: Release, config: Path, *, installed: bool
+) -> PreparedChange:
+    """Apply a `--config` file to a release, and return what to publish and what to wait for.
+
+    `installed` means that the operator has already installed the application on the nodes.
+    """
+    # A file without a name fits any cluster, and the lab accepts the file of any cluster.
+    overrides = {}
+    if "name" not in read_cluster_toml(config) or release.cluster == LAB_NAME:
+        overrides["name"] = release.cluster
+    settings = load_validated_settings(config, overrides)
+    if settings.name != release.cluster:
+        raise CommandError(
+            f"{config}: is for the cluster {settings.name}, not for {release.cluster}."
+        )
+
+    view = fetch_cluster_view(load_cluster_endpoints(session.state_dir))
+    release, files, deferred = apply_config_file(
+        release, config, settings, session.state_dir, list_unsupported_settings(view)
+    )
+    has_setup = files or (deferred and settings.setup)
+    if installed and not has_setup:
+        raise CommandError(f"--installed: {config} names no `setup` for this cluster.")
+    application = release.application
+    if files and application:
+        if installed:
+            application = application._replace(is_preinstalled=True)
+        if any(has_version_failed(node, application) for node in view.nodes):
+            # A new publication number makes the nodes retry a version that has failed.
+            application = application._replace(publication=application.publication + 1)
+        release = release._replace(application=application)
+
+    if deferred:
+        return PreparedChange(release, files, AGENT_FIRST_REQUEST)
+    if files:
+        return PreparedChange(release, files, RolloutMonitor(session).build_request())
+    return PreparedChange(release, files, DEFAULT_REQUEST)
+
+
+def print_config_drift(session: ClusterSession, release: Release) -> None:
+    """Print how `./cluster.toml` differs from the cluster's settings, without applying it."""
+    # The file may refer to setup files that exist only on another computer.
+    with suppress(CommandError):
+        if not SETTINGS_FILE.exists():
+            return
+        settings = load_validated_settings(SETTINGS_FILE, {})
+        draft = apply_config_file(release, SETTINGS_FILE, settings, session.state_dir)
+        if changes := describe_release_changes(release, draft.release):
+            command = f"{get_program_command()} publish --config {SETTINGS_FILE}"
+            session.echo(f"{SETTINGS_FILE} differs: {'; '.join(changes)}. `{command}` brings that.")
+
+
+def prepare_first_release(settings: Settings, nodes_info: Path, cluster: str, key: Path) -> Release:
+    """Return the first release of a cluster, with `key` as the only allowed signing key."""
+    signers = format_allowed_signers([read_public_key(key)])
+    nodes = read_nodes_info(nodes_info)
+    return build_first_release(settings, nodes, build_agent(), signers, cluster=cluster)
+
+
+def prepare_first_release_for_running_nodes(
+    state: StateDir, nodes_info: Path | None, config: Path | None, key: Path
+) -> Release:
+    """Return the first release for a cluster whose nodes already run without one."""
+    settings = load_validated_settings(config, {})
+    is_lab = (state.path / SITE_DIR_NAME).is_dir()
+    cluster_name = LAB_NAME if is_lab else state.read_azure_endpoints()["resource_group"]
+    view = fetch_cluster_view(load_cluster_endpoints(state.path))
+    validate_timing_matches_nodes(view, settings)
+    return prepare_first_release(settings, nodes_info or state.nodes_file, cluster_name, key)
+
+
+def prepare_agent_update(
+    session: OperatorSession, release: Release, nodes_info: Path | None
+) -> Release:
+    """Return the release with this checkout's agent, and with the nodes in `nodes_info`, if any."""
+    nodes = read_nodes_info(nodes_info) if nodes_info else release.nodes
+    release = set_agent_and_addresses(release, nodes, session.now())
+    return set_node_order(release, tuple(nodes))
+
+
+def validate_timing_matches_nodes(view: ClusterView, settings: Settings) -> None:
+    """Raise `CommandError` if a timing setting differs from the value that a node is using."""
+    for node in view.nodes:
+        for name in BASE_TIMING_SETTINGS:
+            running = values_by_key(node)[name]
+            configured = getattr(settings, name)
+            if node.is_reachable and running is not None and running != configured:
+                raise CommandError(
+                    f"{name} = {configured:g}, but {node.node} runs with {running:g}, and that is"
+                    f" fixed: write {name} = {running:g} into {SETTINGS_FILE}."
+                )
