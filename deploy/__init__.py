@@ -1,11 +1,11 @@
-"""What a cluster is made of (`plan`), and who makes it: Azure, or this machine (`lab`)."""
+"""The operator's command, which creates and manages clusters on Azure and in a local lab."""
 
 PROJECT_NAME = "azure-active-passive-cluster"
-"""What everything of ours is known by: folders, control groups, tags, pages."""
+"""The name that identifies this project's directories, control groups, tags and pages."""
 
 
 class CommandError(Exception):
-    """One sentence for the operator: which file or value is wrong, and what would be right.
+    """An error whose message tells the operator what is wrong and how to fix it.
 
-    `python -m deploy` prints it on standard error and exits with 2.
+    The command prints the message on standard error and exits with code 2.
     """

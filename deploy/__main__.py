@@ -1,7 +1,7 @@
-"""`python -m deploy VERB`: the one command of the operator, and the one place for its surroundings.
+"""The entry point of `python -m deploy`, which turns errors into messages and exit codes.
 
-What this computer refuses while a verb is at work (a disk, a network, a permission) is told in one
-sentence; a traceback is a fault of this program.
+Failures of the environment, such as a full disk or a missing permission, are reported in one
+sentence. A traceback always means a bug in this program.
 """
 
 import contextlib
@@ -22,11 +22,14 @@ from deploy.util.environment import (
 )
 
 EXIT_ERROR = 2
+# By shell convention, these are 128 plus the number of the signal: SIGINT and SIGPIPE.
+EXIT_INTERRUPTED = 130
 EXIT_BROKEN_PIPE = 141
-"""The usual exit code if nobody reads the output any more: 128 and the number of SIGPIPE."""
+
+MAX_EXCEPTION_CHARS = 500
 
 MAX_LINE_CHARS = 2000
-"""So many characters of a line are told: a value may be a whole file."""
+"""Longer lines of an error message are shortened, since a quoted value may be a whole file."""
 
 ERRNO_HINTS = {
     errno.EACCES: "run it as a user who may, or name another place",
@@ -41,18 +44,20 @@ ERRNO_HINTS = {
 
 
 def main() -> int:
-    """Run one verb and give its exit code; what it can't do is one sentence on standard error."""
+    """Run the command line, report expected errors on standard error, and return the exit code."""
     prepare_streams()
     try:
         return run_cli()
-    except (SystemExit, BrokenPipeError) as end:
-        # 0: click has completed a line for a shell. Else nobody reads the output any more.
-        return 0 if getattr(end, "code", None) == 0 else EXIT_BROKEN_PIPE
-    except CommandError as refusal:
-        return report_error(expand_hint_commands(str(refusal)))
+    except SystemExit as error:
+        # Click exits with 0 after shell completion, and with another code on a broken pipe.
+        return 0 if error.code == 0 else EXIT_BROKEN_PIPE
+    except BrokenPipeError:
+        return EXIT_BROKEN_PIPE
+    except CommandError as error:
+        return report_error(expand_hint_commands(str(error)))
     except KeyboardInterrupt:
         report_error("stopped at your request.")
-        return 130
+        return EXIT_INTERRUPTED
     except (OSError, subprocess.SubprocessError, UnicodeError, RecursionError) as error:
         return report_error(format_error(error))
     finally:
@@ -60,67 +65,76 @@ def main() -> int:
 
 
 def run_cli() -> int:
-    """Run the verb that the command line names."""
+    """Run the requested subcommand, with sudo if it needs root, and return its exit code."""
+    # Importing here lets a missing dependency be reported without a traceback.
     try:
-        import click  # noqa: PLC0415 - a package that is missing is told in a sentence, too
+        import click  # noqa: PLC0415
 
-        from agent import ConfigError  # noqa: PLC0415 - as above
-        from deploy.root_command import root_command  # noqa: PLC0415 - as above
+        from agent import ConfigError  # noqa: PLC0415
+        from deploy.root_command import root_command  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise CommandError(f"{error.name} is not installed: {format_install_hint()}.") from error
     try:
-        code: int = root_command(standalone_mode=False) or 0
+        exit_code: int = root_command(standalone_mode=False) or 0
         sys.stdout.flush()
-        return code
-    except RootRequiredError as refusal:
-        reexec_as_root(*refusal.extra_args)
+        return exit_code
+    except RootRequiredError as error:
+        reexec_as_root(*error.extra_args)
         raise
     except ConfigError as error:
         return report_error(str(error))
     except click.ClickException as error:
         error.show()
         return EXIT_ERROR
-    except click.Abort as stop:
-        if isinstance(stop.__context__, EOFError):
+    except click.Abort as abort:
+        if isinstance(abort.__context__, EOFError):
             raise CommandError(
                 "nobody answers the question: give --yes to go on without."
-            ) from stop
-        raise KeyboardInterrupt from stop
+            ) from abort
+        raise KeyboardInterrupt from abort
 
 
 def format_error(error: Exception) -> str:
-    """What was refused, where and why, and what would be right where that is known."""
+    """Format an exception as one line, with the file name and a suggested fix where known."""
     if isinstance(error, subprocess.TimeoutExpired):
         return f"`{error.cmd}` did not end within {error.timeout:g} s."
     if not isinstance(error, OSError) or not error.strerror:
-        return " ".join(str(error).split())[:500] or type(error).__name__
-    where = [os.fsdecode(error.filename)] if isinstance(error.filename, str | bytes) else []
-    right = [ERRNO_HINTS[error.errno]] if error.errno in ERRNO_HINTS else []
-    return ": ".join([*where, error.strerror, *right]) + "."
+        message = " ".join(str(error).split())
+        return message[:MAX_EXCEPTION_CHARS] or type(error).__name__
+    parts = [error.strerror]
+    if isinstance(error.filename, str | bytes):
+        parts.insert(0, os.fsdecode(error.filename))
+    if error.errno in ERRNO_HINTS:
+        parts.append(ERRNO_HINTS[error.errno])
+    return ": ".join(parts) + "."
 
 
-def report_error(words: str) -> int:
-    """Tell the operator, if there is anywhere to tell it; the exit code of a refusal."""
-    words = "\n".join(truncate_line(line) for line in words.split("\n"))
-    words = "".join(c if c.isprintable() or c == "\n" else "?" for c in words)  # maybe a server's
+def report_error(message: str) -> int:
+    """Print an error message on standard error, if that is writable, and return `EXIT_ERROR`."""
+    message = "\n".join(truncate_line(line) for line in message.split("\n"))
+    # The message may quote a server's response, which must not control the terminal.
+    message = "".join(char if char.isprintable() or char == "\n" else "?" for char in message)
     with contextlib.suppress(OSError):
-        print(f"{COMMAND_NAME}: {words}", file=sys.stderr, flush=True)
+        print(f"{COMMAND_NAME}: {message}", file=sys.stderr, flush=True)
     return EXIT_ERROR
 
 
 def truncate_line(line: str) -> str:
-    """A line of what is wrong: its begin names the file, its end the remedy."""
-    return (
-        line
-        if len(line) <= MAX_LINE_CHARS
-        else f"{line[: MAX_LINE_CHARS // 2]} ... {line[-MAX_LINE_CHARS // 2 :]}"
-    )
+    """Shorten an overlong line of an error message by cutting out its middle.
+
+    The start of the line names the file and the end suggests the fix, so both are kept.
+    """
+    if len(line) <= MAX_LINE_CHARS:
+        return line
+    half = MAX_LINE_CHARS // 2
+    return f"{line[:half]} ... {line[-half:]}"
 
 
 def prepare_streams() -> None:
-    """Have all three streams, and lose a character rather than a table that has one too many.
+    """Open closed standard streams on /dev/null, and make output replace unencodable characters.
 
-    A stream that is closed would make a socket or a file of ours the verb's standard output.
+    If a standard stream stayed closed, the next socket or file would get its descriptor and receive
+    the command's output.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -131,7 +145,7 @@ def prepare_streams() -> None:
 
 
 def flush_stdout() -> None:
-    """Write the rest of the output. If that fails, discard it, or Python would report an error."""
+    """Flush standard output, or discard it on failure so that Python reports no error at exit."""
     try:
         sys.stdout.flush()
     except OSError:
@@ -139,5 +153,6 @@ def flush_stdout() -> None:
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(CHECKOUT_DIR))  # the current folder may have an agent.py, too
+    # An unrelated agent.py in the current directory must not shadow the `agent` package.
+    sys.path.insert(0, str(CHECKOUT_DIR))
     sys.exit(main())

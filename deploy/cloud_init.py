@@ -1,7 +1,7 @@
-"""The first-boot document (cloud-init) that makes a machine a node, on Azure and in the lab.
+"""Renders the cloud-init user data that turns a new VM into a node, on Azure and in the lab.
 
-The machine needs Debian or Ubuntu, the web site and the metadata service. install.service asks the
-network for the rest. systemd starts it again until it has succeeded.
+The VM needs Debian or Ubuntu, and access to the release site and the instance metadata service.
+`install.service` downloads everything else, and systemd restarts it until it succeeds.
 """
 
 import sys
@@ -30,21 +30,24 @@ from deploy.cluster.setup_files import (
 from deploy.util.files import format_json
 
 MAX_USER_DATA_BYTES = 65_535
-"""The longest that Azure takes, https://learn.microsoft.com/azure/virtual-machines/custom-data."""
+"""Azure's size limit: https://learn.microsoft.com/azure/virtual-machines/custom-data."""
 
 FIRST_BOOT_DIR = "/etc/bootstrap/first-boot"
-"""The files of one node. `install.sh` copies them from here, so that a node in service keeps its
-newer ones if cloud-init writes these again, for example after an image was captured.
+"""The staging directory from which `install.sh` copies a node's initial configuration.
+
+Cloud-init may write its files again, for example after an image was captured. Staging them keeps
+that from overwriting the newer configuration of a running node.
 """
 
 PRIVATE_FILE_MODES = {f"{FIRST_BOOT_DIR}/cluster.key": "0600"}
-"""The modes of files that not everybody may read."""
+"""The modes of the files that must not be world-readable."""
 
-# Until the node is installed, each boot is its first one for cloud-init. Else a node would lack
-# files for ever if the power fails while cloud-init writes them.
+# Until the node is installed, remove cloud-init's semaphores so that it repeats its first-boot
+# steps. Otherwise a power failure while it writes the files would leave them missing for good.
 EVERY_BOOT_COMMANDS = [
     [
-        *("sh", "-c"),
+        "sh",
+        "-c",
         "cd /var/lib/cloud/instance/sem && [ ! -e /etc/bootstrap/installed ]"
         " && rm -f config_write_files config_runcmd config_scripts_user || true",
     ]
@@ -74,8 +77,10 @@ for path in * /var/log/bootstrap/history.jsonl; do
 done
 rm -rf /run/bootstrap/* leaving
 """
-"""Makes a new node of a machine whose image was taken from a node of another cluster. A cluster is
-known by its name and its identity, if both sides have one. `leaving`: it was interrupted.
+"""Resets a VM whose image was captured from a node of another cluster.
+
+Clusters are compared by name, and also by ID if both have one. The file `leaving` lets an
+interrupted reset resume.
 """
 
 FIRST_BOOT_COMMANDS = [
@@ -84,14 +89,14 @@ FIRST_BOOT_COMMANDS = [
     ["systemctl", "--root=/", "enable", "install.service"],
     ["systemctl", "start", "--no-block", "install.service"],
 ]
-"""What cloud-init runs at first boot."""
+"""The commands that cloud-init runs at first boot."""
 
 ACTIVE_TARGET_WANTS_DIR = "/etc/systemd/system/active.target.wants"
 ENABLE_DISK_COMMANDS = [
     ["mkdir", "-p", ACTIVE_TARGET_WANTS_DIR],
     ["ln", "-sf", "../active-disk.service", f"{ACTIVE_TARGET_WANTS_DIR}/active-disk.service"],
 ]
-"""And before that, where a disk goes with the role. The unit comes with the agent."""
+"""These run first if the cluster has a shared disk. The unit itself is installed with the agent."""
 
 
 def render_user_data(
@@ -104,9 +109,10 @@ def render_user_data(
     cluster_key: str,
     allowed_signers: str,
 ) -> str:
-    """The first-boot document of `node`. Raises `Refusal`.
+    """Render the cloud-init user data that installs a VM as the given cluster node.
 
-    It lacks the application's files if they are too large for it.
+    The application's setup files are left out if they would exceed Azure's size limit. Raise
+    `CommandError` if the document is too large even without them.
     """
     files = render_first_boot_files(
         node,
@@ -118,14 +124,18 @@ def render_user_data(
     )
     if setup:
         files[f"{FIRST_BOOT_DIR}/{CHECKSUM_FILE_NAME}"] = format_checksums(setup)
-    commands = ENABLE_DISK_COMMANDS * (settings.disk_gib > 0) + FIRST_BOOT_COMMANDS
-    if sum(map(len, files.values())) < MAX_USER_DATA_BYTES:  # YAML takes minutes for a large one
-        for application in (build_write_files_entries(setup), []):
-            document = render_cloud_config(node, files, application, commands)
+    boot_commands = FIRST_BOOT_COMMANDS
+    if settings.disk_gib > 0:
+        boot_commands = ENABLE_DISK_COMMANDS + FIRST_BOOT_COMMANDS
+    # Check the size first, because dumping a very large document as YAML takes minutes.
+    if sum(map(len, files.values())) < MAX_USER_DATA_BYTES:
+        for setup_entries in (build_write_files_entries(setup), []):
+            document = render_cloud_config(node, files, setup_entries, boot_commands)
             if len(document.encode()) <= MAX_USER_DATA_BYTES:
                 return document
+    limit_kb = (MAX_USER_DATA_BYTES + 1) // 1024
     raise CommandError(
-        f"first-boot document of {node}: more than the {MAX_USER_DATA_BYTES + 1 >> 10} KB that Azure"
+        f"first-boot document of {node}: more than the {limit_kb} KB that Azure"
         " takes: use fewer nodes."
     )
 
@@ -139,65 +149,72 @@ def render_first_boot_files(
     cluster_key: str,
     allowed_signers: str,
 ) -> dict[str, str]:
-    """What makes a machine `node`, by its path: install.sh does the rest. Raises `Refusal`.
+    """Return the configuration and installer files that a new node needs, as text by path.
 
-    `cluster_key` has 64 hexadecimal digits, `allowed_signers` is a text of `signing.signers_text`.
+    `cluster_key` is 64 hexadecimal digits, and `allowed_signers` comes from
+    `format_allowed_signers`. Raise `CommandError` if `node` is not in `nodes_info`.
     """
     if node not in nodes_info:
         raise CommandError(f"{node!r} is not in nodes_info.json: it names {', '.join(nodes_info)}.")
-    own = {
+    config_files = {
         "nodes_info.json": format_json(nodes_info),
         "loader.conf": render_loader_conf(settings, bootstrap_url),
         "cluster.key": cluster_key + "\n",
         "cluster": settings.name + "\n",
         "allowed_signers": allowed_signers,
     }
-    every = render_node_files(
+    node_files = render_node_files(
         settings.period_seconds, settings.cluster_port, bootstrap_url, nodes_info
     )
-    files = {f"{FIRST_BOOT_DIR}/{name}": text for name, text in own.items()}
-    return files | {path: every[path] for path in INSTALLER_FILES}
+    files = {f"{FIRST_BOOT_DIR}/{name}": text for name, text in config_files.items()}
+    return files | {path: node_files[path] for path in INSTALLER_FILES}
 
 
 def render_loader_conf(settings: Settings, bootstrap_url: str) -> str:
-    """The text of `loader.conf`.
+    """Render the agent's configuration file, `loader.conf`.
 
-    An older agent refuses settings that it does not know. So it has only those that every agent
-    knows, and those that differ from their default.
+    Older agents reject unknown settings, so a setting is written only if every agent version knows
+    it or if it differs from its default.
     """
-    values = {name: getattr(settings, name) for name in LOADER_CONF_SETTINGS}
-    known = {name: values[name] for name in (*BASE_TIMING_SETTINGS, "peer_address")}
-    known |= {"bootstrap_url": bootstrap_url, "scheduled_events": settings.scheduled_events}
-    changed = {
-        name: value for name, value in values.items() if value != SETTING_FIELDS[name].default
-    }
-    lines = (
-        f"{name} = {format_setting_value(value)}\n" for name, value in (known | changed).items()
-    )
+    values = {name: getattr(settings, name) for name in (*BASE_TIMING_SETTINGS, "peer_address")}
+    values["bootstrap_url"] = bootstrap_url
+    values["scheduled_events"] = settings.scheduled_events
+    for name in LOADER_CONF_SETTINGS:
+        value = getattr(settings, name)
+        if value != SETTING_FIELDS[name].default:
+            values[name] = value
+    lines = [f"{name} = {format_setting_value(value)}\n" for name, value in values.items()]
     return "[loader]\n" + "".join(lines)
 
 
 def find_omitted_setup_files(documents: Iterable[str], setup: SetupFiles) -> dict[str, bytes]:
-    """The application's files by their names on the web site, if a document lacks them."""
+    """Return the setup files to upload to the release site because they did not fit in user data.
+
+    The keys are paths on the site. The result is empty if every cloud-init document embeds the
+    files.
+    """
     if all(f"- path: {SETUP_DIR}/" in document for document in documents):
         return {}
     return map_setup_files_to_site_paths(setup)
 
 
 def render_cloud_config(
-    hostname: str, files: dict[str, str], more: list[dict[str, Any]], commands: list[list[str]]
+    hostname: str,
+    files: dict[str, str],
+    extra_entries: list[dict[str, Any]],
+    commands: list[list[str]],
 ) -> str:
-    """The document that writes these files and starts the installation."""
-    import yaml  # noqa: PLC0415 - most verbs do without
+    """Render a `#cloud-config` YAML document that writes the files and then runs the commands."""
+    import yaml  # noqa: PLC0415 - Most commands do not need it.
 
+    entries = [
+        {"path": path, "content": text, "permissions": PRIVATE_FILE_MODES.get(path, "0644")}
+        for path, text in files.items()
+    ]
     document = {
         "hostname": hostname,
         "bootcmd": EVERY_BOOT_COMMANDS,
-        "write_files": [
-            {"path": path, "content": text, "permissions": PRIVATE_FILE_MODES.get(path, "0644")}
-            for path, text in files.items()
-        ]
-        + more,
+        "write_files": entries + extra_entries,
         "runcmd": commands,
     }
     return "#cloud-config\n" + yaml.safe_dump(document, sort_keys=False, width=sys.maxsize)

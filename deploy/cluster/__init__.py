@@ -1,1 +1,1 @@
-"""What a cluster is: its settings, its nodes, and everything that follows from them."""
+"""The description of a cluster: its settings, and the nodes and network derived from them."""

@@ -1,6 +1,6 @@
-"""The ports that a load balancer forwards, and the one of the cluster's own web server.
+"""Parses and validates the ports that the load balancer forwards, and the cluster's own port.
 
-Their limits are Azure's: see the REST reference of load balancing rules, and
+The limits are Azure's. See the REST reference for load balancing rules, and
 https://learn.microsoft.com/azure/load-balancer/load-balancer-custom-probe-overview.
 """
 
@@ -11,13 +11,14 @@ from typing import Annotated
 from deploy import CommandError
 from deploy.cluster.settings import INTERNET, Settings
 
-HTTP_PORT, SSH_PORT = 80, 22
+HTTP_PORT = 80
+SSH_PORT = 22
 
 MAX_PORT_NUMBER = 65_534
-"""The highest one of a front end. A back end could have one more."""
+"""The highest frontend port of a load balancer. Only a backend port can be 65535."""
 
 MAX_FORWARDED_PORTS = 299
-"""The most rules of an interface at its load balancer (MicrosoftDocs/azure-docs issue 47423)."""
+"""The limit on load balancer rules per network interface (MicrosoftDocs/azure-docs issue 47423)."""
 
 FORBIDDEN_PROBE_PORTS = frozenset({19, 21, 25, 70, 110, 119, 143, 220, 993})
 """Azure sends no HTTP probe to these ports."""
@@ -28,50 +29,52 @@ PORT_PATTERN = re.compile(r"(?:(tcp|udp)/)?([1-9][0-9]{0,4})", re.ASCII)
 
 @dataclass(frozen=True)
 class Port:
-    """A port of "Tcp" or "Udp". Number 0 of "All" means every port of both."""
+    """A "Tcp" or "Udp" port. The protocol "All" with number 0 stands for every port of both."""
 
     protocol: Annotated[str, "protocol"]
     number: Annotated[int, "number"]
 
     def __str__(self) -> str:
-        """The port as `ports` names it."""
+        """Format the port as it is written in the `ports` setting."""
         if self.protocol == "All":
             return ALL_PORTS
         return f"udp/{self.number}" if self.protocol == "Udp" else f"{self.number}"
 
 
 def parse_port(text: str) -> Port:
-    """The port of this text. Raises `Refusal`."""
+    """Parse a port such as "443", "udp/5060" or "all", and raise `CommandError` if invalid."""
     if text == ALL_PORTS:
         return Port("All", 0)
     match = PORT_PATTERN.fullmatch(text)
     if not match or int(match[2]) > MAX_PORT_NUMBER:
         raise CommandError(
-            f"ports: {text!r} is no port: use a number from 1 to {MAX_PORT_NUMBER} like 443, udp/5060"
-            f" for UDP, or {ALL_PORTS} alone."
+            f"ports: {text!r} is no port: use a number from 1 to {MAX_PORT_NUMBER} like 443,"
+            f" udp/5060 for UDP, or {ALL_PORTS} alone."
         )
     return Port((match[1] or "tcp").title(), int(match[2]))
 
 
 def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
-    """The ports to forward. Raises `Refusal` if settings about them do not fit together.
+    """Return the ports that the load balancer forwards, or raise `CommandError` on a conflict.
 
-    Only an internal load balancer can forward all ports, and then it has no other rule:
+    Only an internal load balancer can forward all ports, and it can then have no other rule:
     https://learn.microsoft.com/azure/load-balancer/load-balancer-ha-ports-overview.
     """
     ports = tuple(map(parse_port, settings.ports))
-    line = f"ports = {', '.join(settings.ports)}"
+    setting_text = f"ports = {', '.join(settings.ports)}"
     if len(set(ports)) < len(ports):
-        raise CommandError(f"{line}: use each port of a protocol once.")
+        raise CommandError(f"{setting_text}: use each port of a protocol once.")
     if Port("All", 0) in ports and len(ports) > 1:
-        raise CommandError(f"{line}: use {ALL_PORTS} alone, or the ports without it.")
+        raise CommandError(f"{setting_text}: use {ALL_PORTS} alone, or the ports without it.")
     if len(ports) > MAX_FORWARDED_PORTS:
         raise CommandError(
-            f"ports: {len(ports)} of them, and Azure forwards {MAX_FORWARDED_PORTS} at most: use fewer, or"
-            f" {ALL_PORTS} with frontend = internal."
+            f"ports: {len(ports)} of them, and Azure forwards {MAX_FORWARDED_PORTS} at most:"
+            f" use fewer, or {ALL_PORTS} with frontend = internal."
         )
     if Port("All", 0) in ports and settings.frontend != "internal":
-        raise CommandError(f"{line}: name the ports, or use {ALL_PORTS} with frontend = internal.")
+        raise CommandError(
+            f"{setting_text}: name the ports, or use {ALL_PORTS} with frontend = internal."
+        )
     if settings.frontend == "internal" and INTERNET in settings.http_from:
         raise CommandError(
             f"http_from = {INTERNET}: nobody out there reaches an internal load balancer: leave it"
@@ -82,15 +85,16 @@ def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
 
 
 def validate_cluster_port(number: int, forwarded: tuple[Port, ...]) -> None:
-    """Raise `Refusal` for a port of the cluster's web server that others use.
+    """Raise `CommandError` if the cluster's own web server cannot use this port number.
 
-    The agent takes more of them: this limit is for new clusters. Port 80 may serve both the
-    cluster and the application.
+    Only port 80 may be shared with the application. These limits apply to new clusters; the agent
+    itself accepts more ports.
     """
     if not 1 <= number <= MAX_PORT_NUMBER or number in {SSH_PORT, *FORBIDDEN_PROBE_PORTS}:
-        never = ", ".join(map(str, sorted({SSH_PORT, *FORBIDDEN_PROBE_PORTS})))
+        forbidden = ", ".join(map(str, sorted({SSH_PORT, *FORBIDDEN_PROBE_PORTS})))
         raise CommandError(
-            f"cluster_port = {number}: use a number from 1 to {MAX_PORT_NUMBER}, but none of {never}."
+            f"cluster_port = {number}: use a number from 1 to {MAX_PORT_NUMBER},"
+            f" but none of {forbidden}."
         )
     if number != HTTP_PORT and Port("Tcp", number) in forwarded:
         raise CommandError(
@@ -100,17 +104,18 @@ def validate_cluster_port(number: int, forwarded: tuple[Port, ...]) -> None:
 
 
 def is_port_forwarded(forwarded: tuple[Port, ...], number: int) -> bool:
-    """Whether the load balancer forwards this TCP port."""
+    """Return whether the load balancer forwards the TCP port with this number."""
     return Port("Tcp", number) in forwarded or Port("All", 0) in forwarded
 
 
 def build_balancer_url(address: str, forwarded: tuple[Port, ...], cluster_port: int) -> str:
-    """Where `status` can ask a load balancer.
+    """Build the URL at which the `status` command checks the load balancer.
 
-    http: the cluster's web server answers. tcp: the application does, in its own protocol.
-    udp: there is nothing to ask.
+    The scheme is `http` if the cluster's own web server is behind it, `tcp` if only the application
+    is, and `udp` if there is nothing to connect to.
     """
     if is_port_forwarded(forwarded, cluster_port):
-        return f"http://{address}" + (f":{cluster_port}" if cluster_port != HTTP_PORT else "")
-    first = min(forwarded, key=lambda port: port.protocol)  # Tcp before Udp
-    return f"{first.protocol.lower()}://{address}:{first.number}"
+        port_suffix = "" if cluster_port == HTTP_PORT else f":{cluster_port}"
+        return f"http://{address}{port_suffix}"
+    first_port = min(forwarded, key=lambda port: port.protocol)  # "Tcp" sorts before "Udp".
+    return f"{first_port.protocol.lower()}://{address}:{first_port.number}"

@@ -1,7 +1,7 @@
-"""The application's files (`setup`): each node gets them, and runs the first one once.
+"""Reads and packages the files of the `setup` setting, which install the operator's application.
 
-They are in the first-boot document. If they are too large for it, a node downloads them from the
-web site and checks their SHA-256.
+Every node gets the files and runs the first one once. They are embedded in the cloud-init user data
+if they fit. Otherwise nodes download them from the release site and verify their SHA-256.
 """
 
 import codecs
@@ -15,22 +15,26 @@ from deploy import CommandError
 from deploy.util.files import UTF16_BOMS, expand_user_path
 
 SetupFiles = Mapping[str, bytes]
-"""File name -> content."""
+"""The content of each setup file by file name. The first file is the one to run."""
 
 SETUP_DIR = "/etc/bootstrap/setup"
 CHECKSUM_FILE_NAME = "setup.sha256"
-"""The file with their SHA-256, in the form of `sha256sum`."""
+"""The file that lists the checksums of the setup files, in `sha256sum` format."""
 
 FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
-MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/setup.sh reads no more of a file
+MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/setup.sh has the same limit.
 EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")
 
 
 def read_setup_files(paths: Iterable[str]) -> dict[str, bytes]:
-    """The files at these paths. Raises `Refusal` if a node could not have or run one."""
+    """Read the application's setup files and return their contents by file name.
+
+    Raise `CommandError` if a file is unreadable, badly named or too large, or could not run on a
+    node.
+    """
     setup: dict[str, bytes] = {}
-    for text in paths:
-        path = expand_user_path(text)
+    for raw_path in paths:
+        path = expand_user_path(raw_path)
         try:
             with path.open("rb") as file:
                 content = file.read(MAX_SETUP_FILE_BYTES + 1)
@@ -46,11 +50,13 @@ def read_setup_files(paths: Iterable[str]) -> dict[str, bytes]:
             )
         if len(content) > MAX_SETUP_FILE_BYTES:
             raise CommandError(
-                f"setup: {path}: more than {MAX_SETUP_FILE_BYTES >> 20} MB: let the first file fetch it."
+                f"setup: {path}: more than {MAX_SETUP_FILE_BYTES >> 20} MB:"
+                " let the first file fetch it."
             )
-        if fault := find_script_encoding_error(content):
+        encoding_error = find_script_encoding_error(content)
+        if encoding_error:
             raise CommandError(
-                f"setup: {path}: {fault}, and no node could run it: save it as UTF-8"
+                f"setup: {path}: {encoding_error}, and no node could run it: save it as UTF-8"
                 " without a byte-order mark, with Unix line ends (LF)."
             )
         setup[path.name] = content
@@ -60,30 +66,35 @@ def read_setup_files(paths: Iterable[str]) -> dict[str, bytes]:
     return setup
 
 
-def find_script_encoding_error(content: bytes) -> str:
-    """Why no shell can run this script, or "" if there is no such fault."""
+def find_script_encoding_error(content: bytes) -> str | None:
+    """Return why a script's encoding or line endings keep it from running on Linux, or None."""
     if content.startswith(UTF16_BOMS):
         return "it is UTF-16"
     if content.startswith(codecs.BOM_UTF8 + b"#!"):
         return "it begins with a byte-order mark"
-    first = content.partition(b"\n")[0]
-    return "it has Windows line ends" if first.startswith(b"#!") and b"\r" in first else ""
+    first_line = content.partition(b"\n")[0]
+    if first_line.startswith(b"#!") and b"\r" in first_line:
+        return "it has Windows line ends"
+    return None
 
 
 def format_checksums(setup: SetupFiles) -> str:
-    """The text of `setup.sha256`."""
+    """Format the SHA-256 checksums of the files as `sha256sum` prints them."""
     return "".join(f"{sha256(data).hexdigest()}  {name}\n" for name, data in setup.items())
 
 
 def map_setup_files_to_site_paths(setup: SetupFiles) -> dict[str, bytes]:
-    """The files by their names on the web site. These contain the SHA-256, so they never change."""
+    """Return the files keyed by their paths on the release site, which contain their SHA-256."""
     return {
         f"bootstrap/setup/{sha256(data).hexdigest()}/{name}": data for name, data in setup.items()
     }
 
 
 def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
-    """The files as cloud-init writes them, https://cloudinit.readthedocs.io/en/latest/reference/modules.html#write-files."""
+    """Build the entries for cloud-init's `write_files` module that put the setup files on a node.
+
+    See https://cloudinit.readthedocs.io/en/latest/reference/modules.html#write-files.
+    """
     return [
         {
             "path": f"{SETUP_DIR}/{name}",
@@ -95,7 +106,7 @@ def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
 
 
 def encode_file_content(data: bytes) -> dict[str, Any]:
-    """The content as text if it is that: YAML has no other bytes."""
+    """Return the content fields of a cloud-init `write_files` entry: UTF-8 text, or else base64."""
     try:
         return {"content": data.decode()}
     except UnicodeDecodeError:

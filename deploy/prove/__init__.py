@@ -1,1 +1,1 @@
-"""`azure prove`: makes a cluster on the real Azure to ask what a simulation can't tell."""
+"""The `azure prove` command, which tests the project's assumptions against the real Azure."""

@@ -1,4 +1,4 @@
-"""What Azure's resource manager is asked, and what it made."""
+"""Checks that Azure creates, reports and deletes the cluster's resources as expected."""
 
 import time
 
@@ -10,66 +10,70 @@ from deploy.prove.temporary_cluster import TemporaryCluster
 
 CREATION_LIMIT_SECONDS = 900
 FIRST_UPLOAD_LIMIT_SECONDS = 150
-"""`azure up` waits for twice as long."""
+"""This is half the time for which `azure up` retries the first upload."""
 
 RELEASE_FETCH_LIMIT_SECONDS = 2.0
-"""A node asks for its release in each run, and has no more time."""
+"""The time that the agent has for its periodic check for a new release."""
 
 
 def check_cluster_creation(cluster: TemporaryCluster) -> Finding:
-    """Create it."""
-    began = time.monotonic()
+    """Create the test cluster, and check that this finishes within the time limit."""
+    started_at = time.monotonic()
     cluster.reconcile()
     cluster.created_at = time.monotonic()
-    seconds = cluster.created_at - began
+    seconds = cluster.created_at - started_at
     return Finding(
         f"after {seconds:.0f} s", seconds <= CREATION_LIMIT_SECONDS, cluster.step_seconds
     )
 
 
 def check_first_upload(cluster: TemporaryCluster) -> Finding:
-    """Look how long the first upload had to wait for the web site."""
+    """Check that the new storage account accepted the first release within the time limit."""
     seconds = cluster.step_seconds["release"]
     return Finding(f"after {seconds:.0f} s", seconds <= FIRST_UPLOAD_LIMIT_SECONDS)
 
 
 def check_release_fetch(cluster: TemporaryCluster) -> Finding:
-    """Ask for the release as a node does: without a sign-in, then with the ETag that came."""
+    """Check that an anonymous download of the release returns 200, and a conditional one 304."""
     url = f"{cluster.state.read_azure_endpoints()['web_site']}/bootstrap/release.json"
-    first = requests.get(url, timeout=5 * RELEASE_FETCH_LIMIT_SECONDS)
-    tag = first.headers.get("ETag", "")
-    again = requests.get(
-        url, headers={"If-None-Match": tag}, timeout=5 * RELEASE_FETCH_LIMIT_SECONDS
-    )
-    codes = [answer.status_code for answer in (first, again)]
-    seconds = max(answer.elapsed.total_seconds() for answer in (first, again))
+    timeout = 5 * RELEASE_FETCH_LIMIT_SECONDS
+    first = requests.get(url, timeout=timeout)
+    etag = first.headers.get("ETag", "")
+    second = requests.get(url, headers={"If-None-Match": etag}, timeout=timeout)
+    codes = [first.status_code, second.status_code]
+    seconds = max(first.elapsed, second.elapsed).total_seconds()
     is_expected = codes == [200, 304] and seconds <= RELEASE_FETCH_LIMIT_SECONDS
     raw = {"codes": codes, "headers": sorted(first.headers), "seconds": round(seconds, 2)}
     return Finding(f"{codes[0]}, then {codes[1]}, within {seconds:.1f} s", is_expected, raw)
 
 
 def check_zone_placement(cluster: TemporaryCluster) -> Finding:
-    """Look where the machines are."""
-    machines = cluster.cloud.list_resources("virtual machine")
-    found = {name: ", ".join(body.get("zones") or ["none"]) for name, body in machines.items()}
-    came = "; ".join(f"{name}: {zone}" for name, zone in sorted(found.items()))
-    return Finding(came, sorted(found.values()) == ["1", "2", "3"], found)
+    """Check that each of the three VMs is in a different availability zone."""
+    vms = cluster.cloud.list_resources("virtual machine")
+    zones = {name: ", ".join(body.get("zones") or ["none"]) for name, body in vms.items()}
+    observed = "; ".join(f"{name}: {zone}" for name, zone in sorted(zones.items()))
+    return Finding(observed, sorted(zones.values()) == ["1", "2", "3"], zones)
 
 
 def check_up_is_idempotent(cluster: TemporaryCluster) -> Finding:
-    """Compare what Azure tells with what it was sent."""
-    _, planned = cluster.compute_changes()
-    lines = {name: [each.action, *each.details] for name, each in planned.items() if each.details}
-    what = (
-        f"{', '.join(lines)}: Azure tells something else than it was sent" if lines else "nothing"
-    )
-    return Finding(what, not lines, lines)
+    """Check that a second `azure up` would change nothing."""
+    _, changes = cluster.compute_changes()
+    differences = {
+        name: [change.action, *change.details] for name, change in changes.items() if change.details
+    }
+    observed = "nothing"
+    if differences:
+        observed = f"{', '.join(differences)}: Azure tells something else than it was sent"
+    return Finding(observed, not differences, differences)
 
 
 def check_cluster_deletion(cluster: TemporaryCluster) -> Finding:
-    """Delete the resource group and the state folder."""
-    cloud, began = cluster.cloud, time.monotonic()
+    """Delete the test cluster and its local state, and check that its resource group is gone."""
+    cloud = cluster.cloud
+    started_at = time.monotonic()
     delete_cluster(cluster.target, cluster.settings.name, cluster.console, disk=True, yes=True)
     is_gone = cloud.get_group() is None
-    came = f"after {time.monotonic() - began:.0f} s" if is_gone else "the group is still there"
-    return Finding(came, is_gone)
+    observed = (
+        f"after {time.monotonic() - started_at:.0f} s" if is_gone else "the group is still there"
+    )
+    return Finding(observed, is_gone)

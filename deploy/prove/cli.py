@@ -1,4 +1,4 @@
-"""`python -m deploy azure prove`: options in, a page out."""
+"""The command-line interface of `azure prove`."""
 
 import time
 from pathlib import Path
@@ -25,9 +25,9 @@ def prove_command(config: Path | None, file: Path | None, *, yes: bool, **option
 
     Exit code 0: all is as expected; 1: not so; 2: error.
     """
-    place, settings = resolve_target_and_settings(config, options)
+    target, settings = resolve_target_and_settings(config, options)
     from deploy.prove.run import run_acceptance_test  # noqa: PLC0415 - needs Azure's packages
 
     file = file or Path(f"prove-{time.strftime('%Y-%m-%dT%H%MZ', time.gmtime())}.html")
-    if not run_acceptance_test(place, settings, create_plain_console(), file, yes=yes):
+    if not run_acceptance_test(target, settings, create_plain_console(), file, yes=yes):
         click.get_current_context().exit(1)

@@ -1,4 +1,4 @@
-"""What clients and nodes notice when the role moves, and when machines change."""
+"""Checks what clients and nodes observe during failovers, and when VMs are changed or restarted."""
 
 import io
 import json
@@ -30,191 +30,214 @@ from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_clu
 from deploy.status.node_view import NodeView
 
 BALANCER_LAG_LIMIT_SECONDS = 2 * Probe.interval_seconds
-BALANCER_REQUEST_COUNT, MIN_ACTIVE_RESPONSES = 100, 95
+BALANCER_REQUEST_COUNT = 100
+MIN_ACTIVE_RESPONSES = 95
 ORDER_LIMIT_SECONDS = 100
 HANDOVER_LIMIT_SECONDS = 120
 VM_DELETION_LIMIT_SECONDS = 360
+VM_RESTART_TIMEOUT_SECONDS = 960  # Azure waits 15 minutes for a VM to acknowledge a restart.
 EXTRA_TAG = "proved=yes"
 
 
 def check_balancer_routing(cluster: TemporaryCluster) -> Finding:
-    """Ask the load balancer again and again."""
+    """Check that the load balancer sends new connections to the active node and to no other."""
     active = fetch_cluster_view(cluster.endpoints).active or "nobody"
-    found = Counter(
+    responders = Counter(
         fetch_responding_node(cluster.endpoints.load_balancer)
         for _ in range(BALANCER_REQUEST_COUNT)
     )
-    came = ", ".join(f"{name}: {count} times" for name, count in found.most_common())
-    others = {node.name for node in cluster.endpoints.nodes} & found.keys() - {active}
-    is_expected = not others and found[active] >= MIN_ACTIVE_RESPONSES
-    return Finding(f"{came}; {active} is active", is_expected, dict(found))
+    counts = ", ".join(f"{name}: {count} times" for name, count in responders.most_common())
+    passive_nodes = {node.name for node in cluster.endpoints.nodes} - {active}
+    is_expected = (
+        passive_nodes.isdisjoint(responders) and responders[active] >= MIN_ACTIVE_RESPONSES
+    )
+    return Finding(f"{counts}; {active} is active", is_expected, dict(responders))
 
 
 def invoke_json_command(
-    command: click.Command, cluster: TemporaryCluster, *words: str
+    command: click.Command, cluster: TemporaryCluster, *args: str
 ) -> tuple[int, Any]:
-    """Run one of our own commands as an operator would: its exit code, and its JSON."""
-    where = ["--cluster", str(cluster.state.path), "--key", cluster.settings.signing_key]
-    with redirect_stdout(io.StringIO()) as text:
-        code = command.main([*words, *where, "--json"], standalone_mode=False)
-    return code or 0, json.loads(text.getvalue())
+    """Run a subcommand on the test cluster with `--json`, and return its exit code and output."""
+    cluster_args = ["--cluster", str(cluster.state.path), "--key", cluster.settings.signing_key]
+    with redirect_stdout(io.StringIO()) as stdout:
+        exit_code = command.main([*args, *cluster_args, "--json"], standalone_mode=False)
+    return exit_code or 0, json.loads(stdout.getvalue())
 
 
 def check_order_change(cluster: TemporaryCluster) -> Finding:
-    """Change the order of the two passive nodes."""
+    """Swap the two least preferred nodes, and check that all nodes get the new order in time."""
     first, *others = [node.name for node in cluster.endpoints.nodes]
-    began = time.monotonic()
-    code, answer = invoke_json_command(order_command, cluster, first, *reversed(others))
-    seconds = time.monotonic() - began
-    late = [
-        name for name, node in answer["nodes"].items() if not node["reached"] or node["why_not"]
+    started_at = time.monotonic()
+    exit_code, output = invoke_json_command(order_command, cluster, first, *reversed(others))
+    seconds = time.monotonic() - started_at
+    lagging_nodes = [
+        name for name, node in output["nodes"].items() if not node["reached"] or node["why_not"]
     ]
-    came = f"not on {', '.join(late)}" if late else f"on all after {seconds:.0f} s"
-    return Finding(came, not (code or late) and seconds <= ORDER_LIMIT_SECONDS, answer)
+    observed = (
+        f"not on {', '.join(lagging_nodes)}" if lagging_nodes else f"on all after {seconds:.0f} s"
+    )
+    is_expected = exit_code == 0 and not lagging_nodes and seconds <= ORDER_LIMIT_SECONDS
+    return Finding(observed, is_expected, output)
 
 
-def parse_node_only_report(answer: dict[str, Any]) -> DrillReport:
-    """What a drill found, however long the load balancer let clients wait."""
+def parse_node_only_report(drill_json: dict[str, Any]) -> DrillReport:
+    """Parse `drill --json` output without client downtime, so that only the nodes are judged."""
     moves = [
         DrillMove(**keys_to_attributes(DrillMove, move | {"clients_seconds": None}))
-        for move in answer["moves"]
+        for move in drill_json["moves"]
     ]
-    fields = {name: value for name, value in answer.items() if name != "is_passed"}
+    fields = {name: value for name, value in drill_json.items() if name != "is_passed"}
     return DrillReport(**keys_to_attributes(DrillReport, fields | {"moves": moves}))
 
 
-def compute_balancer_lags(answer: dict[str, Any]) -> list[float]:
-    """For how long clients waited in each move though a node was active."""
-    moves = answer["moves"]
-    return [max((m["clients_seconds"] or 0.0) - m["nodes_seconds"], 0.0) for m in moves]
+def compute_balancer_lags(drill_json: dict[str, Any]) -> list[float]:
+    """Return how many seconds the load balancer lagged behind each failover of a drill."""
+    lags = []
+    for move in drill_json["moves"]:
+        client_downtime = move["clients_seconds"] or 0.0
+        lags.append(max(client_downtime - move["nodes_seconds"], 0.0))
+    return lags
 
 
-def describe_drill(answer: dict[str, Any], strangers: set[str]) -> str:
-    """What came of a drill, and each reason why that is not as expected."""
-    waits = " and ".join(f"{move['clients_seconds'] or 0.0:.1f}" for move in answer["moves"])
-    late = " and ".join(f"{seconds:.1f}" for seconds in compute_balancer_lags(answer))
-    came = f"clients waited {waits} s; the load balancer followed {late} s late"
-    came += "".join(
-        f"; {why.removesuffix('.')}" for why in list_anomalies(parse_node_only_report(answer))
-    )
-    without = max(move["nodes_seconds"] for move in answer["moves"])
-    if without > answer["nodes_limit_seconds"]:
-        came += f"; no node was active for {without:.1f} s"
-    if strangers:
-        came += f"; it also led to {', '.join(strangers)}, which was never active"
-    if answer["answers_of_two"]:
-        came += "; TWO NODES ANSWERED AT ONCE"
-    if not answer["is_as_before"]:
-        came += "; afterwards it was not as before"
-    return came
+def describe_drill(drill_json: dict[str, Any], passive_responders: set[str]) -> str:
+    """Summarize a failover drill in one line: the clients' downtime, then anything unexpected."""
+    moves = drill_json["moves"]
+    waits = " and ".join(f"{move['clients_seconds'] or 0.0:.1f}" for move in moves)
+    lags = " and ".join(f"{seconds:.1f}" for seconds in compute_balancer_lags(drill_json))
+    parts = [f"clients waited {waits} s", f"the load balancer followed {lags} s late"]
+    anomalies = list_anomalies(parse_node_only_report(drill_json))
+    parts.extend(anomaly.removesuffix(".") for anomaly in anomalies)
+    longest_gap = max(move["nodes_seconds"] for move in moves)
+    if longest_gap > drill_json["nodes_limit_seconds"]:
+        parts.append(f"no node was active for {longest_gap:.1f} s")
+    if passive_responders:
+        parts.append(f"it also led to {', '.join(passive_responders)}, which was never active")
+    if drill_json["answers_of_two"]:
+        parts.append("TWO NODES ANSWERED AT ONCE")
+    if not drill_json["is_as_before"]:
+        parts.append("afterwards it was not as before")
+    return "; ".join(parts)
 
 
-def run_drill(cluster: TemporaryCluster, *words: str) -> Finding:
-    """Run a drill, which has its own limits; and see whether clients get to a passive node.
+def run_drill(cluster: TemporaryCluster, *drill_args: str) -> Finding:
+    """Run a failover drill, and check that it passes and that no client reaches a passive node.
 
-    Azure waits longer, on purpose, if a probe has gone up and down lately. So only the first move
-    of the first drill shows how soon its load balancer follows.
+    Azure deliberately reacts more slowly to a probe that has flapped recently. The load balancer's
+    lag is therefore judged only on the first failover of the first drill, which has no arguments.
     """
-    ask = partial(fetch_responding_node, cluster.endpoints.load_balancer)
+    poll = partial(fetch_responding_node, cluster.endpoints.load_balancer)
     with (
-        tempfile.TemporaryDirectory() as folder,
-        poll_in_background(ask, interval_seconds=0.2) as answers,
+        tempfile.TemporaryDirectory() as directory,
+        poll_in_background(poll, interval_seconds=0.2) as responders,
     ):
-        page = Path(folder) / "drill.html"
-        _, answer = invoke_json_command(drill_command, cluster, "--page", str(page), *words)
-    active = {name for move in answer["moves"] for name, _ in move["holders"]}
-    strangers = {node.name for node in cluster.endpoints.nodes} & {*answers} - active
-    follows = bool(words) or compute_balancer_lags(answer)[0] <= BALANCER_LAG_LIMIT_SECONDS
-    is_expected = parse_node_only_report(answer).has_passed and follows and not strangers
-    raw = answer | {"behind_load_balancer": Counter(answers)}
-    return Finding(describe_drill(answer, strangers), is_expected, raw)
+        page = Path(directory) / "drill.html"
+        _, drill_json = invoke_json_command(
+            drill_command, cluster, "--page", str(page), *drill_args
+        )
+    ever_active = {name for move in drill_json["moves"] for name, _ in move["holders"]}
+    never_active = {node.name for node in cluster.endpoints.nodes} - ever_active
+    passive_responders = never_active.intersection(responders)
+    is_lag_acceptable = True
+    if not drill_args:
+        is_lag_acceptable = compute_balancer_lags(drill_json)[0] <= BALANCER_LAG_LIMIT_SECONDS
+    has_passed = parse_node_only_report(drill_json).has_passed
+    is_expected = has_passed and is_lag_acceptable and not passive_responders
+    raw = drill_json | {"behind_load_balancer": Counter(responders)}
+    return Finding(describe_drill(drill_json, passive_responders), is_expected, raw)
 
 
 def check_switchover(cluster: TemporaryCluster) -> Finding:
-    """Move the role and back, while a client keeps its connection."""
-    with poll_on_persistent_connection(
-        cluster.endpoints.load_balancer
-    ) as cluster.persistent_responders:
+    """Check a switchover and the switch back, recording who answers on one open connection."""
+    with poll_on_persistent_connection(cluster.endpoints.load_balancer) as responders:
+        cluster.persistent_responders = responders
         return run_drill(cluster)
 
 
 def check_persistent_connection(cluster: TemporaryCluster) -> Finding:
-    """Look who answered that client."""
-    answers = Counter(cluster.persistent_responders)
-    came = ", ".join(f"{name}: {count} times" for name, count in answers.items()) or "nobody"
-    return Finding(
-        came, [*answers] == [fetch_cluster_view(cluster.endpoints).active], dict(answers)
-    )
+    """Check that the connection held open during the switchover stayed with the original node."""
+    responders = Counter(cluster.persistent_responders)
+    observed = ", ".join(f"{name}: {count} times" for name, count in responders.items())
+    # The drill ends by making the original node active again.
+    active = fetch_cluster_view(cluster.endpoints).active
+    return Finding(observed or "nobody", list(responders) == [active], dict(responders))
 
 
 def check_crash_failover(cluster: TemporaryCluster) -> Finding:
-    """Cut the active node's power."""
+    """Power off the active VM, and check that another node takes over in time."""
     return run_drill(cluster, "--crash")
 
 
 def check_tag_change(cluster: TemporaryCluster) -> Finding:
-    """Give everything one more tag."""
+    """Add a tag with `azure up`, and check that no node goes down and no failover happens."""
     before = fetch_cluster_view(cluster.endpoints)
     cluster.settings = replace(cluster.settings, tags=(*cluster.settings.tags, EXTRA_TAG))
     cluster.reconcile()
     after = fetch_cluster_view(cluster.endpoints)
-    terms = [next((n.term for n in v.nodes if n.node == v.active), None) for v in (before, after)]
-    is_same = before.active == after.active is not None and terms[0] == terms[1]
-    silent = [node.node for node in after.nodes if not node.is_reachable]
-    came = "they run on" if is_same and not silent else f"silent: {silent}; {after.summary}"
-    return Finding(came, is_same and not silent, to_json(after))
+    is_same_node = after.active is not None and before.active == after.active
+    is_same_term = node_checks.get_active_term(before) == node_checks.get_active_term(after)
+    unreachable = [node.node for node in after.nodes if not node.is_reachable]
+    is_expected = is_same_node and is_same_term and not unreachable
+    observed = "they run on" if is_expected else f"silent: {unreachable}; {after.summary}"
+    return Finding(observed, is_expected, to_json(after))
 
 
 def check_restart_handover(cluster: TemporaryCluster) -> Finding:
-    """Restart the active machine, and see whether another node is active before it stops."""
+    """Restart the active VM, and check that another node takes over before it stops."""
     view = fetch_cluster_view(cluster.endpoints)
-    name = view.active
-    if name is None:
+    old_active = view.active
+    if old_active is None:
         return Finding("nobody was active before", is_expected=False, raw=to_json(view))
-    restart = cluster.begin_vm_restart(name)
-    began, lost = time.monotonic(), 0
+    restart = cluster.begin_vm_restart(old_active)
+    started_at = time.monotonic()
+    missed_polls = 0
     for view in poll_cluster_views(cluster.endpoints, HANDOVER_LIMIT_SECONDS):
-        if view.active not in (None, name):
+        if view.active not in (None, old_active):
             break
-        lost += not get_node_view(view, name).is_reachable
-    seconds, is_moved = time.monotonic() - began, view.active not in (None, name)
-    restart.wait(960)  # Azure restarts a machine that says nothing after 15 minutes
-    back = wait_until_served(cluster, name)
-    came = f"{view.active} after {seconds:.0f} s" if is_moved else f"nobody within {seconds:.0f} s"
-    came += f"; {name} had stopped before" if lost > 1 else ""
-    return Finding(
-        came, is_moved and lost <= 1 and get_node_view(back, name).is_reachable, to_json(view)
+        if not get_node_view(view, old_active).is_reachable:
+            missed_polls += 1
+    seconds = time.monotonic() - started_at
+    has_moved = view.active not in (None, old_active)
+    has_stopped_early = missed_polls > 1
+    restart.wait(VM_RESTART_TIMEOUT_SECONDS)
+    is_back = get_node_view(wait_until_served(cluster, old_active), old_active).is_reachable
+    observed = (
+        f"{view.active} after {seconds:.0f} s" if has_moved else f"nobody within {seconds:.0f} s"
     )
+    if has_stopped_early:
+        observed += f"; {old_active} had stopped before"
+    return Finding(observed, has_moved and not has_stopped_early and is_back, to_json(view))
 
 
 def check_vm_replacement(cluster: TemporaryCluster) -> Finding:
-    """Delete a passive machine, and have `azure up` make it again."""
-    before = cluster.endpoints.nodes
+    """Delete a passive VM, and check that `azure up` soon recreates it with the same addresses."""
+    nodes_before = cluster.endpoints.nodes
     active = fetch_cluster_view(cluster.endpoints).active
-    name = next(node.name for node in reversed(before) if node.name != active)
-    began = time.monotonic()
+    name = next(node.name for node in reversed(nodes_before) if node.name != active)
+    started_at = time.monotonic()
     cluster.delete_vm(name)
-    gone = time.monotonic()
+    deleted_at = time.monotonic()
     cluster.reconcile()
     view = wait_until_served(cluster, name)
-    back, is_same = time.monotonic(), cluster.endpoints.nodes == before
-    came = f"gone after {gone - began:.0f} s, "
-    came += (
-        f"back {back - gone:.0f} s later"
-        if get_node_view(view, name).is_reachable
-        else "never back"
+    recovery_seconds = time.monotonic() - deleted_at
+    deletion_seconds = deleted_at - started_at
+    has_same_addresses = cluster.endpoints.nodes == nodes_before
+    is_back = get_node_view(view, name).is_reachable
+    observed = f"gone after {deletion_seconds:.0f} s, "
+    observed += f"back {recovery_seconds:.0f} s later" if is_back else "never back"
+    if not has_same_addresses:
+        observed += ", with another address"
+    is_in_time = (
+        deletion_seconds <= VM_DELETION_LIMIT_SECONDS
+        and recovery_seconds <= node_checks.SERVING_LIMIT_SECONDS
     )
-    came += "" if is_same else ", with another address"
-    in_time = (
-        gone - began <= VM_DELETION_LIMIT_SECONDS
-        and back - gone <= node_checks.SERVING_LIMIT_SECONDS
-    )
-    is_expected = in_time and is_same and get_node_view(view, name).is_reachable
-    return Finding(came, is_expected, to_json(view))
+    return Finding(observed, is_in_time and has_same_addresses and is_back, to_json(view))
 
 
 def wait_until_served(cluster: TemporaryCluster, name: str) -> ClusterView:
-    """The cluster once that node takes part and clients are served, or when time is up."""
+    """Wait until clients are served and the named node is reachable, and return the cluster status.
+
+    On timeout, return the last status that was fetched.
+    """
     for view in poll_cluster_views(cluster.endpoints, node_checks.SERVING_LIMIT_SECONDS):
         if view.verdict == "served" and get_node_view(view, name).is_reachable:
             break
@@ -222,5 +245,5 @@ def wait_until_served(cluster: TemporaryCluster, name: str) -> ClusterView:
 
 
 def get_node_view(view: ClusterView, name: str) -> NodeView:
-    """One node of a view."""
+    """Return the named node's status from the status of the whole cluster."""
     return next(node for node in view.nodes if node.node == name)

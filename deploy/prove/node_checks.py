@@ -1,4 +1,4 @@
-"""What the nodes say: of each other, of what Azure tells them, and of the disk that they share."""
+"""Checks what the nodes report about their peers, Azure's metadata service and the shared disk."""
 
 import math
 import time
@@ -11,114 +11,141 @@ from deploy import CommandError
 from deploy.prove.node_probe import RESULTS_FILE
 from deploy.prove.report import Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
-from deploy.status.cluster_view import fetch_cluster_view, poll_cluster_views
+from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
 from deploy.status.fetch import fetch_from_all_nodes, parse_json_object
 
 SERVING_LIMIT_SECONDS = 300
 SCHEDULED_EVENTS_LIMIT_SECONDS = 360
-RUN_DELAY_LIMIT_SECONDS = 0.5  # whatever the settings, looks may be so far apart at no cost
-PAGE_READY_TIMEOUT_SECONDS = 30  # a new node has its pages a little later than it takes part
+# With any settings, the nodes' election cycles can be this far out of step without harm.
+RUN_DELAY_LIMIT_SECONDS = 0.5
+# A new node publishes its pages shortly after it joins the cluster.
+PAGE_READY_TIMEOUT_SECONDS = 30
 RESERVATION_CONFLICT_ERRNO = "EBADE"
-"""What Linux says of a write to a disk that another node has reserved."""
+"""The error that Linux returns for a write to a disk that another node has reserved."""
 
 
 def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
-    """Wait until clients get an answer, and then for the last node."""
+    """Check that the new cluster serves clients in time and that all its nodes become reachable."""
     seconds = math.inf
     for view in poll_cluster_views(cluster.endpoints, SERVING_LIMIT_SECONDS):
         if view.verdict == "served":
             seconds = min(seconds, time.monotonic() - cluster.created_at)
             if all(node.is_reachable for node in view.nodes):
                 break
-    silent = [node.node for node in view.nodes if not node.is_reachable]
-    came = f"{seconds:.0f} s after the machines were made" if seconds < math.inf else view.summary
-    came += f"; no answer of {', '.join(silent)}" if silent else ""
-    return Finding(came, seconds <= SERVING_LIMIT_SECONDS and not silent, to_json(view))
+    unreachable = [node.node for node in view.nodes if not node.is_reachable]
+    observed = view.summary
+    if seconds < math.inf:
+        observed = f"{seconds:.0f} s after the machines were made"
+    if unreachable:
+        observed += f"; no answer of {', '.join(unreachable)}"
+    return Finding(observed, seconds <= SERVING_LIMIT_SECONDS and not unreachable, to_json(view))
 
 
 def fetch_node_pages(
-    cluster: TemporaryCluster, name: str, is_ready: Callable[[dict[str, Any]], bool] = bool
+    cluster: TemporaryCluster, page_name: str, is_ready: Callable[[dict[str, Any]], bool] = bool
 ) -> dict[str, dict[str, Any]]:
-    """That page of each node, once all are ready, or when the time is up. Raises `Refusal`."""
+    """Fetch a JSON page from every node until all satisfy `is_ready`, and return them by node name.
+
+    On timeout, return the pages as they are, or raise `CommandError` if a node does not serve the
+    page.
+    """
     deadline = time.monotonic() + PAGE_READY_TIMEOUT_SECONDS
     while True:
-        answers = fetch_from_all_nodes(cluster.endpoints, name)
-        found = {
-            node: parse_json_object(one.body)
-            for node, one in answers.items()
-            if one.status_code == 200
+        responses = fetch_from_all_nodes(cluster.endpoints, page_name)
+        pages = {
+            node: parse_json_object(response.body)
+            for node, response in responses.items()
+            if response.status_code == 200
         }
-        is_late = time.monotonic() > deadline
-        if found.keys() == answers.keys() and (is_late or all(map(is_ready, found.values()))):
-            return found
-        if is_late:
-            missing = {node: one.description for node, one in answers.items() if node not in found}
-            raise CommandError(f"{name}: {missing}")
+        has_timed_out = time.monotonic() > deadline
+        if pages.keys() == responses.keys() and (
+            has_timed_out or all(map(is_ready, pages.values()))
+        ):
+            return pages
+        if has_timed_out:
+            missing = {
+                node: response.description
+                for node, response in responses.items()
+                if node not in pages
+            }
+            raise CommandError(f"{page_name}: {missing}")
         time.sleep(1)
 
 
 def check_instance_metadata(cluster: TemporaryCluster) -> Finding:
-    """Compare what a node learns of itself with what the resource manager says of it."""
-    machines = cluster.cloud.list_resources("virtual machine")
-    cards = cluster.cloud.list_resources("network interface")
-    found, differing = fetch_node_pages(cluster, "status.json"), []
-    for name, page in found.items():
-        inside = cards[f"{name}-nic"]["properties"]["ipConfigurations"][0]["properties"]
-        known = {"node": name, "private_ip": inside["privateIPAddress"]}
-        known["zone"] = ", ".join(machines[name].get("zones") or [])
-        differing += [f"{name}: {key}" for key in known if page[key] != known[key]]
-    return Finding(", ".join(differing) or "the same", not differing, found)
+    """Check that each node's name, private IP and zone match what Azure's API reports."""
+    vms = cluster.cloud.list_resources("virtual machine")
+    nics = cluster.cloud.list_resources("network interface")
+    pages = fetch_node_pages(cluster, "status.json")
+    mismatches = []
+    for name, page in pages.items():
+        ip_config = nics[f"{name}-nic"]["properties"]["ipConfigurations"][0]["properties"]
+        expected = {
+            "node": name,
+            "private_ip": ip_config["privateIPAddress"],
+            "zone": ", ".join(vms[name].get("zones") or []),
+        }
+        mismatches += [f"{name}: {key}" for key in expected if page[key] != expected[key]]
+    return Finding(", ".join(mismatches) or "the same", not mismatches, pages)
 
 
 def check_peer_connectivity(cluster: TemporaryCluster) -> Finding:
-    """Count who reaches whom."""
-    ways = {
-        f"{name} to {peer}": said
+    """Check that every node reports that it can reach each of its peers."""
+    links = {
+        f"{name} to {peer}": peer_status
         for name, page in fetch_node_pages(cluster, "status.json").items()
-        for peer, said in page["peers"].items()
+        for peer, peer_status in page["peers"].items()
     }
-    lost = [way for way, said in ways.items() if not said["sees"]]
-    came = f"not {', '.join(lost)}" if lost else f"all {len(ways)}"
-    return Finding(came, not lost, ways)
+    broken_links = [link for link, peer_status in links.items() if not peer_status["sees"]]
+    observed = f"not {', '.join(broken_links)}" if broken_links else f"all {len(links)}"
+    return Finding(observed, not broken_links, links)
 
 
 def check_scheduled_events(cluster: TemporaryCluster) -> Finding:
-    """Look when each machine was first told of scheduled events."""
-    found = fetch_node_pages(cluster, RESULTS_FILE.name)
-    seconds = {name: page.get("events_seconds") for name, page in found.items()}
-    late = [
+    """Check that Azure's Scheduled Events service answered each new VM soon after its boot."""
+    pages = fetch_node_pages(cluster, RESULTS_FILE.name)
+    delays = {name: page.get("events_seconds") for name, page in pages.items()}
+    late_nodes = [
         name
-        for name, each in seconds.items()
-        if each is None or each > SCHEDULED_EVENTS_LIMIT_SECONDS
+        for name, seconds in delays.items()
+        if seconds is None or seconds > SCHEDULED_EVENTS_LIMIT_SECONDS
     ]
-    came = ", ".join(f"{name}: {each or 'not yet'}" for name, each in seconds.items())
-    return Finding(f"{came} (seconds)", not late, found)
+    observed = ", ".join(f"{name}: {seconds or 'not yet'}" for name, seconds in delays.items())
+    return Finding(f"{observed} (seconds)", not late_nodes, pages)
 
 
 def check_run_delays(cluster: TemporaryCluster) -> Finding:
-    """Look how late the agent's runs began, by their ticks."""
-    found = {
-        name: page.get("late_seconds", {})
-        for name, page in fetch_node_pages(cluster, RESULTS_FILE.name).items()
-    }
-    late = sorted(seconds for own in found.values() for seconds in own.values()) or [math.inf]
-    most = late[19 * len(late) // 20]
-    return Finding(
-        f"{most:.2f} s; the latest {late[-1]:.2f} s", most <= RUN_DELAY_LIMIT_SECONDS, found
+    """Check that 95% of the agent's timer-driven runs started on time."""
+    pages = fetch_node_pages(cluster, RESULTS_FILE.name)
+    delays_by_node = {name: page.get("late_seconds", {}) for name, page in pages.items()}
+    delays = sorted(
+        delay for node_delays in delays_by_node.values() for delay in node_delays.values()
     )
+    if not delays:
+        delays = [math.inf]
+    percentile_95 = delays[95 * len(delays) // 100]
+    observed = f"{percentile_95:.2f} s; the latest {delays[-1]:.2f} s"
+    return Finding(observed, percentile_95 <= RUN_DELAY_LIMIT_SECONDS, delays_by_node)
 
 
 def check_disk_fencing(cluster: TemporaryCluster) -> Finding:
-    """Compare who has the disk with who is active, and look for writes of others."""
-    view = fetch_cluster_view(cluster.endpoints)
-    term = next((node.term for node in view.nodes if node.node == view.active), None)
-    found = fetch_node_pages(cluster, RESULTS_FILE.name, lambda page: page.get("reserved") == term)
-    writes = sum((Counter(page.get("late_writes", {})) for page in found.values()), Counter[str]())
-    others = {
-        name: page.get("reserved", page.get("disk", "not asked"))
-        for name, page in found.items()
-        if page.get("reserved") != term
-    }
-    came = ", ".join(f"{name}: {what}" for name, what in others.items()) or "the active node's"
-    came += f"; writes of others: {dict(writes) or 'none'}"
-    return Finding(came, not others and {*writes} == {RESERVATION_CONFLICT_ERRNO}, found)
+    """Check that the active node reserved the shared disk and that other nodes' writes failed."""
+    # The active node uses its election term as the reservation key.
+    term = get_active_term(fetch_cluster_view(cluster.endpoints))
+    pages = fetch_node_pages(cluster, RESULTS_FILE.name, lambda page: page.get("reserved") == term)
+    write_results: Counter[str] = Counter()
+    mismatches = []
+    for name, page in pages.items():
+        write_results += Counter(page.get("late_writes", {}))
+        if page.get("reserved") != term:
+            disk_state = page.get("reserved", page.get("disk", "not asked"))
+            mismatches.append(f"{name}: {disk_state}")
+    observed = ", ".join(mismatches) or "the active node's"
+    observed += f"; writes of others: {dict(write_results) or 'none'}"
+    is_expected = not mismatches and set(write_results) == {RESERVATION_CONFLICT_ERRNO}
+    return Finding(observed, is_expected, pages)
+
+
+def get_active_term(view: ClusterView) -> int | None:
+    """Return the election term of the active node, or None if no node is active."""
+    return next((node.term for node in view.nodes if node.node == view.active), None)

@@ -1,8 +1,8 @@
 #!/usr/bin/python3
-"""Tells on a page of a node's Apache what only the node can know.
+"""Runs on each node of the `azure prove` cluster and publishes local measurements as prove.json.
 
-The cluster of `azure prove` has this as its application (`setup`): run without a word, it installs
-itself. It finds the disk with the node's own `disk.py`.
+This script is that cluster's `setup` application. Without arguments it installs itself as a systemd
+service. It finds the shared disk with the node's own `disk.py`.
 """
 
 import errno
@@ -18,7 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-CONFIG_DIR, RUNTIME_DIR = Path("/etc/bootstrap"), Path("/run/bootstrap")
+CONFIG_DIR = Path("/etc/bootstrap")
+RUNTIME_DIR = Path("/run/bootstrap")
 STATUS_FILE = Path("/var/www/html/status.json")
 RESULTS_FILE = STATUS_FILE.with_name("prove.json")
 UNIT_FILE = Path("/etc/systemd/system/prove.service")
@@ -33,109 +34,127 @@ WantedBy=multi-user.target
 """
 STARTED_AT = time.time()
 BLOCK_BYTES = 4096
+POLL_INTERVAL_SECONDS = 0.5  # This is short enough to see every election cycle of the agent.
+POLLS_PER_DISK_CHECK = 20
+STAT_STARTTIME_INDEX = 19  # This counts the fields of /proc/PID/stat after the command name.
 
 
 def install_unit() -> None:
-    """Have systemd run it from now on, and after each boot."""
+    """Install this script as a systemd service, start it, and enable it at boot."""
     UNIT_FILE.write_text(UNIT_TEXT, encoding="utf-8")
     subprocess.run(["systemctl", "enable", "--now", UNIT_FILE.name], check=True)
 
 
 def read_json(path: Path) -> Any:
-    """A JSON file. Raises `OSError`, `ValueError`."""
+    """Read a JSON file, raising `OSError` or `ValueError` on failure."""
     return json.loads(path.read_text(encoding="utf-8"))
 
 
-def record_run_delay(page: dict[str, Any]) -> None:
-    """How late the first look of this run began, by its tick."""
-    state, period_seconds = (
-        read_json(RUNTIME_DIR / "state.json"),
-        read_json(STATUS_FILE)["period_seconds"],
-    )
-    began = state["began_seconds"] + state["wall_offset_seconds"]
-    late_seconds = began % period_seconds
-    tick = round(began - late_seconds)
-    if tick > STARTED_AT:  # not the first run after a boot, which no tick has begun
-        page.setdefault("late_seconds", {}).setdefault(str(tick), round(late_seconds, 2))
+def record_run_delay(results: dict[str, Any]) -> None:
+    """Record in `results` how long after its scheduled time the agent's current run started."""
+    state = read_json(RUNTIME_DIR / "state.json")
+    period_seconds = read_json(STATUS_FILE)["period_seconds"]
+    cycle_started_at = state["began_seconds"] + state["wall_offset_seconds"]
+    delay_seconds = cycle_started_at % period_seconds
+    scheduled_at = round(cycle_started_at - delay_seconds)
+    # The first run after a boot is not started by the timer, so it does not count.
+    if scheduled_at > STARTED_AT:
+        delays = results.setdefault("late_seconds", {})
+        # A run has several election cycles, and only the first one shows the delay.
+        delays.setdefault(str(scheduled_at), round(delay_seconds, 2))
 
 
-def record_scheduled_events_delay(page: dict[str, Any]) -> None:
-    """How long after its first boot the machine was told of scheduled events."""
-    if "events_seconds" not in page and (RUNTIME_DIR / "announced.json").exists():
-        began = Path("/proc/1/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19]
-        boot_seconds = int(began) / os.sysconf("SC_CLK_TCK")  # 0, but for a container's
-        page["events_seconds"] = round(time.clock_gettime(time.CLOCK_BOOTTIME) - boot_seconds)
+def record_scheduled_events_delay(results: dict[str, Any]) -> None:
+    """Record in `results` how long after boot Azure's Scheduled Events service first answered."""
+    if "events_seconds" in results or not (RUNTIME_DIR / "announced.json").exists():
+        return
+    # A lab container shares the host's boot clock, so measure from the start of PID 1.
+    init_stat = Path("/proc/1/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
+    booted_at = int(init_stat[STAT_STARTTIME_INDEX]) / os.sysconf("SC_CLK_TCK")
+    results["events_seconds"] = round(time.clock_gettime(time.CLOCK_BOOTTIME) - booted_at)
 
 
-def record_disk_state(page: dict[str, Any]) -> None:
-    """Who has the disk reserved; and what comes of a write while another node has it."""
+def record_disk_state(results: dict[str, Any]) -> None:
+    """Record the shared disk's reservation key, and try a write if another node holds it."""
     if TYPE_CHECKING:
         from agent.disk import disk, reservation  # noqa: PLC0415
     else:
         # On a node, both modules are bundled into disk.py.
         disk = reservation = importlib.import_module("disk")
-    disk.ATTACHED_SECONDS = 1  # we come back
+    disk.ATTACHED_SECONDS = 1  # Do not wait long for the disk, since this check is repeated.
     try:
-        page["disk"] = device = disk.attached()
-        with open(device, "rb", buffering=0) as file:  # noqa: PTH123 - a device
-            kind = reservation.NvmeDisk if "/nvme" in device else reservation.ScsiDisk
-            page["reserved"] = key = kind(file.fileno()).holder()
+        results["disk"] = device = disk.attached()
+        with open(device, "rb", buffering=0) as file:  # noqa: PTH123
+            disk_class = reservation.NvmeDisk if "/nvme" in device else reservation.ScsiDisk
+            results["reserved"] = key = disk_class(file.fileno()).holder()
     except reservation.DiskError as error:
-        page["disk"] = str(error)
+        results["disk"] = str(error)
         return
     if is_foreign_reservation(key):
-        came = rewrite_last_block(device)
-        if is_foreign_reservation(key):  # it was all the time
-            writes = page.setdefault("late_writes", {})
-            writes[came] = writes.get(came, 0) + 1
+        outcome = rewrite_last_block(device)
+        if is_foreign_reservation(key):  # This node did not become active during the write.
+            write_counts = results.setdefault("late_writes", {})
+            write_counts[outcome] = write_counts.get(outcome, 0) + 1
 
 
 def is_foreign_reservation(key: int) -> bool:
-    """Whether another node has made that reservation: its key is a term, and each has one node."""
-    term, candidate = 0, ""
-    with suppress(FileNotFoundError):
-        term, candidate, _ = read_json(CONFIG_DIR / "term")  # the greatest that this node knows
-    return key > term or (
-        key == term > 0 and candidate != read_json(RUNTIME_DIR / "identity.json")["name"]
-    )
+    """Return whether another node made the disk reservation with this key.
+
+    The key is an election term, and at most one node wins each term.
+    """
+    try:
+        highest_term, candidate, _ = read_json(CONFIG_DIR / "term")
+    except FileNotFoundError:
+        return key > 0
+    if key > highest_term:
+        return True
+    if key == highest_term and highest_term > 0:
+        own_name: str = read_json(RUNTIME_DIR / "identity.json")["name"]
+        return bool(candidate != own_name)
+    return False
 
 
 def rewrite_last_block(device: str) -> str:
-    """Write the last block as it is, past all caches: "taken", or the error's name."""
-    block = mmap.mmap(-1, BLOCK_BYTES)  # aligned, as a disk wants it
+    """Test write access by rewriting the device's last block unchanged, with direct I/O.
+
+    Return "taken" if the write succeeded, and otherwise the errno name.
+    """
+    block = mmap.mmap(-1, BLOCK_BYTES)  # O_DIRECT needs an aligned buffer.
     try:
-        file = os.open(device, os.O_RDWR | os.O_DIRECT)
+        descriptor = os.open(device, os.O_RDWR | os.O_DIRECT)
         try:
-            place = os.lseek(file, -BLOCK_BYTES, os.SEEK_END)
-            os.preadv(file, [block], place)
-            os.pwritev(file, [block], place)
+            offset = os.lseek(descriptor, -BLOCK_BYTES, os.SEEK_END)
+            os.preadv(descriptor, [block], offset)
+            os.pwritev(descriptor, [block], offset)
         finally:
-            os.close(file)
+            os.close(descriptor)
     except OSError as error:
         return errno.errorcode.get(error.errno or 0, "unknown")
     return "taken"
 
 
 def publish_results_forever() -> None:
-    """Write the page again and again. What it says of earlier boots stays."""
-    page: dict[str, Any] = {}
+    """Keep updating prove.json with new measurements, preserving those from earlier boots."""
+    results: dict[str, Any] = {}
     with suppress(OSError, ValueError):
-        page = read_json(RESULTS_FILE)
+        results = read_json(RESULTS_FILE)
     for count in itertools.count():
-        notes = [
-            record_run_delay,
-            record_scheduled_events_delay,
-            *([] if count % 20 else [record_disk_state]),
-        ]
-        for note in notes:
-            with suppress(OSError, ValueError, KeyError, TypeError):  # not there yet
-                note(page)
-        draft = RESULTS_FILE.with_name(f".{RESULTS_FILE.name}")
-        draft.write_text(json.dumps(page), encoding="utf-8")
-        draft.replace(RESULTS_FILE)
-        time.sleep(0.5)  # so it sees each look
+        recorders = [record_run_delay, record_scheduled_events_delay]
+        if count % POLLS_PER_DISK_CHECK == 0:
+            recorders.append(record_disk_state)
+        for record in recorders:
+            # The agent may not have written its files yet.
+            with suppress(OSError, ValueError, KeyError, TypeError):
+                record(results)
+        staged = RESULTS_FILE.with_name(f".{RESULTS_FILE.name}")
+        staged.write_text(json.dumps(results), encoding="utf-8")
+        staged.replace(RESULTS_FILE)
+        time.sleep(POLL_INTERVAL_SECONDS)
 
 
 if __name__ == "__main__":
     sys.path.append(str(CONFIG_DIR))
-    publish_results_forever() if sys.argv[1:] else install_unit()
+    if sys.argv[1:]:
+        publish_results_forever()
+    else:
+        install_unit()

@@ -1,6 +1,7 @@
-"""The page for the records, and the raw answers beside it: for a public issue, so without names."""
+"""Renders the report of `azure prove`, and redacts private data so that it can be published."""
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -12,7 +13,7 @@ from deploy.operations.drill_report import REPORT_CSS
 PRIVATE_KEYS = frozenset(
     ["tags", "osProfile", "customData", "signed_by", "asked", "allowed_signers", "cluster"]
 )
-"""Keys whose values are the operator's own."""
+"""JSON keys that are removed from the report, because their values are private."""
 
 REDACTION_PATTERNS = {
     "ID": r"/subscriptions/[^\s\"'<>,;]*|\b[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}\b",
@@ -23,13 +24,15 @@ REDACTION_PATTERNS = {
     "FILE": r"(?<![\w.<])(~|/home|/root|/Users|[A-Za-z]:\\Users)[\\/][^\s\"'<>:,;]*",
     "ADDRESS": r"\b\d{1,3}(\.\d{1,3}){3}(/\d+)?\b",
 }
-"""What names somebody, or something of theirs, wherever it stands."""
+"""Patterns for identifying data in any text, by the prefix of the placeholder that replaces it."""
 
-VERDICT_EXPECTED, VERDICT_DIFFERENT, VERDICT_SKIPPED = "as expected", "different", "not asked"
+VERDICT_EXPECTED = "as expected"
+VERDICT_DIFFERENT = "different"
+VERDICT_SKIPPED = "not asked"
 
 
 class Finding(NamedTuple):
-    """What came, in words for people; `raw` for those who mend it."""
+    """What a check observed, whether that was expected, and raw data for debugging."""
 
     observed: str
     is_expected: bool
@@ -38,7 +41,7 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True)
 class CheckResult:
-    """A line of the page."""
+    """The outcome of one check, which is one row of the report."""
 
     question: Annotated[str, "question"]
     expected: Annotated[str, "expected"]
@@ -49,67 +52,71 @@ class CheckResult:
 
 
 class Redactor:
-    """Takes names out. One name gets one number everywhere, so that equal ones can be seen."""
+    """Replaces private data with placeholders, giving equal values the same placeholder."""
 
-    def __init__(self, known: Iterable[str]) -> None:
-        self._private_names = sorted(filter(None, known), key=len, reverse=True)
+    def __init__(self, private_names: Iterable[str]) -> None:
+        self._private_names = sorted(filter(None, private_names), key=len, reverse=True)
         self._placeholders: dict[str, str] = {}
 
     def redact_text(self, text: str) -> str:
-        """A text without them."""
-        for word in self._private_names:
-            text = re.sub(rf"(?i)(?<!\w){re.escape(word)}(?!\w)", "NAME", text)
+        """Return the text with private names, IDs, URLs, keys, paths and IP addresses replaced."""
+        for name in self._private_names:
+            text = re.sub(rf"(?i)(?<!\w){re.escape(name)}(?!\w)", "NAME", text)
         for kind, pattern in REDACTION_PATTERNS.items():
             text = re.sub(pattern, partial(self._assign_placeholder, kind), text)
         return text
 
     def redact_json(self, value: Any) -> Any:
-        """Anything of JSON without them."""
+        """Return a copy of a JSON value with private keys removed and all strings redacted."""
         if isinstance(value, Mapping):
-            kept = {key: inner for key, inner in value.items() if key not in PRIVATE_KEYS}
+            public_items = {key: item for key, item in value.items() if key not in PRIVATE_KEYS}
             return {
-                self.redact_text(str(key)): self.redact_json(inner) for key, inner in kept.items()
+                self.redact_text(str(key)): self.redact_json(item)
+                for key, item in public_items.items()
             }
         if isinstance(value, list | tuple):
-            return [self.redact_json(inner) for inner in value]
+            return [self.redact_json(item) for item in value]
         return self.redact_text(value) if isinstance(value, str) else value
 
-    def _assign_placeholder(self, kind: str, found: re.Match[str]) -> str:
-        count = sum(known.startswith(kind) for known in self._placeholders.values())
-        return self._placeholders.setdefault(found[0].lower(), f"{kind}-{count + 1}")
+    def _assign_placeholder(self, kind: str, match: re.Match[str]) -> str:
+        count = sum(placeholder.startswith(kind) for placeholder in self._placeholders.values())
+        return self._placeholders.setdefault(match[0].lower(), f"{kind}-{count + 1}")
 
 
-def summarize_results(rows: Iterable[CheckResult]) -> str:
-    """All of it in a line."""
-    verdicts = [row.verdict for row in rows]
-    counts = [
-        f"{verdicts.count(word)} {word}"
-        for word in (VERDICT_EXPECTED, VERDICT_DIFFERENT, VERDICT_SKIPPED)
-    ]
-    return ", ".join(words for words in counts if not words.startswith("0 ")) + "."
+def summarize_results(results: Iterable[CheckResult]) -> str:
+    """Count the check results by verdict, as in "18 as expected, 2 different."."""
+    counts = Counter(result.verdict for result in results)
+    verdicts = (VERDICT_EXPECTED, VERDICT_DIFFERENT, VERDICT_SKIPPED)
+    parts = [f"{counts[verdict]} {verdict}" for verdict in verdicts if counts[verdict]]
+    return ", ".join(parts) + "."
 
 
-def render_report_html(rows: list[CheckResult], facts: Mapping[str, str], raw_name: str) -> str:
-    """The page."""
-    style = "kept" if all(row.verdict == VERDICT_EXPECTED for row in rows) else "broken"
-    lines = "".join(
-        f"<tr><td>{escape(row.question)}<td>{escape(row.expected)}<td>{escape(row.observed)}"
-        f'<td class="{"kept" if row.verdict == VERDICT_EXPECTED else "broken"}">{row.verdict}'
-        for row in rows
+def render_report_html(
+    results: list[CheckResult], metadata: Mapping[str, str], json_file_name: str
+) -> str:
+    """Render the check results and the test's metadata as a self-contained HTML page."""
+    css_class = (
+        "kept" if all(result.verdict == VERDICT_EXPECTED for result in results) else "broken"
     )
-    about = "".join(f"<tr><th>{name}<td>{escape(text)}" for name, text in facts.items())
+    result_rows = "".join(
+        f"<tr><td>{escape(result.question)}<td>{escape(result.expected)}"
+        f"<td>{escape(result.observed)}"
+        f'<td class="{"kept" if result.verdict == VERDICT_EXPECTED else "broken"}">{result.verdict}'
+        for result in results
+    )
+    metadata_rows = "".join(f"<tr><th>{name}<td>{escape(text)}" for name, text in metadata.items())
     title = "Does the real Azure do what this project expects?"
     return (
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>'
         f"<style>{REPORT_CSS}</style><h1>{title}</h1>"
-        f'<p class="verdict {style}">{summarize_results(rows)}</p>'
+        f'<p class="verdict {css_class}">{summarize_results(results)}</p>'
         "<p>Tests of azure-active-passive-cluster use a simulated Azure. This page compares it with"
         " the real one. <b>As expected</b>: a cluster can rely on it. <b>Different</b>: something"
         " in the project has to change, or Azure had a bad day. <b>Not asked</b>: an earlier"
         " problem was in the way.</p>"
-        f"<p>Either way it helps others: put this page and {escape(raw_name)}, which has the raw"
-        " answers, into an issue of the project's repository. Both leave out your subscription,"
-        " addresses, keys and tags. Have a look yourself before you publish them.</p>"
+        f"<p>Either way it helps others: put this page and {escape(json_file_name)}, which has"
+        " the raw answers, into an issue of the project's repository. Both leave out your"
+        " subscription, addresses, keys and tags. Have a look yourself before you publish them.</p>"
         "<table><tr><th>question<th>expected<th>what came<th>"
-        f"{lines}</table><table>{about}</table></html>\n"
+        f"{result_rows}</table><table>{metadata_rows}</table></html>\n"
     )

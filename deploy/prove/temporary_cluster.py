@@ -1,4 +1,4 @@
-"""The cluster that is asked: made in a group of its own, with a key of its own, and deleted."""
+"""The disposable cluster that `azure prove` tests, with its own resource group and SSH key."""
 
 import secrets
 from dataclasses import dataclass, field
@@ -20,86 +20,104 @@ from deploy.status.fetch import ClusterEndpoints, load_cluster_endpoints
 from deploy.util.files import write_atomically
 
 INHERITED_SETTINGS = (
-    *("region", "size", "image", "tags", "ssh_from"),
-    *("period_seconds", "look_seconds", "pause_seconds"),
+    "region",
+    "size",
+    "image",
+    "tags",
+    "ssh_from",
+    "period_seconds",
+    "look_seconds",
+    "pause_seconds",
 )
-"""The operator's settings that this cluster has, too: where it may be, and how fast it is."""
+"""The settings that the test cluster copies from the operator's configuration."""
 
 
 @dataclass
 class TemporaryCluster:
-    """The cluster, and what is known of it by now."""
+    """The test cluster of `azure prove`, and the measurements that its checks share."""
 
     target: AzureTarget
     settings: Settings
     console: Console
-    planned_changes: dict[str, Change] = field(default_factory=dict)  # what makes it
-    step_seconds: dict[str, float] = field(default_factory=dict)  # how long that took
-    created_at: float = 0.0  # on the monotonic clock; 0: it was not made
-    persistent_responders: list[str] = field(
-        default_factory=list
-    )  # who answered while the role moved
+    # These changes create the cluster.
+    planned_changes: dict[str, Change] = field(default_factory=dict)
+    # This is how long each step of `azure up` took.
+    step_seconds: dict[str, float] = field(default_factory=dict)
+    # This monotonic time is 0 until the cluster has been created.
+    created_at: float = 0.0
+    # These nodes answered on the connection that stayed open during the switchover.
+    persistent_responders: list[str] = field(default_factory=list)
 
     @property
     def state(self) -> StateDir:
-        """Its folder on this computer."""
+        """The cluster's state directory on this computer."""
         return get_state_dir(self.settings.name)
 
     @property
     def cloud(self) -> AzureClient:
-        """A connection to its resource group."""
+        """An Azure client for the cluster's resource group."""
         return azure.connect_to_azure(self.target, self.settings.name)
 
     @property
     def endpoints(self) -> ClusterEndpoints:
-        """Where it is asked."""
+        """The addresses of the cluster's nodes and load balancer."""
         return load_cluster_endpoints(self.state.path)
 
     def compute_changes(self) -> tuple[AzureCluster, dict[str, Change]]:
-        """What there is, and what `azure up` would do now. Raises `Refusal`."""
+        """Return the cluster's Azure resources and the changes that `azure up` would make."""
         plan = azure.resolve_plan(self.settings)
         return azure.compare_with_azure(self.target, plan, adopt=False)
 
     def reconcile(self) -> None:
-        """Do it as `azure up` does. Raises `Refusal` for the first step that failed."""
+        """Create or update the cluster as `azure up` does, or raise `CommandError`."""
         with self.state.lock():
-            self.step_seconds |= azure.apply_changes(self.compute_changes()[0], self.console)
+            azure_cluster, _ = self.compute_changes()
+            self.step_seconds |= azure.apply_changes(azure_cluster, self.console)
 
     def begin_vm_restart(self, name: str) -> LROPoller[None]:
-        """Ask for a machine's restart, which Azure announces to it first; does not wait."""
-        machines = self.cloud.compute.virtual_machines
+        """Request a VM restart and return its poller. Azure notifies the VM first."""
+        vms = self.cloud.compute.virtual_machines
         with self.cloud.translate_errors(name):
-            return machines.begin_restart(self.settings.name, name)
+            return vms.begin_restart(self.settings.name, name)
 
     def delete_vm(self, name: str) -> None:
-        """Delete a machine, which Azure announces, too."""
-        machines = self.cloud.compute.virtual_machines
+        """Delete a VM and wait until it is gone. Azure notifies the VM first."""
+        vms = self.cloud.compute.virtual_machines
         with self.cloud.translate_errors(name):
-            wait_for_operation(machines.begin_delete(self.settings.name, name))
+            wait_for_operation(vms.begin_delete(self.settings.name, name))
 
 
 def plan_temporary_cluster(
-    place: AzureTarget, given: Settings, console: Console, folder: Path
+    target: AzureTarget, operator_settings: Settings, console: Console, key_dir: Path
 ) -> TemporaryCluster:
-    """The cluster as it is to be; nothing of it is at Azure yet. Raises `Refusal`.
+    """Plan a test cluster with a random name, without creating anything on Azure yet.
 
-    `folder` gets its keys, and may go when it does.
+    Its SSH key is generated in `key_dir`, which must exist for as long as the cluster does.
     """
-    who = tuple(map(azure.resolve_address, given.ssh_from))
-    settings: dict[str, Any] = {name: getattr(given, name) for name in INHERITED_SETTINGS}
-    settings |= {"name": f"prove-{secrets.token_hex(4)}", "disk_gib": 4}
-    settings |= {"ssh_from": who, "http_from": who, **generate_temporary_key(folder)}
-    settings["setup"] = (node_probe.__file__,)
-    named = frozenset({"frontend"})  # it is asked from here, so no other one will do
-    cluster = TemporaryCluster(place, Settings(**settings, explicit_names=named), console)
+    operator_ranges = tuple(map(azure.resolve_address, operator_settings.ssh_from))
+    values: dict[str, Any] = {name: getattr(operator_settings, name) for name in INHERITED_SETTINGS}
+    values |= {
+        "name": f"prove-{secrets.token_hex(4)}",
+        "disk_gib": 4,
+        "ssh_from": operator_ranges,
+        "http_from": operator_ranges,
+        "setup": (node_probe.__file__,),
+    }
+    values |= generate_temporary_key(key_dir)
+    # The checks run from this computer, so the default public frontend must not be replaced.
+    settings = Settings(**values, explicit_names=frozenset({"frontend"}))
+    cluster = TemporaryCluster(target, settings, console)
     _, cluster.planned_changes = cluster.compute_changes()
     return cluster
 
 
-def generate_temporary_key(folder: Path) -> dict[str, str]:
-    """A key for its machines and releases. Nobody's name is in it: the web site shows it."""
-    ensure_generated_key(folder)
-    key = folder / GENERATED_KEY_NAME
-    public = key.with_name(f"{GENERATED_KEY_NAME}.pub")
-    write_atomically(public, " ".join(read_public_key(key).split()[:2]).encode())
-    return {"ssh_key": str(public), "signing_key": str(key)}
+def generate_temporary_key(directory: Path) -> dict[str, str]:
+    """Generate an SSH key for logins and release signing, and return the settings that select it.
+
+    The key's comment is removed, because the public release site shows it.
+    """
+    ensure_generated_key(directory)
+    private_file = directory / GENERATED_KEY_NAME
+    public_file = private_file.with_name(f"{GENERATED_KEY_NAME}.pub")
+    write_atomically(public_file, " ".join(read_public_key(private_file).split()[:2]).encode())
+    return {"ssh_key": str(public_file), "signing_key": str(private_file)}

@@ -1,1 +1,1 @@
-"""What nodes are told: joined, signed and published."""
+"""Builds, signs and publishes releases: the numbered configurations that the nodes download."""

@@ -1,8 +1,8 @@
-"""The agent's modules as the one file that nodes run, as SQLite's many files are its `sqlite3.c`.
+"""Concatenates the agent's modules into the single file that nodes run, like SQLite's amalgamation.
 
-They stand where `agent/loader.py` imports them, each behind those that it imports itself. So a
-module takes names from others at its top and as they are, `from agent.util.http_client import fetch`, and
-none defines a name that another one has.
+Each module is placed after the modules that it imports, and all share one namespace. Agent modules
+must therefore import each other at the top and without aliases, as in `from agent.util.http_client
+import fetch`, and no two may define the same name.
 """
 
 import ast
@@ -14,7 +14,7 @@ from operator import itemgetter
 from pathlib import Path
 
 AGENT_ENTRY_MODULE = "agent/loader.py"
-DISK_ENTRY_MODULE = "agent/disk/disk.py"  # a program of its own, which the agent brings as a text
+DISK_ENTRY_MODULE = "agent/disk/disk.py"  # The agent embeds this separate program as text.
 EMBEDDED_FILES_MODULE = "agent/update/embedded_files.py"
 MODULE_SEPARATOR = "# " + "-" * 48
 
@@ -22,70 +22,82 @@ parse_source = functools.cache(ast.parse)
 
 
 def bundle_modules(checkout: Path, entry_module: str = AGENT_ENTRY_MODULE) -> str:
-    """The one file; the same modules give the same text."""
-    texts: dict[str, str] = {}
-    collect_modules(entry_module, checkout, texts)
-    head = texts[entry_module].partition("\nfrom agent")[0]
-    names = {
-        name
-        for text in texts.values()
-        for name in list_imports(text)
-        if not resolve_module_path(name[0])
+    """Return one Python source text that contains the entry module and every agent module it needs.
+
+    The same sources always give the same text.
+    """
+    sources: dict[str, str] = {}
+    collect_modules(entry_module, checkout, sources)
+    header = sources[entry_module].partition("\nfrom agent")[0]
+    external_imports = {
+        (module, name)
+        for source in sources.values()
+        for module, name in list_imports(source)
+        if not resolve_module_path(module)
     }
-    imports = "\n".join(format_imports(names - {*list_imports(head)}))
-    code = {file: extract_module_body(text) for file, text in texts.items()}
-    if EMBEDDED_FILES_MODULE in texts:
-        code[EMBEDDED_FILES_MODULE] = render_embedded_files(checkout)
-    parts = (f"{MODULE_SEPARATOR} {file}\n{code[file]}" for file in texts)
-    return "\n\n\n".join([f"{head}\n{imports}", *parts]) + "\n"
+    import_lines = "\n".join(format_imports(external_imports - set(list_imports(header))))
+    bodies = {path: extract_module_body(source) for path, source in sources.items()}
+    if EMBEDDED_FILES_MODULE in sources:
+        bodies[EMBEDDED_FILES_MODULE] = render_embedded_files(checkout)
+    sections = [f"{MODULE_SEPARATOR} {path}\n{body}" for path, body in bodies.items()]
+    return "\n\n\n".join([f"{header}\n{import_lines}", *sections]) + "\n"
 
 
 def render_embedded_files(checkout: Path) -> str:
-    """The texts themselves, in place of where they are read."""
-    parts = runpy.run_path(str(checkout / EMBEDDED_FILES_MODULE))["EMBEDDED_FILES"]
-    parts["disk.py"] = bundle_modules(checkout, DISK_ENTRY_MODULE)
-    texts = (f"    {name!r}: r'''{text}'''," for name, text in parts.items())
-    return "\n".join(["# The texts of a node's other files.\n\n\nEMBEDDED_FILES = {", *texts, "}"])
+    """Return Python source that defines `EMBEDDED_FILES` with the files' contents as literals.
+
+    In the bundle it replaces the module that reads those files from the checkout.
+    """
+    files = runpy.run_path(str(checkout / EMBEDDED_FILES_MODULE))["EMBEDDED_FILES"]
+    files["disk.py"] = bundle_modules(checkout, DISK_ENTRY_MODULE)
+    entries = (f"    {name!r}: r'''{text}'''," for name, text in files.items())
+    return "\n".join(
+        ["# The texts of a node's other files.\n\n\nEMBEDDED_FILES = {", *entries, "}"]
+    )
 
 
-def collect_modules(file: str, checkout: Path, texts: dict[str, str]) -> None:
-    """Read a module of the agent, and before it those that it imports."""
-    if file not in texts:
-        text = (checkout / file).read_text(encoding="utf-8")
-        for other in sorted(
-            {resolve_module_path(module) for module, _ in list_imports(text)} - {""}
-        ):
-            collect_modules(other, checkout, texts)
-        texts[file] = text
+def collect_modules(path: str, checkout: Path, sources: dict[str, str]) -> None:
+    """Add a module's source to `sources`, after recursively adding the agent modules it imports."""
+    if path in sources:
+        return
+    source = (checkout / path).read_text(encoding="utf-8")
+    dependencies = {resolve_module_path(module) for module, _ in list_imports(source)}
+    for dependency in sorted(filter(None, dependencies)):
+        collect_modules(dependency, checkout, sources)
+    sources[path] = source
 
 
-def list_imports(text: str) -> Iterator[tuple[str, str]]:
-    """What a module imports at its top: from where, "" for a whole module, and what."""
-    for node in parse_source(text).body:
+def list_imports(source: str) -> Iterator[tuple[str, str]]:
+    """Yield top-level imports: ("a", "b") for `from a import b`, ("", "a") for `import a`."""
+    for node in parse_source(source).body:
         if isinstance(node, ast.Import | ast.ImportFrom):
-            yield from ((getattr(node, "module", ""), ast.unparse(each)) for each in node.names)
+            yield from ((getattr(node, "module", ""), ast.unparse(alias)) for alias in node.names)
 
 
 def resolve_module_path(module: str) -> str:
-    """Where a module of the agent is, "" for one of somebody else's."""
-    package, _, name = module.partition(".")
-    return f"agent/{name.replace('.', '/') or '__init__'}.py" if package == "agent" else ""
+    """Return the file path of a dotted module name in the `agent` package, or "" for any other."""
+    package, _, submodule = module.partition(".")
+    if package != "agent":
+        return ""
+    stem = submodule.replace(".", "/") or "__init__"
+    return f"agent/{stem}.py"
 
 
-def format_imports(names: set[tuple[str, str]]) -> Iterator[str]:
-    """The same imports, each module once."""
-    for module, pairs in groupby(sorted(names), itemgetter(0)):
-        parts = [name for _, name in pairs]
+def format_imports(imports: set[tuple[str, str]]) -> Iterator[str]:
+    """Yield sorted import statements for (module, name) pairs, merging names from one module."""
+    for module, pairs in groupby(sorted(imports), itemgetter(0)):
+        imported_names = [name for _, name in pairs]
         if module:
-            yield f"from {module} import {', '.join(parts)}"
+            yield f"from {module} import {', '.join(imported_names)}"
         else:
-            yield from (f"import {name}" for name in parts)
+            yield from (f"import {name}" for name in imported_names)
 
 
-def extract_module_body(text: str) -> str:
-    """What a module says of itself, as a comment, and all that stands below its imports."""
-    tree = parse_source(text)
-    about, *_ = (ast.get_docstring(tree) or "").split("\n")
+def extract_module_body(source: str) -> str:
+    """Return a module's code below its imports, headed by its docstring summary as a comment."""
+    tree = parse_source(source)
+    summary = (ast.get_docstring(tree) or "").partition("\n")[0]
     imports = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
-    code = text.split("\n")[[*tree.body[:1], *imports][-1].end_lineno :]
-    return f"# {about}\n\n\n" + "\n".join(code).strip("\n")
+    last_header_node = imports[-1] if imports else tree.body[0]
+    body_lines = source.split("\n")[last_header_node.end_lineno :]
+    return f"# {summary}\n\n\n" + "\n".join(body_lines).strip("\n")

@@ -1,4 +1,8 @@
-"""A release as operators change it. Its form and its rules are the agent's: they exist once."""
+"""Creates, edits, serializes and describes releases, the signed configurations of a cluster.
+
+The format and its validation are imported from the agent, so that both sides apply the same rules.
+Releases are immutable: every edit returns a copy.
+"""
 
 import functools
 import json
@@ -47,51 +51,53 @@ from deploy.release.signing import (
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.files import write_atomically
 
-MAX_DIRECTIVE_SECONDS = 7 * 24 * 3600
-"""The longest preference or maintenance. To make it permanent, change the order or drain a node."""
+SECONDS_PER_DAY = 24 * 3600
+MAX_DIRECTIVE_SECONDS = 7 * SECONDS_PER_DAY
+"""The longest that a node preference or maintenance mode may last."""
 
 MAX_FAILBACK_SECONDS = 24 * 3600
-AGENT_FILE_NAME, UNSET_LABEL = "loader.py", "none"
+AGENT_FILE_NAME = "loader.py"
+UNSET_LABEL = "none"
 RELEASE_CLUSTER_SETTINGS = tuple(
     name
     for name in json_fields(NodeSettings)
-    if name in {*SETTING_FIELDS} - {*SERVICE_SETTING_NAMES}
+    if name in SETTING_FIELDS and name not in SERVICE_SETTING_NAMES
 )
-"""The settings of a release that `cluster.toml` has, too."""
+"""The settings that are in both a release and `cluster.toml`, except those of the service."""
 APPLICATION_SETTINGS = ("setup", *SERVICE_SETTING_NAMES)
 
 AGENT_UPDATE_FIRST_HINT = f"comes after their new agent: run this again once all have {__version__}"
 WEBHOOK_URL_PATTERN = rb"https?://\S+"
 
-# ---- Its text
+# ---- Serialization
 
 
 def serialize_release(release: Release) -> bytes:
-    """The text of `release.json`. Keys are sorted, but the nodes stay in order of preference.
+    """Serialize a release as `release.json`, with sorted keys but the nodes in order of preference.
 
-    Default values are omitted, because 0.5.0 and older reject a release with unknown fields.
+    Default values are omitted, because version 0.5.0 and older reject unknown fields.
     """
     return (json.dumps(to_json(release, sparse=True), indent=1) + "\n").encode()
 
 
-def is_same_release(one: Release, other: Release | None) -> bool:
-    """Whether two releases are the same. `==` would ignore the order of the nodes."""
-    return other is not None and serialize_release(one) == serialize_release(other)
+def is_same_release(release: Release, other: Release | None) -> bool:
+    """Return whether two releases are identical, including the node order that `==` ignores."""
+    return other is not None and serialize_release(release) == serialize_release(other)
 
 
-def deserialize_release(data: bytes, where: str) -> Release:
-    """Read a release. Raises `Refusal` if the text is no release, or breaks a rule."""
+def deserialize_release(data: bytes, source: str) -> Release:
+    """Parse the content of `release.json`, raising a `CommandError` that names `source`."""
     try:
-        return parse_release_strictly(data, where)
+        return parse_release_strictly(data, source)
     except ConfigError as error:
-        why = str(error).removeprefix(f"{where}: ").rstrip(".")
+        reason = str(error).removeprefix(f"{source}: ").rstrip(".")
         raise CommandError(
-            f"{where}: no release that this checkout reads ({why}): one of another version?"
+            f"{source}: no release that this checkout reads ({reason}): one of another version?"
         ) from error
 
 
 def validate_and_serialize_release(release: Release) -> bytes:
-    """The text of a release. Raises `Refusal` if nodes would not take it."""
+    """Serialize a release, and raise `CommandError` if the nodes would reject it."""
     data = serialize_release(release)
     if len(data) > MAX_RELEASE_BYTES:
         raise CommandError(
@@ -104,30 +110,25 @@ def validate_and_serialize_release(release: Release) -> bytes:
     return data
 
 
-def parse_release_strictly(data: bytes, where: str) -> Release:
-    """Read a release by the agent's rules, and by some for operators. Raises `BadInput`."""
-    release = parse_release(data, where)
-    parse_unverified_generation(data)
-    rules = {
-        f"cluster {release.cluster!r}: use the name of a resource group, or lab": (
-            CLUSTER_NAME_PATTERN.fullmatch(release.cluster)
-        ),
-        f"a release has {AGENT_FILE_NAME}, and no other file": [*release.files]
-        == [AGENT_FILE_NAME],
-        "a node is drained twice: name each node once": (
-            len({*release.drained}) == len(release.drained)
-        ),
-        "each line of its allowed_signers is one operator's key": all(
-            map(SIGNER_LINE_PATTERN.fullmatch, release.allowed_signers.splitlines())
-        ),
-    }
-    if wrong := next((sentence for sentence, kept in rules.items() if not kept), ""):
-        raise ConfigError(f"{where}: {wrong}.")
+def parse_release_strictly(data: bytes, source: str) -> Release:
+    """Parse a release by the agent's rules and some stricter ones, or raise `ConfigError`."""
+    release = parse_release(data, source)
+    parse_unverified_generation(data)  # Nodes also read the generation this way.
+    if not CLUSTER_NAME_PATTERN.fullmatch(release.cluster):
+        raise ConfigError(
+            f"{source}: cluster {release.cluster!r}: use the name of a resource group, or lab."
+        )
+    if list(release.files) != [AGENT_FILE_NAME]:
+        raise ConfigError(f"{source}: a release has {AGENT_FILE_NAME}, and no other file.")
+    if len(set(release.drained)) != len(release.drained):
+        raise ConfigError(f"{source}: a node is drained twice: name each node once.")
+    if not all(map(SIGNER_LINE_PATTERN.fullmatch, release.allowed_signers.splitlines())):
+        raise ConfigError(f"{source}: each line of its allowed_signers is one operator's key.")
     return release
 
 
 def redact_subscription_ids(nodes: NodesInfo) -> dict[str, dict[str, str]]:
-    """The nodes without their subscription's id: anybody may read the web site, nobody needs it."""
+    """Return the node entries without the Azure subscription ID, since releases may be public."""
     key = "network_interface_id"
     return {
         name: {**entry, key: re.sub("(?i)^/subscriptions/[^/]*", "", entry[key])}
@@ -137,72 +138,77 @@ def redact_subscription_ids(nodes: NodesInfo) -> dict[str, dict[str, str]]:
 
 @functools.cache
 def build_agent() -> bytes:
-    """The agent of this checkout, as nodes run it."""
+    """Return the agent's source, bundled into the single file that nodes run."""
     return bundle_modules(CHECKOUT_DIR).encode()
 
 
 def describe_agent_files(code: bytes) -> dict[str, AgentFile]:
-    """What a release says of its files."""
+    """Return a release's `files` field: the SHA-256 and size of the agent's code, by file name."""
     return {AGENT_FILE_NAME: AgentFile(sha256(code).hexdigest(), len(code))}
 
 
-# ---- What can't change
+# ---- Validation
 
 
 def validate_next_release(before: Release, after: Release) -> None:
-    """Raise `Refusal` for a change that is not possible while the nodes run."""
+    """Raise `CommandError` if a new release changes the cluster's name or its set of nodes."""
     if after.cluster != before.cluster:
         raise CommandError(
             f"cluster {after.cluster}: the web site has releases of {before.cluster}, and its"
             " nodes take no others."
         )
-    validate_same_members([*before.nodes], [*after.nodes])
+    validate_same_members(list(before.nodes), list(after.nodes))
 
 
 def validate_same_members(before: list[str], after: list[str]) -> None:
-    """Refuse another number of nodes, or other names."""
+    """Raise `CommandError` unless both lists have the same node names, in any order."""
     if len(after) != len(before):
         raise CommandError(
             f"{len(after)} nodes instead of {len(before)}: the number can't change while they run,"
             " because majorities of two sizes need not overlap. Make a second cluster of"
             f" {len(after)} under another name, lead your clients to it, and remove this one."
         )
-    if others := sorted(set(after) - set(before)):
+    new_names = sorted(set(after) - set(before))
+    if new_names:
         raise CommandError(
-            f"{others[0]} is no node of this cluster ({', '.join(before)}): a new machine gets the"
-            f" old one's name, and its own as {VM_NAME_KEY!r}."
+            f"{new_names[0]} is no node of this cluster ({', '.join(before)}): a new machine"
+            f" gets the old one's name, and its own as {VM_NAME_KEY!r}."
         )
 
 
 def validate_expiry_times(release: Release, now: float) -> None:
-    """Refuse a preference or a maintenance that is over already, or too long."""
-    preferred = release.preferred.until if release.preferred else None
-    ends = {"a preference": preferred, "maintenance": release.maintenance_until}
-    for what, until in ends.items():
+    """Raise `CommandError` if a node preference or maintenance has expired or lasts too long."""
+    preferred_until = release.preferred.until if release.preferred else None
+    expiry_times = {"a preference": preferred_until, "maintenance": release.maintenance_until}
+    for directive, until in expiry_times.items():
         if until is not None and not 0 < until - now <= MAX_DIRECTIVE_SECONDS + 1:
             raise CommandError(
-                f"{what} until {format_utc(until)}: use an end within"
-                f" {MAX_DIRECTIVE_SECONDS // 86_400} days; for longer change the order, or drain a node."
+                f"{directive} until {format_utc(until)}: use an end within"
+                f" {MAX_DIRECTIVE_SECONDS // SECONDS_PER_DAY} days;"
+                " for longer change the order, or drain a node."
             )
 
 
-# ---- The first one, and its changes
+# ---- Creating and editing
 
 ReleaseEdit = Callable[[Release], Release]
-"""What an operator changes in a release. Raises `Refusal` if that is impossible."""
+"""A function that returns a changed release, or raises `CommandError` if the change is invalid."""
 
 
 def build_first_release(
-    of: Settings, nodes: NodesInfo, code: bytes, signers: str, *, cluster: str
+    settings: Settings, nodes: NodesInfo, code: bytes, signers: str, *, cluster: str
 ) -> Release:
-    """The first release of a cluster. `publish` sets its generation and its time."""
-    settings = {name: getattr(of, name) for name in RELEASE_CLUSTER_SETTINGS}
+    """Build a new cluster's initial configuration as an unsigned release.
+
+    Publishing sets the final generation number and the timestamp.
+    """
+    node_settings = {name: getattr(settings, name) for name in RELEASE_CLUSTER_SETTINGS}
     return Release(
         cluster=cluster,
         generation=1,
         files=describe_agent_files(code),
         nodes=redact_subscription_ids(nodes),
-        settings=NodeSettings(**keys_to_attributes(NodeSettings, settings), failback="auto"),
+        settings=NodeSettings(**keys_to_attributes(NodeSettings, node_settings), failback="auto"),
         drained=[],
         preferred=None,
         maintenance_until=None,
@@ -212,73 +218,90 @@ def build_first_release(
 
 
 def drop_expired_directives(release: Release, now: float) -> Release:
-    """The release without what has expired. The next release is made from this."""
-    prefer, until = release.preferred, release.maintenance_until
+    """Return the release without any expired node preference, maintenance period or patch request.
+
+    The result is the base for the next release, so the one-time cluster key update is dropped too.
+    """
     if now >= release.patch_requested_at + PATCH_WINDOW_SECONDS:
         release = release._replace(
             patch_requested_at=0, patch_list_only=False, patch_skipped_node=""
         )
+    preferred = release.preferred
+    maintenance_until = release.maintenance_until
     return release._replace(
-        preferred=prefer if prefer and prefer.until > now else None,
-        maintenance_until=until if until and until > now else None,
+        preferred=preferred if preferred and preferred.until > now else None,
+        maintenance_until=maintenance_until
+        if maintenance_until and maintenance_until > now
+        else None,
         cluster_key=None,
     )
 
 
 def set_agent_and_addresses(before: Release, nodes: NodesInfo, now: float) -> Release:
-    """With this checkout's agent, and these addresses. The order of preference stays."""
+    """Return the release updated with this version of the agent and the given node addresses.
+
+    The order of preference is kept, and expired temporary settings are dropped.
+    """
     entries = redact_subscription_ids(nodes)
-    validate_same_members([*before.nodes], [*entries])
-    in_order = {name: entries[name] for name in before.nodes}
+    validate_same_members(list(before.nodes), list(entries))
+    ordered_nodes = {name: entries[name] for name in before.nodes}
     return drop_expired_directives(before, now)._replace(
-        files=describe_agent_files(build_agent()), nodes=in_order
+        files=describe_agent_files(build_agent()), nodes=ordered_nodes
     )
 
 
 class ReleaseDraft(NamedTuple):
-    """The next release, and what belongs to it."""
+    """An unpublished release, with the files to upload for it and any postponed changes."""
 
     release: Release
-    files: dict[str, bytes]  # of its application, by their names on the web site
-    deferred_changes: str  # what was left as it is, in words
+    files: dict[str, bytes]  # These are the encrypted application files, by site path.
+    deferred_changes: str  # This describes the postponed changes to the operator.
 
 
 def build_next_release(
     before: Release,
-    of: Settings,
+    settings: Settings,
     setup: SetupFiles,
     key_file: Path,
     deferred_settings: Iterable[str] = (),
 ) -> ReleaseDraft:
-    """A release with what `cluster.toml` and options name: the one way to running nodes.
+    """Draft the next release by applying the operator's explicitly given settings to `before`.
 
-    All else stays as it is, and so do the settings in `later`. Raises `BadInput` for times that
-    don't fit each other.
+    Settings named in `deferred_settings` are not applied, only described in the draft. Raise
+    `ConfigError` if the timing settings are inconsistent.
     """
-    names = list_settings_to_apply(before, of)
-    release = apply_settings(before, of, names.difference(deferred_settings), key_file, setup)
-    wanted = apply_settings(release, of, names.intersection(deferred_settings), key_file, setup)
-    derive_timing(*wanted.settings.base_timing)
-    has_files = "setup" in names and release.application == wanted.application
-    files = encrypt_application_files(setup, release.application, key_file) if has_files else {}
-    return ReleaseDraft(release, files, "; ".join(describe_release_changes(release, wanted)))
-
-
-def list_settings_to_apply(release: Release, of: Settings) -> set[str]:
-    """The settings that an operator names. The usual look depends on the period."""
-    is_new = (
-        "period_seconds" in of.explicit_names
-        and of.period_seconds != release.settings.period_seconds
+    names = list_settings_to_apply(before, settings)
+    release = apply_settings(before, settings, names.difference(deferred_settings), key_file, setup)
+    with_deferred = apply_settings(
+        release, settings, names.intersection(deferred_settings), key_file, setup
     )
-    return {*of.explicit_names, "look_seconds"} if is_new else {*of.explicit_names}
+    derive_timing(*with_deferred.settings.base_timing)
+    files = {}
+    if "setup" in names and release.application == with_deferred.application:
+        files = encrypt_application_files(setup, release.application, key_file)
+    return ReleaseDraft(release, files, "; ".join(describe_release_changes(release, with_deferred)))
+
+
+def list_settings_to_apply(release: Release, settings: Settings) -> set[str]:
+    """Return the names of the explicitly given settings, plus `look_seconds` if the period changes.
+
+    The default of `look_seconds` depends on the period, so the two must change together.
+    """
+    names = set(settings.explicit_names)
+    if "period_seconds" in names and settings.period_seconds != release.settings.period_seconds:
+        names.add("look_seconds")
+    return names
 
 
 def apply_settings(
-    release: Release, of: Settings, names: set[str], key_file: Path, setup: SetupFiles
+    release: Release, settings: Settings, names: set[str], key_file: Path, setup: SetupFiles
 ) -> Release:
-    """With these settings of a cluster, as far as running nodes take them; `setup`: its files."""
+    """Return the release with the named settings applied, ignoring any that releases do not carry.
+
+    Applying an empty `setup` removes the application and its service settings.
+    """
     changes = {
-        name: getattr(of, name)
+        name: getattr(settings, name)
         for name in (*RELEASE_CLUSTER_SETTINGS, *SERVICE_SETTING_NAMES)
         if name in names
     }
@@ -288,19 +311,19 @@ def apply_settings(
     elif "setup" in names:
         application = build_application(setup, release.application, key_file)
         release = release._replace(application=application)
-    settings = release.settings._replace(**keys_to_attributes(NodeSettings, changes))
-    release = release._replace(settings=settings)
-    return set_webhook(release, of.notify, key_file) if "notify" in names else release
+    node_settings = release.settings._replace(**keys_to_attributes(NodeSettings, changes))
+    release = release._replace(settings=node_settings)
+    return set_webhook(release, settings.notify, key_file) if "notify" in names else release
 
 
 def has_service_config(release: Release) -> bool:
-    """Whether the nodes get their application, its times or its health checks by releases."""
+    """Return whether the release contains an application, or service timeouts or health checks."""
     settings = values_by_key(release.settings)
     return bool(release.application) or any(settings[key] for key in SERVICE_SETTING_NAMES)
 
 
 def format_old_tool_warning(before: Release | None, after: Release) -> str:
-    """A warning before the first release that copies of 0.5.0 can't read, or ""."""
+    """Return a warning if `after` is the first release that version 0.5.0 cannot read, else ""."""
     if before is None or has_service_config(before) or not has_service_config(after):
         return ""
     return (
@@ -310,7 +333,7 @@ def format_old_tool_warning(before: Release | None, after: Release) -> str:
 
 
 def set_node_order(release: Release, names: tuple[str, ...]) -> Release:
-    """With another order of preference."""
+    """Return the release with its nodes in the given order, most preferred first."""
     if sorted(names) != sorted(release.nodes):
         raise CommandError(
             f"order {' '.join(names)}: name each node once, the most preferred first:"
@@ -320,22 +343,33 @@ def set_node_order(release: Release, names: tuple[str, ...]) -> Release:
 
 
 def drain_node(release: Release, name: str) -> Release:
-    """With a node that gives up being active, and still votes."""
-    names = {*release.drained, require_node(release, name)}
-    if names == release.nodes.keys():
+    """Return the release with a node drained, so that it still votes but may not be active.
+
+    Any temporary preference for that node is removed. Raise `CommandError` if no node would be
+    left.
+    """
+    drained = {*release.drained, require_node(release, name)}
+    if drained == release.nodes.keys():
         raise CommandError("all nodes are drained: nobody could be active; leave one out.")
-    prefer = release.preferred if release.preferred and release.preferred.node != name else None
-    return release._replace(drained=[n for n in release.nodes if n in names], preferred=prefer)
+    preferred = release.preferred
+    if preferred and preferred.node == name:
+        preferred = None
+    return release._replace(
+        drained=[node for node in release.nodes if node in drained], preferred=preferred
+    )
 
 
 def undrain_node(release: Release, name: str) -> Release:
-    """With a node that may be active again."""
+    """Return the release with a node no longer drained, so that it may become active again."""
     require_node(release, name)
-    return release._replace(drained=[n for n in release.drained if n != name])
+    return release._replace(drained=[node for node in release.drained if node != name])
 
 
 def set_preferred_node(release: Release, name: str, until: int) -> Release:
-    """With a node that is preferred to all others until then."""
+    """Return the release with one node preferred for the active role until the given Unix time.
+
+    Raise `CommandError` during maintenance, or if the node is unknown or drained.
+    """
     if release.maintenance_until:
         raise CommandError(
             f"maintenance is on until {format_utc(release.maintenance_until)}, and the role stays"
@@ -347,7 +381,7 @@ def set_preferred_node(release: Release, name: str, until: int) -> Release:
 
 
 def set_failback(release: Release, failback: str | int) -> Release:
-    """With another rule for when a more preferred node takes the role back."""
+    """Return the release with a new failback policy: "auto", "never" or a delay in seconds."""
     if isinstance(failback, int) and not 0 < failback <= MAX_FAILBACK_SECONDS:
         raise CommandError(
             f"failback {failback}: use auto, never, or 1 to {MAX_FAILBACK_SECONDS} seconds."
@@ -355,124 +389,145 @@ def set_failback(release: Release, failback: str | int) -> Release:
     return release._replace(settings=release.settings._replace(failback=failback))
 
 
-def set_webhook(release: Release, address: str, key_file: Path) -> Release:
-    """With a web hook that gets messages, or none; its address is for those with the key."""
-    if release.encrypted_webhook_url and address == decrypt_text(
-        release.encrypted_webhook_url, key_file, WEBHOOK_URL_PATTERN
-    ):
-        return release  # earlier versions encrypted it to another text each time
-    return release._replace(
-        encrypted_webhook_url=encrypt_text(address, key_file) if address else ""
-    )
+def set_webhook(release: Release, url: str, key_file: Path) -> Release:
+    """Return the release with the notification webhook's URL encrypted, or removed if empty."""
+    current = release.encrypted_webhook_url
+    # Older versions encrypted with a random salt, so encrypting again could look like a change.
+    if current and url == decrypt_text(current, key_file, WEBHOOK_URL_PATTERN):
+        return release
+    return release._replace(encrypted_webhook_url=encrypt_text(url, key_file) if url else "")
 
 
 def rotate_cluster_key(release: Release, new_key: str, key_file: Path) -> Release:
-    """With a new key of the cluster, which also hides the web hook and the application's files."""
-    hook = (
-        decrypt_text(release.encrypted_webhook_url, key_file, WEBHOOK_URL_PATTERN)
-        if release.encrypted_webhook_url
-        else None
-    )
+    """Return the release with a new cluster key, itself encrypted with the old key in `key_file`.
+
+    The webhook URL and the application's checksums are re-encrypted with the new key.
+    """
+    webhook_url = None
+    if release.encrypted_webhook_url:
+        webhook_url = decrypt_text(release.encrypted_webhook_url, key_file, WEBHOOK_URL_PATTERN)
     application = release.application
-    files = (
-        decrypt_text(application.encrypted_checksums, key_file, CHECKSUM_LIST_PATTERN)
-        if application
-        else None
-    )
-    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as folder:
-        new_file = Path(folder) / "cluster.key"
-        write_atomically(new_file, f"{new_key}\n".encode(), mode=0o600)
-        notify = encrypt_text(hook, new_file) if hook else ""
-        if application and files:
-            application = application._replace(encrypted_checksums=encrypt_text(files, new_file))
-    wrapped_key = encrypt_text(new_key, key_file)
+    checksums = None
+    if application:
+        checksums = decrypt_text(application.encrypted_checksums, key_file, CHECKSUM_LIST_PATTERN)
+    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as directory:
+        new_key_file = Path(directory) / "cluster.key"
+        write_atomically(new_key_file, f"{new_key}\n".encode(), mode=0o600)
+        encrypted_url = encrypt_text(webhook_url, new_key_file) if webhook_url else ""
+        if application and checksums:
+            application = application._replace(
+                encrypted_checksums=encrypt_text(checksums, new_key_file)
+            )
     return release._replace(
-        cluster_key=wrapped_key, encrypted_webhook_url=notify, application=application
+        cluster_key=encrypt_text(new_key, key_file),
+        encrypted_webhook_url=encrypted_url,
+        application=application,
     )
 
 
 def require_node(release: Release, name: str) -> str:
-    """The name of a node; raises `Refusal` with the names there are."""
+    """Return `name` if it is a node of the cluster, and raise `CommandError` otherwise."""
     if name not in release.nodes:
         raise CommandError(f"no node {name!r}: the cluster has {', '.join(release.nodes)}.")
     return name
 
 
 def add_signer(release: Release, key: str) -> Release:
-    """With one more operator; `key`: a public key, as `signing.public_key` reads it."""
+    """Return the release with an SSH public key added to the allowed signers, if it is new."""
     keys = parse_allowed_signers(release.allowed_signers)
-    if any(is_same_key(one, key) for one in keys):
+    if any(is_same_key(signer, key) for signer in keys):
         return release
     return set_signers(release, [*keys, key])
 
 
 def remove_signer(release: Release, key: str) -> Release:
-    """With one operator less; raises `Refusal` for who is none, or the last one."""
+    """Return the release with an SSH public key removed from the allowed signers.
+
+    Raise `CommandError` if the key is not a signer, or is the last one.
+    """
     keys = parse_allowed_signers(release.allowed_signers)
-    rest = [one for one in keys if not is_same_key(one, key)]
-    if rest == keys:
+    remaining = [signer for signer in keys if not is_same_key(signer, key)]
+    if remaining == keys:
         raise CommandError(
-            f"{format_key_label(key)} is no operator: they are {', '.join(map(format_key_label, keys))}."
+            f"{format_key_label(key)} is no operator:"
+            f" they are {', '.join(map(format_key_label, keys))}."
         )
-    if not rest:
+    if not remaining:
         raise CommandError("that is the last operator's key: nobody could sign a release any more.")
-    return set_signers(release, rest)
+    return set_signers(release, remaining)
 
 
 def set_signers(release: Release, keys: list[str], identity: str = "") -> Release:
-    """With these operators; of the same cluster, unless it has no identity yet."""
+    """Return the release with its allowed signers replaced by the given SSH public keys.
+
+    The signer list also stores the cluster ID. `identity` is used only if it has none yet.
+    """
     identity = parse_cluster_id(release.allowed_signers) or identity
     return release._replace(allowed_signers=format_allowed_signers(keys, identity))
 
 
-# ---- In words
+# ---- Descriptions for the operator
 
 
 def describe_release_changes(before: Release | None, after: Release) -> list[str]:
-    """What is new, a line for each part, for people; of a first release all that is not usual."""
-    previous, current = (
-        describe_release(release) if release else {} for release in (before, after)
-    )
-    return [
-        f"{name}: {previous[name]} -> {value}" if name in previous else f"{name}: {value}"
-        for name, value in current.items()
-        if value != previous.get(name, UNSET_LABEL)
-    ]
+    """Return a "name: old -> new" line for each difference between two releases.
+
+    If `before` is None, return a "name: value" line for everything that is set.
+    """
+    previous = describe_release(before) if before else {}
+    lines = []
+    for name, value in describe_release(after).items():
+        if value == previous.get(name, UNSET_LABEL):
+            continue
+        if name in previous:
+            lines.append(f"{name}: {previous[name]} -> {value}")
+        else:
+            lines.append(f"{name}: {value}")
+    return lines
 
 
 def describe_release(release: Release) -> dict[str, str]:
-    """The parts of a release that operators change, in words."""
-    prefer, until = release.preferred, release.maintenance_until
-    settings = to_json(release.settings)
-    places = {
-        name: f"{entry['private_ip']} {entry['public_ip']}" for name, entry in release.nodes.items()
-    }
-    return {
+    """Return the operator-editable parts of a release as display text, by label."""
+    parts = {
         "agent": release.build,
         "application": release.application.version if release.application else UNSET_LABEL,
         "order": " ".join(release.nodes),
-        **dict(sorted(places.items())),
-        **{n: UNSET_LABEL if v in (None, "") else str(v) for n, v in settings.items()},
-        "drained": " ".join(release.drained) or UNSET_LABEL,
-        "preferred": f"{prefer.node} until {format_utc(prefer.until)}" if prefer else UNSET_LABEL,
-        "maintenance": f"until {format_utc(until)}" if until else UNSET_LABEL,
-        "updates": (
-            f"{'only listed, ' * release.patch_list_only}from {format_utc(release.patch_requested_at)} on"
-            + f", without {release.patch_skipped_node}" * bool(release.patch_skipped_node)
-            if release.patch_requested_at
-            else UNSET_LABEL
-        ),
-        "operators": ", ".join(
-            map(format_key_label, parse_allowed_signers(release.allowed_signers))
-        ),
-        **({"cluster's key": "a new one"} if release.cluster_key else {}),
-        "notify": f"a web hook, {release.encrypted_webhook_url[-8:]}"
-        if release.encrypted_webhook_url
-        else UNSET_LABEL,
     }
+    for name, entry in sorted(release.nodes.items()):
+        parts[name] = f"{entry['private_ip']} {entry['public_ip']}"
+    for name, value in to_json(release.settings).items():
+        parts[name] = UNSET_LABEL if value in (None, "") else str(value)
+    parts["drained"] = " ".join(release.drained) or UNSET_LABEL
+    parts["preferred"] = UNSET_LABEL
+    if release.preferred:
+        parts["preferred"] = f"{release.preferred.node} until {format_utc(release.preferred.until)}"
+    parts["maintenance"] = UNSET_LABEL
+    if release.maintenance_until:
+        parts["maintenance"] = f"until {format_utc(release.maintenance_until)}"
+    parts["updates"] = describe_patch_request(release)
+    signers = parse_allowed_signers(release.allowed_signers)
+    parts["operators"] = ", ".join(map(format_key_label, signers))
+    if release.cluster_key:
+        parts["cluster's key"] = "a new one"
+    parts["notify"] = UNSET_LABEL
+    if release.encrypted_webhook_url:
+        parts["notify"] = f"a web hook, {release.encrypted_webhook_url[-8:]}"
+    return parts
+
+
+def describe_patch_request(release: Release) -> str:
+    """Describe the release's request to install operating system updates, or return "none"."""
+    if not release.patch_requested_at:
+        return UNSET_LABEL
+    text = f"from {format_utc(release.patch_requested_at)} on"
+    if release.patch_list_only:
+        text = f"only listed, {text}"
+    if release.patch_skipped_node:
+        text += f", without {release.patch_skipped_node}"
+    return text
 
 
 def format_key_label(key: str) -> str:
-    """A public key, for people: its comment, or the end of it."""
-    kind, data, *comment = key.split(" ", 2)
-    return comment[0] if comment else f"{kind} ...{data[-8:]}"
+    """Return a short label for an SSH public key: its comment, or its type and last characters."""
+    key_type, data, *comment = key.split(" ", 2)
+    return comment[0] if comment else f"{key_type} ...{data[-8:]}"

@@ -1,8 +1,8 @@
-"""Signatures by OpenSSH: who may sign a release, signing, verifying. No cryptography of ours.
+"""Signs and verifies releases with `ssh-keygen`, and encrypts secrets with `openssl`.
 
-`ssh-keygen -Y` is in OpenSSH since 8.1 (its PROTOCOL.sshsig); the key may be in an agent or on a
-security key. The file of allowed signers is that of ssh-keygen(1), section ALLOWED SIGNERS. To
-check a release by hand, with the `allowed_signers` of a node:
+`ssh-keygen -Y` needs OpenSSH 8.1 (see its PROTOCOL.sshsig), and also works with keys in ssh-agent
+or on a security key. The signer list has the format described under ALLOWED SIGNERS in
+ssh-keygen(1). To verify a release by hand against a node's `allowed_signers`:
 
     ssh-keygen -Y verify -f allowed_signers -I operator -n azure-active-passive-cluster \
         -s release.json.sig < release.json
@@ -23,20 +23,25 @@ from deploy.util.files import expand_user_path, read_text_file, write_atomically
 
 SIGNER_PRINCIPAL = "operator"
 SIGNING_TIMEOUT_SECONDS = 120.0
-"""Somebody types a passphrase, or touches a security key."""
+"""This leaves time to type a passphrase or touch a security key."""
 
 TOOL_TIMEOUT_SECONDS = 30.0
 ENCRYPTION_OVERHEAD_BYTES = 32
-"""How much longer data gets if it is encrypted, at most: by the salt and a whole block."""
+"""Encryption adds at most this much: the salt header and one block of padding."""
 
 DEFAULT_SIGNING_KEYS = ("~/.ssh/id_ed25519.pub", "~/.ssh/id_ecdsa.pub", "~/.ssh/id_rsa.pub")
 DEFAULT_LOGIN_KEYS = ("~/.ssh/id_ed25519.pub", "~/.ssh/id_rsa.pub")
 MIN_RSA_BITS = 2048
-"""Azure takes no shorter ones, and Ed25519 beside them:
-https://learn.microsoft.com/azure/virtual-machines/linux/create-ssh-keys-detailed."""
+"""Azure accepts only Ed25519 keys and RSA keys of at least this size:
+https://learn.microsoft.com/azure/virtual-machines/linux/create-ssh-keys-detailed.
+"""
 
 GENERATED_KEY_NAME = "operator_key"
-"""In the state folder of a lab: its own key, so that nobody has to make one."""
+"""The signing key that is generated in a lab's state directory, so that its user needs none."""
+
+MAX_KEY_COMMENT_CHARS = 100
+MAX_OUTPUT_LINE_CHARS = 300
+OPENSSL_SALT_BYTES = 8
 
 INVALID_PUBLIC_KEY_MESSAGE = (
     "not a public SSH key: use one line like `ssh-ed25519 AAAA...`, the whole .pub beside a"
@@ -44,170 +49,195 @@ INVALID_PUBLIC_KEY_MESSAGE = (
 )
 PUBLIC_KEY_PATTERN = re.compile(r"(?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+={0,2})(?: (?P<comment>.*))?")
 SIGNER_LINE_PATTERN = re.compile(
-    rf'{SIGNER_PRINCIPAL} namespaces="{PROJECT_NAME}" (?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+=*)( [\x20-\x7e]*)?'
+    rf'{SIGNER_PRINCIPAL} namespaces="{PROJECT_NAME}" '
+    r"(?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+=*)( [\x20-\x7e]*)?"
 )
 
 
 # ---- Keys
 
 
-def find_signing_key(given: str, folder: Path | None = None) -> Path:
-    """The file of the operator's key: the one given, a lab's own, or the first of `USUAL_KEYS`."""
-    own = folder / GENERATED_KEY_NAME if folder else None
-    if not given and own and own.is_file():
-        return own
+def find_signing_key(configured_path: str, folder: Path | None = None) -> Path:
+    """Return the path of the SSH key that signs releases, or raise `CommandError` if none exists.
+
+    Use the configured path if set, else a key generated in `folder`, else a default key in ~/.ssh.
+    """
+    generated_key = folder / GENERATED_KEY_NAME if folder else None
+    if not configured_path and generated_key and generated_key.is_file():
+        return generated_key
     option = "signing_key in cluster.toml, for an order also with --key"
-    return find_key_file("operator's key", given, DEFAULT_SIGNING_KEYS, option)
+    return find_key_file("operator's key", configured_path, DEFAULT_SIGNING_KEYS, option)
 
 
-def read_login_key(given: str) -> str:
-    """The public key that logs in to machines; raises `Refusal` for one that Azure would refuse."""
-    path = find_key_file("SSH public key", given, DEFAULT_LOGIN_KEYS, "ssh_key in cluster.toml")
+def read_login_key(configured_path: str) -> str:
+    """Return the SSH public key for VM logins, or raise `CommandError` if Azure would reject it."""
+    path = find_key_file(
+        "SSH public key", configured_path, DEFAULT_LOGIN_KEYS, "ssh_key in cluster.toml"
+    )
     key = parse_public_key_file(path)
-    bits, *_, kind = compute_fingerprint(key, path).split()
-    if kind != "(ED25519)" and (kind != "(RSA)" or int(bits) < MIN_RSA_BITS):
+    bits, *_, key_type = compute_fingerprint(key, path).split()
+    if key_type != "(ED25519)" and (key_type != "(RSA)" or int(bits) < MIN_RSA_BITS):
         raise CommandError(
-            f"SSH public key {path}: Azure would refuse {kind[1:-1]} of {bits} bits: use one line"
-            f" of ssh-ed25519 or ssh-rsa, that of {MIN_RSA_BITS} bits or more."
+            f"SSH public key {path}: Azure would refuse {key_type[1:-1]} of {bits} bits:"
+            f" use one line of ssh-ed25519 or ssh-rsa, that of {MIN_RSA_BITS} bits or more."
         )
     return key
 
 
-def find_key_file(what: str, given: str, usual: tuple[str, ...], option: str) -> Path:
-    """The file that was named, or the first usual one that is there; raises `Refusal`."""
-    paths = [expand_user_path(name) for name in ([given] if given else usual)]
-    if path := next((path for path in paths if path.is_file()), None):
-        return path
+def find_key_file(
+    description: str, configured_path: str, default_paths: tuple[str, ...], option: str
+) -> Path:
+    """Return the configured key file, or the first existing default if none is configured.
+
+    Raise `CommandError` if the file does not exist.
+    """
+    candidates = [configured_path] if configured_path else default_paths
+    paths = [expand_user_path(candidate) for candidate in candidates]
+    for path in paths:
+        if path.is_file():
+            return path
     raise CommandError(
-        f"{what}: no file {' or '.join(map(str, paths))}: make one with `ssh-keygen -t ed25519`,"
-        f" or name yours with {option}."
+        f"{description}: no file {' or '.join(map(str, paths))}: make one with"
+        f" `ssh-keygen -t ed25519`, or name yours with {option}."
     )
 
 
 def read_public_key(path: Path) -> str:
-    """The public key: its type, its base64, and a comment of plain characters.
+    """Return an SSH public key as "TYPE BASE64 COMMENT", given the path of either half of the pair.
 
-    `path`: of either half; the public one stands beside a private one. Raises `Refusal`.
+    Raise `CommandError` if the `.pub` file is missing or invalid.
     """
-    public = path if path.suffix == ".pub" else path.with_name(f"{path.name}.pub")
-    if not public.is_file():
-        private = public.with_suffix("")
-        makes_it = f"`ssh-keygen -y -f {private} > {public}` makes it"
-        remedy = makes_it if private.is_file() else "name a key that is there"
-        raise CommandError(f"{public}: not there: {remedy}.")
-    return parse_public_key_file(public)
+    public_file = path if path.suffix == ".pub" else path.with_name(f"{path.name}.pub")
+    if not public_file.is_file():
+        private_file = public_file.with_suffix("")
+        derive_hint = f"`ssh-keygen -y -f {private_file} > {public_file}` makes it"
+        hint = derive_hint if private_file.is_file() else "name a key that is there"
+        raise CommandError(f"{public_file}: not there: {hint}.")
+    return parse_public_key_file(public_file)
 
 
-def parse_public_key_file(public: Path) -> str:
-    """The key in the file of a public half."""
-    found = PUBLIC_KEY_PATTERN.fullmatch(read_text_file(public).strip())
-    if found and "-cert-v" in found["key"]:
-        raise CommandError(f"{public}: a certificate: name the key's own .pub, which has no -cert.")
-    if not found:
-        raise CommandError(f"{public}: {INVALID_PUBLIC_KEY_MESSAGE}.")
-    compute_fingerprint(found["key"], public)
-    comment = re.sub(r"[^\x21-\x7e]+", " ", found["comment"] or "").strip()
-    return f"{found['key']} {comment[:100]}".strip()
+def parse_public_key_file(path: Path) -> str:
+    """Read and validate an SSH `.pub` file, and return the key with an ASCII-only comment."""
+    match = PUBLIC_KEY_PATTERN.fullmatch(read_text_file(path).strip())
+    if match and "-cert-v" in match["key"]:
+        raise CommandError(f"{path}: a certificate: name the key's own .pub, which has no -cert.")
+    if not match:
+        raise CommandError(f"{path}: {INVALID_PUBLIC_KEY_MESSAGE}.")
+    compute_fingerprint(match["key"], path)
+    comment = re.sub(r"[^\x21-\x7e]+", " ", match["comment"] or "").strip()
+    return f"{match['key']} {comment[:MAX_KEY_COMMENT_CHARS]}".strip()
 
 
 def compute_fingerprint(key: str, path: Path) -> str:
-    """What ssh-keygen says of a public key: its bits, its kind at the end. Raises `Refusal`."""
-    ran = run_ssh_keygen("-l", "-f", "-", data=f"{key}\n".encode())
-    if ran.returncode:
+    """Return the `ssh-keygen -l` output for a public key, or raise `CommandError` if invalid.
+
+    The output begins with the key's size in bits and ends with its type in parentheses.
+    """
+    result = run_ssh_keygen("-l", "-f", "-", data=f"{key}\n".encode())
+    if result.returncode:
         raise CommandError(
-            f"{path}: {INVALID_PUBLIC_KEY_MESSAGE} (ssh-keygen: {get_last_output_line(ran)})."
+            f"{path}: {INVALID_PUBLIC_KEY_MESSAGE} (ssh-keygen: {get_last_output_line(result)})."
         )
-    return ran.stdout.decode(errors="replace")
+    return result.stdout.decode(errors="replace")
 
 
 def ensure_generated_key(folder: Path) -> None:
-    """Make the key of a lab, mode 0600, unless it is there."""
+    """Generate an Ed25519 signing key without a passphrase in the directory, unless one exists."""
     key = folder / GENERATED_KEY_NAME
     if not key.exists():
         comment = f"operator of {folder}"
-        ran = run_ssh_keygen("-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key))
-        if ran.returncode:
-            raise CommandError(f"{key}: can't be made: {get_last_output_line(ran)}.")
+        result = run_ssh_keygen("-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key))
+        if result.returncode:
+            raise CommandError(f"{key}: can't be made: {get_last_output_line(result)}.")
 
 
-# ---- Who may sign
+# ---- Allowed signers
 
 
 def format_allowed_signers(keys: Iterable[str], identity: str = "") -> str:
-    """A file of allowed signers: each public key as one who may sign releases, and nothing else.
+    """Format an OpenSSH `allowed_signers` file that lets the keys sign releases and nothing else.
 
-    `identity`: the cluster's. It is here because publishing from any older checkout keeps it.
+    The cluster ID, `identity`, is appended to each line, because older versions of this command
+    preserve it there when they publish.
     """
-    end = f" cluster={identity}" if identity else ""
-    return "".join(f'{SIGNER_PRINCIPAL} namespaces="{PROJECT_NAME}" {key}{end}\n' for key in keys)
+    suffix = f" cluster={identity}" if identity else ""
+    return "".join(
+        f'{SIGNER_PRINCIPAL} namespaces="{PROJECT_NAME}" {key}{suffix}\n' for key in keys
+    )
 
 
 def parse_allowed_signers(text: str) -> list[str]:
-    """The public keys of such a file. Raises `ValueError` if a line is not in our format."""
+    """Return the public keys in an `allowed_signers` text, or raise `ValueError` if malformed."""
     lines = text.splitlines()
     if not lines or any(SIGNER_LINE_PATTERN.fullmatch(line) is None for line in lines):
         raise ValueError("a line of the allowed signers is none of ours")
     return [re.sub(" cluster=[0-9a-f]{16}$", "", line.split(" ", 2)[2]) for line in lines]
 
 
-def is_same_key(one: str, other: str) -> bool:
-    """Whether two lines hold one key; their comments do not count."""
-    return one.split(" ")[:2] == other.split(" ")[:2]
+def is_same_key(key: str, other: str) -> bool:
+    """Return whether two SSH public key lines hold the same key, ignoring their comments."""
+    return key.split(" ")[:2] == other.split(" ")[:2]
 
 
 # ---- Signing and verifying
 
 
 def sign_data(key: Path, data: bytes) -> bytes:
-    """The signature of `data`; ssh-keygen asks for a passphrase on the terminal, if need be.
+    """Sign data with an SSH key and return the signature, or raise `CommandError` on failure.
 
-    Raises `Refusal` in one sentence: no ssh-keygen, an old one, a key that can't be used here.
+    ssh-keygen prompts on the terminal if the key needs a passphrase.
     """
-    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as folder:
-        message = Path(folder) / "release.json"
-        write_atomically(message, data)
-        words = ("-Y", "sign", "-f", str(key), "-n", PROJECT_NAME, str(message))
-        ran = run_ssh_keygen(*words, timeout_seconds=SIGNING_TIMEOUT_SECONDS)
-        if ran.returncode:
-            raise CommandError(f"signing with {key}: {explain_signing_failure(key, ran)}.")
-        return message.with_name("release.json.sig").read_bytes()
+    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as directory:
+        message_file = Path(directory) / "release.json"
+        write_atomically(message_file, data)
+        args = ("-Y", "sign", "-f", str(key), "-n", PROJECT_NAME, str(message_file))
+        result = run_ssh_keygen(*args, timeout_seconds=SIGNING_TIMEOUT_SECONDS)
+        if result.returncode:
+            raise CommandError(f"signing with {key}: {explain_signing_failure(key, result)}.")
+        return message_file.with_name("release.json.sig").read_bytes()
 
 
-def explain_signing_failure(key: Path, ran: "subprocess.CompletedProcess[bytes]") -> str:
-    """What ssh-keygen did not like, and what to do about it."""
-    said = get_last_output_line(ran)
-    if b"too open" in ran.stderr:
+def explain_signing_failure(key: Path, result: "subprocess.CompletedProcess[bytes]") -> str:
+    """Explain why `ssh-keygen -Y sign` failed, with a suggested fix for the known causes."""
+    last_line = get_last_output_line(result)
+    if b"too open" in result.stderr:
         return f"others may read it: `chmod 600 {key}`, of a Windows drive's on a copy in ~/.ssh"
-    if "passphrase" in said:
-        return f"{said}: type it on a terminal, or give the key to an agent before: `ssh-add {key}`"
-    if "No private key found" in said and key.is_file() and not os.access(key, os.R_OK):
+    if "passphrase" in last_line:
+        return (
+            f"{last_line}: type it on a terminal, or give the key to an agent before:"
+            f" `ssh-add {key}`"
+        )
+    if "No private key found" in last_line and key.is_file() and not os.access(key, os.R_OK):
         return "only its owner may read it: run this as that user, or with sudo for the lab"
-    if "No private key found" in said:
-        return f"its private half is neither beside it nor in an agent: `ssh-add` that ({said})"
-    return said
+    if "No private key found" in last_line:
+        return (
+            f"its private half is neither beside it nor in an agent: `ssh-add` that ({last_line})"
+        )
+    return last_line
 
 
 def find_signature_error(data: bytes, signature: bytes, signers: str) -> str:
-    """Why nobody of `signers` has signed `data`, in words; "" where somebody has."""
-    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as folder:
-        files = Path(folder) / "allowed_signers", Path(folder) / "release.json.sig"
-        for path, content in zip(files, (signers.encode(), signature), strict=True):
-            write_atomically(path, content)
-        words = ("-I", SIGNER_PRINCIPAL, "-n", PROJECT_NAME, "-s", str(files[1]))
-        ran = run_ssh_keygen("-Y", "verify", "-f", str(files[0]), *words, data=data)
-    return "" if ran.returncode == 0 else "its signature is no operator's"
+    """Verify an SSH signature against the allowed `signers`, and return "" or an error message."""
+    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as directory:
+        signers_file = Path(directory) / "allowed_signers"
+        signature_file = Path(directory) / "release.json.sig"
+        write_atomically(signers_file, signers.encode())
+        write_atomically(signature_file, signature)
+        args = ("-I", SIGNER_PRINCIPAL, "-n", PROJECT_NAME, "-s", str(signature_file))
+        result = run_ssh_keygen("-Y", "verify", "-f", str(signers_file), *args, data=data)
+    return "" if result.returncode == 0 else "its signature is no operator's"
 
 
 def run_ssh_keygen(
-    *words: str, data: bytes | None = None, timeout_seconds: float = TOOL_TIMEOUT_SECONDS
+    *args: str, data: bytes | None = None, timeout_seconds: float = TOOL_TIMEOUT_SECONDS
 ) -> "subprocess.CompletedProcess[bytes]":
-    """Run ssh-keygen to its end; raises `Refusal` without it, with an old one, or after `seconds`.
+    """Run ssh-keygen, and raise `CommandError` if it is missing, is too old or times out.
 
-    Its standard input is `data` or the operator's own: it may ask there.
+    Without `data` it inherits standard input, so that it can prompt the user.
     """
     try:
-        ran = subprocess.run(
-            ["ssh-keygen", *words],
+        result = subprocess.run(
+            ["ssh-keygen", *args],
             input=data,
             capture_output=True,
             timeout=timeout_seconds,
@@ -220,67 +250,86 @@ def run_ssh_keygen(
         ) from error
     except subprocess.TimeoutExpired as error:
         raise CommandError(
-            f"ssh-keygen did not end within {timeout_seconds:g} s: it waits for a passphrase, an agent"
-            " or a touch; try again."
+            f"ssh-keygen did not end within {timeout_seconds:g} s: it waits for a passphrase,"
+            " an agent or a touch; try again."
         ) from error
-    if ran.returncode and re.search(b"(unknown|illegal|invalid) option", ran.stderr):
+    if result.returncode and re.search(b"(unknown|illegal|invalid) option", result.stderr):
         raise CommandError("this ssh-keygen can't sign (no -Y): use OpenSSH 8.1 or newer.")
-    return ran
+    return result
 
 
-def get_last_output_line(ran: "subprocess.CompletedProcess[bytes]") -> str:
-    """The last line that a program printed, for a sentence."""
-    said = (ran.stderr or ran.stdout).decode("utf-8", "replace").strip().splitlines() or ["nothing"]
-    return "".join(c if c.isprintable() else " " for c in said[-1]).strip().rstrip(".")[:300]
+def get_last_output_line(result: "subprocess.CompletedProcess[bytes]") -> str:
+    """Return the last line of a process's stderr, or else stdout, for use in an error message."""
+    lines = (result.stderr or result.stdout).decode("utf-8", "replace").strip().splitlines()
+    if not lines:
+        return "nothing"
+    printable = "".join(char if char.isprintable() else " " for char in lines[-1])
+    return printable.strip().rstrip(".")[:MAX_OUTPUT_LINE_CHARS]
 
 
-# ---- The cluster's key, from one to the next
+# ---- Encryption with the cluster key
 
 
 def encrypt_text(line: str, key_file: Path) -> str:
-    """A line for whoever has the cluster's key, as base64: a new key, or a web hook's address.
+    """Encrypt text with the cluster key and return it as base64.
 
-    The release around it is signed: this hides, it does not prove.
+    This provides only secrecy. Authenticity comes from the signature of the release that contains
+    it.
     """
     return base64.b64encode(encrypt_bytes(f"{line}\n".encode(), key_file)).decode()
 
 
 def encrypt_bytes(data: bytes, key_file: Path) -> bytes:
-    """Data for whoever has the cluster's key. The same data gives the same bytes each time."""
+    """Encrypt data with the cluster key, deterministically, in the format of `openssl enc`."""
     try:
         key = key_file.read_bytes().strip()
     except OSError as error:
         raise CommandError(
             f"{key_file}: {error.strerror}: it should hold the cluster's key."
         ) from error
-    salt = hmac.digest(key, b"salt of " + data, "sha256")[:8]
-    ran = run_openssl_enc("-e", key_file, data, "-S", salt.hex())
-    if ran.returncode:
-        raise CommandError(f"{key_file}: openssl can't use it: {get_last_output_line(ran)}.")
-    head = b"Salted__" + salt  # OpenSSL 3 leaves it out if it was told the salt
-    return ran.stdout if ran.stdout.startswith(head) else head + ran.stdout
+    salt = hmac.digest(key, b"salt of " + data, "sha256")[:OPENSSL_SALT_BYTES]
+    result = run_openssl_enc("-e", key_file, data, "-S", salt.hex())
+    if result.returncode:
+        raise CommandError(f"{key_file}: openssl can't use it: {get_last_output_line(result)}.")
+    header = b"Salted__" + salt  # OpenSSL 3 omits this header when it is given the salt.
+    return result.stdout if result.stdout.startswith(header) else header + result.stdout
 
 
 def decrypt_text(
     text: str, key_file: Path, expected_pattern: bytes = b"[0-9a-f]{64}"
 ) -> str | None:
-    """The line, or None if it was encrypted with another key."""
+    """Decrypt base64 text with the cluster key, or return None if the key or the text is wrong.
+
+    The cipher is not authenticated, so the result must also match `expected_pattern`. The default
+    pattern matches a cluster key.
+    """
     try:
-        ran = run_openssl_enc("-d", key_file, base64.b64decode(text, validate=True))
+        result = run_openssl_enc("-d", key_file, base64.b64decode(text, validate=True))
     except binascii.Error:
         return None
-    found = re.fullmatch(rb"(" + expected_pattern + rb")\n", ran.stdout)
-    return found[1].decode() if found and not ran.returncode else None
+    match = re.fullmatch(rb"(" + expected_pattern + rb")\n", result.stdout)
+    return match[1].decode() if match and not result.returncode else None
 
 
 def run_openssl_enc(
-    direction: str, key_file: Path, data: bytes, *more: str
+    direction: str, key_file: Path, data: bytes, *extra_args: str
 ) -> "subprocess.CompletedProcess[bytes]":
-    """Run `openssl enc` with the key of a file; raises `Refusal` without it, or with an old one."""
-    words = ("-aes-256-cbc", "-pbkdf2", "-iter", "100000", "-salt", "-pass", f"file:{key_file}")
+    """Run `openssl enc` on the data to encrypt it (direction "-e") or decrypt it ("-d").
+
+    Raise `CommandError` if openssl is missing or too old.
+    """
+    cipher_args = (
+        "-aes-256-cbc",
+        "-pbkdf2",
+        "-iter",
+        "100000",
+        "-salt",
+        "-pass",
+        f"file:{key_file}",
+    )
     try:
-        ran = subprocess.run(
-            ["openssl", "enc", direction, *words, *more],
+        result = subprocess.run(
+            ["openssl", "enc", direction, *cipher_args, *extra_args],
             input=data,
             capture_output=True,
             timeout=TOOL_TIMEOUT_SECONDS,
@@ -290,9 +339,9 @@ def run_openssl_enc(
         raise CommandError(
             "openssl is not installed, and the cluster's key is handed on with it."
         ) from error
-    if ran.returncode and b"-pbkdf2" in ran.stderr:
+    if result.returncode and b"-pbkdf2" in result.stderr:
         raise CommandError(
             "this openssl has no -pbkdf2, as macOS's old LibreSSL: install OpenSSL 1.1.1 or newer"
             ' (`brew install openssl`), and `export PATH="$(brew --prefix openssl)/bin:$PATH"`.'
         )
-    return ran
+    return result

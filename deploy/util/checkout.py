@@ -1,4 +1,4 @@
-"""The checkout, and the nodes that its lab has."""
+"""The paths of the project's source directory and of the lab's default node list."""
 
 from pathlib import Path
 

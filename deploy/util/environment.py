@@ -1,4 +1,7 @@
-"""How this copy was installed, and so what an operator types: to run it again, to complete it."""
+"""Builds the commands that rerun this program or install its dependencies.
+
+Both depend on how it was installed: from a checkout, or with pip, pipx or uv.
+"""
 
 import os
 import shlex
@@ -16,32 +19,38 @@ COMMAND_NAME = "active-passive"
 
 
 def get_program_command() -> str:
-    """The command that runs this copy again, from any folder."""
-    started = Path(sys.argv[0])
-    by_name = started.stem == COMMAND_NAME
-    return shlex.join([str(started.absolute())] if by_name else [sys.executable, "-m", "deploy"])
+    """Return a shell command that starts this installation of the program from any directory."""
+    script = Path(sys.argv[0])
+    if script.stem == COMMAND_NAME:
+        return shlex.join([str(script.absolute())])
+    return shlex.join([sys.executable, "-m", "deploy"])
 
 
 class RootRequiredError(CommandError):
-    """Only root may do this. Raised before anything is done, so that `become_root` can start again.
+    """Raised by a command that needs root, before it changes anything, so that it can be rerun.
 
-    `words` are options to add then, where root's surroundings would choose something else.
+    `extra_args` are options to add for the rerun, where root's environment would give other
+    defaults.
     """
 
-    def __init__(self, sentence: str, *words: str) -> None:
-        super().__init__(sentence)
-        self.extra_args = words
+    def __init__(self, message: str, *extra_args: str) -> None:
+        super().__init__(message)
+        self.extra_args = extra_args
 
 
-def reexec_as_root(*words: str) -> None:
-    """Run this command again as root, with `words` behind it; comes back where `sudo` can't."""
+def reexec_as_root(*extra_args: str) -> None:
+    """Replace this process with the same command line under sudo, with `extra_args` appended.
+
+    Return only if sudo is missing or the user may not use it.
+    """
     if shutil.which("sudo") and can_use_sudo():
         sys.stdout.flush()
-        os.execvp("sudo", ["sudo", *shlex.split(get_program_command()), *sys.argv[1:], *words])  # noqa: S606
+        argv = ["sudo", *shlex.split(get_program_command()), *sys.argv[1:], *extra_args]
+        os.execvp("sudo", argv)  # noqa: S606
 
 
 def can_use_sudo() -> bool:
-    """Whether `sudo` lets this user; it asks for a password only where somebody can type one."""
+    """Return whether the user may use sudo, asking for a password only on a terminal."""
     if subprocess.run(["sudo", "-n", "true"], capture_output=True, check=False).returncode == 0:
         return True
     try:
@@ -52,30 +61,34 @@ def can_use_sudo() -> bool:
 
 
 def format_install_hint(extra: str = "") -> str:
-    """How to get the packages that we use, or those of an extra, to where this copy finds them.
+    """Return instructions for installing this program's dependencies, or those of a package extra.
 
-    The project's name is nowhere in it: under that, an index may have anybody's code.
+    The instructions never name this project's package, because anybody could have published code
+    under that name on a package index.
     """
-    place, this = Path(sys.prefix), f"[{extra}]" * bool(extra)
+    prefix = Path(sys.prefix)
+    extra_suffix = f"[{extra}]" if extra else ""
     is_checkout = (CHECKOUT_DIR / "pyproject.toml").is_file()
-    if is_checkout and sys.prefix == sys.base_prefix:  # there Debian refuses `pip install`
-        command = shlex.join([".venv/bin/python", "-m", "pip", "install", "-e", f".{this}"])
-        words = f"`python3 -m venv .venv` and `{command}`, then use .venv/bin/{COMMAND_NAME}"
-        return f"in {CHECKOUT_DIR} run {words}"
-    if (place / "pipx_metadata.json").is_file():
-        return f"run `{shlex.join(['pipx', 'inject', place.name, *list_requirements(extra)])}`"
-    pip = [sys.executable, "-m", "pip", "install"]
-    if find_spec("pip") is None:  # as in the environments that uv makes
-        pip = ["uv", "pip", "install", "--python", sys.executable]
-    what = ["-e", f"{CHECKOUT_DIR}{this}"] if is_checkout else list_requirements(extra)
-    return f"run `{shlex.join([*pip, *what])}`"
+    # Debian refuses `pip install` outside a virtual environment.
+    if is_checkout and sys.prefix == sys.base_prefix:
+        command = shlex.join([".venv/bin/python", "-m", "pip", "install", "-e", f".{extra_suffix}"])
+        steps = f"`python3 -m venv .venv` and `{command}`, then use .venv/bin/{COMMAND_NAME}"
+        return f"in {CHECKOUT_DIR} run {steps}"
+    if (prefix / "pipx_metadata.json").is_file():
+        return f"run `{shlex.join(['pipx', 'inject', prefix.name, *list_requirements(extra)])}`"
+    installer = [sys.executable, "-m", "pip", "install"]
+    if find_spec("pip") is None:  # Environments created by uv have no pip.
+        installer = ["uv", "pip", "install", "--python", sys.executable]
+    targets = ["-e", f"{CHECKOUT_DIR}{extra_suffix}"] if is_checkout else list_requirements(extra)
+    return f"run `{shlex.join([*installer, *targets])}`"
 
 
 def list_requirements(extra: str) -> Iterator[str]:
-    """The packages, with their versions, that this copy needs for an extra; without: always."""
-    from importlib.metadata import requires  # noqa: PLC0415 - else each verb would load it
+    """Yield the pip requirements of a package extra, or the base ones if `extra` is empty."""
+    from importlib.metadata import requires  # noqa: PLC0415 - Most commands do not need it.
 
-    for needed in requires(PROJECT_NAME) or ():
-        package, _, condition = needed.partition(";")
-        if condition.partition("extra == ")[2].strip("'\" )") == extra:
-            yield package.strip()
+    for requirement in requires(PROJECT_NAME) or ():
+        specifier, _, condition = requirement.partition(";")
+        required_by_extra = condition.partition("extra == ")[2].strip("'\" )")
+        if required_by_extra == extra:
+            yield specifier.strip()

@@ -1,4 +1,4 @@
-"""Files and folders that others read: whole or not at all, with modes that no umask narrows."""
+"""File helpers: atomic writes with modes that ignore the umask, checked reads, and locks."""
 
 import codecs
 import json
@@ -13,28 +13,28 @@ from typing import Any
 from deploy import CommandError
 
 UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-"""Text in UTF-16 begins with one of these, where its editor says so."""
+"""The byte order marks with which editors begin a UTF-16 file."""
 
 MAX_TEXT_FILE_BYTES = 1 << 20
-"""No file of settings, nodes or keys is larger: one that is was named by mistake."""
+"""No settings, nodes or key file is this large, so a larger file was named by mistake."""
 
 
 def write_atomically(
     path: Path, content: bytes, *, mode: int = 0o644, directory_mode: int = 0o755
 ) -> None:
-    """Write a file so that it appears whole or not at all. Its folder is made if it is missing.
+    """Write a file atomically, creating its parent directories if necessary.
 
-    A device or a pipe gets the content, and stays what it is.
+    A device or pipe is written to directly instead of being replaced.
     """
     if is_stream(path):
         path.write_bytes(content)
         return
-    with stage_file(path, content, mode=mode, directory_mode=directory_mode) as part:
-        part.replace(path)
+    with stage_file(path, content, mode=mode, directory_mode=directory_mode) as staged:
+        staged.replace(path)
 
 
 def is_stream(path: Path) -> bool:
-    """Whether this is a device, a pipe, or an open file of this process, such as /dev/stdout."""
+    """Return whether the path is a device, a pipe, or a link to a descriptor like /dev/stdout."""
     if path.is_symlink() and path.readlink().is_relative_to("/proc"):
         return True
     return path.exists() and not path.is_file() and not path.is_dir()
@@ -43,35 +43,35 @@ def is_stream(path: Path) -> bool:
 def create_atomically(
     path: Path, content: bytes, *, mode: int = 0o644, directory_mode: int = 0o755
 ) -> bool:
-    """Create a file as `write_whole` does. If one is there already, it stays: then gives False.
+    """Create a file atomically and return True, or return False if it already exists.
 
-    On a share without hard links (blobfuse, Azure Files) others may find it empty for a moment.
+    On file systems without hard links (blobfuse, Azure Files), readers may briefly see it empty.
     """
-    with stage_file(path, content, mode=mode, directory_mode=directory_mode) as part:
+    with stage_file(path, content, mode=mode, directory_mode=directory_mode) as staged:
         with suppress(FileExistsError):
             try:
-                os.link(part, path)
+                os.link(staged, path)
             except OSError:
                 path.touch(exist_ok=False)
-                part.replace(path)
+                staged.replace(path)
             return True
         return False
 
 
 def write_json(path: Path, content: object, *, directory_mode: int = 0o755) -> None:
-    """Write a file of JSON, as `write_whole` does."""
+    """Write a value to a JSON file atomically."""
     write_atomically(path, format_json(content).encode(), directory_mode=directory_mode)
 
 
 def format_json(content: object) -> str:
-    """JSON as every file of ours has it."""
+    """Serialize a value as indented JSON with a trailing newline."""
     return json.dumps(content, indent=2) + "\n"
 
 
 def read_text_file(path: Path) -> str:
-    """What people saved there: UTF-8, or UTF-16 that says so, as PowerShell writes it.
+    """Read a user's text file as UTF-8, or as UTF-16 if it begins with that byte order mark.
 
-    Raises `Refusal`.
+    PowerShell writes UTF-16. Raise `CommandError` if the file is unreadable, too large or not text.
     """
     try:
         with path.open("rb") as file:
@@ -80,17 +80,18 @@ def read_text_file(path: Path) -> str:
         raise CommandError(f"{path}: {error.strerror}: name a readable file.") from error
     if len(content) > MAX_TEXT_FILE_BYTES:
         raise CommandError(f"{path}: more than {MAX_TEXT_FILE_BYTES >> 20} MB: name another file.")
+    encoding = "utf-16" if content.startswith(UTF16_BOMS) else "utf-8-sig"
     try:
-        text = content.decode("utf-16" if content.startswith(UTF16_BOMS) else "utf-8-sig")
+        text = content.decode(encoding)
     except UnicodeDecodeError:
-        text = "\0"
-    if "\0" in text:
+        text = None
+    if text is None or "\0" in text:
         raise CommandError(f"{path}: not UTF-8 text: save it as that.")
     return text
 
 
 def read_json_object(path: Path) -> dict[str, Any]:
-    """The JSON object in a file; raises `Refusal` for anything else."""
+    """Read a file that holds a JSON object, and raise `CommandError` for any other file."""
     try:
         content = json.loads(path.read_bytes())
     except OSError as error:
@@ -104,56 +105,57 @@ def read_json_object(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def stage_file(path: Path, content: bytes, *, mode: int, directory_mode: int) -> Iterator[Path]:
-    """A whole file beside `path`, to be moved there. It is deleted if it was not moved.
+    """Write content to a temporary file beside `path`, and yield it for the caller to rename.
 
-    Nobody can guess its name, and it is private until it is whole.
+    The file has an unpredictable name, is private until it is complete, and is deleted on exit if
+    it is still there.
     """
     ensure_directory(path.parent, mode=directory_mode)
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-    part = Path(name)
+    staged = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        with suppress(OSError):  # some shares, such as blobfuse, have no modes
-            part.chmod(mode)
-        yield part
+        with suppress(OSError):  # Some file systems, such as blobfuse, have no modes.
+            staged.chmod(mode)
+        yield staged
     except OSError as error:
-        error.filename = str(path)  # the error of a full disk names no file
+        error.filename = str(path)  # A disk-full error carries no file name.
         raise
     finally:
-        part.unlink(missing_ok=True)
+        staged.unlink(missing_ok=True)
 
 
 @contextmanager
-def hold_file_lock(file: Path, busy: str) -> Iterator[None]:
-    """Let one process at a time run a block. The others get `Refusal` with the sentence `busy`.
+def hold_file_lock(file: Path, busy_message: str) -> Iterator[None]:
+    """Hold an exclusive lock on a file, or raise `CommandError` if another process holds it.
 
-    The file stays, and is empty. The lock ends with its process.
+    The empty lock file is left in place. The lock is released when its process exits.
     """
     create_atomically(file, b"")
-    may_write = os.access(file, os.W_OK)  # NFS can't lock a file that is opened for reading
+    may_write = os.access(file, os.W_OK)  # NFS cannot lock a file that is opened read-only.
     descriptor = os.open(file, os.O_RDWR if may_write else os.O_RDONLY)
     try:
         try:
             lock_descriptor(descriptor)
         except (BlockingIOError, PermissionError):
-            raise CommandError(busy) from None
+            raise CommandError(busy_message) from None
         except OSError as error:
-            error.filename = str(file)  # the error of a system without locks names no file
+            error.filename = str(file)  # A "locks not supported" error carries no file name.
             raise
-        if not os.fstat(descriptor).st_nlink:  # its last owner has just removed it
-            raise CommandError(busy)
+        if not os.fstat(descriptor).st_nlink:  # The previous holder has just deleted the file.
+            raise CommandError(busy_message)
         yield
     finally:
         os.close(descriptor)
 
 
 def lock_descriptor(descriptor: int) -> None:
-    """Lock a file for this process alone; raises `OSError` at once where another has it."""
+    """Lock an open file exclusively without waiting, and raise `OSError` if it is locked."""
     if sys.platform == "win32":
-        import msvcrt  # noqa: PLC0415 - each is only there on its own system
+        import msvcrt  # noqa: PLC0415 - Each of these modules exists on one platform only.
 
         msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
     else:
@@ -162,18 +164,18 @@ def lock_descriptor(descriptor: int) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def ensure_directory(folder: Path, *, mode: int = 0o755) -> None:
-    """Make a folder, and the missing ones above it. Existing ones keep their mode."""
-    if folder.is_dir():
+def ensure_directory(directory: Path, *, mode: int = 0o755) -> None:
+    """Create a directory and its missing parents with `mode`, leaving existing ones unchanged."""
+    if directory.is_dir():
         return
-    ensure_directory(folder.parent, mode=mode)
-    folder.mkdir(mode=mode, exist_ok=True)
-    with suppress(OSError):  # as in `staged`
-        folder.chmod(mode)
+    ensure_directory(directory.parent, mode=mode)
+    directory.mkdir(mode=mode, exist_ok=True)
+    with suppress(OSError):  # Some file systems, such as blobfuse, have no modes.
+        directory.chmod(mode)
 
 
 def expand_user_path(path: str) -> Path:
-    """The path with `~` as the operator's home; raises `Refusal` where there can be none."""
+    """Expand a leading `~`, and raise `CommandError` for a NUL byte or an unknown home."""
     if "\0" in path:
         raise CommandError(f"{path!r}: no file has a name with a NUL in it: leave that out.")
     try:
