@@ -33,7 +33,7 @@ def test_a_wrong_setting_is_told_before_a_run_reads_it_and_the_role_stays(node):
 
 def test_a_node_whose_timer_was_stopped_or_with_another_key_is_not_called_well(node):
     for peer in node.peers:
-        node.leads(peer, heard={})
+        node.leads(peer, acked_ms={})
     assert "its agent has not looked lately: `journalctl" in node.run("check").errors
     (node.paths.config_dir / "cluster.key").write_text("ab" * 32)
     ran = node.run("check")

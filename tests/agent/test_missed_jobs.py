@@ -27,7 +27,9 @@ def world(world):
 
 def takes_over(world, due):
     """node1 serves after node2, which last said that the timer is due then."""
-    world.leads("node2", term=7, due={TIMER: due}, rank=loader.Rank(loader.TIER_PREFERRED, 0, 1))
+    world.leads(
+        "node2", term=7, job_due_times={TIMER: due}, rank=loader.Rank(loader.TIER_PREFERRED, 0, 1)
+    )
     world.run()
     assert not world.active
     world.is_off("node2")

@@ -153,7 +153,7 @@ def test_the_active_node_sends_one_message_for_all(world):
     has_a_hook(world)
     runs(world, 2)
     for peer in world.peers:
-        world.votes(peer, overdue="messages updates" if peer == "node3" else "")
+        world.votes(peer, overdue_tasks="messages updates" if peer == "node3" else "")
     runs(world, 3)
     assert messages(world)[1:] == ["lab: Overdue on node3: updates. `status` says what to do."]
 

@@ -524,7 +524,7 @@ class World:
         """The peer is active, and asks for votes with a new stamp once in a while."""
 
         def page(_):
-            return Page(self.signed(self.marker(peer, asks=True, active=True, **fields)))
+            return Page(self.signed(self.marker(peer, is_candidate=True, is_active=True, **fields)))
 
         self.says(peer, page)
 
