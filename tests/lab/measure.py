@@ -167,8 +167,8 @@ def measure(cluster, asked):
         yield from cost(cluster)
     cluster.watch()
     cluster.settles_on("node1")
-    if asked.pending:
-        yield from busy(cluster, asked.pending)
+    if asked.busy:
+        yield from busy(cluster, asked.busy)
     for kind, count in zip(FAULTS, (asked.crashes, asked.cuts, asked.hangs), strict=True):
         for _ in range(count):
             next_seconds, clients_seconds, nobody_seconds = failover_and_failback(

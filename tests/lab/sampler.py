@@ -98,7 +98,7 @@ def certainly_active(samples):
     for status, row in groupby(samples, key=lambda sample: sample.status):
         answers = list(row)
         if status == 200:
-            yield answers[0].ended_at, answers[-1].began
+            yield answers[0].ended, answers[-1].began
 
 
 def answers_beside(samples):

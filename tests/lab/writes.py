@@ -22,14 +22,14 @@ def overlaps(writes):
         if len(nodes) > 1 or term < 1:
             found.append(f"term {term} is written by {' and '.join(nodes)}")
         early = last_arrival - min(line.received_at for line in lines)
-        sent_early = last_time - min(line.time for line in lines)
+        sent_early = last_time - min(line.sent_at for line in lines)
         if max(early, sent_early) >= 0:
             found.append(
                 f"{nodes[0]} wrote with term {term} for {max(early, sent_early):.2f} s before the"
                 f" last write of an older term, at {last_arrival:.2f}"
             )
         last_arrival = max(last_arrival, *(line.received_at for line in lines))
-        last_time = max(last_time, *(line.time for line in lines))
+        last_time = max(last_time, *(line.sent_at for line in lines))
     return found
 
 

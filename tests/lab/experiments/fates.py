@@ -57,20 +57,20 @@ import loader
 paths = loader.Paths()
 
 def machine():
-    settings = loader.settings_here(paths, None)
-    return loader.prepare(loader.Identity("node1", ""), settings, None, paths)[0]
+    settings = loader.load_effective_settings(paths, None)
+    return loader.create_executor(loader.Identity("node1", ""), settings, None, paths)[0]
 
 def look(role):
     here, known = machine(), loader.known_units(paths) or (loader.ACTIVE_TARGET,)
-    units = loader.query_units(known, start_allowed=paths.starts.exists())
+    units = loader.query_units(known, start_allowed=paths.start_allowed_flag.exists())
     marks = loader.read_service_record(paths)
     service = loader.evaluate_service(units, marks)
-    set_up = loader.SetUp(here, loader.Asker(), 0.0)
-    set_up.refused = ""
-    set_up.write_down(service.managed_units)
-    here.systemd.take("reload", 20)
-    outcome = SimpleNamespace(members=here.members, state=SimpleNamespace(role=role))
-    set_up.note_stopped(list(service.manually_stopped_units), outcome)
+    set_up = loader.ServiceReadinessFeature(here, loader.BackgroundTasks(), 0.0)
+    set_up.unguarded_reason = ""
+    set_up.save_managed_units(service.managed_units)
+    here.systemd_tasks.result("reload", 20)
+    outcome = SimpleNamespace(context=here.context, state=SimpleNamespace(role=role))
+    set_up.save_manually_stopped_units(list(service.manually_stopped_units), outcome)
     own = [name for name in loader.find_managed_units(units) if name in units]
     states = {name: loader.classify_unit(units[name], units, marks).name for name in own}
     words = {"TRANSITIONING": "changing", "EXITED": "ended"}
@@ -78,15 +78,15 @@ def look(role):
 
 def start(term):
     service = machine().service
-    service.now = loader.refresh_service_status(paths, service.units)
-    service.start(term, loader.raw_seconds() + 60)
+    service.status = loader.refresh_service_status(paths, service.units)
+    service.start_service(term, loader.read_raw_clock() + 60)
 
 def serve():
-    machine().service.hold(())
+    machine().service.inhibit_units(())
 
 def end():
-    loader.drop_probe(paths)
-    while paths.starts.exists() or paths.stops.exists():
+    loader.demote_node(paths)
+    while paths.start_allowed_flag.exists() or paths.stopping_flag.exists():
         time.sleep(0.05)
 
 for line in sys.stdin:

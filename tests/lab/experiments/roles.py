@@ -319,7 +319,7 @@ def main():
             make_slow(cluster, stubborn="node2")
             cluster.watch()
             settle(cluster)
-            for each in measure(cluster, asked.change_count, asked.seed):
+            for each in measure(cluster, asked.changes, asked.seed):
                 found.append(each)
                 print(json.dumps(each), file=results, flush=True)
                 print(json.dumps(each), flush=True)
