@@ -2,7 +2,7 @@
 
 import json
 
-from tests.deploy.test_environment import WINDOWS
+from tests.deploy.support.cli import WINDOWS
 
 SDK = (
     "requests azure.identity azure.mgmt.compute azure.mgmt.network azure.storage.blob"

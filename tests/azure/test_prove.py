@@ -32,8 +32,8 @@ from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.helpers import mutations
 from tests.azure.support.prove import find_row, verdict
 from tests.azure.test_faults import Nth, deletes, puts
-from tests.deploy.test_operate import NODES
-from tests.deploy.test_operate import cluster as sites  # noqa: F401 - a fixture
+from tests.deploy.support.fake_nodes import NODES
+from tests.deploy.support.fake_nodes import cluster as sites  # noqa: F401 - a fixture
 from tests.support.http_server import Page
 
 

@@ -1,51 +1,41 @@
-"""The operator's computer: a key, the command, and programs that a test makes up."""
+"""Fixtures that simulate the operator's computer."""
 
 import sys
 
 import pytest
 
 from deploy.__main__ import main
+from tests.support.fake_program import fake_program  # noqa: F401 - a fixture
 
 
 @pytest.fixture
 def home(home_with_key, monkeypatch):
-    """Whoever publishes has an SSH key."""
+    """Use a home directory that contains an SSH key."""
     monkeypatch.setenv("HOME", str(home_with_key))
     return home_with_key
 
 
 @pytest.fixture
-def run(monkeypatch, capsys):
-    """`python -m deploy` with these words: exit code, standard output, standard error."""
+def run_cli(monkeypatch, capsys):
+    """Return a function that runs the CLI and returns its exit code, stdout and stderr."""
 
-    def run_it(*words):
+    def run_main(*words):
         monkeypatch.setattr(sys, "argv", ["deploy", *map(str, words)])
         code = main()
         return code, *capsys.readouterr()
 
-    return run_it
+    return run_main
 
 
 @pytest.fixture
-def refusal(run):
-    """What the command says in one sentence, as it ends with code 2."""
+def expect_error(run_cli):
+    """Return a function that runs the CLI, expects exit code 2, and returns the one-line error."""
 
-    def said(*words):
-        code, out, err = run(*words)
-        assert (code, out, err.count("\n")) == (2, "", 1), err
+    def run_and_expect_error(*words):
+        code, out, err = run_cli(*words)
+        assert code == 2, err
+        assert out == "", err
+        assert err.count("\n") == 1, err
         return err
 
-    return said
-
-
-@pytest.fixture
-def stand_in(tmp_path_factory, monkeypatch):
-    """Puts a shell script in the place of a program, for this test and all that it starts."""
-    folder = tmp_path_factory.mktemp("programs")
-    monkeypatch.setenv("PATH", str(folder), prepend=":")
-
-    def put(program, script):
-        (folder / program).write_text(f"#!/bin/sh\n{script}\n")
-        (folder / program).chmod(0o755)
-
-    return put
+    return run_and_expect_error

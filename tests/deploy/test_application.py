@@ -1,4 +1,4 @@
-"""A new version of the application, from the operator's files to the web site."""
+"""Test publishing a new application version, from the operator's files to the release site."""
 
 import json
 import re
@@ -14,111 +14,119 @@ from deploy.operations import rollout_progress
 from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
-from tests.deploy import test_releases
+from tests.deploy.support import fake_cluster
 from tests.support.http_server import Page
 
-cluster = test_releases.cluster
+pytestmark = pytest.mark.slow
+
+cluster = fake_cluster.cluster
 PASSWORD = "correct horse battery staple"  # noqa: S105 - of nobody
 SCRIPT = f"#!/bin/sh\necho {PASSWORD}\n"
 
 
 @pytest.fixture
-def company(cluster, tmp_path):
-    """Somebody who has a service, and a cluster for it."""
-    made = Company(cluster, tmp_path / "app")
-    made.folder.mkdir()
-    made.writes({"setup.sh": SCRIPT, "billing.py": "print('one')\n"})
-    return made
+def app(cluster, tmp_path):
+    """Return an application directory and a cluster to publish it to."""
+    application = Application(cluster, tmp_path / "app")
+    application.folder.mkdir()
+    application.write_files({"setup.sh": SCRIPT, "billing.py": "print('one')\n"})
+    return application
 
 
-class Company:
-    """The files of a service, beside a `cluster.toml`."""
+class Application:
+    """An application's files and its `cluster.toml`."""
 
     def __init__(self, cluster, folder):
-        self.cluster, self.folder = cluster, folder
-        self.cluster.tells = self.node_tells
-        self.due = {}  # what a node says of a new version, look by look
-        self.fails = ""  # what all nodes say of whatever version is published
+        self.cluster = cluster
+        self.folder = folder
+        self.cluster.extra_status = self.get_node_status
+        self.due = {}  # The rollout messages that each node reports, one per poll.
+        self.failure = ""  # If set, all nodes report this failure for the published version.
 
-    def node_tells(self, name):
-        """A node that has each version at once, unless it says something else."""
-        application = self.cluster.release().application
+    def get_node_status(self, name):
+        """Return the status fields of a node, which by default runs each version at once."""
+        application = self.cluster.read_release().application
         sentences = self.due.get(name, [""]) if application else [""]
         due = sentences.pop(0) if len(sentences) > 1 else sentences[0]
         runs = application.version if application else None
-        if self.fails and application:
-            sentence = f"{application.version} {self.fails}"
+        if self.failure and application:
+            sentence = f"{application.version} {self.failure}"
             due = Reason("application_failed", sentence, version=application.version)
         status = {"application": "" if due else runs, "application_due": due}
         return {"version": __version__, **status, "codes": collect_reason_fields(status)}
 
-    def writes(self, files, *settings):
+    def write_files(self, files, *settings):
         for name, text in files.items():
             (self.folder / name).write_text(text)
         names = ", ".join(f'"{name}"' for name in files)
         text = "\n".join((f"setup = [{names}]", *settings, ""))
         (self.folder / "cluster.toml").write_text(text)
 
-    def publishes(self, *words, code=0):
+    def publish(self, *words, code=0):
         config = ("--config", str(self.folder / "cluster.toml"))
-        return self.cluster.said("publish", *config, *words, code=code)
+        return self.cluster.run_checked("publish", *config, *words, code=code)
 
     @property
     def application(self):
-        return self.cluster.release().application
+        return self.cluster.read_release().application
 
-    def served(self):
-        """What the web site has of the application, by its name there."""
+    def read_published_files(self):
+        """Return the application files on the release site, by relative path."""
         folder = self.cluster.state / "site" / "bootstrap" / "application"
         files = (file for file in sorted(folder.rglob("*")) if file.is_file())
         return {str(file.relative_to(folder)): file.read_bytes() for file in files}
 
-    def opened(self, key=None):
-        """The same, as a node with this key reads it."""
+    def decrypt_published_files(self, key=None):
+        """Return the published files, decrypted with the given key or the cluster key."""
         key = key or self.cluster.state / "cluster.key"
         return {
-            name: run_openssl_enc("-d", key, data).stdout for name, data in self.served().items()
+            name: run_openssl_enc("-d", key, data).stdout
+            for name, data in self.read_published_files().items()
         }
 
 
-def test_a_release_names_the_files_and_only_those_with_the_clusters_key_read_them(company):
-    said = company.publishes()
-    version = company.application.version
-    assert f"application: none -> {version}\n" in said
-    assert "warning: update every copy of the command first" in said
+def test_publish_encrypts_application_files_with_cluster_key(app):
+    output = app.publish()
+    version = app.application.version
+    assert f"application: none -> {version}\n" in output
+    assert "warning: update every copy of the command first" in output
     assert re.fullmatch("[0-9a-f]{8}", version)
-    assert company.opened() == {
+    assert app.decrypt_published_files() == {
         f"{version}/billing.py": b"print('one')\n",
         f"{version}/setup.sh": SCRIPT.encode(),
     }
-    site = company.cluster.state / "site"
+    site = app.cluster.state / "site"
     public = [file.read_bytes() for file in site.rglob("*") if file.is_file()]
     assert not [data for data in public if PASSWORD.encode() in data]
 
 
-def test_an_order_keeps_what_a_newer_copy_of_the_command_has_written(company):
-    """As at night, by `drain` from a computer that nobody has updated."""
-    company.publishes()
-    company.cluster.run("switchover", "--to", "node3")
-    newer = json.loads(serialize_release(company.cluster.release()))
+def test_drain_preserves_unknown_release_fields(app):
+    """An outdated copy of the command must not drop fields that a newer copy wrote."""
+    app.publish()
+    app.cluster.run("switchover", "--to", "node3")
+    newer = json.loads(serialize_release(app.cluster.read_release()))
     for part in (
-        *(newer, newer["settings"], newer["application"], newer["prefer"]),
+        newer,
+        newer["settings"],
+        newer["application"],
+        newer["prefer"],
         newer["files"]["loader.py"],
     ):
         part["of_next_year"] = {"b": [1], "a": None}
-    write_signed(company.cluster, newer)
-    company.cluster.said("drain", "node2")
-    ordered = json.loads(serialize_release(company.cluster.release()))
-    ordered["allowed_signers"] = newer["allowed_signers"]
-    assert ordered.pop("drained") == ["node2"]
+    publish_raw_release(app.cluster, newer)
+    app.cluster.run_checked("drain", "node2")
+    after_drain = json.loads(serialize_release(app.cluster.read_release()))
+    after_drain["allowed_signers"] = newer["allowed_signers"]
+    assert after_drain.pop("drained") == ["node2"]
     assert newer.pop("drained") == []
-    assert ordered.pop("generation") == newer.pop("generation") + 1
-    assert ordered | {"published": ""} == newer | {"published": ""}
+    assert after_drain.pop("generation") == newer.pop("generation") + 1
+    assert after_drain | {"published": ""} == newer | {"published": ""}
 
 
-def write_signed(cluster, release):
-    """Put a release there, as another version of the command does."""
-    site, number = DirectorySite(cluster.state / "site"), release["generation"] + 1
+def publish_raw_release(cluster, release):
+    """Sign and publish raw release JSON, as another version of the command would."""
+    site = DirectorySite(cluster.state / "site")
+    number = release["generation"] + 1
     data = json.dumps(release | {"generation": number}).encode()
     release["generation"] = number
     signature = sign_data(find_signing_key("", cluster.state), data)
@@ -126,33 +134,35 @@ def write_signed(cluster, release):
     site.write("bootstrap/release.json", data)
 
 
-def test_the_same_files_change_nothing_and_others_have_a_version_of_their_own(company):
-    company.publishes()
-    before, first = company.served(), company.application
-    said = company.publishes()
-    assert "Release 2 of lab says so already." in said
-    assert "\npublished " not in said
-    assert company.served() == before
-    company.writes({"setup.sh": SCRIPT, "VERSION": "2.1 \x1b[2J\nof May\n"})
-    assert "warning" not in company.publishes()
-    second = company.application.version
+def test_application_version_depends_only_on_file_contents(app):
+    app.publish()
+    before = app.read_published_files()
+    first = app.application
+    output = app.publish()
+    assert "Release 2 of lab says so already." in output
+    assert "\npublished " not in output
+    assert app.read_published_files() == before
+    app.write_files({"setup.sh": SCRIPT, "VERSION": "2.1 \x1b[2J\nof May\n"})
+    assert "warning" not in app.publish()
+    second = app.application.version
     assert re.fullmatch(r"2\.1 \[2J [0-9a-f]{8}", second)
-    assert f"{second[-8:]}/VERSION" in company.served()
-    company.writes({"setup.sh": SCRIPT, "billing.py": "print('one')\n"})
-    company.publishes()
-    assert company.application == first
+    assert f"{second[-8:]}/VERSION" in app.read_published_files()
+    app.write_files({"setup.sh": SCRIPT, "billing.py": "print('one')\n"})
+    app.publish()
+    assert app.application == first
 
 
-def test_a_new_key_of_the_cluster_opens_the_files_and_makes_no_new_version(company, tmp_path):
-    company.publishes()
-    before, version = company.opened(), company.application.version
-    old = shutil.copy(company.cluster.state / "cluster.key", tmp_path / "old.key")
-    company.cluster.said("keys", "rotate")
-    assert company.opened() == before
-    assert company.opened(old) != before
-    assert company.application.version == version
-    assert "Release 3 of lab says so already." in company.publishes()
-    assert company.application.version == version
+def test_key_rotation_reencrypts_files_and_keeps_version(app, tmp_path):
+    app.publish()
+    before = app.decrypt_published_files()
+    version = app.application.version
+    old = shutil.copy(app.cluster.state / "cluster.key", tmp_path / "old.key")
+    app.cluster.run_checked("keys", "rotate")
+    assert app.decrypt_published_files() == before
+    assert app.decrypt_published_files(old) != before
+    assert app.application.version == version
+    assert "Release 3 of lab says so already." in app.publish()
+    assert app.application.version == version
 
 
 @pytest.mark.parametrize(
@@ -163,174 +173,180 @@ def test_a_new_key_of_the_cluster_opens_the_files_and_makes_no_new_version(compa
         "period_seconds = 7",
     ],
 )
-def test_a_value_that_can_not_be_is_refused_before_anything_is_published(company, line):
-    company.writes({"setup.sh": SCRIPT}, line)
-    done = company.cluster.run("publish", "--config", str(company.folder / "cluster.toml"))
+def test_invalid_setting_is_rejected_before_publishing(app, line):
+    app.write_files({"setup.sh": SCRIPT}, line)
+    result = app.cluster.run("publish", "--config", str(app.folder / "cluster.toml"))
     name, _, value = line.replace('"', "").partition(" = ")
-    assert f"cluster.toml: {name} = {value}: use " in str(done.exception)
-    assert done.output == ""
-    assert company.cluster.release().generation == 1
+    assert f"cluster.toml: {name} = {value}: use " in str(result.exception)
+    assert result.output == ""
+    assert app.cluster.read_release().generation == 1
 
 
-def test_without_files_each_node_keeps_its_own_and_earlier_copies_read_the_release(company):
-    company.writes({"setup.sh": SCRIPT}, "start_seconds = 90", 'unhealthy = "stop"')
-    company.publishes()
-    assert company.cluster.release().settings.start_seconds == 90
-    assert company.cluster.release().settings.stop_seconds is None
-    company.writes({}, "start_seconds = 90")
-    said = company.publishes()
-    assert "start_seconds: 90 -> none\n" in said
-    release = json.loads(serialize_release(company.cluster.release()))
+def test_empty_setup_list_removes_application_from_release(app):
+    app.write_files({"setup.sh": SCRIPT}, "start_seconds = 90", 'unhealthy = "stop"')
+    app.publish()
+    assert app.cluster.read_release().settings.start_seconds == 90
+    assert app.cluster.read_release().settings.stop_seconds is None
+    app.write_files({}, "start_seconds = 90")
+    output = app.publish()
+    assert "start_seconds: 90 -> none\n" in output
+    release = json.loads(serialize_release(app.cluster.read_release()))
     assert "application" not in release
     assert not release["settings"].keys() & {*SERVICE_SETTING_NAMES}
 
 
-# ---- Until all nodes have it
+# ---- Waiting for the rollout
 
 
-def test_publish_tells_how_far_a_new_version_is_until_all_nodes_have_it(company):
-    company.due["node3"] = ["sets it up"] * 3 + ["tries it for 99 s", "tries it for 98 s", ""]
-    said = company.publishes()
-    version = company.application.version
-    lines = [line[10:] for line in said.splitlines() if "s  node3" in line]
+def test_publish_reports_rollout_progress_per_node(app):
+    app.due["node3"] = ["sets it up"] * 3 + ["tries it for 99 s", "tries it for 98 s", ""]
+    output = app.publish()
+    version = app.application.version
+    lines = [line[10:] for line in output.splitlines() if "s  node3" in line]
     assert lines == [
-        *("node3 has applied it", "node3: sets it up", "node3: tries it for 99 s"),
+        "node3 has applied it",
+        "node3: sets it up",
+        "node3: tries it for 99 s",
         f"node3: has {version}",
     ]
-    assert f" s  node1: has {version}\n" in said
+    assert f" s  node1: has {version}\n" in output
 
 
-def test_a_version_that_fails_ends_publish_with_1_and_is_tried_again_if_published_again(company):
-    company.publishes()
-    version = company.application.version
-    company.writes({"setup.sh": SCRIPT, "VERSION": "Retry failed payments"})
-    why = "setup.sh failed (exit code 7)"
-    company.fails = f"failed on node2: {why}"
-    said = company.publishes(code=1)
-    named = company.application
+def test_failed_version_exits_1_and_is_retried_on_republish(app):
+    app.publish()
+    version = app.application.version
+    app.write_files({"setup.sh": SCRIPT, "VERSION": "Retry failed payments"})
+    reason = "setup.sh failed (exit code 7)"
+    app.failure = f"failed on node2: {reason}"
+    output = app.publish(code=1)
+    named = app.application
     assert version not in named.version
-    assert f" s  node1: {named.version} failed on node2: {why}\n" in said
-    assert "they don't all have this version of your application" in said
-    company.fails = ""
-    assert "says so already" in company.publishes()
+    assert f" s  node1: {named.version} failed on node2: {reason}\n" in output
+    assert "they don't all have this version of your application" in output
+    app.failure = ""
+    assert "says so already" in app.publish()
     for number in (1, 2):
-        company.fails = f"failed on node2: {why}"
-        company.publishes(code=1)
-        assert company.application == named._replace(publication=number)
+        app.failure = f"failed on node2: {reason}"
+        app.publish(code=1)
+        assert app.application == named._replace(publication=number)
 
 
-def test_a_version_with_which_clients_get_nothing_ends_publish_with_1(company, monkeypatch):
+def test_publish_exits_1_when_new_version_causes_outage(app, monkeypatch):
     monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 2.0)
-    looks, usual = [], company.cluster.behind_the_balancer
+    polls = []
+    serve_normally = app.cluster.serve_active_status
 
-    def answers(asked):
-        """As usual, until the version has been on its way for some looks."""
-        looks.extend([asked] if company.cluster.release().application else [])
-        return usual(asked) if len(looks) < 4 else Page("no server", 503)
+    def serve_status(request):
+        """Answer normally for the first polls of the rollout, and with 503 afterwards."""
+        polls.extend([request] if app.cluster.read_release().application else [])
+        return serve_normally(request) if len(polls) < 4 else Page("no server", 503)
 
-    def tells(name):
-        waits = {"application": "another"} if name == "node3" and len(looks) < 4 else {}
-        return company.node_tells(name) | waits
+    def extra_status(name):
+        waits = {"application": "another"} if name == "node3" and len(polls) < 4 else {}
+        return app.get_node_status(name) | waits
 
-    company.cluster.sites.balancer.pages["/status.json"] = answers
-    company.cluster.tells = tells
-    said = company.publishes(code=1)
-    assert "clients: node1 is active, but the load balancer serves nobody" in said
-
-
-def test_a_new_agent_that_fails_ends_publish_too_since_it_comes_first(company):
-    why = "generation 2: it failed on this node: publish another one"
-    company.due["node1"] = ["waits with it: all nodes get the new agent first"]
-    company.cluster.stays["node3"] = {"refused": why}
-    said = company.publishes(code=1)
-    assert f" s  node3: its new agent comes first, and {why}\n" in said
+    app.cluster.sites.balancer.pages["/status.json"] = serve_status
+    app.cluster.extra_status = extra_status
+    output = app.publish(code=1)
+    assert "clients: node1 is active, but the load balancer serves nobody" in output
 
 
-def test_nodes_whose_agent_knows_no_application_get_that_first(company):
+def test_publish_exits_1_when_agent_update_fails(app):
+    reason = "generation 2: it failed on this node: publish another one"
+    app.due["node1"] = ["waits with it: all nodes get the new agent first"]
+    app.cluster.release_overrides["node3"] = {"refused": reason}
+    output = app.publish(code=1)
+    assert f" s  node3: its new agent comes first, and {reason}\n" in output
+
+
+def test_application_is_published_only_after_old_agents_upgrade(app):
     old = {"node2": {"version": "0.5.0"}}
-    company.cluster.tells = lambda name: old.get(name) or company.node_tells(name)
-    said = company.publishes(code=1)
-    assert "what --config says comes after their new agent: run this again once all have" in said
-    assert company.cluster.release().application is None
-    assert not company.served()
+    app.cluster.extra_status = lambda name: old.get(name) or app.get_node_status(name)
+    output = app.publish(code=1)
+    assert "what --config says comes after their new agent: run this again once all have" in output
+    assert app.cluster.read_release().application is None
+    assert not app.read_published_files()
     old.clear()
-    company.publishes()
-    assert company.application
+    app.publish()
+    assert app.application
 
 
-def test_while_a_version_waits_for_an_agent_the_rest_comes_and_the_last_one_stays_whole(company):
-    company.publishes()
-    before, files = company.application, company.served()
+def test_old_agent_defers_application_but_not_other_settings(app):
+    app.publish()
+    before = app.application
+    files = app.read_published_files()
     old = {"node2": {"version": "0.5.0"}}
-    company.cluster.tells = lambda name: old.get(name) or company.node_tells(name)
-    company.writes({"setup.sh": "#!/bin/sh\n"}, "pause_seconds = 0")
-    company.publishes(code=1)
-    assert (company.application, company.served()) == (before, files)
-    assert company.cluster.release().settings.pause_seconds == 0
+    app.cluster.extra_status = lambda name: old.get(name) or app.get_node_status(name)
+    app.write_files({"setup.sh": "#!/bin/sh\n"}, "pause_seconds = 0")
+    app.publish(code=1)
+    assert app.application == before
+    assert app.read_published_files() == files
+    assert app.cluster.read_release().settings.pause_seconds == 0
 
 
-def test_people_who_installed_a_version_by_hand_say_so(company):
-    company.publishes("--installed")
-    assert company.application.is_preinstalled
-    company.publishes()  # the same one
-    assert company.application.is_preinstalled
-    company.writes({"setup.sh": "#!/bin/sh\n"})
-    company.publishes()
-    assert not company.application.is_preinstalled
-    refused = company.cluster.run("publish", "--installed")
+def test_installed_flag_marks_version_as_preinstalled(app):
+    app.publish("--installed")
+    assert app.application.is_preinstalled
+    app.publish()  # The version is unchanged.
+    assert app.application.is_preinstalled
+    app.write_files({"setup.sh": "#!/bin/sh\n"})
+    app.publish()
+    assert not app.application.is_preinstalled
+    refused = app.cluster.run("publish", "--installed")
     assert "use it with --config" in str(refused.exception)
 
 
-def test_without_config_publish_says_what_differs_and_changes_none_of_it(company, monkeypatch):
-    company.writes({"setup.sh": SCRIPT}, 'name = "lab"', "stop_seconds = 20")
-    monkeypatch.chdir(company.folder)
-    done = company.cluster.run("publish")
+def test_publish_without_config_only_reports_differences(app, monkeypatch):
+    app.write_files({"setup.sh": SCRIPT}, 'name = "lab"', "stop_seconds = 20")
+    monkeypatch.chdir(app.folder)
+    result = app.cluster.run("publish")
     assert re.search(
         r"cluster\.toml differs: application: none -> [0-9a-f]{8}; stop_seconds: none -> 20\. "
         r"`.*publish --config cluster\.toml` brings that\.\n",
-        done.output,
+        result.output,
     )
-    assert company.cluster.release().generation == 1
-    company.publishes()
-    assert "differs" not in company.cluster.run("publish").output
+    assert app.cluster.read_release().generation == 1
+    app.publish()
+    assert "differs" not in app.cluster.run("publish").output
 
 
-def test_status_names_the_version_of_each_node_and_what_becomes_of_a_new_one(company):
-    company.publishes()
-    version = company.application.version
-    sites = company.cluster.sites
-    output = sites.status().output
+def test_status_shows_application_version_and_failure_per_node(app):
+    app.publish()
+    version = app.application.version
+    sites = app.cluster.sites
+    output = sites.run_status().output
     assert f"Application: {version} on node1, node2 and node3.\n" in output
-    company.due["node3"] = [Reason("application_failed", "its new application failed")]
-    output = sites.status().output
+    app.due["node3"] = [Reason("application_failed", "its new application failed")]
+    output = sites.run_status().output
     assert f"Application: {version} on node1 and node2.\n" in output
     assert "node3: its new application failed.\n" in output
-    nodes = sites.view()["nodes"]
+    nodes = sites.fetch_view()["nodes"]
     assert [node["application"] for node in nodes] == [version, version, None]
     assert nodes[2]["application_due"] == "its new application failed"
 
 
-def test_ctrl_c_ends_the_command_and_no_rollout(company):
+def test_ctrl_c_during_publish_leaves_release_published(app):
     presses = [signal.SIGINT]
 
-    def tells(name):
-        if company.cluster.release().application and name == "node1" and presses:
+    def extra_status(name):
+        if app.cluster.read_release().application and name == "node1" and presses:
             signal.raise_signal(presses.pop())
-        return company.node_tells(name) | {"application": "another"}
+        return app.get_node_status(name) | {"application": "another"}
 
-    company.cluster.tells = tells
-    ignored = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore it
+    app.cluster.extra_status = extra_status
+    # Background jobs ignore SIGINT.
+    ignored = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        assert "Release 2 stays, and the nodes go on: see `status`.\n" in company.publishes(code=1)
+        assert "Release 2 stays, and the nodes go on: see `status`.\n" in app.publish(code=1)
     finally:
         signal.signal(signal.SIGINT, ignored)
 
 
-def test_after_a_leak_the_files_get_the_new_key_by_publish(company):
-    """The nodes and the state folder got a new key by hand, as docs/security.md says."""
-    company.publishes()
-    (company.cluster.state / "cluster.key").write_text("7a" * 32 + "\n")
-    said = company.cluster.run("keys", "rotate").output
-    assert "Your application's files have another key: `publish --config` helps." in said
-    company.publishes()
-    assert SCRIPT.encode() in company.opened().values()
+def test_publish_reencrypts_files_after_manual_key_replacement(app):
+    """The key was replaced manually after a leak, as docs/security.md describes."""
+    app.publish()
+    (app.cluster.state / "cluster.key").write_text("7a" * 32 + "\n")
+    output = app.cluster.run("keys", "rotate").output
+    assert "Your application's files have another key: `publish --config` helps." in output
+    app.publish()
+    assert SCRIPT.encode() in app.decrypt_published_files().values()

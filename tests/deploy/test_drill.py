@@ -1,4 +1,4 @@
-"""What a drill makes of its answers, and when it refuses to begin."""
+"""Test how a failover drill measures outages, and when it refuses to start."""
 
 import json
 import os
@@ -27,43 +27,46 @@ from deploy.release.edit import build_first_release
 from deploy.release.signing import format_allowed_signers
 from deploy.status.cluster_view import ClusterView
 from deploy.status.node_view import NodeView
-from tests.deploy import test_releases
-from tests.deploy.test_operate import turns
-from tests.deploy.test_release import MINE, NODES
+from tests.deploy.support import fake_cluster
+from tests.deploy.support.fake_nodes import serve_in_turn
+from tests.deploy.support.releases import NODES, OWN_KEY
 from tests.support.http_server import NOT_FOUND, Page
 
-cluster = test_releases.cluster
+pytestmark = pytest.mark.slow
+
+cluster = fake_cluster.cluster
 
 
-def row(*answers):
-    return [Sample(began, began + 0.01, served) for began, served in answers]
+def make_samples(*answers):
+    return [Sample(began, began + 0.01, is_served) for began, is_served in answers]
 
 
-def test_silence_is_from_the_last_answer_to_the_next_whoever_gives_it():
-    samples = row((1.0, True), (1.1, False)) + row((3.0, False), (3.1, True))
-    silence = find_longest_outage(samples, 0.9, 3.2)
-    assert (silence.seconds, silence.last_response_at[-7:]) == (2.1, "01.010Z"), silence
+def test_outage_lasts_from_last_success_to_next_success():
+    samples = make_samples((1.0, True), (1.1, False)) + make_samples((3.0, False), (3.1, True))
+    outage = find_longest_outage(samples, 0.9, 3.2)
+    assert outage.seconds == 2.1, outage
+    assert outage.last_response_at[-7:] == "01.010Z", outage
 
 
-def test_a_gap_is_from_the_first_failure_to_the_last_and_one_long_before_is_another():
-    """The load balancer has the old node for a while, so every second try of clients fails."""
+def test_nearby_failures_merge_into_one_gap():
+    """Every second request fails while the load balancer still includes the old node."""
     early = [(at / 10, at not in (12, 13)) for at in range(10, 60)]
     move = [(at / 10, at < 80 or at > 100 or at % 2 == 0) for at in range(60, 150)]
-    found = [*find_gaps(row(*early, *move), 0, 20)]
+    found = [*find_gaps(make_samples(*early, *move), 0, 20)]
     assert [(gap.failed_requests, gap.total_requests, gap.seconds) for gap in found] == [
         (2, 2, 0.3),
         (10, 19, 2.0),
     ]
-    assert [*find_gaps(row((1, True)), 0, 2)] == []
-    (lost,) = find_gaps(row((1, True), (1.1, False)), 0, 9)
+    assert [*find_gaps(make_samples((1, True)), 0, 2)] == []
+    (lost,) = find_gaps(make_samples((1, True), (1.1, False)), 0, 9)
     assert lost.seconds == 7.99
 
 
-def test_each_change_of_the_role_is_seen_and_a_late_answer_is_none():
+def test_active_node_sequence_ignores_late_responses():
     answers = {
-        "node1": [*row((1.0, True), (1.1, True)), Sample(1.2, 2.0, True)],
-        "node2": row((1.5, True), (1.6, True), (2.1, True)),
-        "node3": row((3.0, True)),
+        "node1": [*make_samples((1.0, True), (1.1, True)), Sample(1.2, 2.0, True)],
+        "node2": make_samples((1.5, True), (1.6, True), (2.1, True)),
+        "node3": make_samples((3.0, True)),
     }
     assert [name for name, _ in list_active_nodes(answers, 0.5, 4)] == ["node1", "node2", "node3"]
 
@@ -72,20 +75,25 @@ def test_each_change_of_the_role_is_seen_and_a_late_answer_is_none():
     ("node1", "count"),
     [
         ([(1.0, True), (1.1, True), (1.2, False)], 1),
-        ([(1.0, True), (1.1, False), (1.2, False)], 0),  # it may have handed over in between
+        ([(1.0, True), (1.1, False), (1.2, False)], 0),  # node1 may have handed over in between.
         ([(1.0, True), (1.1, False), (1.2, True)], 0),
     ],
 )
-def test_two_are_active_only_if_that_is_certain(node1, count):
-    assert count_dual_active_responses({"node1": row(*node1), "node2": row((1.05, True))}) == count
+def test_dual_active_is_counted_only_for_certain_overlap(node1, count):
+    assert (
+        count_dual_active_responses(
+            {"node1": make_samples(*node1), "node2": make_samples((1.05, True))}
+        )
+        == count
+    )
 
 
 RELEASE = build_first_release(
-    Settings(), NODES, b"agent", format_allowed_signers([MINE]), cluster="lab"
+    Settings(), NODES, b"agent", format_allowed_signers([OWN_KEY]), cluster="lab"
 )
 
 
-def view(**roles):
+def make_view(**roles):
     known = {"reason": "", "zone": "1", "public_ip": "", "private_ip": "", "age_seconds": 1.0}
     nodes = tuple(NodeView(node=name, role=role, **known) for name, role in roles.items())
     names = [node.node for node in nodes if node.role == "active"]
@@ -96,41 +104,52 @@ def view(**roles):
     )
 
 
-def test_a_drill_needs_a_node_that_can_take_over():
-    whole = view(node1="active", node2="passive", node3="passive")
-    one_away = view(node1="active", node2="unknown", node3="passive")
+def test_drill_refuses_without_eligible_standby():
+    whole = make_view(node1="active", node2="passive", node3="passive")
+    one_away = make_view(node1="active", node2="unknown", node3="passive")
     assert choose_drill_target(whole, RELEASE, crash=True) == "node2"
     assert choose_drill_target(one_away, RELEASE, crash=False) == "node3"
     unfit = whole._replace(nodes=tuple(n._replace(unfit="its disk is full") for n in whole.nodes))
-    nobody = view(node1="passive", node2="passive", node3="passive")
+    nobody = make_view(node1="passive", node2="passive", node3="passive")
     for refused, crash in ((one_away, True), (unfit, False), (nobody, False)):
         with pytest.raises(CommandError):
             choose_drill_target(refused, RELEASE, crash=crash)
 
 
-def test_the_page_says_if_a_limit_was_broken():
+def test_report_fails_on_exceeded_limit_or_extra_failover():
     moment = "2026-12-20T20:45:04.100Z"
     path = [("node1", moment), ("node2", moment)]
     move = DrillMove("node1 switched off", "node2", moment, "", 19.0, [], 9.5, path)
-    facts = {"began": "", "ended": "", "signed_by": "a <b>", "version": "1", "answered": {}}
-    facts["load_balancer"] = "http://203.0.113.20"
-    limits = {"clients_limit_seconds": 18.3, "nodes_limit_seconds": 13.3}
-    counts = {"answers_of_two": 0, "questions": 1, "is_as_before": True}
-    report = DrillReport(cluster="lab", moves=[move], **facts, **limits, **counts)
+    report = DrillReport(
+        cluster="lab",
+        started_at="",
+        ended_at="",
+        signed_by="a <b>",
+        version="1",
+        moves=[move],
+        client_outage_limit_seconds=18.3,
+        no_active_limit_seconds=13.3,
+        dual_active_responses=0,
+        load_balancer="http://203.0.113.20",
+        request_count=1,
+        is_restored=True,
+        served_intervals={},
+    )
     assert "Not as promised" in render_report_html(report)
     assert "a &lt;b&gt;" in render_report_html(report)
-    kept = replace(report, moves=[replace(move, client_outage_seconds=18.0)])
-    assert (report.has_passed, kept.has_passed) == (False, True)
-    twice = replace(kept.moves[0], active_nodes=[*path, ("node3", moment)])
-    moved_on = replace(kept, moves=[twice])
+    passing = replace(report, moves=[replace(move, client_outage_seconds=18.0)])
+    assert not report.has_passed
+    assert passing.has_passed
+    twice = replace(passing.moves[0], active_nodes=[*path, ("node3", moment)])
+    moved_on = replace(passing, moves=[twice])
     assert not moved_on.has_passed
-    sentence = "node1 switched off: the role moved from node1 to node2 to node3 (at 20:45:04.100, "
-    assert sentence in render_report_html(moved_on)
+    message = "node1 switched off: the role moved from node1 to node2 to node3 (at 20:45:04.100, "
+    assert message in render_report_html(moved_on)
 
 
 @pytest.fixture
-def served(cluster, monkeypatch):
-    """A cluster whose load balancer gives the active node's probe, too."""
+def probed_cluster(cluster, monkeypatch):
+    """Return a cluster whose load balancer also serves the probe."""
     cluster.sites.balancer.pages["/probe.html"] = Page()
     monkeypatch.setattr(drill, "SETTLE_SECONDS", 0.6)
     monkeypatch.setattr(availability_sampler, "SAMPLE_INTERVAL_SECONDS", 0.2)
@@ -138,12 +157,13 @@ def served(cluster, monkeypatch):
 
 
 @contextmanager
-def load_balancer(hangs_up):
-    """A port that accepts all connections, and may hang up at once; what it was sent."""
-    sent, accepted = [], []
+def open_tcp_balancer(hangs_up):
+    """Accept TCP connections, and yield the URL and a list that collects received data."""
+    sent = []
+    accepted = []
 
     def accept():
-        with suppress(OSError):  # the test has closed the server
+        with suppress(OSError):  # The test has closed the server.
             while connection := server.accept()[0]:
                 accepted.append(connection)
                 if hangs_up():
@@ -159,86 +179,95 @@ def load_balancer(hangs_up):
             sent.append(connection.recv(100))
 
 
-def test_a_load_balancer_that_hangs_up_serves_nobody_and_a_silent_one_is_not_called_well(served):
-    def told():
-        status = served.sites.status()
+def test_status_distinguishes_closed_from_idle_tcp_connection(probed_cluster):
+    def get_status():
+        status = probed_cluster.sites.run_status()
         return status.exit_code, " ".join(status.output.split())
 
-    assert "node1 is active and the load balancer serves it." in told()[1]
-    with load_balancer(lambda: True) as (url, _):
-        served.sites.endpoints(load_balancer=url)
-        exit_code, said = told()
-        assert (exit_code, f"port {url[16:]}: hangs up at once." in said) == (3, True)
-        assert "begins with a cluster that serves" in str(served.run("drill").exception)
-    with load_balancer(lambda: False) as (url, sent):
-        served.sites.endpoints(load_balancer=url)
-        exit_code, said = told()
+    assert "node1 is active and the load balancer serves it." in get_status()[1]
+    with open_tcp_balancer(lambda: True) as (url, _):
+        probed_cluster.sites.set_endpoints(load_balancer=url)
+        exit_code, output = get_status()
+        assert exit_code == 3
+        assert f"port {url[16:]}: hangs up at once." in output
+        assert "begins with a cluster that serves" in str(probed_cluster.run("drill").exception)
+    with open_tcp_balancer(lambda: False) as (url, sent):
+        probed_cluster.sites.set_endpoints(load_balancer=url)
+        exit_code, output = get_status()
         assert exit_code == 0
-        assert f"port {url[16:]} accepts connections: answers are not measured" in said
+        assert f"port {url[16:]} accepts connections: answers are not measured" in output
     assert not any(sent)
 
 
 @pytest.mark.parametrize(
     ("is_lost", "clients"), [(True, "tries failed"), (False, "not measured"), (None, "nothing")]
 )
-def test_a_drill_says_nothing_was_noticed_only_if_it_got_answers(served, is_lost, clients):
-    """Clients get nothing while another node is active, or get connections, or answers."""
-    with load_balancer(lambda: is_lost and served.active() != "node1") as (url, _):
+def test_drill_reports_no_client_impact_only_with_http_responses(probed_cluster, is_lost, clients):
+    """The cases are dropped connections, connections without responses, and HTTP responses."""
+
+    def hangs_up():
+        return is_lost and probed_cluster.find_active_node() != "node1"
+
+    with open_tcp_balancer(hangs_up) as (url, _):
         if is_lost is not None:
-            served.sites.endpoints(load_balancer=url)
-        done = served.run("drill", "--page=drill.html")
-    page_text = (served.state.parent / "drill.html").read_text()
+            probed_cluster.sites.set_endpoints(load_balancer=url)
+        result = probed_cluster.run("drill", "--page=drill.html")
+    page_text = (probed_cluster.state.parent / "drill.html").read_text()
     first = page_text.partition("<td>node2<td>")[2].partition('<td class="number">')[0]
     assert clients in first, page_text
-    assert ("clients noticed nothing" in done.output) == (is_lost is None)
+    assert ("clients noticed nothing" in result.output) == (is_lost is None)
     assert ("answers were not measured" in page_text) == (is_lost is not None)
 
 
 @pytest.mark.parametrize("failback", ["auto", "never"])
-def test_the_role_goes_to_another_node_and_back(served, failback):
-    assert served.run("failback", failback).exit_code == 0
-    done = served.run("drill", "--json", "--page=drill.html")
-    assert done.exit_code == 0, done.output
-    report = json.loads(done.stdout)
+def test_drill_switches_over_and_back(probed_cluster, failback):
+    assert probed_cluster.run("failback", failback).exit_code == 0
+    result = probed_cluster.run("drill", "--json", "--page=drill.html")
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
     assert [move["active"] for move in report["moves"]] == ["node2", "node1"]
-    assert served.release().prefer is None
-    assert "As promised" in (served.state.parent / "drill.html").read_text()
+    assert probed_cluster.read_release().preferred is None
+    assert "As promised" in (probed_cluster.state.parent / "drill.html").read_text()
 
 
-def test_a_machine_that_was_switched_off_is_asked_to_take_the_role_once_it_is_back(
-    served, monkeypatch
-):
-    assert served.run("failback", "never").exit_code == 0
-    served.has_role, pages = "node2", served.sites.nodes["node1"].pages
-    status, found = pages.pop("/status.json"), []
+def test_crash_drill_fails_back_only_after_node_returns(probed_cluster, monkeypatch):
+    assert probed_cluster.run("failback", "never").exit_code == 0
+    probed_cluster.forced_active = "node2"
+    pages = probed_cluster.sites.nodes["node1"].pages
+    status = pages.pop("/status.json")
+    found = []
 
-    def is_back(asked):
-        found.append(served.release().prefer)
-        served.has_role = None  # it takes the role as soon as it is asked to
-        return status(asked)
+    def serve_after_boot(request):
+        found.append(probed_cluster.read_release().preferred)
+        probed_cluster.forced_active = None  # The node becomes active as soon as it is preferred.
+        return status(request)
 
-    def switch(name, *, is_on):
-        assert (name, is_on) == ("node1", True)
-        pages["/status.json"] = turns(NOT_FOUND, NOT_FOUND, is_back)
+    def set_power(name, *, is_on):
+        assert name == "node1"
+        assert is_on is True
+        pages["/status.json"] = serve_in_turn(NOT_FOUND, NOT_FOUND, serve_after_boot)
 
-    monkeypatch.setattr(drill, "set_node_power", switch)  # the power of a booted machine
-    order = ClusterSession(signing_key="", as_json=False, state_dir=served.state)
+    monkeypatch.setattr(drill, "set_node_power", set_power)  # There is no real VM to switch.
+    session = ClusterSession(signing_key="", as_json=False, state_dir=probed_cluster.state)
     assert (
-        Drill(order, served.release(), "node1", is_crash_drill=True).restore_cluster().active
+        Drill(session, probed_cluster.read_release(), "node1", is_crash_drill=True)
+        .restore_cluster()
+        .active
         == "node1"
     )
     assert found[0] is None
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_whoever_stops_a_drill_finds_the_cluster_as_it_was(served, number):
+def test_interrupted_drill_restores_cluster(probed_cluster, number):
     def stop():
-        while served.active() == "node1":
+        while probed_cluster.find_active_node() == "node1":
             ended.wait(0.01)
         os.kill(os.getpid(), number)
 
     ended = threading.Event()
     threading.Thread(target=stop, daemon=True).start()
-    done = served.run("drill")
-    assert done.exit_code != 0
-    assert (served.release().prefer, served.active()) == (None, "node1")
+    result = probed_cluster.run("drill")
+    assert result.exit_code != 0
+    assert probed_cluster.read_release().preferred is None
+    assert probed_cluster.find_active_node() == "node1"

@@ -327,11 +327,11 @@ def test_plan_json_output_is_unchanged():
     assert format_json(PLAN.to_json()) == read_recorded("plan.json")
 
 
-def test_json_output_of_commands_that_publish_a_release_is_unchanged():
+def test_release_result_json_output_is_unchanged():
     assert format_json(make_release_result()) == read_recorded("release_result.json")
 
 
-def test_checks_in_the_raw_output_of_azure_prove_are_unchanged():
+def test_prove_json_output_is_unchanged():
     recorded = json.loads(read_recorded("prove.json"))["checks"]
     assert format_json(to_json([PROVE_ROW])) == format_json(recorded)
 

@@ -1,4 +1,4 @@
-"""`history` against web servers that stand for the nodes, with lines as the agent writes them."""
+"""Test the `history` command against fake nodes that serve lines in the agent's format."""
 
 import json
 import re
@@ -10,84 +10,89 @@ import pytest
 from agent.util.reason import Reason, collect_reason_fields
 from deploy.cli.status import history_command
 from tests.agent.support import loader
-from tests.deploy import test_operate
+from tests.deploy.support import fake_nodes
 from tests.support.http_server import Page
 
 NOW = 0.0
-cluster = test_operate.cluster
+cluster = fake_nodes.cluster
 
 
 @pytest.fixture(autouse=True)
 def _now(monkeypatch):
-    """When a test begins: a whole run may have read this file half an hour before."""
+    """Set NOW when each test starts, which may be long after the module was imported."""
     monkeypatch.setattr(sys.modules[__name__], "NOW", time.time())
 
 
-class Book:
-    """What a node notes, a while ago by the clock of all."""
+class HistoryFile:
+    """The history file of one node."""
 
     def __init__(self, node):
-        self.known, self.lines = loader.HistoryContext(node), []
+        self.known = loader.HistoryContext(node)
+        self.lines = []
 
-    def says(self, ago, event="role", **parts):
+    def append(self, seconds_ago, event="role", **parts):
         known = {
             key: parts.pop(key) for key in loader.json_fields(loader.HistoryContext) if key in parts
         }
         self.known = self.known._replace(**loader.keys_to_attributes(loader.HistoryContext, known))
-        self.lines.append(loader.format_history_line(event, NOW - ago, self.known, parts))
+        self.lines.append(loader.format_history_line(event, NOW - seconds_ago, self.known, parts))
         return self
 
 
-def power_cut(order="drain node1"):
-    """node1 loses its power, node2 takes over, node1 is back until an operator's order."""
+def make_power_cut_histories(order="drain node1"):
+    """Return histories in which node1 loses power, fails back, and is moved by a directive."""
     ordered = {"asked": order, "signed_by": "alice@desk"}
-    one, two, three = (Book(f"node{number}") for number in (1, 2, 3))
-    began, gave_up = "has the votes of a majority", "gave the role up: node1 comes first"
-    one.says(9000, active="node1", term=10, release=1, reason=f"node1 {began}")
+    one, two, three = (HistoryFile(f"node{number}") for number in (1, 2, 3))
+    began = "has the votes of a majority"
+    gave_up = "gave the role up: node1 comes first"
+    one.append(9000, active="node1", term=10, release=1, reason=f"node1 {began}")
     for other, seen, noted in ((two, 5002, 5000), (three, 5003, 4999.5)):
-        other.says(8999.9, active="node1", term=10, release=1, reason="it is passive")
+        other.append(8999.9, active="node1", term=10, release=1, reason="it is passive")
         lost = {"reason": "node1 does not answer", "seen_at": loader.format_utc_ms(NOW - seen)}
-        other.says(noted, active="", **lost)
-    two.says(4990, active="node2", term=20, reason=f"node2 {began}")
-    three.says(4989.8, active="node2", term=20, reason="node3 is passive")
+        other.append(noted, active="", **lost)
+    two.append(4990, active="node2", term=20, reason=f"node2 {began}")
+    three.append(4989.8, active="node2", term=20, reason="node3 is passive")
     late = "node1 lost the role: it was switched off or restarted"
-    one.says(4000, active="", reason=late, is_late=True)
-    one.says(3999, active="node2", term=20, reason="node1 is passive")
-    two.says(3990, active="", reason=f"node2 {gave_up}")
+    one.append(4000, active="", reason=late, is_late=True)
+    one.append(3999, active="node2", term=20, reason="node1 is passive")
+    two.append(3990, active="", reason=f"node2 {gave_up}")
     for other in (one, three):
-        other.says(3989.8, active="", reason="node2 gave the role up")
+        other.append(3989.8, active="", reason="node2 gave the role up")
     for node in (one, two, three):
-        node.says(
+        node.append(
             3989.75 - (node is not one) / 10, active="node1", term=30, reason=f"node1 {began}"
         )
-    one.says(1000, active="", release=2, reason="node1 gave the role up: node2 comes first")
-    one.says(999.5, "release", **ordered)
-    two.says(999.75, active="node2", term=40, release=2, reason=f"node2 {began}")
-    two.says(999.5, "release", **ordered)
-    three.says(999.6, active="", release=2, reason="node1 gave the role up")
-    three.says(999.6, active="node2", term=40, reason="node3 is passive")
-    three.says(999.5, "release", **ordered)
+    one.append(1000, active="", release=2, reason="node1 gave the role up: node2 comes first")
+    one.append(999.5, "release", **ordered)
+    two.append(999.75, active="node2", term=40, release=2, reason=f"node2 {began}")
+    two.append(999.5, "release", **ordered)
+    three.append(999.6, active="", release=2, reason="node1 gave the role up")
+    three.append(999.6, active="node2", term=40, reason="node3 is passive")
+    three.append(999.5, "release", **ordered)
     return {"node1": one, "node2": two, "node3": three}
 
 
-def serve(cluster, books, *, off=""):
-    for name, book in books.items():
+def serve_histories(cluster, histories, *, off=""):
+    for name, history in histories.items():
         if name != off:
-            cluster.nodes[name].pages["/history.jsonl"] = Page("".join(book.lines))
+            cluster.nodes[name].pages["/history.jsonl"] = Page("".join(history.lines))
 
 
-def moves(cluster, *options):
+def fetch_role_changes(cluster, *options):
     result = cluster.run(history_command, "--json", *options)
     assert result.exit_code == 0, result.output
     return json.loads(result.output)["moves"]
 
 
 @pytest.mark.parametrize("off", ["", "node1", "node2", "node3"])
-def test_each_move_is_told_once_with_its_reason_and_its_gap_whoever_is_off(cluster, off):
-    serve(cluster, power_cut(), off=off)
-    found = moves(cluster)
+def test_each_failover_is_listed_once_with_any_node_offline(cluster, off):
+    serve_histories(cluster, make_power_cut_histories(), off=off)
+    found = fetch_role_changes(cluster)
     assert [(move["before"], move["after"]) for move in found] == [
-        *(("", "node1"), ("node1", "node2"), ("node2", "node1"), ("node1", "node2")),
+        ("", "node1"),
+        ("node1", "node2"),
+        ("node2", "node1"),
+        ("node1", "node2"),
     ]
     gaps = [move["nobody_seconds"] for move in found[1:]]
     assert gaps == pytest.approx([11, 0.25, 0.25], abs=0.5)
@@ -98,72 +103,81 @@ def test_each_move_is_told_once_with_its_reason_and_its_gap_whoever_is_off(clust
     ]
 
 
-def test_whatever_the_words_are_an_order_that_moved_the_role_is_named(cluster):
-    books = power_cut()
+def test_directive_is_attributed_by_reason_code_not_wording(cluster):
+    histories = make_power_cut_histories()
     why = Reason("gave_up", "x", cause=Reason("other_first", "y", node="node2"))
-    for book in books.values():
-        for number, line in enumerate(book.lines):
-            said = json.loads(line)
-            reason = why if "gave the role up" in said.get("reason", "") else Reason("active", "x")
-            said |= {"reason": reason, "codes": collect_reason_fields({"reason": reason})}
-            book.lines[number] = json.dumps(said) + "\n"
-    serve(cluster, books)
-    found = moves(cluster)
+    for history in histories.values():
+        for number, line in enumerate(history.lines):
+            output = json.loads(line)
+            reason = (
+                why if "gave the role up" in output.get("reason", "") else Reason("active", "x")
+            )
+            output |= {"reason": reason, "codes": collect_reason_fields({"reason": reason})}
+            history.lines[number] = json.dumps(output) + "\n"
+    serve_histories(cluster, histories)
+    found = fetch_role_changes(cluster)
     assert [move["asked"] for move in found] == ["", "", "", "drain node1"]
     assert found[-1]["codes"] == {"why": why.fields}
 
 
-def test_the_table_says_it_in_words_and_names_who_was_not_heard(cluster):
-    serve(cluster, power_cut("publish 2.1 3f2a9c01"), off="node1")
+def test_history_table_shows_signer_gap_and_missing_node(cluster):
+    serve_histories(cluster, make_power_cut_histories("publish 2.1 3f2a9c01"), off="node1")
     output = cluster.run(history_command, columns=140).output
     assert "publish 2.1 3f2a9c01, signed by alice@desk" in output
-    assert "11.0 s ± 1.0" in output  # by node2, which saw node1 last
+    assert "11.0 s ± 1.0" in output  # This is measured by node2, which saw node1 last.
     assert "node1: its agent notes nothing yet" in output
 
 
-def test_only_what_is_asked_for_is_told(cluster):
-    serve(cluster, power_cut())
-    assert len(moves(cluster, "--since", "30m")) == 1
+def test_since_option_filters_role_changes(cluster):
+    serve_histories(cluster, make_power_cut_histories())
+    assert len(fetch_role_changes(cluster, "--since", "30m")) == 1
     assert "No role change" in cluster.run(history_command, "--since", "1s").output
     assert cluster.run(history_command, "--since", "soon").exit_code == 2
 
 
-def test_an_outage_that_goes_on_is_the_last_line(cluster):
-    books = power_cut()
+def test_ongoing_outage_is_listed_last(cluster):
+    histories = make_power_cut_histories()
     for name in ("node1", "node3"):
         lost = {"reason": "node2 does not answer", "seen_at": loader.format_utc_ms(NOW - 62)}
-        books[name].says(60, active="", **lost)
-    serve(cluster, books, off="node2")
-    last = moves(cluster)[-1]
-    assert (last["before"], last["after"], last["why"]) == ("node2", "", "node2 does not answer")
+        histories[name].append(60, active="", **lost)
+    serve_histories(cluster, histories, off="node2")
+    last = fetch_role_changes(cluster)[-1]
+    assert last["before"] == "node2"
+    assert last["after"] == ""
+    assert last["why"] == "node2 does not answer"
     assert last["nobody_seconds"] == pytest.approx(time.time() - NOW + 61, abs=10)
 
 
-def test_tenures_without_terms_are_told_apart_by_the_clock(cluster):
-    two, three = Book("node2"), Book("node3")
+def test_role_changes_without_terms_are_separated_by_time(cluster):
+    two = HistoryFile("node2")
+    three = HistoryFile("node3")
     for node in (two, three):
-        node.says(900, active="node1", reason="it is passive")
-        node.says(800, active="", reason="node1 does not answer")
-        node.says(700, active="node1", reason="it is passive")
-    serve(cluster, {"node2": two, "node3": three})
-    assert [move["nobody_seconds"] for move in moves(cluster)] == [None, pytest.approx(100)]
+        node.append(900, active="node1", reason="it is passive")
+        node.append(800, active="", reason="node1 does not answer")
+        node.append(700, active="node1", reason="it is passive")
+    serve_histories(cluster, {"node2": two, "node3": three})
+    assert [move["nobody_seconds"] for move in fetch_role_changes(cluster)] == [
+        None,
+        pytest.approx(100),
+    ]
 
 
 @pytest.mark.parametrize("body", ["", "<html>", "[]\n", '{"at": "now", "event": "role"}\n', "\xff"])
-def test_a_history_that_cant_be_read_takes_no_others_away(cluster, body):
-    serve(cluster, power_cut(), off="node3")
+def test_unreadable_history_of_one_node_is_ignored(cluster, body):
+    serve_histories(cluster, make_power_cut_histories(), off="node3")
     cluster.nodes["node3"].pages["/history.jsonl"] = Page(body)
-    assert len(moves(cluster)) == 4
+    assert len(fetch_role_changes(cluster)) == 4
 
 
-# ---- The picture
+# ---- The timeline picture
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "begins"), [("past.svg", b"<?xml"), ("past.PNG", b"\x89PNG")])
-def test_the_timeline_is_drawn_as_the_files_name_says(cluster, tmp_path, name, begins):
+def test_picture_format_follows_file_extension(cluster, tmp_path, name, begins):
     pytest.importorskip("matplotlib")
-    serve(cluster, power_cut())
-    moves(cluster, "--picture", str(tmp_path / name))
+    serve_histories(cluster, make_power_cut_histories())
+    fetch_role_changes(cluster, "--picture", str(tmp_path / name))
     picture = (tmp_path / name).read_bytes()
     assert picture.startswith(begins)
     if name.endswith("svg"):
@@ -171,22 +185,20 @@ def test_the_timeline_is_drawn_as_the_files_name_says(cluster, tmp_path, name, b
         assert [word for word in words if f">{word}</text>" not in picture.decode()] == []
 
 
-def test_without_the_plotting_library_one_sentence_says_how_to_install_it(
-    cluster, tmp_path, monkeypatch
-):
-    serve(cluster, power_cut())
+def test_picture_without_matplotlib_prints_install_hint(cluster, tmp_path, monkeypatch):
+    serve_histories(cluster, make_power_cut_histories())
     monkeypatch.delitem(sys.modules, "deploy.display.history_plot", raising=False)
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     result = cluster.run(history_command, "--picture", str(tmp_path / "past.svg"))
     assert re.fullmatch(r"matplotlib\S* is not installed: .*\[picture\].*", str(result.exception))
 
 
-def test_a_picture_of_another_kind_is_refused(cluster, tmp_path):
-    serve(cluster, power_cut())
+def test_unsupported_picture_extension_is_rejected(cluster, tmp_path):
+    serve_histories(cluster, make_power_cut_histories())
     result = cluster.run(history_command, "--picture", str(tmp_path / "past.gif"))
     assert "use a name that ends in .svg or .png" in str(result.exception)
 
 
-def test_where_no_node_tells_anything_that_is_said(cluster):
+def test_history_fails_when_no_node_has_one(cluster):
     result = cluster.run(history_command)
     assert "no node tells its history (node1: its agent notes nothing yet" in str(result.exception)

@@ -1,19 +1,22 @@
-"""The code is a house of floors: who may import whom."""
+"""Check the layering of imports in `agent` and `deploy`."""
 
 import ast
 import subprocess
 import sys
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
 
 from deploy.cluster.settings import Settings
 from tests.agent.support import loader
+from tests.deploy.support.imports import (
+    CHECKOUT,
+    find_imports,
+    get_module_name,
+    list_parent_packages,
+)
 
-CHECKOUT = Path(__file__).parents[2]
-
-FLOORS = {
+LAYERS = {
     "agent utilities": ("agent", "agent.util"),
     "agent configuration": ("agent.config",),
     "the operator's service": ("agent.service",),
@@ -35,17 +38,13 @@ FLOORS = {
     "acceptance test": ("deploy.prove",),
     "command entry points": ("deploy.root_command", "deploy.__main__", "deploy.command"),
 }
-"""From the bottom up. A module imports from its own floor or from lower ones; of a package, those
-that are not named stand where it does.
+"""The layers, from the bottom up. A module may import from its own layer and from lower ones.
+
+A module that is not listed belongs to the layer of its package.
 """
 
-TALKS = "display"
-"""From this floor on modules may print, ask and read a command line."""
-
-
-def get_module_name(path):
-    parts = path.relative_to(CHECKOUT).with_suffix("").parts
-    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
+FIRST_UI_LAYER = "display"
+"""The lowest layer that may print, prompt or parse arguments."""
 
 
 SOURCES = {
@@ -55,91 +54,73 @@ SOURCES = {
 }
 
 
-def named(node):
-    """What a statement or a call imports, by full names: of `from a import b` both a and a.b."""
-    if isinstance(node, ast.Import):
-        yield from (alias.name for alias in node.names)
-    elif isinstance(node, ast.ImportFrom):
-        assert not node.level, f"line {node.lineno}: name the package"
-        yield str(node.module)
-        yield from (f"{node.module}.{alias.name}" for alias in node.names)
-    elif isinstance(node, ast.Call) and "import_module" in vars(node.func).values():
-        yield from (str(arg.value) for arg in node.args if isinstance(arg, ast.Constant))
-
-
-def find_imports(code):
-    """Everything that a module imports anywhere, in its functions too."""
-    return {name for node in ast.walk(code) for name in named(node)}
-
-
-def list_parent_packages(name):
-    """The packages around a module: importing it imports them."""
-    parts = name.split(".")
-    return {".".join(parts[:count]) for count in range(1, len(parts))}
-
-
-def needs(name, code):
-    """The modules of ours that one of them needs."""
+def find_dependencies(name, code):
+    """Return the project modules that a module depends on."""
     found = find_imports(code) & SOURCES.keys()
     return set().union(found, list_parent_packages(name), *map(list_parent_packages, found)) - {
         name
     }
 
 
-NEEDS = {name: needs(name, code) for name, code in SOURCES.items()}
+DEPENDENCIES = {name: find_dependencies(name, code) for name, code in SOURCES.items()}
 
 
-def floor_of(name):
-    """The floor that names a module, else the one of the package around it."""
-    numbers = {module: n for n, modules in enumerate(FLOORS.values()) for module in modules}
+def find_layer(name):
+    """Return the index of the layer that lists the module or its package."""
+    numbers = {module: n for n, modules in enumerate(LAYERS.values()) for module in modules}
     package = name.rpartition(".")[0]
     known = name in numbers or package in numbers.keys() - {"agent", "deploy"}
-    assert known, f"{name} is on no floor"
+    assert known, f"{name} is in no layer"
     return numbers[name] if name in numbers else numbers[package]
 
 
-# ------------------------------------------------ imports
+# ---- Imports
 
 
-def test_no_module_needs_one_that_needs_it():
+def test_there_are_no_import_cycles():
     try:
-        order = [*TopologicalSorter(NEEDS).static_order()]
-    except CycleError as circle:
-        pytest.fail(" -> ".join(circle.args[1]))
+        order = [*TopologicalSorter(DEPENDENCIES).static_order()]
+    except CycleError as cycle:
+        pytest.fail(" -> ".join(cycle.args[1]))
     assert set(order) == SOURCES.keys()
 
 
-def test_the_rules_of_votes_know_the_promises_alone():
-    """So the type checker refuses them any field that says who should have the role."""
+def test_vote_rules_import_only_safety_state():
+    """This lets the type checker keep ranking fields out of the vote rules."""
     assert "agent.protocol.state.SafetyState" in find_imports(SOURCES["agent.rules.votes"])
     assert "agent.protocol.state.ElectionState" not in find_imports(SOURCES["agent.rules.votes"])
 
 
-def test_an_import_is_seen_wherever_it_stands():
+def test_dependency_scan_finds_local_and_dynamic_imports():
     code = """
 import deploy.util.files
 def later():
     from deploy.lab import cloud_services
     return importlib.import_module("deploy.operations.azure")
 """
-    assert needs("deploy.root_command", ast.parse(code)) == {
-        *("deploy", "deploy.util", "deploy.util.files", "deploy.lab", "deploy.lab.cloud_services"),
-        *("deploy.operations", "deploy.operations.azure"),
+    assert find_dependencies("deploy.root_command", ast.parse(code)) == {
+        "deploy",
+        "deploy.util",
+        "deploy.util.files",
+        "deploy.lab",
+        "deploy.lab.cloud_services",
+        "deploy.operations",
+        "deploy.operations.azure",
     }
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_a_module_imports_from_no_higher_floor_and_below_the_verbs_it_prints_nothing(name):
-    """Nor does it read a command line there."""
-    assert [other for other in NEEDS[name] if floor_of(other) > floor_of(name)] == []
-    if floor_of(name) < [*FLOORS].index(TALKS):
+def test_module_respects_import_layers(name):
+    """Modules below the display layer must also not import click or rich."""
+    assert [other for other in DEPENDENCIES[name] if find_layer(other) > find_layer(name)] == []
+    if find_layer(name) < [*LAYERS].index(FIRST_UI_LAYER):
         roots = {imported.partition(".")[0] for imported in find_imports(SOURCES[name])}
         assert roots.isdisjoint({"click", "rich"})
 
 
 @pytest.mark.parametrize("name", [name for name in SOURCES if name.startswith("agent.rules.")])
-def test_the_rules_of_the_agent_touch_nothing(name):
-    """They decide: no clock, no file, no network."""
+def test_election_rules_import_no_io_modules(name):
+    """The rules only decide, so they use no clock, file or network."""
     others = {
         imported for imported in find_imports(SOURCES[name]) if not imported.startswith("agent")
     }
@@ -147,34 +128,24 @@ def test_the_rules_of_the_agent_touch_nothing(name):
     assert roots <= {"collections", "dataclasses", "logging", "enum", "math", "typing"}
 
 
-# ------------------------------------------------ names
+# ---- Defaults and start-up time
 
 
-def list_defined_names(statements):
-    """The functions, classes and constants that these define."""
-    for node in statements:
-        if isinstance(node, ast.FunctionDef | ast.ClassDef):
-            yield node.name
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            parts = (part for target in targets for part in ast.walk(target))
-            yield from (part.id for part in parts if isinstance(part, ast.Name))
-
-
-# ------------------------------------------------ what both floors and the agent say
-
-
-def test_the_default_settings_are_the_agents(tmp_path):
-    period, look, pause = Settings.period_seconds, Settings.look_seconds, Settings.pause_seconds
+def test_command_and_agent_have_same_default_settings(tmp_path):
+    period = Settings.period_seconds
+    look = Settings.look_seconds
+    pause = Settings.pause_seconds
     without = loader.read_agent_settings(tmp_path / "loader.conf")
-    assert (without.timing.period_seconds, without.peer_address) == (period, Settings.peer_address)
+    assert without.timing.period_seconds == period
+    assert without.peer_address == Settings.peer_address
     assert without.timing.look_seconds == loader.choose_default_cycle_seconds(period) == look
     assert without.timing.pause_seconds == pause
-    assert (without.bootstrap_url, without.scheduled_events) == ("", True)
+    assert without.bootstrap_url == ""
+    assert without.scheduled_events is True
 
 
-def test_a_command_begins_without_the_packages_that_few_verbs_need():
-    """They take longer to load than all the rest."""
+def test_cli_startup_does_not_import_heavy_packages():
+    """These packages take longer to load than everything else."""
     code = "import sys, deploy.root_command; print({*sys.argv[1:]} & sys.modules.keys())"
     heavy = ("azure", "importlib.metadata", "matplotlib", "requests", "yaml")
     words = [sys.executable, "-c", code, *heavy]

@@ -1,4 +1,4 @@
-"""Nodes in several regions: where the cluster's name leads, and how far apart the nodes are."""
+"""Test clusters that span regions: the DNS front end and the latency between nodes."""
 
 import socket
 
@@ -7,27 +7,28 @@ import pytest
 from deploy.operations import availability_sampler
 from deploy.operations.availability_sampler import BALANCER_TARGET, AvailabilitySampler
 from deploy.status.fetch import load_cluster_endpoints
-from tests.deploy import test_operate
+from tests.deploy.support import fake_nodes
 
-cluster = test_operate.cluster
+cluster = fake_nodes.cluster
 NAME = "billing.trafficmanager.net"
 
 
 @pytest.fixture
-def named(cluster, monkeypatch):
-    """A cluster whose name has these addresses in DNS."""
+def dns_cluster(cluster, monkeypatch):
+    """Return a cluster with a DNS front end, and the mutable list of its name's addresses."""
     port = cluster.balancer.url.rpartition(":")[2]
-    cluster.endpoints(load_balancer=f"http://{NAME}:{port}", frontend="dns")
-    addresses, ask = ["127.0.0.11"], socket.getaddrinfo
+    cluster.set_endpoints(load_balancer=f"http://{NAME}:{port}", frontend="dns")
+    addresses = ["127.0.0.11"]
+    getaddrinfo = socket.getaddrinfo
 
-    def answer(name, *rest):
+    def resolve(name, *rest):
         if name != NAME:
-            return ask(name, *rest)
+            return getaddrinfo(name, *rest)
         if not addresses:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [found for address in addresses for found in ask(address, *rest)]
+        return [found for address in addresses for found in getaddrinfo(address, *rest)]
 
-    monkeypatch.setattr(socket, "getaddrinfo", answer)
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
     return cluster, addresses
 
 
@@ -42,28 +43,30 @@ def named(cluster, monkeypatch):
         ([], "unserved", "DNS knows no address of it"),
     ],
 )
-def test_status_says_where_the_name_leads(named, addresses, verdict, words):
-    sites, known = named
+def test_status_checks_that_dns_name_points_to_active_node(dns_cluster, addresses, verdict, words):
+    sites, known = dns_cluster
     known[:] = addresses
-    view, result = sites.view(), sites.status()
-    assert (view["verdict"], words in view["sentence"]) == (verdict, True), view["sentence"]
+    view = sites.fetch_view()
+    result = sites.run_status()
+    assert view["verdict"] == verdict, view["sentence"]
+    assert words in view["sentence"], view["sentence"]
     assert result.exit_code == (0 if verdict == "served" else 3)
     assert "load balancer" not in view["sentence"]
 
 
-def test_a_drill_asks_for_the_name_as_its_clients_do(named, monkeypatch):
-    sites, addresses = named
-    monkeypatch.setattr(
-        availability_sampler, "REQUEST_TIMEOUT_SECONDS", 10
-    )  # a busy machine answers late
-    watched = load_cluster_endpoints(sites.state)
-    assert watched.frontend_delay_seconds == 20
+def test_drill_samples_availability_through_dns_name(dns_cluster, monkeypatch):
+    sites, addresses = dns_cluster
+    monkeypatch.setattr(availability_sampler, "REQUEST_TIMEOUT_SECONDS", 10)
+    endpoints = load_cluster_endpoints(sites.state)
+    assert endpoints.frontend_delay_seconds == 20
     for known, is_served in ((["127.0.0.11"], True), (["127.0.0.12"], False)):
         addresses[:] = known
-        with AvailabilitySampler(watched) as asked:
-            while not asked.get_samples()[BALANCER_TARGET]:
+        with AvailabilitySampler(endpoints) as sampler:
+            while not sampler.get_samples()[BALANCER_TARGET]:
                 pass
-        assert {sample.is_served for sample in asked.get_samples()[BALANCER_TARGET]} == {is_served}
+        assert {sample.is_served for sample in sampler.get_samples()[BALANCER_TARGET]} == {
+            is_served
+        }
 
 
 @pytest.mark.parametrize(
@@ -76,12 +79,10 @@ def test_a_drill_asks_for_the_name_as_its_clients_do(named, monkeypatch):
         (2000, 2, "use regions that are closer"),
     ],
 )
-def test_status_names_the_setting_for_nodes_that_are_far_apart(
-    cluster, milliseconds, look_seconds, remedy
-):
+def test_status_suggests_remedy_for_high_latency(cluster, milliseconds, look_seconds, remedy):
     peers = {"node1": {"sees": True, "round_trip_seconds": milliseconds / 1000}}
     times = {"period_seconds": 20, "look_seconds": look_seconds, "pause_seconds": 5}
-    cluster.says("node3", "passive", peers=peers, **times)
-    sentence = cluster.view()["sentence"]
-    assert (f"node3 and node1 are {milliseconds} ms apart" in sentence) == bool(remedy)
-    assert remedy in sentence
+    cluster.set_status("node3", "passive", peers=peers, **times)
+    message = cluster.fetch_view()["sentence"]
+    assert (f"node3 and node1 are {milliseconds} ms apart" in message) == bool(remedy)
+    assert remedy in message

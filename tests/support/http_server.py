@@ -1,6 +1,6 @@
-"""A real web server on every address of the loopback, standing for nodes, load balancer and cloud.
+"""A real HTTP server that fakes nodes, the load balancer and cloud services.
 
-Who is asked is told by the address: each has pages of its own, at one port.
+It listens on one port of every loopback address, and each address has its own pages.
 """
 
 import json
@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 @dataclass(frozen=True)
 class Page:
-    """One answer. `promised_bytes`: what Content-Length claims; `pause_seconds`: before each byte;
-    `clock_seconds`: the server's clock against ours.
+    """An HTTP response.
 
-    Status 0 closes the connection without a word.
+    `promised_bytes` overrides Content-Length, `pause_seconds` delays each byte, and
+    `clock_seconds` shifts the Date header. Status 0 closes the connection, and -1 never responds.
     """
 
     body: bytes | str = "<!doctype html><h1>a node</h1>"
@@ -32,32 +32,33 @@ class Page:
     clock_seconds: float = 0.0
 
 
-SILENT, CLOSES = Page(status=-1), Page(status=0)
+SILENT = Page(status=-1)
+CLOSES = Page(status=0)
 NOT_FOUND = Page("not found", 404)
 
 
 class RecordedRequest(NamedTuple):
-    """A request as it came in."""
+    """A request that the server received."""
 
-    path: str  # without the query
+    path: str  # Without the query string.
     headers: Mapping[str, str]
-    connection: int  # the client's port
-    at: float  # wall clock
-    content: bytes | None = None  # of a POST
+    connection: int  # The client's port.
+    at: float  # Wall-clock time.
+    content: bytes | None = None  # The body of a POST.
     query: str = ""
 
 
 @dataclass
 class Site:
-    """One address: what it answers, and what it was asked; a path not in `pages` is a 404."""
+    """The pages and recorded requests of one address. Other paths return 404."""
 
     url: str
     pages: dict[str, Page | Callable[[RecordedRequest], Page]] = field(default_factory=dict)
     asked: list[RecordedRequest] = field(default_factory=list)
-    cut_off: list[str] = field(default_factory=list)  # paths whose body the client did not want
+    cut_off: list[str] = field(default_factory=list)  # Paths whose response the client aborted.
 
     def asked_for(self, path):
-        return [asked for asked in self.asked if asked.path == path]
+        return [request for request in self.asked if request.path == path]
 
 
 @dataclass
@@ -73,13 +74,13 @@ class WebServers:
 
     @property
     def asked(self):
-        """Whatever anybody asked here."""
-        return [asked for site in list(self.sites.values()) for asked in site.asked]
+        """The requests to all addresses."""
+        return [request for site in list(self.sites.values()) for request in site.asked]
 
 
 class _Handler(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"  # keeps connections open, as Apache does
-    # An answer's head and body are two packets: the second would wait for an ACK, 40 ms long.
+    protocol_version = "HTTP/1.1"  # Keep connections open, as Apache does.
+    # Otherwise the body would wait 40 ms for the ACK of the headers.
     disable_nagle_algorithm = True
 
     def do_POST(self):
@@ -88,18 +89,21 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self, content=None):
         self.site = self.server.web.site(self.connection.getsockname()[0])
         path, _, query = self.path.partition("?")
-        client = dict(self.headers), self.client_address[1], time.time(), content
-        asked = RecordedRequest(path, *client, query)
-        self.site.asked.append(asked)
-        page = self.site.pages.get(asked.path, NOT_FOUND)
-        page = page if isinstance(page, Page) else page(asked)
+        client_port = self.client_address[1]
+        request = RecordedRequest(
+            path, dict(self.headers), client_port, time.time(), content, query
+        )
+        self.site.asked.append(request)
+        page = self.site.pages.get(path, NOT_FOUND)
+        if not isinstance(page, Page):
+            page = page(request)
         if page.status > 0:
-            self.answer(page)
+            self.send_page(page)
             return
         self.close_connection = True
         self.server.web.stopped.wait(0 if page.status == 0 else None)
 
-    def answer(self, page):
+    def send_page(self, page):
         body = page.body.encode() if isinstance(page.body, str) else page.body
         promised = len(body) if page.promised_bytes is None else page.promised_bytes
         self.close_connection = promised != len(body)
@@ -110,8 +114,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         try:
-            self.send_slowly(body, page.pause_seconds) if page.pause_seconds else None
-            self.wfile.write(body if not page.pause_seconds else b"")
+            if page.pause_seconds:
+                self.send_slowly(body, page.pause_seconds)
+            else:
+                self.wfile.write(body)
         except OSError:
             self.site.cut_off.append(self.path)
             self.close_connection = True
@@ -126,7 +132,7 @@ class _Handler(BaseHTTPRequestHandler):
         now = time.time() if timestamp is None else timestamp
         return super().date_time_string(int(now + self.clock_seconds))
 
-    def log_message(self, format, *args):  # noqa: A002 - its parent's name
+    def log_message(self, format, *args):  # noqa: A002 - the base class uses this name
         pass
 
 
@@ -139,17 +145,17 @@ class _Server(ThreadingHTTPServer):
         self.web = WebServers(self.server_address[1])
 
     def handle_error(self, request, client_address):
-        pass  # a client that goes away is what some of the scenarios are about
+        pass  # Some tests disconnect on purpose.
 
     def server_bind(self):
-        # Every address of the loopback, and none but those.
+        # Listen on all loopback addresses, and on no others.
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         super().server_bind()
 
 
 @contextmanager
 def open_web_servers(*certificate):
-    """With the files of a certificate and its key, it speaks HTTPS."""
+    """Run the server. It uses HTTPS if the paths of a certificate and its key are given."""
     server = _Server()
     if certificate:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -169,13 +175,13 @@ def open_web_servers(*certificate):
 
 
 def make_status_page(node, role, *, age_seconds=3, clock_seconds=0, **fields):
-    """A `status.json` that is always `age_seconds` old; a field given as None is left out."""
+    """Return a handler for a `status.json` that is `age_seconds` old, without None fields."""
 
     def page(_):
         now = datetime.now(timezone.utc) + timedelta(seconds=clock_seconds - age_seconds)
         at = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        said = {"node": node, "role": role, "reason": f"because {node}", "at": at} | fields
-        said = {name: value for name, value in said.items() if value is not None}
-        return Page(json.dumps(said), clock_seconds=clock_seconds)
+        output = {"node": node, "role": role, "reason": f"because {node}", "at": at} | fields
+        output = {name: value for name, value in output.items() if value is not None}
+        return Page(json.dumps(output), clock_seconds=clock_seconds)
 
     return page

@@ -1,4 +1,4 @@
-"""A SCSI target of somebody else's, for tests of the disk that goes with the role."""
+"""Run the tgt iSCSI target for tests of the shared disk."""
 
 import os
 import shutil
@@ -10,11 +10,11 @@ from pathlib import Path
 from deploy.lab import disk
 
 TGT = Path.home() / ".cache/azure-active-passive-cluster/tgt"
-"""Unpacked by tests/run.sh: installed, this package starts a daemon."""
+"""tests/run.sh only unpacks this package, because installing it would start a daemon."""
 
 
 def find_target_daemon():
-    """Where the program is, None if it is missing. An unpacked one is found from now on."""
+    """Return the path of tgtd or None, after adding an unpacked copy to PATH."""
     if TGT.exists() and str(TGT) not in os.environ["PATH"]:
         os.environ["PATH"] += f":{TGT}/usr/sbin"
         os.environ["LD_LIBRARY_PATH"] = ":".join(map(str, TGT.glob("**/x86_64-linux-gnu")))
@@ -23,7 +23,7 @@ def find_target_daemon():
 
 @contextmanager
 def serve_disk(folder, size_bytes):
-    """Serve an empty disk, by iSCSI on this machine alone; gives the port."""
+    """Serve an empty disk over iSCSI on the loopback interface, and yield the port."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with (folder / "disk").open("wb") as image:

@@ -1,10 +1,10 @@
-"""SSH keys for operators that tests make up."""
+"""Generate SSH keys for tests."""
 
 import subprocess
 
 
 def make_ssh_key(path, comment, *, passphrase="", kind="ed25519"):
-    """A new key, with its public half beside it."""
+    """Create a key pair, and return the path of the private key."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     words = ["-t", kind, "-N", passphrase, "-C", comment, "-f", str(path)]
     subprocess.run(["ssh-keygen", "-q", *words], check=True)

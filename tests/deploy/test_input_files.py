@@ -1,4 +1,4 @@
-"""Files as people and Windows save them: read right, or refused in a sentence with the cause."""
+"""Test input files with unusual encodings, types and sizes."""
 
 import json
 
@@ -17,15 +17,16 @@ from tests.conftest import CHECKOUT
 from tests.support.ssh_keys import make_ssh_key
 
 NODES = (CHECKOUT / "nodes_info.json").read_text()
-SAVED = {
+ENCODINGS = {
     "with a byte-order mark": "utf-8-sig",
     "by PowerShell": "utf-16",
 }
 
 
-@pytest.mark.parametrize("encoding", SAVED.values(), ids=SAVED)
-def test_text_is_read_in_the_encoding_that_it_names(tmp_path, encoding):
-    config, nodes = tmp_path / "cluster.toml", tmp_path / "nodes_info.json"
+@pytest.mark.parametrize("encoding", ENCODINGS.values(), ids=ENCODINGS)
+def test_input_files_with_byte_order_mark_are_decoded(tmp_path, encoding):
+    config = tmp_path / "cluster.toml"
+    nodes = tmp_path / "nodes_info.json"
     config.write_text('name = "café"\r\nnodes = 5\r\n', encoding=encoding)
     nodes.write_text(NODES, encoding=encoding)
     key = make_ssh_key(tmp_path / "id", "me").with_suffix(".pub")
@@ -37,16 +38,16 @@ def test_text_is_read_in_the_encoding_that_it_names(tmp_path, encoding):
 
 
 @pytest.mark.parametrize("target", ["/dev/null", "/proc/self/fd/{}"])
-def test_what_is_no_plain_file_keeps_its_place_and_gets_what_is_written(tmp_path, target):
-    link = tmp_path / "link"  # the device itself would be lost if this failed
+def test_atomic_write_does_not_replace_special_file(tmp_path, target):
+    link = tmp_path / "link"  # The link protects the real device if this test fails.
     with (tmp_path / "out").open("w") as out:
         link.symlink_to(target.format(out.fileno()))
         write_atomically(link, b"a page")
     assert link.is_symlink()
-    assert (tmp_path / "out").read_text() == "a page" * ("fd" in target)
+    assert (tmp_path / "out").read_text() == ("a page" if "fd" in target else "")
 
 
-def test_a_tag_may_have_the_name_of_a_setting_where_nothing_else_can_be_meant(tmp_path):
+def test_inline_tag_may_share_name_with_setting(tmp_path):
     config = tmp_path / "cluster.toml"
     config.write_text('tags = { name = "web" }\n')
     assert read_cluster_toml(config) == {"tags": ("name=web",)}
@@ -59,15 +60,17 @@ WRONG_SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize(("content", "why"), WRONG_SCRIPTS.values(), ids=WRONG_SCRIPTS)
-def test_a_script_that_no_node_could_run_is_refused(tmp_path, content, why):
+@pytest.mark.parametrize(("content", "reason"), WRONG_SCRIPTS.values(), ids=WRONG_SCRIPTS)
+def test_setup_script_with_crlf_or_bom_is_rejected(tmp_path, content, reason):
     script = tmp_path / "setup.sh"
     script.write_bytes(content)
-    with pytest.raises(CommandError, match=f"{why}.*, and no node could run it: save it as UTF-8"):
+    with pytest.raises(
+        CommandError, match=f"{reason}.*, and no node could run it: save it as UTF-8"
+    ):
         read_setup_files([str(script)])
 
 
-def test_a_certificate_is_no_key_and_a_key_that_all_may_read_signs_nothing(tmp_path):
+def test_ssh_certificate_and_world_readable_key_are_rejected(tmp_path):
     key = make_ssh_key(tmp_path / "id", "me")
     certificate = tmp_path / "id-cert.pub"
     certificate.write_text("ssh-ed25519-cert-v01@openssh.com AAAA me\n")
@@ -78,15 +81,15 @@ def test_a_certificate_is_no_key_and_a_key_that_all_may_read_signs_nothing(tmp_p
         sign_data(key, b"a release")
 
 
-def test_an_ssh_keygen_that_takes_no_such_key_is_quoted(tmp_path, stand_in):
+def test_ssh_keygen_error_is_quoted_for_rejected_key(tmp_path, fake_program):
     key = make_ssh_key(tmp_path / "id", "me")
-    stand_in("ssh-keygen", "echo 'ED25519 keys are not allowed in FIPS mode' >&2; exit 1")
+    fake_program("ssh-keygen", "echo 'ED25519 keys are not allowed in FIPS mode' >&2; exit 1")
     with pytest.raises(CommandError, match=r"not a public SSH key.*ED25519 keys are not allowed"):
         read_public_key(key)
 
 
-def test_thousands_of_ranges_and_nodes_are_answered_at_once():
-    """Each took minutes: the test run's own limit would be over."""
+def test_huge_address_and_node_lists_are_processed_quickly():
+    """A quadratic algorithm would take minutes and exceed the test timeout."""
     ranges = [f"10.{i >> 8}.{i & 255}.0/25" for i in range(20_000)]
     plan = build_plan(Settings(http_from=(*ranges, "10.0.0.0/16")))
     assert len({rule.source for rule in plan.firewall if "Http" in rule.name}) > 19_000
@@ -97,7 +100,8 @@ def test_thousands_of_ranges_and_nodes_are_answered_at_once():
         render_user_data("node1", many, Settings(), setup={}, **cluster)
 
 
-def test_what_is_quoted_of_a_large_value_leaves_the_file_and_the_remedy():
+def test_truncated_error_keeps_start_and_remedy():
     line = truncate_line(f"cluster.toml: name = {'x' * 50_000}: use letters.")
     assert len(line) < MAX_LINE_CHARS + 10
-    assert (line[:20], line[-12:]) == ("cluster.toml: name =", "use letters.")
+    assert line[:20] == "cluster.toml: name ="
+    assert line[-12:] == "use letters."

@@ -1,4 +1,4 @@
-"""However a run of the tests is started, its tests find the same surroundings."""
+"""Check that tests get the same environment however pytest is started."""
 
 import locale
 import os
@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.packaging import CHECKOUT, run_command
 
-STRANGE = """
+ODD_SHELL = """
 trap '' INT HUP TERM QUIT USR1  # as `nohup`, `&` and job runners do
 umask 077
 export http_proxy=http://127.0.0.1:9 no_proxy=example.org
@@ -24,13 +24,13 @@ exec "$@" <&-
 """
 
 
-def test_tests_find_the_same_surroundings_wherever_they_are_started():
-    inner = f"{Path(__file__)}::test_what_a_test_starts_has_the_surroundings_of_any_other"
+def test_environment_is_normalized_when_pytest_starts_from_odd_shell():
+    inner = f"{Path(__file__)}::test_subprocesses_get_default_signals_umask_and_locale"
     pytest_alone = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", inner)
-    run_command("sh", "-c", STRANGE, "sh", *pytest_alone, folder=CHECKOUT)
+    run_command("sh", "-c", ODD_SHELL, "sh", *pytest_alone, folder=CHECKOUT)
 
 
-def test_what_a_test_starts_has_the_surroundings_of_any_other():
+def test_subprocesses_get_default_signals_umask_and_locale():
     status = run_command("cat", "/proc/self/status", folder=CHECKOUT)
     fields = dict(line.split(":\t", 1) for line in status.splitlines() if ":\t" in line)
     assert int(fields["SigIgn"], 16) == 0
@@ -44,7 +44,7 @@ def test_what_a_test_starts_has_the_surroundings_of_any_other():
     assert Path.home().is_absolute()
 
 
-def test_as_root_tests_see_no_lab_even_if_it_comes_up_while_they_run(tmp_path):
+def test_tests_run_as_root_cannot_see_host_run_directory(tmp_path):
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("only who may mount something has a lab")
     with TemporaryDirectory(dir="/run") as place:
@@ -55,19 +55,19 @@ def test_as_root_tests_see_no_lab_even_if_it_comes_up_while_they_run(tmp_path):
 
 
 @pytest.mark.parametrize("umask", ["022", "077"])
-def test_the_set_up_makes_its_files_for_others_and_finds_the_tools_of_root(umask):
+def test_setup_script_resets_umask_and_adds_sbin_to_path(umask):
     script = f"umask {umask}; PATH=/usr/bin:/bin; . deploy/setup.sh; umask; command -v nologin"
     assert run_command("sh", "-c", script, folder=CHECKOUT) == "0022\n/usr/sbin/nologin\n"
 
 
 @pytest.mark.parametrize("script", ["deploy/try.sh", "tests/run.sh", ".ci/run"])
-def test_a_script_finds_its_checkout_from_any_folder(script, tmp_path):
+def test_shell_scripts_find_checkout_despite_cdpath(script, tmp_path):
     for name in ("deploy/try.sh", "tests/run.sh", ".ci/run"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes((CHECKOUT / name).read_bytes())
     (tmp_path / "deploy" / "setup.sh").write_text("pwd; exit 7")
     (tmp_path / "elsewhere" / "deploy").mkdir(parents=True)
-    ran = subprocess.run(
+    result = subprocess.run(
         ["sh", script],
         cwd=tmp_path,
         env={**os.environ, "CDPATH": str(tmp_path / "elsewhere")},
@@ -75,4 +75,5 @@ def test_a_script_finds_its_checkout_from_any_folder(script, tmp_path):
         text=True,
         check=False,
     )
-    assert (ran.returncode, ran.stdout) == (7, f"{tmp_path}\n"), ran.stderr
+    assert result.returncode == 7, result.stderr
+    assert result.stdout == f"{tmp_path}\n", result.stderr

@@ -1,4 +1,4 @@
-"""A machine whose image was taken from a node."""
+"""Test the first boot of a VM whose image was taken from a cluster node."""
 
 import subprocess
 
@@ -11,10 +11,11 @@ KEPT = {*KEPT_FILES, "first-boot", "health.d", "setup"}
 
 
 class Image:
-    """The folders of a node, after cloud-init has written the files of a first boot."""
+    """A node's directories after cloud-init has written the first-boot files."""
 
     def __init__(self, root):
-        self.root, self.etc = root, root / "etc/bootstrap"
+        self.root = root
+        self.etc = root / "etc/bootstrap"
         for folder in ("first-boot", "releases", "health.d", "setup"):
             (self.etc / folder).mkdir(parents=True)
         for folder in ("bin", "run/bootstrap", "var/log/bootstrap", "etc/apache2-bootstrap"):
@@ -25,22 +26,22 @@ class Image:
             (self.etc / name).touch()
         (root / "var/log/bootstrap/history.jsonl").touch()
         (root / "run/bootstrap/state.json").touch()
-        self.of(self.etc, "web", "aa")
+        self.write_cluster_identity(self.etc, "web", "aa")
 
-    def of(self, folder, name, identity):
+    def write_cluster_identity(self, folder, name, identity):
         key = f'operator namespaces="x" ssh-ed25519 AAAA me{identity and " cluster=" + identity}'
         (folder / "cluster").write_text(f"{name}\n")
         (folder / "allowed_signers").write_text(f"{key}\n")
 
-    def boots(self, name, identity, *, dies=False):
-        """The names in the agent's folder after a first boot as a node of that cluster."""
-        self.of(self.etc / "first-boot", name, identity)
+    def boot(self, name, identity, *, is_interrupted=False):
+        """Boot as a node of the given cluster, and return the names in the config directory."""
+        self.write_cluster_identity(self.etc / "first-boot", name, identity)
         script = LEAVE_OTHER_CLUSTER_SCRIPT
         for path in ("/etc/", "/var/", "/run/"):
             script = script.replace(path, f"{self.root}{path}")
-        script = script.replace("*) mv ", "*) exit 1; mv ") if dies else script
+        script = script.replace("*) mv ", "*) exit 1; mv ") if is_interrupted else script
         path = f"{self.root}/bin:/usr/bin:/bin"
-        subprocess.run(["sh", "-c", script], env={"PATH": path}, check=not dies)
+        subprocess.run(["sh", "-c", script], env={"PATH": path}, check=not is_interrupted)
         return {path.name for path in self.etc.iterdir()}
 
 
@@ -50,16 +51,16 @@ def image(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "identity"), [("web", "aa"), ("web", "")])
-def test_a_node_of_this_cluster_keeps_all_it_has(image, name, identity):
+def test_image_of_same_cluster_keeps_its_state(image, name, identity):
     before = {path.name for path in image.etc.iterdir()}
-    assert image.boots(name, identity) == before
+    assert image.boot(name, identity) == before
     assert not (image.root / "called").exists()
 
 
 @pytest.mark.parametrize(("name", "identity"), [("web", "bb"), ("web2", ""), ("we", "aa")])
-def test_what_another_cluster_left_is_set_aside_even_if_it_is_interrupted(image, name, identity):
-    assert {"leaving", "term"} < image.boots(name, identity, dies=True)
-    assert image.boots(name, identity) == {*KEPT, "before"}
+def test_state_of_other_cluster_is_moved_aside_despite_interruption(image, name, identity):
+    assert {"leaving", "term"} < image.boot(name, identity, is_interrupted=True)
+    assert image.boot(name, identity) == {*KEPT, "before"}
     aside = {path.name for path in (image.etc / "before").iterdir()}
     assert {"term", "cluster.key", "releases", "history.jsonl", "apache2-bootstrap"} < aside
     assert [*(image.root / "run/bootstrap").iterdir()] == []

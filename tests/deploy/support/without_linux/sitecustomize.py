@@ -1,8 +1,7 @@
-"""Python as on Windows, for a `python -m deploy` that has this folder in its PYTHONPATH.
+"""Simulate Windows for a `python -m deploy` that has this directory in its PYTHONPATH.
 
-The packages that we use are known to work there and are loaded before; then what only Linux has is
-taken away, and a text file that is opened without saying its encoding is an error, since there the
-default is not UTF-8.
+Third-party packages, which are known to work on Windows, are loaded first. Then Linux-only modules
+and functions are removed, and opening a text file without an encoding becomes an error.
 """
 
 import importlib
@@ -16,15 +15,24 @@ import types
 import warnings
 
 PACKAGES = (
-    *("http.client", "socketserver", "subprocess", "tempfile"),
-    *("click", "click._termui_impl", "rich.console", "rich.live"),
-    *("rich.progress", "rich.table", "rich.traceback", "yaml"),
-    *os.environ.get("PACKAGES", "").split(),  # Azure's take seconds, and most verbs do without
+    "http.client",
+    "socketserver",
+    "subprocess",
+    "tempfile",
+    "click",
+    "click._termui_impl",
+    "rich.console",
+    "rich.live",
+    "rich.progress",
+    "rich.table",
+    "rich.traceback",
+    "yaml",
+    *os.environ.get("PACKAGES", "").split(),  # Azure's packages load slowly, so they are optional.
 )
-LINUX = frozenset(
+LINUX_ONLY_MODULES = frozenset(
     "crypt curses fcntl grp pty pwd resource spwd syslog termios tty".split()  # noqa: SIM905
 )
-ONLY_THERE = {
+LINUX_ONLY_NAMES = {
     os: "chown fchmod fchown fork getegid geteuid getgid getuid killpg lchown mkfifo openpty pread"
     " sched_getaffinity setsid statvfs sysconf uname O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK",
     signal: "SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGPIPE SIGSTOP SIGUSR1 alarm pthread_sigmask",
@@ -34,16 +42,16 @@ ONLY_THERE = {
 
 
 class NotOnWindows(importlib.abc.MetaPathFinder):
-    """Refuses to find what Windows does not have."""
+    """An import hook that hides Linux-only modules."""
 
     def find_spec(self, name: str, *_: object) -> None:
-        """Nothing, or `ModuleNotFoundError` as of a module that is not there."""
-        if name.partition(".")[0] in LINUX:
+        """Raise `ModuleNotFoundError` for a Linux-only module."""
+        if name.partition(".")[0] in LINUX_ONLY_MODULES:
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 
-def windows_locks() -> types.ModuleType:
-    """Windows' module for locks, as far as we use it."""
+def make_fake_msvcrt() -> types.ModuleType:
+    """Return a fake `msvcrt` module that supports file locking."""
     import fcntl  # noqa: PLC0415 - while it is there
 
     module = types.ModuleType("msvcrt")
@@ -54,15 +62,15 @@ def windows_locks() -> types.ModuleType:
 
 
 def become_windows() -> None:
-    """Load what we use, then take away what is not there on Windows."""
+    """Load the third-party packages, and then remove everything that Windows lacks."""
     for name in PACKAGES:
         importlib.import_module(name)
-    sys.modules["msvcrt"] = windows_locks()
+    sys.modules["msvcrt"] = make_fake_msvcrt()
     for name in [*sys.modules]:
-        if name.partition(".")[0] in LINUX:
+        if name.partition(".")[0] in LINUX_ONLY_MODULES:
             del sys.modules[name]
     sys.meta_path.insert(0, NotOnWindows())
-    for module, names in ONLY_THERE.items():
+    for module, names in LINUX_ONLY_NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
     sys.platform = "win32"

@@ -1,6 +1,6 @@
-"""The application is set up on a node: the document's own script, run against a folder.
+"""Test the script that sets up the application on a node, by running it against a directory.
 
-Only `sleep` is a stand-in: it notes for how long it was asked to, and may end the tries.
+A fake `sleep` records the retry delays and ends the script after a given number of attempts.
 """
 
 import os
@@ -21,11 +21,13 @@ from deploy.cluster.setup_files import (
 )
 from deploy.release.signing import run_openssl_enc
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.deploy.test_userdata import document
+from tests.deploy.support.user_data import make_user_data
 from tests.support.http_server import NOT_FOUND, Page, open_web_servers
 
+pytestmark = pytest.mark.slow
+
 SLEEP = """#!/bin/sh
-# Ends the script that tries again and again, after as many calls as the file `most` says.
+# End the retry loop after as many calls as the file `most` allows.
 echo "$1" >> "${0%/*}/slept"
 [ "$(wc -l < "${0%/*}/slept")" -lt "$(cat "${0%/*}/most")" ] || kill -TERM "$PPID"
 """
@@ -42,17 +44,19 @@ exit {code}
 ONCE = b"#!/bin/sh\necho begun\necho once >> ../ran\n"
 
 
-class Ran(NamedTuple):
+class ScriptResult(NamedTuple):
     code: int
     output: str
     slept: list[int]
 
 
 class Node:
-    """What cloud-init wrote on a node, in a folder."""
+    """A directory with the files that cloud-init writes on a node."""
 
     def __init__(self, root, site):
-        self.etc, self.bin, self.site = root / "bootstrap", root / "bin", site
+        self.etc = root / "bootstrap"
+        self.bin = root / "bin"
+        self.site = site
         for folder in (self.etc, self.bin):
             folder.mkdir()
         (self.bin / "sleep").write_text(SLEEP)
@@ -61,11 +65,11 @@ class Node:
         for path in self.bin.iterdir():
             path.chmod(0o755)
 
-    def boots(self, setup, *, room=True):
-        """The node gets these files; without room the document has the list of them alone."""
+    def write_first_boot_files(self, setup, *, room=True):
+        """Write the first-boot files. Without `room`, omit the contents of `setup`."""
         url = f"{self.site.url}/bootstrap"
         script = render_node_files(20, 80, url, ())[SCRIPT]
-        written = yaml.safe_load(document(bootstrap_url=url, setup=setup))["write_files"]
+        written = yaml.safe_load(make_user_data(bootstrap_url=url, setup=setup))["write_files"]
         for file in [*written, {"path": SCRIPT, "content": script, "permissions": "0644"}]:
             path = self.etc / re.sub("/etc/bootstrap/(first-boot/)?", "", file["path"])
             if path.is_relative_to(self.etc) and (room or path.parent == self.etc):
@@ -73,15 +77,15 @@ class Node:
                 path.write_text(file["content"].replace("/etc/bootstrap", str(self.etc)))
                 path.chmod(int(file["permissions"], 8))
 
-    def finds(self, setup):
-        """The web site has these files."""
+    def serve_files(self, setup):
+        """Serve the setup files on the release site."""
         self.site.pages |= {
             f"/{name}": Page(data) for name, data in map_setup_files_to_site_paths(setup).items()
         }
 
-    def command(self, most):
-        """Start what setup.service does, for so many tries at most."""
-        (self.bin / "most").write_text(f"{most}")
+    def start_setup(self, max_attempts):
+        """Start the script of setup.service, for at most `max_attempts` attempts."""
+        (self.bin / "most").write_text(f"{max_attempts}")
         (self.bin / "slept").unlink(missing_ok=True)
         return subprocess.Popen(
             ["sh", str(self.etc / "setup.sh")],
@@ -95,28 +99,28 @@ class Node:
             start_new_session=True,
         )
 
-    def runs(self, most=1):
-        with self.command(most) as process:
+    def run_setup(self, max_attempts=1):
+        with self.start_setup(max_attempts) as process:
             output, _ = process.communicate()
         noted = self.bin / "slept"
         slept = [int(line) for line in noted.read_text().split()] if noted.exists() else []
-        return Ran(process.returncode, output, slept)
+        return ScriptResult(process.returncode, output, slept)
 
-    def has_now(self, setup):
-        """A release brings another version, and the agent writes its list."""
+    def switch_version(self, setup):
+        """Switch to another application version, as the agent does for a new release."""
         with (self.etc / "setup.before").open("a") as before:
             before.write((self.etc / "setup.sha256").read_text())
         (self.etc / "setup.done").unlink(missing_ok=True)
-        self.boots(setup)
+        self.write_first_boot_files(setup)
 
     @property
-    def joined(self):
-        """The units that start with the role."""
+    def enabled_units(self):
+        """The units that are enabled under active.target."""
         return sorted(path.name for path in (self.etc.parent / WANTS).iterdir())
 
     @property
     def failed(self):
-        """What becomes public of a failure, and what root alone may read."""
+        """The public failure message, followed by the output that only root may read."""
         paths = [self.etc / name for name in ("setup.failed", "setup.said")]
         assert not paths[1].exists() or paths[1].stat().st_mode & 0o777 == 0o600
         return "".join(path.read_text() for path in paths if path.exists()) or None
@@ -132,32 +136,33 @@ def node(tmp_path):
         yield Node(tmp_path, web.site("127.0.0.10"))
 
 
-def test_the_first_file_is_run_once_beside_the_others_and_its_output_is_passed_on(node):
+def test_setup_script_runs_once_in_its_directory(node):
     script = b'#!/bin/sh\nset -eu\ncat app.conf\necho "$HOME"\necho x >> ../ran\n'
-    node.boots({"first.sh": script, "app.conf": b"hi\n"})
-    for output in ("hi\n/root\n", ""):  # systemd does not say what root's home is
-        assert node.runs() == Ran(0, output, [])
-        assert (node.is_done, node.failed) == (True, None)
+    node.write_first_boot_files({"first.sh": script, "app.conf": b"hi\n"})
+    for output in ("hi\n/root\n", ""):  # systemd does not set HOME for root.
+        assert node.run_setup() == ScriptResult(0, output, [])
+        assert node.is_done
+        assert node.failed is None
         assert (node.etc / "ran").read_text() == "x\n"
 
 
-def test_it_is_tried_again_with_growing_pauses_and_the_last_line_is_kept_for_root_alone(node):
-    node.boots({"setup.sh": b"#!/bin/sh\necho begun\necho no such package >&2\nexit 3\n"})
-    ran = node.runs(most=10)
-    assert ran.slept == [5, 10, 20, 40, 80, 160, 320, 600, 600, 600]
-    assert ran.output.count("begun\nno such package\n") == 10
-    assert "setup.sh has not succeeded: again in 40 s\n" in ran.output
-    assert (node.is_done, node.failed) == (
-        False,
-        "setup.sh failed (exit code 3)\nno such package\n",
+def test_failed_setup_is_retried_with_backoff(node):
+    node.write_first_boot_files(
+        {"setup.sh": b"#!/bin/sh\necho begun\necho no such package >&2\nexit 3\n"}
     )
+    result = node.run_setup(max_attempts=10)
+    assert result.slept == [5, 10, 20, 40, 80, 160, 320, 600, 600, 600]
+    assert result.output.count("begun\nno such package\n") == 10
+    assert "setup.sh has not succeeded: again in 40 s\n" in result.output
+    assert not node.is_done
+    assert node.failed == "setup.sh failed (exit code 3)\nno such package\n"
 
 
-def test_each_try_first_ends_what_a_reboot_has_cut_off_and_says_that_it_is_at_it(node):
+def test_each_setup_attempt_first_repairs_dpkg(node):
     script = b"#!/bin/sh\nls ../setup.tries; cat ../../dpkg; [ -e ../tried ] || ! touch ../tried\n"
-    node.boots({"setup.sh": script})
-    ran = node.runs(most=5)
-    assert ran.output.count("../setup.tries\n--configure -a\n") == 2
+    node.write_first_boot_files({"setup.sh": script})
+    result = node.run_setup(max_attempts=5)
+    assert result.output.count("../setup.tries\n--configure -a\n") == 2
     assert node.is_done
     assert not (node.etc / "setup.tries").exists()
 
@@ -175,74 +180,76 @@ mv app.conf ../app.conf
 
 
 @pytest.mark.parametrize("room", [True, False])
-def test_a_script_that_edits_and_moves_its_files_and_fails_finds_them_as_they_came_the_next_time(
-    node, *, room
-):
+def test_setup_retry_starts_from_unmodified_files(node, *, room):
     setup = {"setup.sh": CHANGES, "app.conf": b"name = @NODE@\n"}
-    node.boots(setup, room=room)
-    node.finds(setup)
-    ran = node.runs(most=5)
-    assert (ran.code, ran.slept, node.is_done, node.failed) == (0, [5], True, None)
-    assert ran.output.count("app.conf\nsetup.sh\nname = @NODE@\n") == 2
+    node.write_first_boot_files(setup, room=room)
+    node.serve_files(setup)
+    result = node.run_setup(max_attempts=5)
+    assert result.code == 0
+    assert result.slept == [5]
+    assert node.is_done
+    assert node.failed is None
+    assert result.output.count("app.conf\nsetup.sh\nname = @NODE@\n") == 2
     assert (node.etc / "app.conf").read_text() == "name = node1\n"
     assert {path.name: path.read_bytes() for path in (node.etc / "setup").iterdir()} == setup
 
 
-def test_output_is_passed_on_while_the_script_runs_and_a_killed_one_is_run_again(node):
-    node.boots({"setup.sh": b"#!/bin/sh\necho begun\nread -r _ < ../gate\n"})
+def test_setup_streams_output_and_reruns_after_kill(node):
+    node.write_first_boot_files({"setup.sh": b"#!/bin/sh\necho begun\nread -r _ < ../gate\n"})
     os.mkfifo(node.etc / "gate")
-    with node.command(1) as process:
-        assert process.stdout.readline() == "begun\n"  # it waits at the gate
+    with node.start_setup(1) as process:
+        assert process.stdout.readline() == "begun\n"  # The script now blocks on the FIFO.
         os.killpg(process.pid, signal.SIGKILL)
     assert not node.is_done
-    node.boots({"setup.sh": ONCE})
-    assert node.runs().code == 0
+    node.write_first_boot_files({"setup.sh": ONCE})
+    assert node.run_setup().code == 0
     assert node.is_done
 
 
-def test_files_for_which_there_was_no_room_come_from_the_web_site(node):
+def test_files_omitted_from_user_data_are_downloaded(node):
     script = b"#!/bin/sh\nwc -c < app\nfind . -type f -executable | sort\n"
     setup = {"setup.sh": script, "app": b"\xff" * 200_000, "program": b"\x7fELF\0"}
-    node.boots(setup, room=False)
+    node.write_first_boot_files(setup, room=False)
     assert not (node.etc / "setup").exists()
     (node.etc / "setup").mkdir()
-    (node.etc / "setup" / "setup.sh").write_bytes(script[:9])  # power took the rest
-    node.finds(setup)
-    assert node.runs() == Ran(0, "200000\n./program\n./setup.sh\n", [])
+    (node.etc / "setup" / "setup.sh").write_bytes(script[:9])  # A power loss truncated it.
+    node.serve_files(setup)
+    assert node.run_setup() == ScriptResult(0, "200000\n./program\n./setup.sh\n", [])
     assert node.is_done
 
 
 @pytest.mark.parametrize(
-    ("page", "why"),
+    ("page", "reason"),
     [
         (NOT_FOUND, "HTTP Error 404"),
         (Page(b"#!/bin/sh\ntouch ../evil\n"), "setup.sh is not what the first-boot document or"),
         (Page(ONCE[:20], promised_bytes=len(ONCE)), "not whole, 20 bytes of"),
     ],
 )
-def test_what_the_web_site_has_not_whole_and_as_it_should_be_is_not_run(node, page, why):
-    node.boots({"setup.sh": ONCE}, room=False)
+def test_missing_or_corrupt_download_is_not_executed(node, page, reason):
+    node.write_first_boot_files({"setup.sh": ONCE}, room=False)
     (name,) = map_setup_files_to_site_paths({"setup.sh": ONCE})
     node.site.pages[f"/{name}"] = page
-    ran = node.runs(most=2)
-    assert (ran.slept, node.is_done) == ([5, 10], False)
-    public, _, said = (node.failed or "").partition("\n")
+    result = node.run_setup(max_attempts=2)
+    assert result.slept == [5, 10]
+    assert not node.is_done
+    public, _, output = (node.failed or "").partition("\n")
     assert public == "fetching setup.sh failed (exit code 1)"
-    assert why in said
+    assert reason in output
     assert not (node.etc / "evil").exists()
     assert not (node.etc / "ran").exists()
-    node.finds({"setup.sh": ONCE})
-    assert node.runs().code == 0
+    node.serve_files({"setup.sh": ONCE})
+    assert node.run_setup().code == 0
     assert (node.etc / "ran").read_text() == "once\n"
 
 
 @pytest.mark.parametrize("key", ["cluster.key", "cluster.key.next", "another"])
-def test_a_later_version_comes_encrypted_and_without_the_files_that_it_no_longer_has(node, key):
-    node.boots({"setup.sh": ONCE, "old.conf": b"old\n"})
-    assert node.runs().code == 0
+def test_new_version_is_decrypted_and_replaces_old_files(node, key):
+    node.write_first_boot_files({"setup.sh": ONCE, "old.conf": b"old\n"})
+    assert node.run_setup().code == 0
     setup = {"setup.sh": b"#!/bin/sh\nls\nwc -c < app\n", "app": b"\xff" * 99}
     (node.etc / "cluster.key").write_text("5e" * 32 + "\n")
-    (node.etc / key).write_text("7f" * 32 + " 1\n" * (key == "cluster.key.next"))
+    (node.etc / key).write_text("7f" * 32 + (" 1\n" if key == "cluster.key.next" else ""))
     secret_key = node.etc / "secret"
     secret_key.write_text("7f" * 32)
     for name, data in setup.items():
@@ -251,39 +258,46 @@ def test_a_later_version_comes_encrypted_and_without_the_files_that_it_no_longer
     (node.etc / "setup.version").write_text("3f2a9c01\n")
     (node.etc / "setup.sha256").write_text(format_checksums(setup))
     (node.etc / "setup.done").unlink()
-    ran = node.runs()
+    result = node.run_setup()
     if key == "another":
-        assert (node.is_done, ran.slept) == (False, [5])
+        assert not node.is_done
+        assert result.slept == [5]
         assert "setup.sh is not what the first-boot document or the release" in (node.failed or "")
         return
-    assert (ran.output, node.is_done) == ("app\nsetup.sh\n99\n", True)
+    assert result.output == "app\nsetup.sh\n99\n"
+    assert node.is_done
 
 
-def version(*units, code=0, text="", **files):
-    """It enables these units, which are among its files, and succeeds or fails."""
+def make_version(*units, code=0, text="", **files):
+    """Return setup files whose script enables the given units and exits with `code`."""
     script = ENABLES.format(wants=WANTS, units=" ".join(units), code=code) + text
     return {"setup.sh": script.encode()} | dict.fromkeys((*units, *files), b"\n")
 
 
-def test_what_only_earlier_versions_have_brought_goes_once_another_has_succeeded(node):
+def test_obsolete_units_are_removed_only_after_successful_setup(node):
     (node.etc.parent / WANTS).mkdir(parents=True)
-    for unit in ("active-disk.service", "agent-of-ours.service"):  # they were there before
+    for unit in ("active-disk.service", "agent-of-ours.service"):  # These predate the application.
         (node.etc.parent / WANTS / unit).symlink_to(f"/lib/systemd/system/{unit}")
-    own, usual = "billing.service", ["active-disk.service", "agent-of-ours.service"]
-    node.boots(version(own, schema=b""))
-    assert node.runs().code == 0
+    own = "billing.service"
+    preexisting = ["active-disk.service", "agent-of-ours.service"]
+    node.write_first_boot_files(make_version(own, schema=b""))
+    assert node.run_setup().code == 0
     (node.etc / "setup/state").write_text("of the application\n")
 
-    node.has_now(version("exporter.service", "mail.service", code=1))  # it fails
-    node.runs(most=2)
-    assert node.joined == [*usual, own, "exporter.service", "mail.service"]
-    node.has_now(version(own, text="# it also needs mail.service\n"))
-    ran = node.runs()
-    assert "exporter.service" in ran.output  # until this one has succeeded
-    assert node.joined == [*usual, own, "mail.service"]
+    node.switch_version(
+        make_version("exporter.service", "mail.service", code=1)
+    )  # This version fails.
+    node.run_setup(max_attempts=2)
+    assert node.enabled_units == [*preexisting, own, "exporter.service", "mail.service"]
+    node.switch_version(make_version(own, text="# it also needs mail.service\n"))
+    result = node.run_setup()
+    assert "exporter.service" in result.output  # It stays until this version succeeds.
+    assert node.enabled_units == [*preexisting, own, "mail.service"]
     assert (node.etc.parent / "systemctl").read_text() == "daemon-reload\n"
     assert sorted(path.name for path in (node.etc / "setup").iterdir()) == [
-        *(own, "setup.sh", "state"),
+        own,
+        "setup.sh",
+        "state",
     ]
     assert not (node.etc / "setup.before").exists()
 
@@ -291,18 +305,18 @@ def test_what_only_earlier_versions_have_brought_goes_once_another_has_succeeded
 @pytest.mark.parametrize(
     "name", [".env", "worker@.service", "shop_1.4.2+build7_amd64.deb", "shop_2.0~rc1_all.deb"]
 )
-def test_files_have_the_names_that_people_give_them(node, tmp_path, name):
+def test_setup_accepts_common_file_names(node, tmp_path, name):
     files = {"setup.sh": b'#!/bin/sh\nset -eu\ncat "$(sed 1d ../setup.sha256 | cut -c 67-)"\n'}
     for path, text in {**files, name: b"here\n"}.items():
         (tmp_path / path).write_bytes(text)
     setup = read_setup_files([str(tmp_path / "setup.sh"), str(tmp_path / name)])
-    node.boots(setup, room=False)
-    node.finds(setup)
-    assert node.runs() == Ran(0, "here\n", [])
+    node.write_first_boot_files(setup, room=False)
+    node.serve_files(setup)
+    assert node.run_setup() == ScriptResult(0, "here\n", [])
 
 
 @pytest.mark.parametrize("name", ["-rf", "..", "...", "~", "a b", "+x", "x" * 101, "ü.conf"])
-def test_a_name_that_no_node_could_use_is_refused(tmp_path, name):
+def test_unsafe_setup_file_name_is_rejected(tmp_path, name):
     (tmp_path / "folder").mkdir()
     path = tmp_path / "folder" / name
     if not path.exists():

@@ -1,0 +1,255 @@
+"""Test the systemd generator, which keeps managed units from starting on a passive node."""
+
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.agent.support import loader
+from tests.docs.examples import find_unit_errors
+from tests.support.packaging import run_command
+
+CHECKOUT = Path(__file__).parents[3]
+SCRIPT = (CHECKOUT / "agent" / "scripts" / "generator.sh").read_text(encoding="utf-8")
+START_GUARD = """[Unit]
+ConditionPathExists=/run/bootstrap/starts
+ConditionPathExists=!/run/bootstrap/held/%n
+"""
+WANTED = "Wants=wanted@%n.target\n"
+SHARED_SLICE = "[Service]\nSlice=active.slice\nSuccessExitStatus=143\n"
+START_LIMIT = "[Unit]\nStartLimitIntervalSec=300\nStartLimitBurst=5\n"
+NO_START_TIMEOUT = "[Service]\nTimeoutStartSec=infinity\n"
+NOT_PERSISTENT = "[Timer]\nPersistent=false\n"
+WRITER = "[Unit]\nPartOf=active.target\n[Service]\nExecStart=/bin/true\n"
+
+
+def build_expected_drop_ins(enabled, *others):
+    """Return the expected drop-ins of an enabled unit and of its auxiliary units, by path."""
+    limits = {".service": START_LIMIT, ".timer": NOT_PERSISTENT}
+    limit = {
+        f"{enabled}.d/limit-of-cluster.conf": text
+        for end, text in limits.items()
+        if enabled.endswith(end)
+    }
+    if enabled.endswith(".service"):
+        limit[f"{enabled}.d/0-start-of-cluster.conf"] = NO_START_TIMEOUT
+    return limit | {
+        f"{unit}.d/role-of-cluster.conf": START_GUARD
+        + WANTED * (not unit.endswith("@.service"))
+        + SHARED_SLICE * unit.endswith(".service")
+        for unit in (enabled, *others)
+    }
+
+
+class Node:
+    """A node's unit directory and the generator's output directory."""
+
+    def __init__(self, root):
+        self.units = root / "etc/systemd/system"
+        self.output_dir = root / "run/systemd/generator"
+        for folder in (self.units, self.output_dir):
+            folder.mkdir(parents=True)
+        assert SCRIPT.count("/etc/systemd/system/") == SCRIPT.count("/etc/bootstrap/service") == 1
+        self.script = root / "generator"
+        self.record = root / "service"
+        script = SCRIPT.replace("/etc/systemd/system", str(self.units))
+        self.script.write_text(script.replace("/etc/bootstrap/service", str(self.record)))
+        self.script.chmod(0o755)
+
+    def enable(self, unit, how="wants"):
+        """Link a unit under active.target, as `systemctl enable` does."""
+        folder = self.units / f"active.target.{how}"
+        folder.mkdir(exist_ok=True)
+        (folder / unit).symlink_to(f"/etc/systemd/system/{unit}")
+
+    def run_generator(self):
+        """Run the generator as systemd does, and return the generated files by path."""
+        folders = [str(self.output_dir), f"{self.output_dir}.early", f"{self.output_dir}.late"]
+        assert run_command(self.script, *folders, folder=self.output_dir) == ""
+        files = [path for path in self.output_dir.rglob("*") if path.is_file()]
+        return {str(path.relative_to(self.output_dir)): path.read_text() for path in files}
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+def test_no_drop_ins_without_managed_units(node):
+    assert node.run_generator() == {}
+    (node.units / "active.target.wants").mkdir()  # The last unit was disabled.
+    (node.units / "multi-user.target.wants").mkdir()
+    (node.units / "multi-user.target.wants/cron.service").symlink_to("/lib/cron.service")
+    assert node.run_generator() == {}
+    assert [path.name for path in node.output_dir.iterdir()] == [
+        "fence.service"
+    ]  # Older agents need it.
+
+
+@pytest.mark.parametrize("how", ["wants", "requires"])
+@pytest.mark.parametrize(
+    "unit",
+    [
+        "writer.service",
+        "srv-billing.mount",
+        "writer@two.service",
+        r"srv-my\x2ddisk.mount",
+        r"mail@a\x20b\x5c.service",
+        "one:two.swap",
+    ],
+)
+def test_enabled_unit_gets_start_guard(node, unit, how):
+    node.enable(unit, how)
+    for _ in range(2):
+        assert node.run_generator() == build_expected_drop_ins(unit)
+
+
+@pytest.mark.parametrize("kind", ["timer", "path", "socket"])
+def test_service_triggered_by_timer_path_or_socket_gets_start_guard(node, kind):
+    node.enable(f"in.sftp.{kind}")
+    assert node.run_generator() == build_expected_drop_ins(
+        f"in.sftp.{kind}", "in.sftp.service", "in.sftp@.service"
+    )
+
+
+def test_wanted_and_required_units_all_get_drop_ins(node):
+    for unit, how in (("a.service", "wants"), ("a.service", "requires"), ("b.mount", "wants")):
+        node.enable(unit, how)
+    assert node.run_generator() == build_expected_drop_ins("a.service") | build_expected_drop_ins(
+        "b.mount"
+    )
+
+
+def test_managed_units_require_shared_disk(node):
+    disk = "active-disk.service"
+    for unit in ("billing.service", disk, "mail.socket"):
+        node.enable(unit)
+    needs = f"Requires={disk}\nAfter={disk} srv-active.mount\n"
+    drop_ins = {
+        name: text
+        for name, text in node.run_generator().items()
+        if text not in (START_LIMIT, NO_START_TIMEOUT)
+    }
+    assert {name.partition(".d/")[0]: needs in text for name, text in drop_ins.items()} == {
+        **dict.fromkeys(("billing.service", "mail.socket", "mail.service", "mail@.service"), True),
+        disk: False,
+    }
+    assert SHARED_SLICE not in drop_ins[f"{disk}.d/role-of-cluster.conf"], (
+        "it would be killed before it unmounts"
+    )
+
+
+@pytest.mark.parametrize(
+    ("unit", "file", "setting", "has_no_timeout"),
+    [
+        ("shop.service", "shop.service", "TimeoutStopSec=20", True),
+        ("shop.service", "shop.service", "TimeoutStartSec=20", False),
+        ("shop@two.service", "shop@.service", "TimeoutSec=5min", False),
+    ],
+)
+def test_start_timeout_is_disabled_unless_unit_sets_one(node, unit, file, setting, has_no_timeout):
+    node.enable(unit)
+    (node.units / file).write_text(f"{WRITER}{setting}\n")
+    assert (NO_START_TIMEOUT in node.run_generator().values()) == has_no_timeout
+
+
+def test_killed_exec_stop_is_rerun_before_next_start(node, tmp_path):
+    """Otherwise the kernel would still have the address and refuse to add it again."""
+    node.enable("tunnel.service")
+    stop = f'ExecStop=-/usr/bin/touch "{tmp_path}/a b"\n'
+    (node.units / "tunnel.service").write_text(f"{WRITER}Type=oneshot\nRemainAfterExit=yes\n{stop}")
+    text = node.run_generator()["tunnel.service.d/left-by-stop-of-cluster.conf"]
+    assert find_unit_errors(
+        "tunnel.service", node.units, node.output_dir, CHECKOUT / "systemd"
+    ) == (
+        0,
+        [],
+    )
+    (line,) = re.findall("ExecCondition=(.*)", text)
+    line = (
+        line.replace("$$", "$")
+        .replace("%n", "tunnel.service")
+        .replace("/run/bootstrap", str(tmp_path))
+    )
+    for killed, is_rerun in (
+        ("", False),
+        ("my-tunnel.service\n", False),
+        ("tunnel.service\n", True),
+    ):
+        (tmp_path / "killed").write_text(killed)
+        assert subprocess.run(shlex.split(line), check=False).returncode == 0
+        assert (tmp_path / "a b").exists() == is_rerun
+
+
+def test_timer_job_has_no_start_limit(node):
+    node.enable("backup.service")
+    node.enable("backup.timer")
+    assert START_LIMIT not in node.run_generator().values()
+
+
+def test_recorded_units_get_start_guard_and_auxiliary_units_no_limit(node):
+    node.enable("a.service")
+    lines = (
+        "a.service\nquadlet.service\n",
+        r"my\x2dhelper.service a.service",
+        "\nb.service b.timer\n",
+    )
+    node.record.write_text("".join(lines))
+    helpers = build_expected_drop_ins("x.mount", r"my\x2dhelper.service", "b.service")
+    del helpers["x.mount.d/role-of-cluster.conf"]
+    assert (
+        node.run_generator()
+        == build_expected_drop_ins("a.service")
+        | build_expected_drop_ins("quadlet.service")
+        | helpers
+    )
+
+
+def test_cluster_infrastructure_units_get_no_start_guard(node):
+    node.enable("apache2.service")
+    node.enable("shop.service")
+    node.record.write_text("chrony.service shop.service\n")
+    for shared in ("apache2.service.d", "chrony.service.d"):
+        (node.units / shared).mkdir()
+        (node.units / shared / "bootstrap.conf").touch()
+    assert node.run_generator() == build_expected_drop_ins("shop.service")
+
+
+def test_regular_file_in_wants_directory_is_ignored(node):
+    node.enable("writer.service")
+    (node.units / "active.target.wants/README").write_text("what runs with the role\n")
+    assert {*node.run_generator()} == {*build_expected_drop_ins("writer.service")}
+
+
+def test_drop_ins_are_world_readable_under_strict_umask(node):
+    node.enable("writer.service")
+    before = os.umask(0o077)
+    try:
+        node.run_generator()
+    finally:
+        os.umask(before)
+    dropin = node.output_dir / "writer.service.d/role-of-cluster.conf"
+    assert dropin.parent.stat().st_mode & 0o777 == 0o755
+    assert dropin.stat().st_mode & 0o777 == 0o644
+
+
+def test_generator_and_agent_use_same_paths():
+    paths = loader.Paths()
+    assert f"ConditionPathExists={paths.start_allowed_flag}\n" in START_GUARD
+    assert str(paths.generator_dir) == "/run/systemd/generator"
+
+
+def test_generated_drop_ins_pass_systemd_verify(node):
+    node.enable("writer.service")
+    node.run_generator()
+    (node.units / "writer.service").write_text(WRITER)
+    others = node.output_dir, CHECKOUT / "systemd"
+    assert find_unit_errors("writer.service", node.units, *others) == (0, [])
+    dropin = node.output_dir / "writer.service.d/role-of-cluster.conf"
+    dropin.write_text(START_GUARD.replace("Exists", "Exits"))
+    _, output = find_unit_errors("writer.service", node.units, *others)
+    # This proves that systemd reads the directory.
+    assert f"{dropin}:2: Unknown key" in "".join(output)

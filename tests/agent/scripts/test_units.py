@@ -1,0 +1,329 @@
+"""Check that the units in systemd/ are valid, hardened and consistent with the agent."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from datetime import datetime
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from agent.update.render_files import (
+    DEDICATED_APACHE_DIR,
+    build_period_substitutions,
+    render_node_files,
+)
+from deploy.cluster.settings import Settings
+from tests.agent.support import loader
+from tests.support.packaging import run_command
+from tests.support.unit_file import Unit
+
+SYSTEMD = Path(__file__).parents[3] / "systemd"
+UNITS = sorted(path.name for path in SYSTEMD.iterdir() if path.suffix != ".conf")
+PERIODS = [2, 3, 4, 5, 6, 10, 12, 15, 20, 30, 60]
+TIMINGS = [(p, cycle) for p in PERIODS for cycle in range(2, p + 1) if p % cycle == 0]
+"""Every valid combination of period and cycle length."""
+
+LAST_SECONDS = 0.05
+"""The time after the last poll for logging, writing status.json and exiting."""
+
+
+def run_systemd_analyze(*words, zone="UTC"):
+    """Run `systemd-analyze` on the checkout's units, or skip the test if it is missing."""
+    if shutil.which("systemd-analyze") is None:
+        pytest.skip("needs the package systemd")
+    env = os.environ | {"SYSTEMD_UNIT_PATH": f"{SYSTEMD}:", "LC_ALL": "C", "TZ": zone}
+    command = ["systemd-analyze", *words]
+    result = subprocess.run(command, check=False, capture_output=True, text=True, env=env)
+    result.stderr = re.sub(".*'RestartMode'.*\n", "", result.stderr)  # systemd 254 added this key.
+    return result
+
+
+def read_unit(name):
+    return Unit((SYSTEMD / name).read_text())
+
+
+@pytest.mark.parametrize("name", UNITS)
+def test_unit_passes_systemd_verify(name, tmp_path):
+    instance = tmp_path / name.replace("@.", "@billing.service.")
+    shutil.copy(SYSTEMD / name, instance)
+    verified = run_systemd_analyze("verify", "--man=no", str(instance))
+    ours = [line for line in verified.stderr.splitlines() if name.partition(".")[0] in line]
+    assert verified.returncode == 0
+    assert ours == []
+
+
+def render_unit(name, period):
+    """Return the text of a unit as installed on a node with this period."""
+    return render_node_files(period, 80, "", ())[f"/etc/systemd/system/{name}"]
+
+
+@pytest.mark.parametrize("period", PERIODS)
+def test_units_pass_systemd_verify_for_every_period(period, tmp_path):
+    names = ("loader.timer", "loader.service", "undo.timer", "handover.service")
+    for name in UNITS:
+        shutil.copy(SYSTEMD / name, tmp_path)
+    for name in names:
+        (tmp_path / name).write_text(render_unit(name, period))
+    verified = run_systemd_analyze("verify", "--man=no", *(str(tmp_path / name) for name in names))
+    ours = [line for line in verified.stderr.splitlines() if str(tmp_path) in line]
+    assert verified.returncode == 0
+    assert ours == []
+
+
+def test_loader_service_exposure_score_is_at_most_3():
+    path = str(SYSTEMD / "loader.service")
+    result = run_systemd_analyze("security", "--offline=true", "--threshold=30", path)
+    assert result.returncode == 0, result.stdout.splitlines()[-1]
+
+
+def test_period_dependent_values_appear_once_in_units():
+    """Each value must be unique, because it is replaced as text for other periods."""
+    units = "".join((SYSTEMD / name).read_text() for name in UNITS)
+    for output, derived in build_period_substitutions(Settings.period_seconds).items():
+        assert units.count(output) == 1
+        assert derived == output
+
+
+@pytest.mark.parametrize(
+    ("zone", "when"),
+    [
+        ("Europe/Berlin", "2026-10-25 00:59"),  # Daylight saving time ends.
+        ("Europe/Berlin", "2026-03-29 00:59"),
+        ("Australia/Lord_Howe", "2026-04-04 14:59"),  # The clock moves by half an hour.
+        ("Asia/Kathmandu", "2026-01-01 00:00"),
+    ],
+)
+@pytest.mark.parametrize("period", PERIODS)
+def test_timer_fires_every_period_in_any_time_zone(period, zone, when):
+    calendar = Unit(render_unit("loader.timer", period))["Timer"]["OnCalendar"]
+    base = f"--base-time={when}:00 UTC"
+    result = run_systemd_analyze("calendar", "--iterations=100", base, calendar, zone=zone)
+    times = re.findall(r"\(in UTC\): \w+ (\S+ \S+) UTC", result.stdout)
+    ticks = [datetime.fromisoformat(tick) for tick in times]
+    steps = {(after - tick).total_seconds() for tick, after in pairwise(ticks)}
+    assert result.returncode == 0
+    assert len(ticks) == 100
+    assert steps == {period}
+    assert {tick.second % period for tick in ticks} == {0}
+
+
+def read_numeric_settings(name, period):
+    """Return the numeric settings of a unit on a node with this period."""
+    found = Unit(render_unit(name, period))
+    output = {key: value for part in ("Unit", "Service") for key, value in found[part].items()}
+    return {key: float(value) for key, value in output.items() if re.fullmatch(r"[\d.]+", value)}
+
+
+def compute_longest_cycle_seconds(times):
+    """Return the worst-case duration of a run's last cycle, including its final poll."""
+    return (
+        times.max_last_cycle_seconds
+        + times.poll_interval_seconds
+        + times.request_timeout_seconds
+        + LAST_SECONDS
+    )
+
+
+@pytest.mark.parametrize(("period", "cycle"), TIMINGS)
+def test_longest_cycle_fits_interval_and_watchdog(period, cycle):
+    times = loader.derive_timing(period, cycle, 0)
+    assert compute_longest_cycle_seconds(times) < cycle
+    silent_seconds = cycle + compute_longest_cycle_seconds(times) - times.max_last_cycle_seconds
+    assert silent_seconds < read_numeric_settings("loader.service", period)["WatchdogSec"]
+
+
+@pytest.mark.parametrize("period", PERIODS)
+def test_failed_agent_restarts_and_start_limit_resets_each_period(period):
+    service = read_unit("loader.service")["Service"]
+    output = read_numeric_settings("loader.service", period)
+    assert service["Restart"] == "on-failure"
+    assert service["RestartPreventExitStatus"] == "2"
+    assert 2 <= output["StartLimitBurst"] <= 5
+    assert output["StartLimitIntervalSec"] < period
+
+
+REQUIRED_SETTINGS = {
+    "no start job is pending while the agent runs": ("loader.service", "Service", "Type", "exec"),
+    "hung agent is killed": ("loader.service", "Service", "TimeoutStopSec", "30"),
+    "votes survive a run": ("loader.service", "Service", "RuntimeDirectoryPreserve", "yes"),
+    "votes survive the end of bootup": (
+        "bootup.service",
+        "Service",
+        "RuntimeDirectoryPreserve",
+        "yes",
+    ),
+    "stop unit can run during shutdown": (loader.STOP_UNIT, "Unit", "DefaultDependencies", "no"),
+    "crashing agent triggers rollback": ("loader.service", "Unit", "OnFailure", "rollback.service"),
+    "rollback needs a trial": (
+        "rollback.service",
+        "Unit",
+        "ConditionPathExists",
+        str(loader.Paths().rollback_ready_flag),
+    ),
+    "boot stops the service first": (
+        "bootup.service",
+        "Service",
+        "ExecStartPre",
+        "-/bin/sh /etc/bootstrap/stop.sh",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "section", "key", "value"), REQUIRED_SETTINGS.values(), ids=REQUIRED_SETTINGS
+)
+def test_unit_has_required_setting(name, section, key, value):
+    assert read_unit(name)[section][key] == value
+
+
+def test_rollback_scripts_do_not_need_python():
+    for script in ("rollback", "undo"):
+        assert "python" not in loader.EMBEDDED_FILES[f"{script}.sh"]
+
+
+@pytest.mark.parametrize(("checks", "health_seconds"), [(200, 5), (15, 60)])
+def test_health_service_timeout_covers_many_slow_checks(checks, health_seconds):
+    allowed = loader.SHARED_SETTING_FIELDS["health_seconds"].metadata["allowed"]
+    assert loader.AgentSettings().health_seconds == 5
+    assert allowed[-1] == 60
+    limit = run_systemd_analyze(
+        "timespan", read_unit("health.service")["Service"]["TimeoutStartSec"]
+    ).stdout
+    (microseconds,) = re.findall(r"s: ([0-9]+)\n", limit)
+    longest_seconds = checks * health_seconds + 1  # Killing the last check takes 1 s.
+    assert longest_seconds < int(microseconds) / 1e6
+
+
+def test_handover_sets_leaving_flag_before_agent_stops():
+    """Units stop in the opposite order of their start."""
+    run = read_unit("loader.service")["Unit"]
+    handover = read_unit("handover.service")
+    assert run["PartOf"] == handover["Unit"]["PartOf"] == "loader.timer"
+    assert handover["Unit"]["After"] == "loader.service"
+    assert handover["Service"]["ExecStop"] == f"/bin/touch {loader.Paths().leaving_flag}"
+    assert "apache2.service" in run["After"].split()
+    assert read_unit("loader.timer")["Unit"]["Wants"] == "handover.service"
+    # systemd runs ExecStop only for an active unit.
+    assert handover["Service"]["RemainAfterExit"] == "yes"
+
+
+@pytest.mark.parametrize(
+    ("leaving", "role", "asks", "waits"),
+    [
+        (True, "serving", True, True),
+        (True, "", True, True),
+        (True, "", False, False),
+        (False, "serving", True, False),
+    ],
+)
+def test_planned_stop_waits_for_active_or_candidate_agent(tmp_path, leaving, role, asks, waits):
+    state = loader.create_initial_state("epoch", 0, loader.derive_timing(20, 2, 5))
+    (tmp_path / "state.json").write_text(
+        json.dumps(loader.to_json(state) | {"role": role, "asks": asks})
+    )
+    if leaving:
+        (tmp_path / "leaving").touch()
+    script = read_unit("loader.service")["Service"]["ExecStop"].removeprefix("-/bin/sh -c ")[1:-1]
+    script = script.replace("\\\n", "").replace("/run/bootstrap", str(tmp_path))
+    agent = subprocess.Popen(["sleep", "10"])
+    stop = subprocess.Popen(["sh", "-c", script], env={**os.environ, "MAINPID": str(agent.pid)})
+    try:
+        if waits:
+            with pytest.raises(subprocess.TimeoutExpired):
+                stop.wait(0.3)
+            agent.kill()
+            agent.wait()
+        stop.wait(5)
+    finally:
+        agent.kill()
+        agent.wait()
+
+
+def test_units_and_agent_agree_on_dedicated_apache_paths(tmp_path):
+    (tmp_path / DEDICATED_APACHE_DIR.lstrip("/")).mkdir(parents=True)
+    paths = loader.Paths(str(tmp_path))
+    files = render_node_files(20, 8001, "", ("node1",))
+    found = {Path(path).name: Unit(files[path]) for path in files if path.endswith(".service")}
+
+    def format_node_paths(*places):
+        return " ".join(f"/{path.relative_to(tmp_path)}" for path in places)
+
+    assert (
+        f"html=${{2-{format_node_paths(paths.document_root)}}}" in files["/etc/bootstrap/stop.sh"]
+    )
+    written = found["loader.service"]["Service"]["ReadWritePaths"].replace(" -/", " /")
+    assert written == format_node_paths(paths.config_dir, paths.document_root)
+    mounts = found["bootup.service"]["Unit"]["RequiresMountsFor"]
+    assert mounts == format_node_paths(paths.config_dir, paths.document_root, paths.logfile.parent)
+    assert "apache2@bootstrap.service" in found["loader.service"]["Unit"]["After"].split()
+
+
+def test_stop_unit_has_no_condition_or_start_limit():
+    ends = read_unit("fence-clock.service")["Service"]["ExecStart"]
+    assert ends == f"/bin/systemctl start --no-block {loader.STOP_UNIT}"
+    assert "Condition" not in (SYSTEMD / loader.STOP_UNIT).read_text()
+    assert read_unit(loader.STOP_UNIT)["Unit"]["StartLimitIntervalSec"] == "0"
+    longest_seconds = loader.MAX_STOP_SECONDS + 10
+    assert float(read_unit(loader.STOP_UNIT)["Service"]["TimeoutStartSec"]) > longest_seconds
+
+
+@pytest.mark.parametrize(("until", "ends"), [("20200101000000", True), ("99991231235959", False)])
+def test_clock_change_fences_only_if_lease_has_expired(tmp_path, until, ends):
+    assert read_unit("fence-clock.timer")["Timer"]["OnClockChange"] == "yes"
+    service = read_unit("fence-clock.service")
+    assert service["Unit"]["StartLimitIntervalSec"] == "0"  # The clock may change often.
+    script = service["Service"]["ExecCondition"].removeprefix("/bin/sh -c ")[1:-1]
+    script = script.replace("%%", "%").replace("/run/bootstrap", str(tmp_path))
+    (tmp_path / "lease_until").write_text(until)
+    assert (subprocess.run(["sh", "-c", script], check=False).returncode == 0) == ends
+
+
+def test_agent_can_write_only_to_its_own_directories():
+    paths = loader.Paths()
+    service = read_unit("loader.service")["Service"]
+    assert service["ProtectSystem"] == "full"
+    assert service["DevicePolicy"] == "closed"
+    assert service["ReadWritePaths"].split() == [str(paths.config_dir), f"-{paths.document_root}"]
+    assert Path("/run", service["RuntimeDirectory"]) == paths.runtime_dir
+    assert "LogsDirectory" not in service  # systemd would chown other users' files there to root.
+
+
+def test_agent_has_only_file_access_capabilities():
+    service = read_unit("loader.service")["Service"]
+    assert service["CapabilityBoundingSet"].split() == ["CAP_DAC_OVERRIDE", "CAP_FOWNER"]
+    assert service["NoNewPrivileges"] == "yes"
+
+
+def test_needrestart_skips_cluster_units_but_not_apache():
+    """needrestart reads this file as Perl."""
+    conf = Path(__file__).parents[3] / "agent/templates/needrestart.conf"
+    services = [name for name in UNITS if name.endswith(".service")]
+    ours = [*services, "keeper-7.service", loader.INSTALLER_UNIT]
+    names = [*ours, "apache2.service", "apache2@bootstrap.service", "installer.service"]
+    script = "our %nrconf; do shift or die; @out = @{$nrconf{blacklist_rc}}; "
+    script += "for $n (@ARGV) { print qq($n ) unless grep { $n =~ /$_/ } @out }"
+    restarted = run_command("perl", "-e", script, conf, *names, folder=SYSTEMD)
+    assert restarted.split() == names[len(ours) :]
+
+
+def test_bootup_is_ordered_before_apache_and_agent():
+    lines = re.findall("^Before=(.*)$", (SYSTEMD / "bootup.service").read_text(), re.MULTILINE)
+    assert {"apache2.service", "loader.timer", "loader.service"} <= {*" ".join(lines).split()}
+
+
+def test_only_expected_units_have_install_section():
+    assert [name for name in UNITS if read_unit(name).has_section("Install")] == [
+        "bootup.service",
+        "fence-clock.timer",
+        "guard.timer",  # This and port.service are for a dedicated cluster port.
+        "health.path",
+        "install.service",
+        "loader.timer",
+        "port.service",
+        "setup.service",  # This is for clusters with an application.
+        "undo.timer",
+    ]

@@ -1,0 +1,45 @@
+"""Test the script that `azure prove` runs on a node. The lab tests run it against a real disk."""
+
+import json
+
+import pytest
+
+from deploy.prove import node_probe
+
+RESERVATIONS = {
+    "unreserved": (0, None, False),
+    "new machine": (5, None, True),
+    "own reservation": (5, (5, "node1"), False),
+    "possibly own reservation during handover": (5, (6, "node2"), False),
+    "held by the node that it voted for": (5, (5, "node2"), True),
+    "held by a node elected while it was off": (6, (5, "node1"), True),
+}
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """Return a directory that holds all files of node1."""
+    monkeypatch.setattr(node_probe, "CONFIG_DIR", tmp_path)
+    monkeypatch.setattr(node_probe, "RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(node_probe, "STATUS_FILE", tmp_path / "status.json")
+    monkeypatch.setattr(node_probe, "STARTED_AT", 1005.0)
+    (tmp_path / "identity.json").write_text('{"name": "node1"}')
+    return tmp_path
+
+
+@pytest.mark.parametrize("case", RESERVATIONS)
+def test_foreign_reservation_is_detected_from_last_vote(node, case):
+    key, last_vote, is_foreign = RESERVATIONS[case]
+    if last_vote:
+        (node / "term").write_text(json.dumps([*last_vote, "epoch"]))
+    assert node_probe.is_foreign_reservation(key) == is_foreign
+
+
+def test_run_delay_is_measured_at_first_cycle(node):
+    counts = {}
+    (node / "status.json").write_text('{"period_seconds": 20}')
+    for began in (1007.0, 1020.4, 1022.0, 1040.3):  # The first run started at boot.
+        state = {"began_seconds": began - 1000, "wall_offset_seconds": 1000.0}
+        (node / "state.json").write_text(json.dumps(state))
+        node_probe.record_run_delay(counts)
+    assert counts == {"late_seconds": {"1020": 0.4, "1040": 0.3}}

@@ -1,0 +1,74 @@
+"""Test `publish --to`, which writes a release site into a directory."""
+
+import errno
+import os
+import time
+
+import pytest
+
+from deploy.util.files import create_atomically
+from tests.agent.support import loader
+from tests.agent.support.world import open_world
+from tests.deploy.support.user_data import NODES
+from tests.support.http_server import Page
+
+pytestmark = pytest.mark.usefixtures("home")  # Publishing needs an SSH key.
+
+
+def test_first_release_for_legacy_nodes_can_be_corrected(tmp_path, monkeypatch, run_cli):
+    monkeypatch.chdir(tmp_path)
+    site = tmp_path / "site/bootstrap"
+    site.mkdir(parents=True)
+    (site / "loader.py").write_text("# of the version before\n")
+    code, output, _ = run_cli("publish", "--to", "site")
+    assert code == 0
+    assert "write look_seconds = 20 into cluster.toml and publish again" in output
+    (tmp_path / "cluster.toml").write_text("look_seconds = 20\n")
+    for _ in range(2):
+        code, output, _ = run_cli("publish", "--to", "site")
+        release = loader.parse_release((site / "release.json").read_bytes())
+        assert code == 0, output
+        assert release.generation == 2, output
+        assert release.settings.look_seconds == 20, output
+    (tmp_path / "cluster.toml").write_text('name = "other"\nlook_seconds = 10\n')
+    assert "says so already" in run_cli("publish", "--to", "site")[1]
+    # A 3 s cycle divides this period.
+    (tmp_path / "cluster.toml").write_text("period_seconds = 15\n")
+    assert run_cli("publish", "--to", "site")[0] == 0
+    release = loader.parse_release((site / "release.json").read_bytes())
+    assert release.settings[:2] == (15, 3)
+
+
+def test_publish_works_without_hard_links_or_chmod(run_cli, tmp_path, monkeypatch):
+    """blobfuse supports neither."""
+
+    def refuse(*_, **__):
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+    for name in ("link", "chmod"):
+        monkeypatch.setattr(os, name, refuse)
+    monkeypatch.chdir(tmp_path)
+    for generation, settings in enumerate(("", "look_seconds = 20"), 1):
+        (tmp_path / "cluster.toml").write_text(settings)
+        assert run_cli("publish", "--to", "site")[0] == 0
+        release = loader.parse_release((tmp_path / "site/bootstrap/release.json").read_bytes())
+        assert release.generation == generation
+    assert not create_atomically(tmp_path / "cluster.toml", b"other")
+    assert (tmp_path / "cluster.toml").read_text() == settings
+
+
+def test_agent_accepts_published_release(tmp_path, monkeypatch, run_cli):
+    assert run_cli("publish", "--to", str(tmp_path))[0] == 0
+    site = tmp_path / "bootstrap"
+    with open_world(tmp_path / "node", monkeypatch, period=20, look=2) as world:
+        world.settings(pause_seconds=5)
+        for path in (world.paths.allowed_signers, world.paths.cluster_name):
+            path.unlink()  # Nodes that predate releases lack these files.
+        world.paths.agent_file.write_bytes((site / "loader.py").read_bytes())
+        for path in site.rglob("*.*"):
+            world.site(str(path.relative_to(site)), Page(path.read_bytes()))
+        until = time.monotonic() + 10
+        loader.sync_release(loader.create_session(), world.web_site, world.paths, until)
+        release = loader.load_current_release(world.paths)
+        assert release.generation == 1
+        assert [*release.nodes] == [*NODES]

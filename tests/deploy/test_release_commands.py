@@ -1,0 +1,592 @@
+"""Test the commands that publish a release, against a local site and fake nodes."""
+
+import json
+import re
+import shutil
+import time
+from dataclasses import replace
+
+import pytest
+
+from agent.config.release import parse_cluster_id
+from deploy import CommandError
+from deploy.lab import cloud_services
+from deploy.lab.state import Lab, build_lab_plan
+from deploy.operations import apply_release
+from deploy.operations import lab as lab_operations
+from deploy.operations import publish as publishing
+from deploy.release import edit
+from deploy.release.edit import (
+    drain_node,
+    is_same_release,
+)
+from deploy.release.publish import (
+    AGENT_DOWNGRADE_WARNING,
+    CURRENT_RELEASE_PATH,
+    SITE_DIR_NAME,
+    UPDATE_TOOL_HINT,
+    DirectorySite,
+    cache_release,
+    fetch_and_cache_release,
+    load_cached_release,
+    publish_release,
+)
+from deploy.release.signing import (
+    find_signing_key,
+    parse_allowed_signers,
+    read_public_key,
+    run_openssl_enc,
+)
+from deploy.state_dir import StateDir
+from deploy.status import cluster_view, fetch
+from tests.agent.support.fake_clock import LONG
+from tests.deploy.support import fake_cluster
+from tests.deploy.support.fake_cluster import AGENT, CLUSTER_KEY
+from tests.deploy.support.fake_nodes import NODES, serve_in_turn
+from tests.support.http_server import Page, make_status_page
+from tests.support.ssh_keys import make_ssh_key as make_operators_key
+
+cluster = fake_cluster.cluster
+
+# ---- Publishing a change and waiting for it
+
+
+def test_order_command_publishes_waits_and_reports(cluster):
+    output = cluster.run_checked("order", "node3", "node1", "node2")
+    lines = output.splitlines()
+    assert lines[0] == "order: node1 node2 node3 -> node3 node1 node2"
+    assert lines[1].startswith(f"signing with {cluster.state / 'operator_key'}: ")
+    assert "Release 2 of lab is published." in output
+    assert [line[10:] for line in lines if line.endswith(" has applied it")] == [
+        f"{name} has applied it" for name in NODES
+    ]
+    assert lines[-1] == "node3 is active and the load balancer serves it."
+    assert list(cluster.read_release().nodes) == ["node3", "node1", "node2"]
+    assert load_cached_release(cluster.state) == cluster.read_release()
+    again = cluster.run_checked("order", "node3", "node1", "node2")
+    assert again.startswith("Release 2 of lab says so already.\n")
+    assert "node3 has applied it" in again
+    assert cluster.read_release().generation == 2
+
+
+COMMANDS = {
+    "drain": (["drain", "node1"], "drained: none -> node1"),
+    "switchover": (["switchover"], "preferred: none -> node2 until "),
+    "switchover to": (["switchover", "--to", "node3", "--for", "2h"], "-> node3 until "),
+    "maintenance": (["maintenance", "on"], "maintenance: none -> until "),
+    "failback never": (["failback", "never"], "failback: auto -> never"),
+    "failback after": (["failback", "after", "90"], "failback: auto -> 90"),
+    "failback after minutes": (["failback", "after", "10m"], "failback: auto -> 600"),
+}
+
+
+@pytest.mark.parametrize(("words", "line"), COMMANDS.values(), ids=COMMANDS)
+def test_command_prints_its_change_and_publishes_release(words, line, cluster):
+    output = cluster.run_checked(*words)
+    assert line in output.splitlines()[0]
+    assert "\npublished " not in output  # Uploaded files are not listed.
+    assert cluster.read_release().generation == 2
+
+
+def offer_updates(cluster):
+    """Make all nodes serve an encrypted list of pending OS updates."""
+
+    def page(_):
+        requested_at = cluster.read_release().patch_requested_at
+        updates = f"{requested_at}\nlibc6 [2.36-9] (2.36-10 Debian:12 [amd64])\n"
+        return Page(run_openssl_enc("-e", cluster.state / "cluster.key", updates.encode()).stdout)
+
+    for site in cluster.sites.nodes.values():
+        site.pages["/updates"] = page
+
+
+def test_patch_dry_run_lists_updates_per_node(cluster):
+    offer_updates(cluster)
+    for _ in range(2):
+        output = cluster.run_checked("patch", "--dry-run")
+        assert "node3 would get these updates:\n  libc6 2.36-9 -> 2.36-10\n" in output
+    assert cluster.run("patch").exit_code == 0
+    refused = cluster.run("patch", "--dry-run")
+    assert "updates are under way" in str(refused.exception)
+
+
+def test_patch_dry_run_is_refused_while_updates_are_pending(cluster):
+    offer_updates(cluster)
+    began = int(time.time()) - 60
+    request = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
+    apply_release.publish_change(
+        request, lambda release: release._replace(patch_requested_at=began)
+    )
+    for output in (
+        "installs updates",
+        "updates wait for node3",
+        "updates wait until it is undrained",
+    ):
+        cluster.extra_status = lambda name, output=output: (
+            {"updates": output} if name == "node2" else {}
+        )
+        refused = cluster.run("patch", "--dry-run")
+        assert "node2 may still get some" in str(refused.exception), refused.output
+    cluster.extra_status = lambda _: {}
+    result = cluster.run("patch", "--dry-run")
+    assert result.exit_code == 0, result.output
+
+
+def test_patch_off_reports_which_nodes_were_updated(cluster):
+    request = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
+    cluster.run("patch")
+    assert "node2 had not begun." in cluster.run("patch", "off").output
+    began = int(time.time()) - 60
+    apply_release.publish_change(
+        request, lambda release: release._replace(patch_requested_at=began)
+    )
+    cluster.release_overrides["node2"] = {"proven": False}
+    output = cluster.run("patch", "off").output
+    assert "node2 had not begun." in output
+    assert "node3 has the updates that were due." in output
+
+
+def test_undoing_commands_restores_original_release(cluster):
+    before = cluster.read_release()
+    for words in (
+        ["drain", "node2"],
+        ["undrain", "node2"],
+        ["switchover"],
+        ["switchover", "off"],
+        ["maintenance", "on", "--for", "5m"],
+        ["maintenance", "off"],
+        ["failback", "never"],
+        ["failback", "auto"],
+    ):
+        assert cluster.run(*words).exit_code == 0
+    after = cluster.read_release()
+    assert after.generation == 9
+    assert is_same_release(after._replace(generation=1, published=before.published), before)
+
+
+def test_maintenance_duration_counts_from_now(cluster):
+    for words, seconds in ((["--for", "90s"], 90), (["--for", "2d"], 172_800), ([], 1800)):
+        began = time.time()
+        cluster.run("maintenance", "on", *words)
+        until = cluster.read_release().maintenance_until
+        assert began + seconds <= until < time.time() + seconds + 1
+        cluster.run("maintenance", "off")
+
+
+def test_maintenance_expiry_uses_node_clocks(cluster):
+    """The operator's computer is seven hours behind."""
+    hours = 7 * 3600
+    for site in cluster.sites.nodes.values():
+        right = site.pages["/status.json"]
+        site.pages["/status.json"] = lambda request, right=right: replace(
+            right(request), clock_seconds=hours
+        )
+    result = cluster.run("maintenance", "on", "--for", "30m")
+    assert re.search(r"this computer's clock is 2\d{4} s behind the cluster's", result.output)
+    until = cluster.read_release().maintenance_until
+    assert until - time.time() == pytest.approx(hours + 1800, abs=60)
+
+
+def test_json_option_prints_only_json_to_stdout(cluster):
+    cluster.release_overrides["node3"] = {
+        "held": 1,
+        "effective": 1,
+        "refused": "generation 2: too warm",
+    }
+    result = cluster.run("drain", "node1", "--json")
+    output = json.loads(result.stdout)
+    assert result.exit_code == 1
+    assert output["cluster"] == "lab"
+    assert output["generation"] == 2
+    assert output["done"] is False
+    assert output["changes"] == ["drained: none -> node1"]
+    assert output["nodes"]["node3"] == {"reached": True, "why_not": "generation 2: too warm"}
+    assert output["nodes"]["node2"] == {"reached": True, "why_not": ""}
+    assert output["active"] == "node2"
+
+
+def test_pending_agent_update_is_reported_but_not_awaited(cluster):
+    cluster.release_overrides["node2"] = {"runs": "0123456789ab", "proven": False}
+    output = cluster.run_checked("failback", "never")
+    build = cluster.read_release().files["loader.py"].sha256[:12]
+    assert f"node2 runs 0123456789ab and changes to {build} in its turn." in output
+    assert output.count("in its turn") == 1
+    assert "node2: its new agent is on trial." in cluster.sites.run_status().output
+
+
+def test_wait_indicator_appears_only_on_terminal(cluster, monkeypatch):
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    output = cluster.run_checked("failback", "never")
+    assert "waiting for the nodes, 28 s at most" in output
+    monkeypatch.delenv("FORCE_COLOR")
+    assert "waiting" not in cluster.run("failback", "auto").output
+
+
+# ---- Nodes that do not apply a release
+
+
+@pytest.fixture
+def short_timeout(monkeypatch):
+    monkeypatch.setattr(apply_release, "APPLY_TIMEOUT_PERIODS", 0)
+    monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 2.0)
+
+
+def test_unreachable_nodes_fail_command_only_if_all_are_down(cluster):
+    cluster.sites.nodes["node3"].pages.clear()
+    output = cluster.run_checked("failback", "never")
+    assert "node3 is not reached (status.json: answer 404): it takes it when it returns." in output
+    for site in cluster.sites.nodes.values():
+        site.pages.clear()
+    output = cluster.run_checked("failback", "auto", code=1)
+    assert "No node is reached from here: whether any has taken it, is not known." in output
+
+
+LAGGING_NODES = {
+    "waits for peers": (
+        {"effective": 1, "waits_for": ["node1"]},
+        "it holds release 2, and waits for node1",
+    ),
+    "has previous release": ({"held": 1, "effective": 1}, "it holds release 1"),
+    "has no release": ({"held": 0, "effective": 0}, "it holds no release"),
+    "unreadable release status": ({"held": "2"}, "its agent knows of no releases yet"),
+}
+
+
+@pytest.mark.usefixtures("short_timeout")
+@pytest.mark.parametrize(("fields", "reason"), LAGGING_NODES.values(), ids=LAGGING_NODES)
+def test_lagging_node_is_reported_with_reason(fields, reason, cluster):
+    cluster.release_overrides["node2"] = fields
+    output = cluster.run_checked("failback", "never", code=1)
+    assert f"node2 has not applied release 2: {reason}." in output
+    assert "node1 has applied it" in output
+
+
+def test_node_that_refuses_release_is_not_awaited(cluster, monkeypatch):
+    monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 2 * LONG)
+    reason = "generation 2: its signature is no operator's"
+    cluster.release_overrides["node2"] = {"held": 1, "effective": 1, "refused": reason}
+    late = make_status_page("node3", "passive", release={"held": 1, "effective": 1})
+    cluster.sites.nodes["node3"].pages["/status.json"] = serve_in_turn(
+        late, cluster.make_status_handler("node3")
+    )
+    began = time.monotonic()
+    output = cluster.run_checked("failback", "never", code=1)
+    assert f"node2 has not applied release 2: {reason}." in output
+    assert "node3 has applied it" in output
+    assert time.monotonic() - began < LONG  # The command did not wait for the timeout.
+
+
+@pytest.mark.usefixtures("short_timeout")
+@pytest.mark.parametrize(
+    ("words", "forced_active"),
+    [
+        (["drain", "node1"], "node1"),
+        (["drain", "node1"], ""),
+        (["switchover", "--to", "node2"], "node1"),
+        (["order", *reversed(NODES)], "node1"),
+    ],
+)
+def test_command_exits_1_when_role_does_not_move(words, forced_active, cluster):
+    cluster.forced_active = forced_active
+    output = cluster.run_checked(*words, code=1)
+    assert "All nodes that are reached have applied it, but " in output
+
+
+UNFIT = "mail.service is enabled on node1, and not here"
+FAILED = "its new application failed: mail.service failed"
+SWITCHOVER_CASES = [
+    ({"unfit": UNFIT}, ["--to", "node2"], f"node2 may not take the role: {UNFIT}."),
+    ({"reason": UNFIT}, ["--to", "node2"], f"node2 may not take the role: {UNFIT}."),
+    ({"unfit": FAILED}, ["--to", "node2"], f"node2 tries again: {FAILED}."),
+    ({"unfit": "health check 10-db failed"}, [], "preferred: none -> node3"),
+]
+
+
+@pytest.mark.usefixtures("short_timeout")
+@pytest.mark.parametrize(("fields", "words", "line"), SWITCHOVER_CASES)
+def test_switchover_considers_fitness_of_target(cluster, fields, words, line):
+    cluster.extra_status = lambda name: fields if name == "node2" else {}
+    assert line in cluster.run("switchover", *words).output
+
+
+def test_switchover_stops_waiting_when_target_fails(cluster):
+    """Otherwise the command would wait for the whole service start timeout."""
+    cluster.start_seconds = 300
+    cluster.forced_active = "node1"
+    cause = {"code": "service_not_started", "unit": "billing.service"}
+    reason = "node2 gave the role up: its service did not start: billing.service"
+    fields = {"reason": reason, "codes": {"reason": {"code": "gave_up", "cause": cause}}}
+    cluster.extra_status = lambda name: fields if name == "node2" else {}
+    began = time.monotonic()
+    output = cluster.run_checked("switchover", "--to", "node2", code=1)
+    assert f"{reason}. See why there: `sudo journalctl -u billing.service`" in output
+    assert time.monotonic() - began < LONG
+
+
+def test_switchover_with_positional_node_suggests_to_option(cluster):
+    output = cluster.run_checked("switchover", "node2", code=2)
+    assert "use `--to node2` for a node" in output
+
+
+@pytest.mark.usefixtures("short_timeout")
+def test_switchover_waits_for_slow_service_start(cluster, monkeypatch):
+    cluster.start_seconds = 5
+    starts = time.monotonic() + 3
+    monkeypatch.setattr(
+        cluster, "find_active_node", lambda: "node2" if time.monotonic() > starts else ""
+    )
+    assert cluster.run("switchover", "--to", "node2").exit_code == 0
+
+
+# ---- Invalid arguments
+
+REFUSED = {
+    "drain unknown node": (
+        ["drain", "node9"],
+        "no node 'node9': the cluster has node1, node2, node3.",
+    ),
+    "undrain unknown node": (["undrain", "node9"], "no node 'node9': the cluster has node1,"),
+    "switchover to unknown node": (
+        ["switchover", "--to", "x"],
+        "no node 'x': the cluster has node1,",
+    ),
+    "switchover too short": (["switchover", "--for", "3s"], "to move the role: use 4s or more."),
+    "maintenance too long": (["maintenance", "on", "--for", "8d"], "use an end within 7 days"),
+    "failback after nothing": (["failback", "after"], "`after` with a time like 10m"),
+    "failback never after": (["failback", "never", "5"], "`after` with a time like 10m"),
+    "failback after 0 s": (["failback", "after", "0"], "use auto, never, or 1 to 86400 seconds"),
+    "failback after a day": (["failback", "after", "86401"], "use auto, never, or 1 to 86400"),
+    "no such key": (["drain", "node2", "--key", "nowhere"], "operator's key: no file nowhere"),
+    "no such public key": (["keys", "add", "his.pub"], "his.pub: not there: name a key that is"),
+    "remove unknown signer": (
+        ["keys", "remove", "her.pub"],
+        "her is no operator: they are operator",
+    ),
+    "remove last signer": (["keys", "remove", "state/operator_key.pub"], "the last operator's key"),
+}
+
+
+@pytest.mark.parametrize(("words", "message"), REFUSED.values(), ids=REFUSED)
+def test_invalid_command_publishes_nothing(words, message, cluster, tmp_path):
+    make_operators_key(tmp_path / "her", "her")
+    result = cluster.run(*words)
+    assert isinstance(result.exception, CommandError)
+    assert message in str(result.exception)
+    assert cluster.read_release().generation == 1
+
+
+@pytest.mark.parametrize("text", ["1", "h", "-1h", "1h30m", "1.5h", "forever"])
+def test_invalid_duration_is_rejected_with_examples(text, cluster):
+    output = cluster.run_checked("maintenance", "on", "--for", text, code=2)
+    assert "use a time like 90s, 30m, 1h or 2d" in output
+
+
+def test_draining_last_node_is_refused(cluster):
+    warning = "only node3 may become active now: if it is lost, nobody is"
+    for name in ("node1", "node2"):
+        drained_one = cluster.run("drain", name)
+        assert drained_one.exit_code == 0
+        assert (warning in drained_one.output) == (name == "node2")
+    assert warning not in cluster.run("failback", "never").output
+    result = cluster.run("drain", "node3")
+    assert "all nodes are drained: nobody could be active; leave one out" in str(result.exception)
+
+
+def test_drain_without_first_release_suggests_publish(cluster):
+    (cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH).unlink()
+    (cluster.state / "release.json").unlink()
+    result = cluster.run("drain", "node2")
+    assert "has no release yet: `publish` makes the first one." in str(result.exception)
+
+
+# ---- Keys
+
+
+def test_only_added_operators_can_sign(cluster, tmp_path):
+    other_key = make_operators_key(tmp_path / "her", "her@work")
+    site = DirectorySite(cluster.state / SITE_DIR_NAME)
+    before = site.list_checksums()
+    refused = cluster.run("drain", "node2", "--key", str(other_key))
+    who = "no operator's of this cluster, who are operator of "
+    assert re.search(f"{who}.*: let one of them run `keys add`", str(refused.exception))
+    assert site.list_checksums() == before
+    added = cluster.run_checked("keys", "add", f"{other_key}.pub")
+    assert "-> operator of" in added
+    assert ", her@work" in added
+    cluster.run_checked("drain", "node2", "--key", str(other_key))
+    cluster.run_checked(
+        "keys", "remove", f"{cluster.state}/operator_key.pub", "--key", str(other_key)
+    )
+    refused = cluster.run("undrain", "node2")
+    assert "no operator's of this cluster, who are her@work: " in str(refused.exception)
+
+
+def test_key_rotation_never_exposes_new_key(cluster):
+    output = cluster.run_checked("keys", "rotate")
+    new_key = StateDir(cluster.state).read_key()
+    assert new_key != CLUSTER_KEY
+    site = (path for path in (cluster.state / SITE_DIR_NAME).rglob("*") if path.is_file())
+    assert all(new_key.encode() not in path.read_bytes() for path in site)
+    assert new_key not in output
+    assert output.startswith("cluster's key: a new one\n")
+    assert cluster.run("drain", "node2").exit_code == 0
+    assert cluster.read_release().cluster_key is None
+    assert StateDir(cluster.state).read_key() == new_key
+
+
+# ---- The publish command
+
+
+def test_publish_repairs_site_and_keeps_directives(cluster):
+    cluster.run("order", "node2", "node3", "node1")
+    cluster.run("failback", "never")
+    site = DirectorySite(cluster.state / SITE_DIR_NAME)
+    before = site.list_checksums()
+    folder = site.path / "bootstrap"
+    (folder / "loader.py").write_bytes(b"somebody else's")
+    for name in ("nodes_info.json", "release.json.sig"):
+        (folder / name).unlink()
+    cluster.run_checked("publish")
+    assert site.list_checksums() == before
+    assert cluster.read_release().generation == 3
+    assert list(cluster.read_release().nodes) == ["node2", "node3", "node1"]
+
+
+def test_publishing_older_agent_prints_downgrade_warning(cluster, monkeypatch):
+    """This happens with a copy of the command that was not updated."""
+    with monkeypatch.context() as newer:
+        for module in (publishing, edit):
+            newer.setattr(module, "build_agent", lambda: AGENT + b"# newer\n")
+        assert AGENT_DOWNGRADE_WARNING not in cluster.run("publish").stderr
+    outcome = cluster.run("publish")
+    assert outcome.exit_code == 0
+    assert AGENT_DOWNGRADE_WARNING in outcome.stderr
+    monkeypatch.setattr(apply_release, "CHECKOUT_DIR", cluster.state)
+    assert cluster.run("publish").stderr.endswith(f"{UPDATE_TOOL_HINT}\n")
+
+
+def test_publish_updates_node_addresses(cluster, tmp_path):
+    nodes = json.loads((cluster.state / "nodes_info.json").read_text())
+    nodes["node3"]["private_ip"] = "10.0.0.33"
+    (tmp_path / "nodes.json").write_text(json.dumps(nodes))
+    output = cluster.run_checked("publish", "--nodes-info", str(tmp_path / "nodes.json"))
+    assert "node3: 10.0.0.6 127.0.0.13 -> 10.0.0.33 127.0.0.13" in output
+    assert cluster.read_release().nodes["node3"]["private_ip"] == "10.0.0.33"
+
+
+def test_first_release_must_match_timing_of_running_nodes(cluster, tmp_path):
+    """The nodes run an agent that predates releases."""
+    published = cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH
+    shutil.rmtree(published.parent)
+    (cluster.state / "release.json").unlink()
+
+    def make_status_handler(name):
+        times = {"period_seconds": 2, "look_seconds": 2, "pause_seconds": 5}
+        before = make_status_page(name, "passive", **times)
+        after = cluster.make_status_handler(name)
+
+        def page(request):
+            return after(request) if published.exists() else before(request)
+
+        return page
+
+    for name, site in cluster.sites.nodes.items():
+        site.pages["/status.json"] = make_status_handler(name)
+    result = cluster.run("publish")
+    assert "period_seconds = 20, but node1 runs with 2" in str(result.exception)
+    (tmp_path / "cluster.toml").write_text("period_seconds = 2\n")
+    result = cluster.run("publish")
+    assert result.exit_code == 0, result.output
+    assert cluster.read_release().cluster == "lab"
+    assert cluster.read_release().generation == 1
+
+
+# ---- The lab
+
+
+def test_lab_signs_with_generated_key_and_keeps_directives(tmp_path, monkeypatch):
+    state = tmp_path / "lab"
+    state.mkdir()
+    monkeypatch.setattr(lab_operations, "LAB_STATE_DIR", state)
+    monkeypatch.setattr(cloud_services, "LAB_SITE_DIR", state / SITE_DIR_NAME)
+    lab = Lab(build_lab_plan())
+    lab_operations.ensure_generated_key(state)
+    release = lab_operations.publish_lab_release(lab)
+    assert release.cluster == "lab"
+    assert release.generation == 1
+    key = find_signing_key("", state)
+    assert key.stat().st_mode & 0o777 == 0o600
+    assert parse_allowed_signers(release.allowed_signers) == [read_public_key(key)]
+    assert parse_cluster_id(release.allowed_signers)
+    site = DirectorySite(state / SITE_DIR_NAME)
+    before = load_cached_release(state)
+    found = fetch_and_cache_release(site, state, key)
+    assert found
+    wanted = drain_node(found.release, "node2")
+    cache_release(state, publish_release(site, found, wanted, key=key, now=time.time()).after)
+    again = lab_operations.publish_lab_release(lab)
+    assert again.generation == 2
+    assert again.drained == ["node2"]
+    assert again.allowed_signers == release.allowed_signers
+    assert before == release
+
+
+# ---- Releases in status and watch
+
+
+def test_status_shows_current_release_and_lagging_nodes(cluster):
+    cluster.run("drain", "node2")
+    assert "Release 2." in cluster.sites.run_status().output
+    reason = "generation 3: its signature is no operator's"
+    cluster.release_overrides = {
+        "node1": {"held": 1, "effective": 1},
+        "node3": {"effective": 1, "waits_for": ["node1"], "refused": reason},
+    }
+    output = cluster.sites.run_status().output
+    assert "node1: release 2: it holds release 1." in output
+    assert "node3: release 2: it holds release 2, and waits for node1." in output
+    assert f"node3 refuses {reason}" in output
+
+
+NO_FAILBACK_REASON = "maintenance until 2027-01-15T08:00:00Z and failback never"
+
+
+@pytest.mark.parametrize("fields", [{"role_stays": NO_FAILBACK_REASON}, {}], ids=["0.5.0", "0.4.0"])
+def test_status_shows_active_directives(cluster, fields):
+    request = {"prefer": "node3", "maintenance_until": 1_800_000_000, "failback": "never"} | fields
+    cluster.extra_status = lambda name: request | {"drained": name == "node2"}
+    output = cluster.sites.run_status().output
+    for line in (
+        "Drained: node2.",
+        "Preferred for now: node3.",
+        f"The role stays: {NO_FAILBACK_REASON}.",
+    ):
+        assert line in output
+
+
+def test_status_hints_at_health_check_failing_on_all_passive_nodes(cluster):
+    for name in NODES:
+        unfit = "" if name == "node2" else "its health check web.sh failed (exit code 7)"
+        role = "passive" if unfit else "active"
+        cluster.sites.set_status(name, role, unfit=unfit, warning="its clock is slow")
+    output = cluster.sites.run_status().output
+    assert "web.sh fails on all passive nodes: does it ask the service?" in output
+    assert "node1: its clock is slow." in output
+
+
+def test_watch_reports_applied_and_refused_releases(cluster):
+    before = cluster_view.fetch_cluster_view(fetch.load_cluster_endpoints(cluster.state))
+    cluster.release_overrides["node3"] = {
+        "held": 1,
+        "effective": 1,
+        "refused": "generation 2: too warm",
+    }
+    cluster.run("failback", "never")
+    after = cluster_view.fetch_cluster_view(fetch.load_cluster_endpoints(cluster.state))
+    assert cluster_view.describe_view_changes(before, after) == [
+        "node1: applied release 2",
+        "node2: applied release 2",
+        "node3: refuses generation 2: too warm",
+    ]
+    assert cluster_view.describe_view_changes(after, after) == []

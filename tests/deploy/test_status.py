@@ -1,0 +1,461 @@
+"""Test the `status` command against fake nodes on loopback addresses."""
+
+import json
+import re
+import socket
+import time
+
+import pytest
+
+from deploy.cli.roles import describe_nodes_in_backoff, is_expected_node_active
+from deploy.cli.status import watch_command
+from deploy.cluster.nodes_info import read_nodes_info
+from deploy.cluster.settings import Settings
+from deploy.release.edit import build_first_release
+from deploy.status.cluster_view import (
+    fetch_cluster_view,
+)
+from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
+from deploy.util.checkout import DEFAULT_NODES_FILE
+from tests.deploy.support import fake_nodes
+from tests.deploy.support.fake_nodes import (
+    FakeNodes,
+    format_nodes_info,
+)
+from tests.deploy.support.status_scenarios import (
+    HAPROXY_STATS,
+    VERDICTS,
+)
+from tests.support.http_server import (
+    NOT_FOUND,
+    Page,
+    make_status_page,
+)
+
+cluster = fake_nodes.cluster
+
+# ---- The verdict and the exit code
+
+
+@pytest.mark.parametrize("case", VERDICTS)
+def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
+    change, verdict, words = VERDICTS[case]
+    change(cluster)
+    view = cluster.fetch_view()
+    result = cluster.run_status()
+    assert view["verdict"] == verdict
+    assert [each for each in words if each not in view["sentence"]] == []
+    assert view["sentence"] in " ".join(result.output.split())
+    assert result.exit_code == (0 if verdict == "served" else 3)
+
+
+def test_azure_probe_address_is_hinted_when_nobody_is_served(cluster):
+    hint = "168.63.129.16"  # A firewall may drop Azure's probes from this address.
+    cluster.balancer.pages.clear()
+    assert hint not in cluster.fetch_view()["sentence"]  # The lab's HAProxy reports its own checks.
+    (cluster.state / "endpoints.json").write_text(
+        json.dumps({"load_balancer": cluster.balancer.url})
+    )
+    assert hint in cluster.fetch_view()["sentence"]
+    cluster.serve("node2")
+    assert hint not in cluster.fetch_view()["sentence"]
+
+
+FAILS = "its service failed: app.service"
+NEW_FAILS = "its new application failed: its service did not start: app.service"
+SETUP_FAILS = "setup.sh failed (exit code 3)"
+CHECK_FAILS = "its health check disk failed (no end in 5 s)"
+HELD = {"held": 7, "effective": 7, "waits_for": []}
+NODE_PROBLEMS = [
+    ({"unfit": FAILS}, f"node2: {FAILS}. See why there:\n  `sudo journalctl -u app.service`"),
+    ({"unfit": FAILS}, "\n  `sudo systemctl reset-failed app.service`"),
+    (
+        {"unfit": NEW_FAILS},
+        f"node2: {NEW_FAILS}. See why there:\n  `sudo journalctl -u app.service`",
+    ),
+    ({"setup": "it has not succeeded yet"}, "node2: setup: it has not succeeded yet"),
+    # The output of a failed program is never public.
+    (
+        {"setup": SETUP_FAILS},
+        f"{SETUP_FAILS}:\n  `sudo cat /etc/bootstrap/setup.said` there shows its last line\n",
+    ),
+    (
+        {"unfit": CHECK_FAILS},
+        f"{CHECK_FAILS}:\n  `sudo cat /run/bootstrap/health.said` there shows its last line\n",
+    ),
+    (
+        {"release": HELD | {"asked": "drain node1", "signed_by": "alice@desk"}},
+        "Release 7: drain node1, signed by alice@desk.",
+    ),
+]
+
+
+@pytest.mark.parametrize(("fields", "line"), NODE_PROBLEMS)
+def test_status_shows_node_problem_with_command_to_run(cluster, fields, line):
+    cluster.set_status("node2", "passive", **fields)
+    assert line in cluster.run_status().output
+
+
+def test_service_failing_on_all_nodes_gets_one_journalctl_hint(cluster):
+    cluster.set_status("node1", "passive", unfit="its service failed: counter.service")
+    backoff = "node2 leaves the role to others: it lost the role once (its service did not start:"
+    cluster.set_status(
+        "node2", "passive", reason=f"{backoff} counter.service), and rests for 9 s more"
+    )
+    cluster.set_status("node3", "passive", unfit="its service failed: counter.service")
+    result = cluster.run_status()
+    # The command is on its own line.
+    assert "\n  `sudo journalctl -u counter.service`" in result.output
+    assert result.output.count("\n  `sudo systemctl reset-failed counter.service`") == 1
+    cluster.set_status("node3", "passive", reason="node3 comes first, and waits for votes")
+    assert "node3 comes first" in cluster.fetch_view()["sentence"]
+
+
+def test_status_warns_about_clock_skew(cluster):
+    assert "its clock" not in cluster.run_status().output
+    page = make_status_page("node2", "passive", clock_seconds=-7200)
+    cluster.nodes["node2"].pages["/status.json"] = page
+    output = " ".join(cluster.run_status().output.split())
+    assert re.search("node2: its clock is 7[12][09][0-9] s behind the others'", output), output
+    assert output.count("its clock") == 1
+
+
+def test_reboot_after_os_updates_is_not_reported_as_new_agent(cluster):
+    release = {"held": 1, "effective": 1, "waits_for": [], "proven": False}
+    cluster.set_status("node2", "passive", release=release)
+    assert "new agent" in cluster.run_status().output
+    cluster.set_status("node2", "passive", release=release, updates="restarts after updates")
+    assert "new agent" not in cluster.run_status().output
+
+
+def test_preferred_node_in_backoff_is_reported_and_not_awaited(cluster):
+    cluster.set_status("node1", "passive", resting_seconds=600)
+    cluster.set_status("node2", "active", resting_seconds=600)
+    release = build_first_release(
+        Settings(), read_nodes_info(DEFAULT_NODES_FILE), b"agent", "", cluster="lab"
+    )
+    view = fetch_cluster_view(load_cluster_endpoints(cluster.state))
+    assert is_expected_node_active(view, release)
+    (note,) = describe_nodes_in_backoff(view, release)
+    assert "10 min" in note
+    assert "`switchover --to node1`" in note
+    release = release._replace(drained=["node1"])
+    assert [*describe_nodes_in_backoff(view, release)] == []
+    cluster.set_status("node1", "passive")
+    assert is_expected_node_active(
+        fetch_cluster_view(load_cluster_endpoints(cluster.state)), release
+    )
+
+
+def test_preferred_node_with_lasting_fault_is_not_awaited(cluster: FakeNodes) -> None:
+    cluster.set_status("node2", "active")
+    release = build_first_release(
+        Settings(), read_nodes_info(DEFAULT_NODES_FILE), b"agent", "", cluster="lab"
+    )
+    lasting = ["stopped_by_hand", "unit_not_enabled", "service_failed", "late_start"]
+    for code, is_over in [("other_first", False), *((code, True) for code in lasting)]:
+        reason = {"code": "leaves_role", "cause": {"code": code}}
+        cluster.set_status("node1", "passive", reason="It says why.", codes={"reason": reason})
+        assert (
+            is_expected_node_active(
+                fetch_cluster_view(load_cluster_endpoints(cluster.state)), release
+            )
+            == is_over
+        )
+
+
+# ---- Nodes whose role is unknown
+
+
+PROBE = "/probe.html"
+STATUS = "/status.json"
+TIMING = {"period_seconds": 20, "look_seconds": 2, "fresh_seconds": 4.8}
+
+UNKNOWN = {
+    "status is stale": (
+        {STATUS: make_status_page("node1", "active", age_seconds=7, **TIMING)},
+        "`journalctl -u 'loader.*'`",
+    ),
+    "old agent has not run for 1.45 periods": (
+        {STATUS: make_status_page("node1", "active", age_seconds=31, period_seconds=20)},
+        "its last look was 3",
+    ),
+    "old agent with short period is stale": (
+        {STATUS: make_status_page("node1", "active", age_seconds=5, period_seconds=2)},
+        "its last look was",
+    ),
+    "probe has expired": (
+        {PROBE: Page("forbidden", 403)},
+        "it says active, its probe: answer 403",
+    ),
+    "probe redirects": (
+        {PROBE: Page("", 302, headers={"Location": "/status.json"})},
+        "it says active, its probe: answer 302",
+    ),
+    "status is missing": (
+        {STATUS: Page("not found", 404)},
+        "its probe answers 200, but status.json: answer 404",
+    ),
+    "status is not JSON": ({STATUS: Page("<html>")}, "cannot be read"),
+    "status is truncated": ({STATUS: Page('{"node": "node1", ')}, "cannot be read"),
+    "status is a list": ({STATUS: Page("[]")}, "cannot be read"),
+    "status is nested too deeply": ({STATUS: Page("[" * 60_000)}, "cannot be read"),
+    "status has no time": (
+        {STATUS: Page('{"node": "node1", "role": "active", "reason": "x"}')},
+        "cannot be read",
+    ),
+    "status time has no zone": (
+        {STATUS: make_status_page("node1", "active", at="2026-11-22T17:00:20")},
+        "cannot be read",
+    ),
+    "role is invalid": (
+        {STATUS: make_status_page("node1", "leader")},
+        "names no role",
+    ),
+    "status is too large": ({STATUS: Page("x" * 10_000_000)}, "of more than 64 KB"),
+    "another node answers": (
+        {STATUS: make_status_page("node3", "active")},
+        "node3 answers at its address",
+    ),
+    "status is from the future": (
+        {STATUS: make_status_page("node1", "active", age_seconds=-300)},
+        "in the future",
+    ),
+}
+
+
+@pytest.mark.parametrize(("pages", "words"), UNKNOWN.values(), ids=UNKNOWN)
+def test_invalid_or_stale_status_makes_node_unknown(pages, words, cluster):
+    cluster.nodes["node1"].pages |= pages
+    view = cluster.fetch_view()
+    assert view["nodes"][0]["role"] == "unknown"
+    assert words in view["nodes"][0]["reason"]
+    assert view["active"] is None
+    result = cluster.run_status()
+    assert "ACTIVE" not in result.output
+    assert result.exit_code == 3
+
+
+def test_staleness_limit_depends_on_cycle_length(cluster):
+    cluster.set_status("node1", "active", age_seconds=20, period_seconds=20)
+    cluster.set_status("node2", "passive", age_seconds=3, **TIMING)
+    cluster.set_status("node3", "passive", age_seconds=20, **TIMING)
+    nodes = cluster.fetch_view()["nodes"]
+    assert [node["role"] for node in nodes] == ["active", "passive", "unknown"]
+    assert [node["look_seconds"] for node in nodes] == [None, 2, 2]
+
+
+def test_status_times_out_on_trickling_response(cluster, monkeypatch):
+    monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
+    cluster.nodes["node1"].pages["/status.json"] = Page("{" * 300, pause_seconds=0.2)
+    cluster.nodes["node2"].pages["/status.json"] = Page("{" * 300, pause_seconds=0.2)
+    started = time.monotonic()
+    view = cluster.fetch_view()
+    # Both nodes are fetched in parallel.
+    assert time.monotonic() - started < FETCH_TIMEOUT_SECONDS + 1.5
+    assert view["nodes"][0]["reason"] == "its probe answers 200, but no answer within 2 s"
+    assert view["nodes"][1]["reason"] == "no answer within 2 s"
+
+
+def test_fetch_times_out_on_unresponsive_host():
+    """A server with a full backlog ignores connection attempts, like a machine that is off."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
+        host, port = full.getsockname()
+        began = time.monotonic()
+        with socket.create_connection((host, port)):
+            assert "no answer" in fetch_url(f"http://{host}:{port}/", timeout_seconds=0.2).error
+        assert time.monotonic() - began < 10  # The kernel would retry for minutes.
+
+
+def test_unreachable_node_is_described_by_its_peers(cluster):
+    del cluster.nodes["node1"].pages["/status.json"]
+    silent = {"node1": {"sees": False, "silent": "no connection"}}
+    cluster.set_status("node2", "passive", peers=silent)
+    cluster.set_status("node3", "passive", peers=silent)
+    words = "; to node2 and node3: no connection"
+    assert cluster.fetch_view()["nodes"][0]["reason"].endswith(words)
+    assert cluster.run(watch_command, "--seconds", "1").output.count(words) == 1
+    cluster.set_status("node2", "passive", peers={"node1": {"sees": True}})
+    # As older agents report it.
+    cluster.set_status("node3", "passive", peers={"node1": {"sees": False}, "node2": 7})
+    cluster.nodes["node1"].pages["/probe.html"] = Page("", 404)
+    reason = cluster.fetch_view()["nodes"][0]["reason"]
+    assert reason == "status.json: answer 404; to node2: it answers"
+
+
+def test_node_with_failed_run_is_unknown_and_shows_cause(cluster):
+    cause = "/etc/bootstrap/loader.conf is wrong: look at period_seconds"
+    reason = f"node2 takes no part: {cause}"
+    unfit = f"{cause}: `sudo journalctl` there says why"
+    stopped = {"reason": reason, "unfit": unfit, "fresh_seconds": 0.1, "look_seconds": 2}
+    stopped["codes"] = {"reason": {"code": "run_failed"}}
+    cluster.set_status("node2", "passive", age_seconds=2, **stopped)
+    node = cluster.fetch_view()["nodes"][1]
+    assert node["role"] == "unknown"
+    assert node["unfit"] == unfit
+    assert "reason" not in node["codes"]
+    last = r"its last look was \d s ago: see `journalctl -u 'loader.*'` there; it then said"
+    assert re.fullmatch(f"{last} passive: {reason}", node["reason"])
+    assert f"node2: {cause}:\n  `sudo journalctl` there" in cluster.run_status().output
+
+
+def test_node_with_wrong_clock_is_still_recognized_as_active(cluster):
+    """The Date header has whole seconds, so it can be earlier than a fresh status."""
+    cluster.set_status("node1", "active", clock_seconds=-31_536_000, age_seconds=-0.9)
+    view = cluster.fetch_view()
+    assert view["nodes"][0]["role"] == "active"
+    assert view["verdict"] == "served"
+
+
+# ---- Displayed fields
+
+
+def test_status_shows_agent_version_and_build(cluster):
+    cluster.set_status("node1", "active", version="0.2.0", generation="1a2b3c4d5e6f")
+    # The oldest agents report a build here.
+    cluster.set_status("node2", "passive", version="9f8e7d6c5b4a")
+    nodes = cluster.fetch_view()["nodes"]
+    assert nodes[0]["version"] == "0.2.0"
+    assert nodes[0]["generation"] == "1a2b3c4d5e6f"
+    assert nodes[1]["version"] == "9f8e7d6c5b4a"
+    assert nodes[1]["generation"] is None
+    output = cluster.run_status(columns=80).output
+    assert [word in output for word in ("0.2.0", "1a2b3c4d", "9f8e7d6c")] == [True] * 3
+
+
+def test_vote_and_lease_times_are_reduced_by_status_age(cluster):
+    vote = {"candidate": "node1", "seconds": 26.1}
+    cluster.set_status("node1", "active", age_seconds=10, vote=vote, lease_seconds=25.9)
+    cluster.set_status(
+        "node2", "passive", age_seconds=10, vote={"candidate": "node1", "seconds": 9}
+    )
+    cluster.set_status("node3", "passive", age_seconds=10, vote=None, holding_seconds=15)
+    first, second, third = cluster.fetch_view()["nodes"]
+    assert first["vote"]["candidate"] == "node1"
+    assert 14 <= first["vote"]["seconds"] <= 18
+    assert 14 <= first["lease_seconds"] <= 18
+    assert second["vote"] is None  # The vote has expired since the status was written.
+    assert 3 <= third["holding_seconds"] <= 7
+
+
+def test_status_shows_failover_time_term_and_disk_usage(cluster):
+    cluster.set_status("node1", "active", term=1_811_793_600, disk_used_percent=41)
+    cluster.set_status("node2", "passive", term=1_811_793_500, worst_case_failover_seconds=29.5)
+    output = cluster.run_status().output
+    assert "29.5 s" in output
+    assert "1811793600" in output
+    assert "1811793500" not in output
+    assert "The disk is on node1, 41 % full." in output
+    assert [node["term"] for node in cluster.fetch_view()["nodes"]][:2] == [1811793600, 1811793500]
+
+
+@pytest.mark.parametrize("columns", [80, 120])
+def test_status_table_fits_terminal_width(columns, cluster):
+    reason = "Node node1 reachability reach quorum and is preferred, set as active"
+    vote = {"candidate": "node1", "seconds": 26.1}
+    more = {"version": "3f2a90c1d2e4", "pause_seconds": 5, "host_clock": False}
+    cluster.set_status("node1", "active", reason=reason, vote=vote, **more)
+    cluster.balancer.pages["/stats;csv"] = Page(HAPROXY_STATS)
+    checks = [node["health_check"] for node in cluster.fetch_view()["nodes"]]
+    assert checks == ["up", "down (404)", "down (L4TOUT)"]
+    output = cluster.run_status(columns=columns).output
+    assert "down (404)" in output
+    assert max(map(len, output.splitlines())) <= columns
+    assert "…" not in output
+
+
+def test_control_characters_in_reason_are_not_printed(cluster):
+    cluster.set_status("node2", "passive", reason="\x1b[2J\x07[red]all is well[/red]\n\x9b1A")
+    output = cluster.run_status().output
+    assert "[red]all is well[/red]" in output
+    assert not {"\x1b", "\x07", "\x9b"} & set(output)
+
+
+def test_status_fields_of_wrong_type_are_treated_as_missing(cluster):
+    fields = {
+        "zone": 7, "version": ["x"], "generation": 7, "vote": "node1", "lease_seconds": "long",
+        "reachable": 3, "holding_seconds": float("nan"), "period_seconds": -1,
+        "look_seconds": True, "fresh_seconds": "long", "pause_seconds": "5", "host_clock": 0,
+    }  # fmt: skip
+    cluster.set_status("node1", "active", **fields)
+    node, other, _ = cluster.fetch_view()["nodes"]
+    assert node["role"] == "active"
+    names = ("vote", "lease_seconds", "holding_seconds", "version", "generation", "look_seconds")
+    for name in (*names, "pause_seconds", "host_clock", "release"):
+        assert node[name] is None
+        assert other[name] is None
+    output = cluster.run_status().output
+    assert [word for word in ("node1", "None", "pause", "elease") if word in output] == ["node1"]
+    assert node["zone"] == "1"
+    assert node["period_seconds"] == 20
+    assert node["reachable"] is None
+
+
+# ---- Endpoints and state files
+
+
+def test_status_queries_configured_cluster_port(cluster):
+    cluster.set_endpoints(cluster_port="1")
+    reasons = [node["reason"] for node in cluster.fetch_view()["nodes"]]
+    assert reasons == ["refuses connections"] * 3
+
+
+def test_status_shows_current_demo_writer(cluster):
+    assert cluster.fetch_view()["writes"] is None
+    cluster.set_endpoints(collector=cluster.balancer.url)
+    writes = {"node": "node1", "term": 7, "since": 1e9, "age_seconds": 0.05}
+    writes["refused"] = "node2 with term 5, 3 s ago"
+    cluster.balancer.pages["/"] = Page(json.dumps(writes))
+    output = cluster.run_status().output
+    assert "node1 writes since 01:46:40Z, term 7" in output
+    assert "node2 with term 5" in output
+
+
+@pytest.mark.parametrize(
+    ("page", "problem"), [(Page("{}"), ""), (Page("[]"), "read"), (NOT_FOUND, "404")]
+)
+def test_demo_collector_problem_does_not_change_verdict(page, problem, cluster):
+    cluster.set_endpoints(collector=cluster.balancer.url)
+    cluster.balancer.pages["/"] = page
+    view = cluster.fetch_view()
+    result = cluster.run_status()
+    assert view["writes"]["node"] == ""
+    assert problem in view["writes"]["problem"]
+    assert "Demonstration" in result.output
+    assert result.exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "words"),
+    [
+        ("endpoints.json", '{"load_balancer": "tcp://203.0.113.20"}', "and has a port"),
+        (
+            "endpoints.json",
+            '{"load_balancer": "http://203.0.113.20", "cluster_port": "http"}',
+            "cluster_port 'http' must be a port, from 1 to 65535",
+        ),
+        ("endpoints.json", None, "cannot read"),
+        ("endpoints.json", "{", "is not JSON"),
+        ("endpoints.json", "[" * 30_000, "is not JSON"),
+        ("endpoints.json", "[]", "must hold a JSON object"),
+        ("endpoints.json", "{}", "load_balancer"),
+        (
+            "endpoints.json",
+            '{"load_balancer": "http://203.0.113.20", "collector": "tcp://203.0.113.30:1"}',
+            "collector must be a URL of http://",
+        ),
+        ("endpoints.json", '{"load_balancer": "203.0.113.20"}', "begins with http://"),
+        ("endpoints.json", '{"load_balancer": "http://203.0.113.20:port"}', "begins with http://"),
+        (
+            "nodes_info.json",
+            format_nodes_info("198.51.100.9{}"),
+            "node1: public_ip '198.51.100.911': use an IPv4 address.",
+        ),
+    ],
+)
+def test_status_rejects_invalid_state_file(name, content, words, cluster, expect_error):
+    path = cluster.state / name
+    path.unlink()
+    if content is not None:
+        path.write_text(content)
+    assert words in expect_error("status", "--cluster", cluster.state)

@@ -1,0 +1,277 @@
+"""Test the cloud-init user data and the files that are installed on a node."""
+
+import hashlib
+import json
+import re
+import stat
+
+import pytest
+import yaml
+
+from agent.update.render_files import (
+    DEDICATED_APACHE_SUBSTITUTIONS,
+    PORT_GUARD_UNITS,
+    render_node_files,
+)
+from agent.util.json_codec import values_by_key
+from deploy.cloud_init import find_omitted_setup_files
+from deploy.cluster.settings import Settings
+from deploy.lab.node import write_seed
+from deploy.release.signing import find_signature_error
+from deploy.state_dir import get_state_dir
+from deploy.util.checkout import CHECKOUT_DIR
+from tests.agent.support import loader
+from tests.deploy.support.user_data import KEY, NODES, SIGNERS, make_user_data
+
+pytestmark = pytest.mark.usefixtures("home")  # Publishing needs an SSH key.
+SETUP = {"setup.sh": b"#!/bin/sh\necho hello\n"}
+CONF = "/etc/bootstrap/loader.conf"
+
+
+def parse_written_files(text):
+    """Return the files in the user data, by the path at which install.sh puts them."""
+    written = yaml.safe_load(text)["write_files"]
+    return {file["path"].replace("/first-boot/", "/"): file for file in written}
+
+
+# ---- The user data
+
+
+def test_user_data_is_cloud_config_with_node_hostname():
+    text = make_user_data("node2")
+    config = yaml.safe_load(text)
+    assert text.startswith("#cloud-config\n")
+    assert config["hostname"] == "node2"
+    assert {type(command) for command in config["runcmd"]} == {list}
+    assert parse_written_files(text) == parse_written_files(
+        make_user_data("node1")
+    )  # Only the host name differs.
+
+
+def test_user_data_sets_file_permissions():
+    modes = {
+        path: file["permissions"]
+        for path, file in parse_written_files(make_user_data(setup=SETUP)).items()
+    }
+    assert {path: mode for path, mode in modes.items() if mode != "0644"} == {
+        "/etc/bootstrap/cluster.key": "0600",
+        "/etc/bootstrap/setup/setup.sh": "0755",
+    }
+
+
+def test_user_data_has_key_in_one_file_and_names_cluster_and_signers():
+    found = parse_written_files(make_user_data(name="billing"))
+    assert found["/etc/bootstrap/cluster.key"]["content"] == KEY + "\n"
+    assert [path for path, file in found.items() if KEY in file["content"]] == [
+        "/etc/bootstrap/cluster.key"
+    ]
+    assert found["/etc/bootstrap/cluster"]["content"] == "billing\n"
+    assert found["/etc/bootstrap/allowed_signers"]["content"] == SIGNERS
+    packages = 'packages="apache2 logrotate openssh-client openssl python3-requests"'
+    assert packages in found["/etc/bootstrap/install.sh"]["content"]
+
+
+DROP_INS = ("apache2", "apt-daily-upgrade", "chrony")
+
+
+def test_installed_units_match_repository():
+    found = render_files_for_port(80)
+    named = {path.name: path.name for path in (CHECKOUT_DIR / "systemd").iterdir()}
+    named = {name: unit for name, unit in named.items() if name not in PORT_GUARD_UNITS}
+    named |= {f"{unit}.conf": f"{unit}.service.d/bootstrap.conf" for unit in DROP_INS}
+    for name, unit in named.items():
+        assert found[f"/etc/systemd/system/{unit}"] == (CHECKOUT_DIR / "systemd" / name).read_text()
+
+
+def test_user_data_without_application_is_small_and_has_no_setup():
+    assert [path for path in parse_written_files(make_user_data()) if "setup" in path] == []
+    # The first command leaves an image's cluster.
+    commands = yaml.safe_load(make_user_data())["runcmd"][1:]
+    assert "setup" not in str(commands)
+    # Azure's limit is 64 KB, which must also hold the application's files.
+    assert len(make_user_data().encode()) < 10 * 1024
+
+
+@pytest.mark.parametrize("size", range(38_000, 47_000, 1_000))
+def test_user_data_never_exceeds_azure_size_limit(size):
+    setup = {**SETUP, "app": b"\xff" * size}
+    text = make_user_data(setup=setup)
+    assert len(text.encode()) <= 65_535
+    assert bool(find_omitted_setup_files([text], setup)) is (
+        "/etc/bootstrap/setup/app" not in parse_written_files(text)
+    )
+
+
+def render_files_for_port(cluster_port):
+    """Return the files that `loader.py install` writes, by path."""
+    return render_node_files(20, cluster_port, "http://203.0.113.10/bootstrap", ("node1",))
+
+
+def test_dedicated_cluster_port_leaves_default_apache_untouched():
+    usual = render_files_for_port(80)
+    own = render_files_for_port(8001)
+    for word, instead in DEDICATED_APACHE_SUBSTITUTIONS.items():
+        assert any(word in text for text in (*usual, *usual.values())), word
+        assert not any(instead in text for text in (*usual, *usual.values())), instead
+    for word in ("/var/www/html", "apache2.service", "/etc/apache2/"):
+        assert not [path for path, text in own.items() if word in path or word in text], word
+    assert own.keys() - usual.keys() == {
+        *(f"/etc/apache2-bootstrap/{name}" for name in ("apache2.conf", "bootstrap.conf")),
+        "/etc/apache2-bootstrap/envvars",
+        "/etc/systemd/system/apache2@bootstrap.service.d/bootstrap.conf",
+        *(f"/etc/systemd/system/{name}" for name in PORT_GUARD_UNITS),
+        "/etc/bootstrap/guard.sh",
+        "/etc/bootstrap/port.py",
+    }
+
+
+def test_dedicated_apache_has_same_ordering_and_limits_as_default():
+    usual = render_files_for_port(80)
+    own = render_files_for_port(8001)
+    units = "/etc/systemd/system"
+    dropin = own[f"{units}/apache2@bootstrap.service.d/bootstrap.conf"]
+    assert dropin == usual[f"{units}/apache2.service.d/bootstrap.conf"]
+    assert "\nBefore=apache2@bootstrap.service " in own[f"{units}/bootup.service"]
+    limit = usual["/etc/apache2/conf-available/bootstrap.conf"]
+    assert own["/etc/apache2-bootstrap/bootstrap.conf"] == limit
+    lines = own["/etc/apache2-bootstrap/apache2.conf"].splitlines()
+    assert [line for line in lines if line.startswith("Listen ")] == ["Listen 8001"]
+    assert lines[-1] == "Include bootstrap.conf"
+
+
+def test_agent_parses_settings_nodes_and_key_from_user_data(tmp_path):
+    nodes = dict(reversed(NODES.items()))  # The order is the preference order.
+    found = parse_written_files(make_user_data(nodes_info=nodes, cluster_key=KEY.upper()))
+    for name in ("loader.conf", "cluster.key", "nodes_info.json"):
+        (tmp_path / name).write_text(found[f"/etc/bootstrap/{name}"]["content"])
+    settings = loader.read_agent_settings(tmp_path / "loader.conf")
+    assert settings.bootstrap_url == "http://203.0.113.10/bootstrap"
+    assert loader.read_key(tmp_path / "cluster.key") == bytes.fromhex(KEY)
+    read = loader.validate_nodes(json.loads((tmp_path / "nodes_info.json").read_text()), "")
+    assert list(read.items()) == list(nodes.items())
+
+
+@pytest.mark.parametrize("size", [1000, 60_000])
+def test_setup_files_are_embedded_or_download_url_is_printed(size, tmp_path, run_cli):
+    script = tmp_path / "setup.sh"
+    more = tmp_path / "more"
+    script.write_text("#!/bin/sh\n")
+    more.write_text("x" * size)
+    code, printed, output = run_cli(
+        "user-data", "node1", "--setup", str(script), "--setup", str(more)
+    )
+    found = parse_written_files(printed)
+    first, digest = (hashlib.sha256(file.read_bytes()).hexdigest() for file in (script, more))
+    assert code == 0
+    listed = found["/etc/bootstrap/setup.sha256"]["content"]
+    assert listed == f"{first}  setup.sh\n{digest}  more\n"
+    where = f"http://203.0.113.10/bootstrap/setup/{digest}/more"
+    assert ("/etc/bootstrap/setup/more" in found) == (where not in output) == (size == 1000)
+
+
+def test_units_are_rendered_with_configured_period():
+    found = render_node_files(2.0, 80, "", ())
+    assert "\nOnCalendar=*:*:0/2 UTC\n" in found["/etc/systemd/system/loader.timer"]
+    service = found["/etc/systemd/system/loader.service"]
+    assert "\nStartLimitIntervalSec=1.8\n" in service
+    assert "\nWatchdogSec=3\n" in service
+
+
+def test_rendered_files_have_no_placeholders():
+    for port in (80, 8001):
+        for path, text in (render_files_for_port(port) | {"document": make_user_data()}).items():
+            assert not re.search("@[A-Z]+@", text), path
+
+
+OTHER_SETTINGS = 'name = "web"\nperiod_seconds = 60\npeer_address = "private"'
+
+
+@pytest.mark.parametrize("settings", ["", OTHER_SETTINGS])
+def test_user_data_matches_release_published_to_directory(
+    settings, run_cli, home, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "cluster.toml").write_text(settings)
+    site = home / tmp_path.name
+    assert run_cli("publish", f"--to=~/{site.name}")[0] == 0
+    data = (site / "bootstrap/release.json").read_bytes()
+    signature = (site / "bootstrap/release.json.sig").read_bytes()
+    release = loader.parse_release(data)
+    code, out, _ = run_cli("user-data", "node1")
+    made = {path: file["content"] for path, file in parse_written_files(out).items()}
+    assert code == 0
+    assert made["/etc/bootstrap/cluster"] == f"{release.cluster}\n"
+    for name in ("period_seconds", "look_seconds", "pause_seconds", "peer_address"):
+        assert f"\n{name} = {values_by_key(release.settings)[name]}\n" in made[CONF]
+    assert find_signature_error(data, signature, made["/etc/bootstrap/allowed_signers"]) == ""
+
+
+def test_user_data_takes_key_and_timing_from_state_dir(run_cli, tmp_path, monkeypatch):
+    """If a node's timing differed from the release's, two nodes could be active."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    keys = []
+    for words in (["node1"], ["node2"], ["node1", "--name", "other"]):
+        code, out, err = run_cli("user-data", *words)
+        keys.append(parse_written_files(out)["/etc/bootstrap/cluster.key"]["content"])
+        assert code == 0
+        assert err.count("\n") == 1
+    file = get_state_dir(Settings.name).key_file
+    assert keys[0] == keys[1] == file.read_text() != keys[2]
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    (tmp_path / "cluster.toml").write_text("period_seconds = 60")
+    config = ("--config", str(tmp_path / "cluster.toml"))
+    folder = get_state_dir("other").path
+    assert run_cli("publish", "--to", str(tmp_path), "--cluster", str(folder), *config)[0] == 0
+    _, out, _ = run_cli("user-data", "node1", "--name", "other")
+    assert "\nperiod_seconds = 60\n" in parse_written_files(out)[CONF]["content"]
+
+
+def test_version_option_matches_agent_and_package_version(run_cli):
+    assert run_cli("--version") == (0, f"{loader.__version__}\n", "")
+    project = (CHECKOUT_DIR / "pyproject.toml").read_text()
+    assert '[tool.hatch.version]\npath = "agent/__init__.py"\n' in project
+    code = (CHECKOUT_DIR / "agent" / "__init__.py").read_text()
+    assert re.findall(r'^__version__ = "(\d+\.\d+\.\d+)"$', code, re.M) == [loader.__version__]
+
+
+NO_NAME = "no file has a name with a NUL in it: leave that out."
+REFUSED = [
+    ("plan --tags team", "tag 'team': use KEY=VALUE"),
+    (f"user-data node1 --pause-seconds 1{'0' * 400}", "pause_seconds = 1000"),
+    (f"plan --period-seconds 1{'0' * 400}", "period_seconds = 1000"),
+    ("user-data node1 --setup a\0b", f"'a\\x00b': {NO_NAME}"),
+    ("user-data node1 --key ~a\0b", f"'~a\\x00b': {NO_NAME}"),
+    (
+        "user-data node1 --setup /nowhere/setup.sh",
+        "setup: /nowhere/setup.sh: No such file or directory: name a file that is there.",
+    ),
+    ("user-data node9", "'node9' is not in nodes_info.json: it names node1, node2, node3."),
+    ("user-data node1 --nodes-info /nowhere/nodes.json", "/nowhere/nodes.json: No such file"),
+    (f"user-data node1 --nodes-info {CHECKOUT_DIR}/LICENSE", f"{CHECKOUT_DIR}/LICENSE: not JSON: "),
+    (
+        "user-data node1 --cluster-key /nowhere/key",
+        "/nowhere/key: No such file or directory: put the cluster's key there",
+    ),
+    (
+        f"user-data node1 --cluster-key {CHECKOUT_DIR}/nodes_info.json",
+        f"{CHECKOUT_DIR}/nodes_info.json: not a key: use 64 hexadecimal digits.",
+    ),
+    ("publish --to /dev/null/site", "/dev/null/site"),
+]
+
+
+@pytest.mark.parametrize(("words", "message"), REFUSED)
+def test_invalid_argument_exits_2_with_one_line_error(expect_error, words, message):
+    assert expect_error(*words.split()).startswith(f"active-passive: {message}")
+
+
+# ---- The lab's copy
+
+
+def test_lab_user_data_is_overwritten_with_private_mode(tmp_path):
+    document = tmp_path / "user-data"
+    document.write_text("of a lab before")
+    document.chmod(0o644)
+    write_seed(tmp_path, "node1", "#cloud-config\n")
+    assert stat.S_IMODE(document.stat().st_mode) == 0o600
+    assert document.read_text() == "#cloud-config\n"
