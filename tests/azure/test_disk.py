@@ -1,48 +1,52 @@
-"""The disk that goes with the role: made once, attached to each node, and not deleted unasked."""
+"""Tests of creating, attaching and deleting the shared disk."""
 
 NODES = ("node1", "node2", "node3")
 
 
-def attached(operator, node):
+def get_disk_luns(operator, node):
     profile = operator.azure.body_of("virtualMachines", node)["properties"]["storageProfile"]
     return {one["name"]: one["lun"] for one in profile["dataDisks"]}
 
 
-def test_a_new_cluster_has_a_disk_on_each_node_until_the_operator_says_to_delete_it(operator):
-    operator.settings(disk_gib=64)
-    operator.azure.operation_seconds = 0.3  # Azure refuses to attach it twice at a time
-    operator.run("up", "--yes").done()
+def test_shared_disk_is_attached_to_all_nodes_and_deleted_only_on_request(operator):
+    operator.write_settings(disk_gib=64)
+    operator.azure.operation_seconds = 0.3  # Azure refuses concurrent attachments.
+    operator.run("up", "--yes").expect_success()
     disk = operator.azure.body_of("disks", "active")
     properties = disk["properties"]
-    assert (disk["sku"]["name"], properties["maxShares"]) == ("Premium_ZRS", 3)
-    assert [attached(operator, node) for node in NODES] == [{"active": 0}] * 3
+    assert disk["sku"]["name"] == "Premium_ZRS"
+    assert properties["maxShares"] == 3
+    assert [get_disk_luns(operator, node) for node in NODES] == [{"active": 0}] * 3
     assert 409 not in {record.status for record in operator.azure.log.records}
-    operator.run("plan").done()
+    operator.run("plan").expect_success()
 
-    operator.settings()  # as of a colleague who has another cluster.toml
+    operator.write_settings()  # Like a colleague whose cluster.toml lacks the disk.
     assert operator.run("plan").code == 0
     operator.azure.lose("node2")
     refused = operator.run("up", "--yes")
     assert "node2 would be without the disk 'active', which node1 has" in refused.output
     assert refused.code == 2
-    operator.settings(disk_gib=64)
+    operator.write_settings(disk_gib=64)
     assert operator.run("up", "--yes").code == 0
-    assert [attached(operator, node) for node in NODES] == [{"active": 0}] * 3
+    assert [get_disk_luns(operator, node) for node in NODES] == [{"active": 0}] * 3
 
     refused = operator.run("down", "--yes")
-    assert (refused.code, "--disk" in refused.output) == (2, True), refused.output
+    assert refused.code == 2, refused.output
+    assert "--disk" in refused.output, refused.output
     assert operator.azure.body_of("disks", "active")
-    operator.run("down", "--yes", "--disk").done()
+    operator.run("down", "--yes", "--disk").expect_success()
     assert operator.azure.snapshot()["resources"] == {}
 
 
-def test_a_cluster_that_is_there_gets_it_beside_the_disks_of_its_operator(standing):
+def test_shared_disk_added_later_keeps_existing_data_disks(standing):
     machine = standing.azure.body_of("virtualMachines", "node2")
-    own = {"lun": 0, "name": "mine", "createOption": "Empty", "diskSizeGB": 4}
-    machine["properties"]["storageProfile"]["dataDisks"] = [own]
-    standing.settings(disk_gib=64)
-    standing.run("up", "--yes").done()
-    assert [attached(standing, node) for node in NODES] == [
-        *({"active": 0}, {"active": 1, "mine": 0}, {"active": 0}),
+    existing_disk = {"lun": 0, "name": "mine", "createOption": "Empty", "diskSizeGB": 4}
+    machine["properties"]["storageProfile"]["dataDisks"] = [existing_disk]
+    standing.write_settings(disk_gib=64)
+    standing.run("up", "--yes").expect_success()
+    assert [get_disk_luns(standing, node) for node in NODES] == [
+        {"active": 0},
+        {"active": 1, "mine": 0},
+        {"active": 0},
     ]
     assert standing.run("plan").code == 0

@@ -1,4 +1,4 @@
-"""The operator's computer, as it may be, for the verbs of `azure`."""
+"""Tests of the `azure` commands on Windows, without a terminal and without a network."""
 
 import json
 
@@ -8,7 +8,7 @@ SDK = (
     "requests azure.identity azure.mgmt.compute azure.mgmt.network azure.storage.blob"
     " azure.mgmt.resource.resources azure.mgmt.storage azure.mgmt.storage.models"
 )
-ONE_AFTER_THE_OTHER = """import json, sys
+RUN_COMMANDS_SCRIPT = """import json, sys
 from deploy.__main__ import main
 for words in json.loads(sys.argv[1]):
     sys.argv[1:] = words
@@ -16,24 +16,31 @@ for words in json.loads(sys.argv[1]):
 """
 
 
-def test_where_there_is_no_linux_a_cluster_is_made_published_to_and_removed(operator):
-    up, down = (operator.arguments(verb, "--yes") for verb in ("up", "down"))
-    verbs = json.dumps([up, ["publish", "--cluster", str(operator.state)], down])
+def test_up_publish_and_down_work_on_windows(operator):
+    up, down = (operator.arguments(command, "--yes") for command in ("up", "down"))
+    commands = json.dumps([up, ["publish", "--cluster", str(operator.state)], down])
     operator.environment |= WINDOWS | {"PACKAGES": SDK}
-    operator.execute("-c", ONE_AFTER_THE_OTHER, verbs).done()
+    operator.execute("-c", RUN_COMMANDS_SCRIPT, commands).expect_success()
     assert operator.azure.groups == {}
 
 
-def test_a_question_that_nobody_answers_names_the_option_that_does(operator):
-    done = operator.run("up").refused()
-    assert "active-passive: nobody answers the question: give --yes" in done
-    assert "Traceback" not in done
+def test_unanswered_prompt_suggests_yes_option(operator):
+    output = operator.run("up").expect_error()
+    assert "active-passive: nobody answers the question: give --yes" in output
+    assert "Traceback" not in output
 
 
-def test_a_network_that_does_not_get_to_azure_is_not_called_a_refused_identity(operator):
-    gone = "https://127.0.0.1:1"
-    where = ["--authority", gone, "--arm-endpoint", gone, "--ssh-from", "198.51.100.7/32"]
-    done = operator.deploy("azure", "plan", *where).refused()
-    assert done.count("\n") == 1
-    assert "network does not get there" in done
-    assert "was refused" not in done
+def test_unreachable_azure_is_reported_as_network_error(operator):
+    closed_url = "https://127.0.0.1:1"
+    options = [
+        "--authority",
+        closed_url,
+        "--arm-endpoint",
+        closed_url,
+        "--ssh-from",
+        "198.51.100.7/32",
+    ]
+    output = operator.deploy("azure", "plan", *options).expect_error()
+    assert output.count("\n") == 1
+    assert "network does not get there" in output
+    assert "was refused" not in output

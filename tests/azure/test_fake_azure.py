@@ -1,4 +1,4 @@
-"""The fake of Azure refuses what Azure refuses: else tests that pass with it would say little."""
+"""Tests that the fake refuses what Azure refuses, which all other tests here rely on."""
 
 import base64
 import copy
@@ -19,33 +19,33 @@ from tests.azure.support.helpers import (
     NIC,
     SCOPE,
     VM,
-    code,
+    build_creation_body,
     create_cluster,
-    creation,
-    send,
-    wanted,
+    get_error_code,
+    get_planned_resource,
+    send_request,
 )
 
 
-def at(body, *path):
-    """A part of a body; `properties` between the parts goes without saying."""
+def get_nested(body, *path):
+    """Return a nested part of a body. The path may leave out `properties`."""
     for step in path:
         body = body[step] if isinstance(step, int) or step in body else body["properties"][step]
     return body
 
 
-def breaks(*path, **values):
-    """Sets values somewhere in a body."""
-    return lambda body: at(body, *path).update(values)
+def set_values(*path, **values):
+    """Return a function that sets values at a path in a body."""
+    return lambda body: get_nested(body, *path).update(values)
 
 
-def without(*path, key):
-    """Takes a value away from somewhere in a body."""
-    return lambda body: at(body, *path).pop(key)
+def remove_key(*path, key):
+    """Return a function that removes a key at a path in a body."""
+    return lambda body: get_nested(body, *path).pop(key)
 
 
-def another_rule(**values):
-    """Adds the first rule of a load balancer again, under another name and with other values."""
+def duplicate_rule(**values):
+    """Return a function that adds a modified copy of a load balancer's first rule."""
 
     def add(body):
         rules = body["properties"]["loadBalancingRules"]
@@ -60,107 +60,130 @@ RULE = ("securityRules", 0, "properties")
 BALANCING = ("loadBalancingRules", 0, "properties")
 FRONTEND = ("frontendIPConfigurations", 0, "properties")
 SUBNET = f"{SCOPE.format_resource_id('network', 'network')}/subnets/nodes"
-EVERY_PORT = {"protocol": "All", "frontendPort": 0, "backendPort": 0}
+HA_PORTS = {"protocol": "All", "frontendPort": 0, "backendPort": 0}
 PROBE = ("probes", 0, "properties")
 CONFIGURATION = ("ipConfigurations", 0, "properties")
 PROFILE = ("properties", "osProfile")
 TOO_LONG = base64.b64encode(b"x" * 65_536).decode()
 KEYS = (*PROFILE, "linuxConfiguration", "ssh", "publicKeys", 0)
-NOWHERE = {"id": SCOPE.format_resource_id("public address", "nowhere")}
-NO_PROBE = {"id": f"{SCOPE.format_resource_id('load balancer', 'loadBalancer')}/probes/none"}
+MISSING_ADDRESS = {"id": SCOPE.format_resource_id("public address", "nowhere")}
+MISSING_PROBE = {"id": f"{SCOPE.format_resource_id('load balancer', 'loadBalancer')}/probes/none"}
 
-REFUSED = [
-    (NETWORK, breaks("properties", colour="red"), "InvalidRequestContent"),
-    (NETWORK, breaks("properties", addressSpace="10.0.0.0/24"), "InvalidRequestContent"),
-    (NETWORK, breaks(*NODES, addressPrefix="10.1.0.0/24"), "NetcfgInvalidSubnet"),
-    (NETWORK, breaks(location="atlantis"), "LocationNotAvailableForResourceGroup"),
-    (ADDRESS, breaks(zones=["4"]), "InvalidAvailabilityZone"),
-    (ADDRESS, breaks(zones="1"), "InvalidRequestContent"),
+INVALID_BODIES = [
+    (NETWORK, set_values("properties", colour="red"), "InvalidRequestContent"),
+    (NETWORK, set_values("properties", addressSpace="10.0.0.0/24"), "InvalidRequestContent"),
+    (NETWORK, set_values(*NODES, addressPrefix="10.1.0.0/24"), "NetcfgInvalidSubnet"),
+    (NETWORK, set_values(location="atlantis"), "LocationNotAvailableForResourceGroup"),
+    (ADDRESS, set_values(zones=["4"]), "InvalidAvailabilityZone"),
+    (ADDRESS, set_values(zones="1"), "InvalidRequestContent"),
     (
         ADDRESS,
-        breaks("properties", publicIPAllocationMethod="Dynamic"),
+        set_values("properties", publicIPAllocationMethod="Dynamic"),
         "StandardSkuPublicIPAddressMustBeStatic",
     ),
-    (FIREWALL, breaks(*RULE, protocol="Tpc"), "InvalidRequestContent"),
-    (FIREWALL, breaks(*RULE, priority=99), "SecurityRuleInvalidPriority"),
-    (FIREWALL, breaks(*RULE, priority=110), "SecurityRuleConflict"),
-    (FIREWALL, breaks(*RULE, sourceAddressPrefix="everyone"), "SecurityRuleInvalidAddressPrefix"),
-    (FIREWALL, without(*RULE, key="direction"), "InvalidRequestContent"),
-    (BALANCER, without(*PROBE, key="port"), "InvalidRequestContent"),
-    (BALANCER, breaks(*PROBE, port="80"), "InvalidRequestContent"),
-    (BALANCER, breaks(*PROBE, intervalInSeconds=4), "LoadBalancerProbeIntervalTooShort"),
-    (BALANCER, without(*PROBE, key="requestPath"), "InvalidProbeRequestPath"),
-    (BALANCER, breaks(*BALANCING, probe=NO_PROBE), "InvalidResourceReference"),
-    (BALANCER, breaks(sku={"name": "Basic"}), "LoadBalancerAndPublicIPAddressSkuMismatch"),
-    (FIREWALL, breaks(*RULE, destinationPortRange="http"), "SecurityRuleInvalidPortRange"),
-    (FIREWALL, breaks(*RULE, destinationPortRange="65536"), "SecurityRuleInvalidPortRange"),
-    (BALANCER, breaks(*BALANCING, frontendPort=65_535), "InvalidLoadBalancingRulePort"),
-    (BALANCER, breaks(*BALANCING, backendPort=0), "InvalidLoadBalancingRulePort"),
-    (BALANCER, breaks(*BALANCING, protocol="All"), "InvalidLoadBalancingRulePort"),
-    (BALANCER, breaks(*BALANCING, **EVERY_PORT), "LoadBalancingRuleHAPortsNotSupported"),
-    (BALANCER, breaks(*BALANCING, idleTimeoutInMinutes=3), "LoadBalancingRuleInvalidIdleTimeout"),
-    (BALANCER, breaks(*BALANCING, idleTimeoutInMinutes=101), "LoadBalancingRuleInvalidIdleTimeout"),
-    (BALANCER, breaks(*BALANCING, enableTcpReset="yes"), "InvalidRequestContent"),
-    (BALANCER, another_rule(frontendPort=81), "RulesUseSameBackendPortProtocolAndPool"),
-    (BALANCER, another_rule(backendPort=81), "RulesUseSameFrontendPortAndProtocol"),
+    (FIREWALL, set_values(*RULE, protocol="Tpc"), "InvalidRequestContent"),
+    (FIREWALL, set_values(*RULE, priority=99), "SecurityRuleInvalidPriority"),
+    (FIREWALL, set_values(*RULE, priority=110), "SecurityRuleConflict"),
+    (
+        FIREWALL,
+        set_values(*RULE, sourceAddressPrefix="everyone"),
+        "SecurityRuleInvalidAddressPrefix",
+    ),
+    (FIREWALL, remove_key(*RULE, key="direction"), "InvalidRequestContent"),
+    (BALANCER, remove_key(*PROBE, key="port"), "InvalidRequestContent"),
+    (BALANCER, set_values(*PROBE, port="80"), "InvalidRequestContent"),
+    (BALANCER, set_values(*PROBE, intervalInSeconds=4), "LoadBalancerProbeIntervalTooShort"),
+    (BALANCER, remove_key(*PROBE, key="requestPath"), "InvalidProbeRequestPath"),
+    (BALANCER, set_values(*BALANCING, probe=MISSING_PROBE), "InvalidResourceReference"),
+    (BALANCER, set_values(sku={"name": "Basic"}), "LoadBalancerAndPublicIPAddressSkuMismatch"),
+    (FIREWALL, set_values(*RULE, destinationPortRange="http"), "SecurityRuleInvalidPortRange"),
+    (FIREWALL, set_values(*RULE, destinationPortRange="65536"), "SecurityRuleInvalidPortRange"),
+    (BALANCER, set_values(*BALANCING, frontendPort=65_535), "InvalidLoadBalancingRulePort"),
+    (BALANCER, set_values(*BALANCING, backendPort=0), "InvalidLoadBalancingRulePort"),
+    (BALANCER, set_values(*BALANCING, protocol="All"), "InvalidLoadBalancingRulePort"),
+    (BALANCER, set_values(*BALANCING, **HA_PORTS), "LoadBalancingRuleHAPortsNotSupported"),
     (
         BALANCER,
-        breaks(*FRONTEND, subnet={"id": SUBNET}),
+        set_values(*BALANCING, idleTimeoutInMinutes=3),
+        "LoadBalancingRuleInvalidIdleTimeout",
+    ),
+    (
+        BALANCER,
+        set_values(*BALANCING, idleTimeoutInMinutes=101),
+        "LoadBalancingRuleInvalidIdleTimeout",
+    ),
+    (BALANCER, set_values(*BALANCING, enableTcpReset="yes"), "InvalidRequestContent"),
+    (BALANCER, duplicate_rule(frontendPort=81), "RulesUseSameBackendPortProtocolAndPool"),
+    (BALANCER, duplicate_rule(backendPort=81), "RulesUseSameFrontendPortAndProtocol"),
+    (
+        BALANCER,
+        set_values(*FRONTEND, subnet={"id": SUBNET}),
         "FrontendIPConfigHasBothSubnetAndPublicIP",
     ),
-    (BALANCER, without(*FRONTEND, key="publicIPAddress"), "FrontendIPConfigHasNoSubnetOrPublicIP"),
     (
         BALANCER,
-        breaks("frontendIPConfigurations", 0, zones=["1", "2", "3"]),
+        remove_key(*FRONTEND, key="publicIPAddress"),
+        "FrontendIPConfigHasNoSubnetOrPublicIP",
+    ),
+    (
+        BALANCER,
+        set_values("frontendIPConfigurations", 0, zones=["1", "2", "3"]),
         "LoadBalancerFrontendIPConfigCannotHaveZoneWhenReferencingPublicIPAddress",
     ),
-    (NIC, breaks(*CONFIGURATION, publicIPAddress=NOWHERE), "InvalidResourceReference"),
-    (NIC, breaks(*CONFIGURATION, privateIPAddress="10.9.0.4"), "PrivateIPAddressNotInSubnet"),
-    (NIC, breaks(*CONFIGURATION, privateIPAddress="10.0.0.3"), "PrivateIPAddressInReservedRange"),
-    (NIC, breaks(*CONFIGURATION, privateIPAddress="10.0.0.6"), "PrivateIPAddressIsAllocated"),
+    (NIC, set_values(*CONFIGURATION, publicIPAddress=MISSING_ADDRESS), "InvalidResourceReference"),
+    (NIC, set_values(*CONFIGURATION, privateIPAddress="10.9.0.4"), "PrivateIPAddressNotInSubnet"),
     (
         NIC,
-        breaks(*CONFIGURATION, loadBalancerBackendAddressPools={"id": "an object"}),
+        set_values(*CONFIGURATION, privateIPAddress="10.0.0.3"),
+        "PrivateIPAddressInReservedRange",
+    ),
+    (NIC, set_values(*CONFIGURATION, privateIPAddress="10.0.0.6"), "PrivateIPAddressIsAllocated"),
+    (
+        NIC,
+        set_values(*CONFIGURATION, loadBalancerBackendAddressPools={"id": "an object"}),
         "InvalidRequestContent",
     ),
-    (VM, breaks(zones=["2"]), "ZonalPublicIPAddressMismatch"),
-    (VM, breaks(*PROFILE, adminUsername="root"), "InvalidParameter"),
-    (VM, breaks(*PROFILE, computerName="node_1"), "InvalidParameter"),
-    (VM, breaks(*PROFILE, customData="not base64"), "InvalidParameter"),
-    (VM, breaks(*PROFILE, customData=TOO_LONG), "InvalidParameter"),
-    (VM, breaks(*KEYS, keyData="ecdsa-sha2-nistp256 AAAA"), "InvalidParameter"),
-    (VM, breaks("storageProfile", "imageReference", offer="none"), "PlatformImageNotFound"),
-    (ACCOUNT, without(key="sku"), "InvalidRequestContent"),
+    (VM, set_values(zones=["2"]), "ZonalPublicIPAddressMismatch"),
+    (VM, set_values(*PROFILE, adminUsername="root"), "InvalidParameter"),
+    (VM, set_values(*PROFILE, computerName="node_1"), "InvalidParameter"),
+    (VM, set_values(*PROFILE, customData="not base64"), "InvalidParameter"),
+    (VM, set_values(*PROFILE, customData=TOO_LONG), "InvalidParameter"),
+    (VM, set_values(*KEYS, keyData="ecdsa-sha2-nistp256 AAAA"), "InvalidParameter"),
+    (VM, set_values("storageProfile", "imageReference", offer="none"), "PlatformImageNotFound"),
+    (ACCOUNT, remove_key(key="sku"), "InvalidRequestContent"),
 ]
 
 
-@pytest.mark.parametrize(("key", "spoil", "refusal"), REFUSED)
-def test_a_body_that_azure_would_refuse_is_refused(standing, key, spoil, refusal):
-    resource = wanted(key)
-    own = SCOPE.format_resource_id(resource.kind, resource.name)
-    body = creation(key)
-    if key == VM:  # only its creation says everything
-        standing.azure.resources.pop(own.lower(), None)
-    assert send(standing, "PUT", own, body).status_code < 400
+@pytest.mark.parametrize(("key", "corrupt", "error_code"), INVALID_BODIES)
+def test_fake_rejects_invalid_body_with_azure_error_code(standing, key, corrupt, error_code):
+    resource = get_planned_resource(key)
+    resource_id = SCOPE.format_resource_id(resource.kind, resource.name)
+    body = build_creation_body(key)
+    if key == VM:  # Azure validates a VM fully only when it is created.
+        standing.azure.resources.pop(resource_id.lower(), None)
+    assert send_request(standing, "PUT", resource_id, body).status_code < 400
     if key == VM:
-        standing.azure.resources.pop(own.lower())
-    spoil(body)
-    assert code(send(standing, "PUT", own, body)) == refusal
+        standing.azure.resources.pop(resource_id.lower())
+    corrupt(body)
+    assert get_error_code(send_request(standing, "PUT", resource_id, body)) == error_code
 
 
-def test_an_interface_takes_299_rules_of_its_load_balancer(standing):
-    own, body = SCOPE.format_resource_id("load balancer", "loadBalancer"), creation(BALANCER)
+def test_fake_limits_load_balancer_to_299_rules(standing):
+    resource_id = SCOPE.format_resource_id("load balancer", "loadBalancer")
+    body = build_creation_body(BALANCER)
     for number in range(1000, 1299):
-        another_rule(frontendPort=number, backendPort=number)(body)
-    refusal = "IpConfigurationLoadBalancingRuleLimitReached"
-    assert code(send(standing, "PUT", own, body)) == refusal
+        duplicate_rule(frontendPort=number, backendPort=number)(body)
+    error_code = "IpConfigurationLoadBalancingRuleLimitReached"
+    assert get_error_code(send_request(standing, "PUT", resource_id, body)) == error_code
     body["properties"]["loadBalancingRules"].pop()
-    assert send(standing, "PUT", own, body).status_code == 200
-    assert send(standing, "PUT", own, creation(BALANCER)).status_code == 200
+    assert send_request(standing, "PUT", resource_id, body).status_code == 200
+    assert (
+        send_request(standing, "PUT", resource_id, build_creation_body(BALANCER)).status_code == 200
+    )
 
 
-def internal(body, **values):
-    """The load balancer with a private front end, and what its one rule says otherwise."""
+def make_internal(body, **values):
+    """Give a load balancer a private frontend, and set values in its rule."""
     private = {"subnet": {"id": SUBNET}, "privateIPAllocationMethod": "Static"}
     private["privateIPAddress"] = "10.0.0.250"
     (frontend,) = body["properties"]["frontendIPConfigurations"]
@@ -169,52 +192,70 @@ def internal(body, **values):
     return body
 
 
-def test_every_port_is_for_an_internal_standard_load_balancer_and_leaves_none_for_others(standing):
-    own = SCOPE.format_resource_id("load balancer", "another")
+def test_fake_allows_ha_ports_only_as_sole_rule_of_internal_standard_balancer(standing):
+    resource_id = SCOPE.format_resource_id("load balancer", "another")
 
-    def another(**values):
-        text = json.dumps(internal(creation(BALANCER), **values))
+    def build_balancer(**values):
+        text = json.dumps(make_internal(build_creation_body(BALANCER), **values))
         return json.loads(text.replace("loadBalancers/loadBalancer", "loadBalancers/another"))
 
-    assert send(standing, "PUT", own, another(**EVERY_PORT)).status_code == 201
-    basic = another(**EVERY_PORT) | {"sku": {"name": "Basic"}}
-    assert code(send(standing, "PUT", own, basic)) == "LoadBalancingRuleHAPortsNotSupported"
-    two = another(**EVERY_PORT)
-    another_rule(protocol="Udp", frontendPort=53, backendPort=53)(two)
-    assert code(send(standing, "PUT", own, two)) == "RulesUseSameBackendPortProtocolAndPool"
-    taken = another()
-    at(taken, *FRONTEND)["privateIPAddress"] = "10.0.0.4"
-    assert code(send(standing, "PUT", own, taken)) == "PrivateIPAddressIsAllocated"
-    alone = another()
+    assert send_request(standing, "PUT", resource_id, build_balancer(**HA_PORTS)).status_code == 201
+    basic = build_balancer(**HA_PORTS) | {"sku": {"name": "Basic"}}
+    assert (
+        get_error_code(send_request(standing, "PUT", resource_id, basic))
+        == "LoadBalancingRuleHAPortsNotSupported"
+    )
+    two = build_balancer(**HA_PORTS)
+    duplicate_rule(protocol="Udp", frontendPort=53, backendPort=53)(two)
+    assert (
+        get_error_code(send_request(standing, "PUT", resource_id, two))
+        == "RulesUseSameBackendPortProtocolAndPool"
+    )
+    taken = build_balancer()
+    get_nested(taken, *FRONTEND)["privateIPAddress"] = "10.0.0.4"
+    assert (
+        get_error_code(send_request(standing, "PUT", resource_id, taken))
+        == "PrivateIPAddressIsAllocated"
+    )
+    alone = build_balancer()
     alone["properties"] |= {"frontendIPConfigurations": [], "loadBalancingRules": []}
-    refusal = "LoadBalancerWithoutFrontendIPCantHaveChildResources"
-    assert code(send(standing, "PUT", own, alone)) == refusal
-    del standing.azure.resources[own.lower()]
+    error_code = "LoadBalancerWithoutFrontendIPCantHaveChildResources"
+    assert get_error_code(send_request(standing, "PUT", resource_id, alone)) == error_code
+    del standing.azure.resources[resource_id.lower()]
 
 
-def test_what_is_not_there_not_known_or_not_allowed_is_refused(operator):
+def test_fake_rejects_bad_api_version_name_scope_and_credentials(operator):
     create_cluster(operator)
     path = SCOPE.format_resource_id("network", "network")
-    body = creation(NETWORK)
-    assert code(send(operator, "GET", path, version="2020-01-01")) == "InvalidApiVersionParameter"
+    body = build_creation_body(NETWORK)
+    assert (
+        get_error_code(send_request(operator, "GET", path, version="2020-01-01"))
+        == "InvalidApiVersionParameter"
+    )
     bad_name = SCOPE.format_resource_id("network", "net!")
-    assert code(send(operator, "PUT", bad_name, body)) == "InvalidResourceName"
+    assert get_error_code(send_request(operator, "PUT", bad_name, body)) == "InvalidResourceName"
     elsewhere = ResourceGroupScope(SUBSCRIPTION, "no-group").format_resource_id(
         "network", "network"
     )
-    assert code(send(operator, "PUT", elsewhere, body)) == "ResourceGroupNotFound"
+    assert get_error_code(send_request(operator, "PUT", elsewhere, body)) == "ResourceGroupNotFound"
     other = ResourceGroupScope("0" * 8, NAME).format_resource_id("network", "network")
-    assert code(send(operator, "GET", other)) == "SubscriptionNotFound"
+    assert get_error_code(send_request(operator, "GET", other)) == "SubscriptionNotFound"
     operator.azure.providers["Microsoft.Network"] = "NotRegistered"
-    assert code(send(operator, "PUT", path, body)) == "MissingSubscriptionRegistration"
-    answer = requests.get(operator.azure.url + path, verify=str(operator.certificate), timeout=60)
-    assert code(answer) == "AuthenticationFailed"
+    assert (
+        get_error_code(send_request(operator, "PUT", path, body))
+        == "MissingSubscriptionRegistration"
+    )
+    response = requests.get(operator.azure.url + path, verify=str(operator.certificate), timeout=60)
+    assert get_error_code(response) == "AuthenticationFailed"
 
 
-def test_a_machine_keeps_what_it_was_created_with_and_tells_no_custom_data(operator):
+def test_fake_vm_custom_data_is_hidden_and_immutable(operator):
     create_cluster(operator)
-    own = SCOPE.format_resource_id("virtual machine", "node1")
-    found = send(operator, "GET", own).json()
+    resource_id = SCOPE.format_resource_id("virtual machine", "node1")
+    found = send_request(operator, "GET", resource_id).json()
     assert "customData" not in found["properties"]["osProfile"]
-    assert send(operator, "PUT", own, found).status_code == 200
-    assert code(send(operator, "PUT", own, creation(VM))) == "PropertyChangeNotAllowed"
+    assert send_request(operator, "PUT", resource_id, found).status_code == 200
+    assert (
+        get_error_code(send_request(operator, "PUT", resource_id, build_creation_body(VM)))
+        == "PropertyChangeNotAllowed"
+    )

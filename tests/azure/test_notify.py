@@ -1,4 +1,4 @@
-"""The web hook of `cluster.toml` on its way to the nodes of Azure."""
+"""Tests of how the webhook URL in `cluster.toml` reaches the nodes on Azure."""
 
 import json
 
@@ -6,11 +6,12 @@ from deploy.release.publish import load_cached_release
 from deploy.release.signing import decrypt_text
 
 
-def test_up_gives_the_nodes_a_web_hook_that_nobody_else_can_read(standing):
+def test_up_publishes_webhook_url_only_in_encrypted_form(standing):
     hook = "https://hooks.example.com/secret"
-    standing.settings(notify=hook)
-    told = standing.run("up", "--yes")
-    assert (told.code, "hooks" in told.output) == (0, False)
+    standing.write_settings(notify=hook)
+    outcome = standing.run("up", "--yes")
+    assert outcome.code == 0
+    assert "hooks" not in outcome.output
     release = load_cached_release(standing.state)
     assert release
     assert (

@@ -1,110 +1,100 @@
-"""`azure template`: what a pipeline makes of it is what `azure up` makes."""
+"""Tests that deploying the output of `azure template` gives the same cluster as `azure up`."""
 
 import json
 import re
 
 import pytest
 
-from tests.azure.support.fake_azure.azure import SUBSCRIPTION
-from tests.azure.support.fake_azure.operator import NAME
-from tests.azure.support.helpers import made, send, snapshot
-from tests.azure.test_company import INSIDE
-from tests.azure.test_releases import on_cluster
-from tests.azure.test_service import NETWORKS, SUBNET, network_of_others
+from tests.azure.support.helpers import run_up, send_request, take_snapshot
+from tests.azure.support.scenarios import (
+    NETWORK_GROUP,
+    PRIVATE_SETTINGS,
+    SUBNET,
+    add_existing_network,
+    run_on_cluster,
+)
+from tests.azure.support.templates import GROUP, deploy_template, generate_template
 
-GROUP = f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{NAME}"
 CLUSTERS = {
-    "in the open": {"tags": {"odd": "[it's]", "half": "[it's] so"}, "cluster_port": 8080},
-    "inside": {**INSIDE, "subnet": SUBNET, "frontend": "internal", "web_site": "private"},
-    "five": {**INSIDE, "nodes": 5, "cluster_port": 8080, "disk_gib": 600},
+    "public": {"tags": {"odd": "[it's]", "half": "[it's] so"}, "cluster_port": 8080},
+    "private": {
+        **PRIVATE_SETTINGS,
+        "subnet": SUBNET,
+        "frontend": "internal",
+        "web_site": "private",
+    },
+    "five nodes": {**PRIVATE_SETTINGS, "nodes": 5, "cluster_port": 8080, "disk_gib": 600},
 }
 
 
-def printed(operator):
-    """The template; the cluster's key is not in it."""
-    output = operator.run("template").done()
-    assert operator.key not in output
-    return json.JSONDecoder().raw_decode(output)[0]
-
-
-def deployed(operator, template, mode="Incremental", **more):
-    """What a pipeline does with the file, and a key from its vault."""
-    there = operator.azure.groups.get(NAME, {"location": "swedencentral", "tags": {}})
-    send(operator, "PUT", GROUP, {key: there[key] for key in ("location", "tags")})
-    parameters = {"clusterKey": {"value": f"{operator.key}\n"}}
-    parameters |= {name: {"value": value} for name, value in more.items()}
-    body = {"properties": {"mode": mode, "template": template, "parameters": parameters}}
-    path = f"{GROUP}/providers/Microsoft.Resources/deployments/main"
-    return send(operator, "PUT", path, body, version="2025-04-01")
-
-
 @pytest.mark.parametrize("settings", CLUSTERS.values(), ids=CLUSTERS)
-def test_a_pipeline_and_an_up_that_may_only_read_make_what_an_up_makes(operator, settings):
-    network_of_others(operator)
-    operator.settings(**settings)
-    by_up = everything(made(operator))
+def test_template_deployment_plus_read_only_up_equals_normal_up(operator, settings):
+    add_existing_network(operator)
+    operator.write_settings(**settings)
+    by_up = format_snapshot(run_up(operator))
     assert operator.run("down", "--yes", "--disk").code == 0
-    answer = deployed(operator, printed(operator))
-    assert answer.status_code == 201, answer.text
-    operator.azure.allowed, operator.azure.closed_groups = ("*/read",), (NETWORKS,)
-    made(operator)
+    response = deploy_template(operator, generate_template(operator))
+    assert response.status_code == 201, response.text
+    operator.azure.allowed = ("*/read",)
+    operator.azure.closed_groups = (NETWORK_GROUP,)
+    run_up(operator)
     assert operator.run("plan").code == 0
-    assert everything(operator) == by_up
+    assert format_snapshot(operator) == by_up
 
 
-def everything(operator):
-    """What exists; in the subnet of others Azure gives whichever address is free."""
-    return re.sub(r"\b10\.9\.1\.\d+", "FREE", json.dumps(snapshot(operator), indent=1))
+def format_snapshot(operator):
+    """Return the snapshot as text, masking the addresses that Azure picks in an existing subnet."""
+    return re.sub(r"\b10\.9\.1\.\d+", "FREE", json.dumps(take_snapshot(operator), indent=1))
 
 
-def test_a_second_deployment_leaves_machines_alone_and_takes_a_rotated_key(operator):
-    first = printed(operator)
-    assert deployed(operator, first).status_code == 201
-    made(operator)
-    on_cluster(operator, "keys", "rotate")
-    before = snapshot(operator)
-    operator.settings(size="Standard_D2s_v5")  # in place, it would restart all nodes at once
-    second = printed(operator)
-    assert identity(first) == identity(second)
+def test_redeployment_after_key_rotation_leaves_vms_unchanged(operator):
+    first = generate_template(operator)
+    assert deploy_template(operator, first).status_code == 201
+    run_up(operator)
+    run_on_cluster(operator, "keys", "rotate")
+    before = take_snapshot(operator)
+    operator.write_settings(size="Standard_D2s_v5")  # Resizing would restart all nodes at once.
+    second = generate_template(operator)
+    assert get_cluster_identity(first) == get_cluster_identity(second)
     for template in (first, second):
-        assert deployed(operator, template).status_code == 201
+        assert deploy_template(operator, template).status_code == 201
         assert operator.run("plan").code == 0
-    assert "PropertyChangeNotAllowed" in deployed(operator, second, "Complete").text
-    assert snapshot(operator) == before
+    assert "PropertyChangeNotAllowed" in deploy_template(operator, second, "Complete").text
+    assert take_snapshot(operator) == before
     machine = f"{GROUP}/providers/Microsoft.Compute/virtualMachines/node2"
-    send(operator, "DELETE", machine)
-    assert deployed(operator, second, newNodes=["node2"]).status_code == 201
+    send_request(operator, "DELETE", machine)
+    assert deploy_template(operator, second, newNodes=["node2"]).status_code == 201
     assert operator.run("plan").code == 0
 
 
-def identity(template):
+def get_cluster_identity(template):
     return template["variables"]["firstBoot"].partition(" cluster=")[2][:16]
 
 
-def test_a_new_cluster_has_another_identity(operator):
-    first = printed(operator)
-    made(operator)
+def test_recreated_cluster_gets_new_identity(operator):
+    first = generate_template(operator)
+    run_up(operator)
     assert operator.run("down", "--yes", "--disk").code == 0
-    assert identity(printed(operator)) != identity(first)
+    assert get_cluster_identity(generate_template(operator)) != get_cluster_identity(first)
 
 
-def test_what_a_policy_wants_of_machines_can_be_added_to_the_template(operator):
+def test_template_can_be_edited_to_satisfy_encryption_policy(operator):
     operator.azure.encryption_demanded = True
     refused = operator.run("up", "--yes")
     assert "to the output of `azure template`, and deploy that." in refused.output
     assert operator.run("down", "--yes").code == 0
-    template = printed(operator)
+    template = generate_template(operator)
     for one in template["resources"]:
         if one["type"].endswith("/virtualMachines"):
             one["properties"]["securityProfile"] = {"encryptionAtHost": True}
-    assert deployed(operator, template).status_code == 201
-    made(operator)
+    assert deploy_template(operator, template).status_code == 201
+    run_up(operator)
     assert operator.run("plan").code == 0
 
 
-def test_a_deployment_without_the_key_is_refused_whole(operator):
-    template = printed(operator)
+def test_deployment_without_cluster_key_creates_nothing(operator):
+    template = generate_template(operator)
     (operator.state / "cluster.key").write_text("")
-    answer = deployed(operator, template)
-    assert answer.json()["error"]["code"] == "InvalidTemplate"
+    response = deploy_template(operator, template)
+    assert response.json()["error"]["code"] == "InvalidTemplate"
     assert operator.azure.resources == {}

@@ -1,19 +1,18 @@
-"""Which machines boot with Trusted Launch: secure boot and a virtual TPM."""
+"""Tests of which VMs get Trusted Launch, that is, secure boot and a virtual TPM."""
 
 import pytest
 
-from tests.azure.support.helpers import create_cluster, made
-from tests.azure.test_template import deployed, printed
+from tests.azure.support.helpers import create_cluster, run_up
+from tests.azure.support.templates import deploy_template, generate_template
 
 NODES = ("node1", "node2", "node3")
-WORDS = {None: "none", True: "secure boot", False: "a TPM alone"}
+SECURITY_LABELS = {None: "none", True: "secure boot", False: "TPM only"}
 
 
-def security(operator):
-    """What each machine has."""
+def describe_vm_security(operator):
     machines = [operator.azure.body_of("virtualMachines", name)["properties"] for name in NODES]
     profiles = [body.get("securityProfile", {}).get("uefiSettings") for body in machines]
-    return [WORDS[uefi and uefi["secureBootEnabled"]] for uefi in profiles]
+    return [SECURITY_LABELS[uefi and uefi["secureBootEnabled"]] for uefi in profiles]
 
 
 @pytest.mark.parametrize(
@@ -26,23 +25,24 @@ def security(operator):
         ({"witness_size": "Standard_D4_v2"}, "none"),
     ],
 )
-def test_new_machines_have_it_if_image_and_sizes_can(operator, settings, expected):
+def test_new_vms_use_trusted_launch_if_image_and_sizes_support_it(operator, settings, expected):
     operator.azure.limits["cores"] = 24
-    operator.settings(**settings)
-    made(operator)
-    assert security(operator) == [expected] * 3
+    operator.write_settings(**settings)
+    run_up(operator)
+    assert describe_vm_security(operator) == [expected] * 3
     plan = operator.run("plan")
-    assert (plan.code, "differs" in plan.output) == (0, False), plan.output
+    assert plan.code == 0, plan.output
+    assert "differs" not in plan.output, plan.output
 
 
-def without(operator):
-    """The cluster was made before there was any."""
+def remove_trusted_launch(operator):
+    """Make the VMs look like those of a release without Trusted Launch."""
     for name in NODES:
         del operator.azure.body_of("virtualMachines", name)["properties"]["securityProfile"]
 
 
-def with_own_modules(operator):
-    """The operator loads kernel modules that nobody has signed."""
+def disable_secure_boot(operator):
+    """Disable secure boot, as an operator with unsigned kernel modules would."""
     for name in NODES:
         profile = operator.azure.body_of("virtualMachines", name)["properties"]["securityProfile"]
         profile["uefiSettings"]["secureBootEnabled"] = False
@@ -50,17 +50,20 @@ def with_own_modules(operator):
 
 @pytest.mark.parametrize("by_pipeline", [False, True])
 @pytest.mark.parametrize(
-    ("before", "expected"), [(without, "none"), (with_own_modules, "a TPM alone")]
+    ("prepare", "expected"), [(remove_trusted_launch, "none"), (disable_secure_boot, "TPM only")]
 )
-def test_a_machine_that_is_made_anew_boots_as_the_others_do(
-    operator, before, expected, *, by_pipeline
+def test_recreated_vm_copies_security_profile_of_other_vms(
+    operator, prepare, expected, *, by_pipeline
 ):
     create_cluster(operator)
-    before(operator)
-    assert operator.run("up").code == 0  # so the folder knows it, as a pipeline's operator has it
+    prepare(operator)
+    assert operator.run("up").code == 0  # Saves the profile for `azure template`.
     operator.azure.lose("node2")
     if by_pipeline:
-        assert deployed(operator, printed(operator), newNodes=["node2"]).status_code == 201
+        assert (
+            deploy_template(operator, generate_template(operator), newNodes=["node2"]).status_code
+            == 201
+        )
     else:
-        made(operator)
-    assert security(operator) == [expected] * 3
+        run_up(operator)
+    assert describe_vm_security(operator) == [expected] * 3

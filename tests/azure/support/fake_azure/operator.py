@@ -42,12 +42,12 @@ class Outcome:
     code: int
     output: str
 
-    def done(self):
+    def expect_success(self):
         """What a command said that succeeded."""
         assert self.code == 0, self.output
         return self.output
 
-    def refused(self):
+    def expect_error(self):
         """What a command said that ended with an error."""
         assert self.code == 2, self.output
         return self.output
@@ -69,7 +69,7 @@ class Operator:
         (self.folder / "id.pub").write_text(SSH_KEY + "\n")
         for name, content in signing_key().items():
             write_private(self.folder / ".ssh" / name, content)
-        self.settings()
+        self.write_settings()
         clean = {k: v for k, v in os.environ.items() if not k.startswith("AZURE_")}
         self.environment = clean | {
             "AZURE_TENANT_ID": TENANT,
@@ -99,7 +99,7 @@ class Operator:
         """What a file of the cluster's folder says: `nodes_info` or `endpoints`."""
         return json.loads((self.state / f"{name}.json").read_text())
 
-    def settings(self, **changed):
+    def write_settings(self, **changed):
         """Write the file of settings."""
         values = {
             "ssh_key": str(self.folder / "id.pub"),

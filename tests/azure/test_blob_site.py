@@ -1,4 +1,4 @@
-"""Uploads of a release, against Azurite, Microsoft's emulator of storage."""
+"""Tests of release uploads against Azurite, Microsoft's storage emulator."""
 
 import shutil
 import socket
@@ -18,8 +18,8 @@ ACCOUNT = "devstoreaccount1"
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
 """Azurite's well-known account, https://learn.microsoft.com/azure/storage/common/storage-use-azurite."""
 
-SIGNED = AzureNamedKeyCredential(ACCOUNT, KEY)
-"""On Azure it is the operator's token; the SDK sends those over TLS alone."""
+CREDENTIAL = AzureNamedKeyCredential(ACCOUNT, KEY)
+"""A shared key stands in for the operator's token, which the SDK sends only over TLS."""
 
 AZURITE = Path.home() / ".cache/azure-active-passive-cluster/azurite/node_modules/.bin/azurite-blob"
 
@@ -32,19 +32,19 @@ def site():
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     options = ["--inMemoryPersistence", "--skipApiVersionCheck", "--disableTelemetry", "--silent"]
-    where = ["--blobHost", "127.0.0.1", "--blobPort", str(port)]
-    process = subprocess.Popen([command, *where, *options])
+    address_options = ["--blobHost", "127.0.0.1", "--blobPort", str(port)]
+    process = subprocess.Popen([command, *address_options, *options])
     try:
         deadline = time.monotonic() + 60
-        while not answers(port) and time.monotonic() < deadline:
+        while not is_listening(port) and time.monotonic() < deadline:
             time.sleep(0.1)
-        yield create_container_client(f"http://127.0.0.1:{port}/{ACCOUNT}", SIGNED)
+        yield create_container_client(f"http://127.0.0.1:{port}/{ACCOUNT}", CREDENTIAL)
     finally:
         process.terminate()
         process.wait(10)
 
 
-def answers(port):
+def is_listening(port):
     try:
         socket.create_connection(("127.0.0.1", port), timeout=1).close()
     except OSError:
@@ -52,11 +52,11 @@ def answers(port):
     return True
 
 
-def test_only_what_differs_is_uploaded_and_it_is_served_as_it_was(site):
+def test_only_changed_files_are_outdated_and_uploads_are_served_uncached(site):
     account = BlobSite(site, "the web site")
-    assert account.list_checksums() == {}  # not even the container is there
+    assert account.list_checksums() == {}  # The container does not exist yet.
     assert account.read("bootstrap/loader.py", 100) is None
-    site.create_container(public_access="blob")  # in Azure the web site's switch does that
+    site.create_container(public_access="blob")  # On Azure, enabling the web site does this.
     files = {"bootstrap/loader.py": b"print('agent')\n", "bootstrap/nodes_info.json": b"{}\n"}
     assert find_outdated_files(files, account.list_checksums()) == list(files)
     for name, data in files.items():
@@ -66,31 +66,33 @@ def test_only_what_differs_is_uploaded_and_it_is_served_as_it_was(site):
     assert find_outdated_files(files, account.list_checksums()) == ["bootstrap/loader.py"]
     account.write("bootstrap/loader.py", files["bootstrap/loader.py"])
     assert find_outdated_files(files, account.list_checksums()) == []
-    answer = requests.get(f"{site.url}/bootstrap/loader.py", timeout=60)
-    assert answer.content == files["bootstrap/loader.py"]
-    assert answer.headers["Cache-Control"] == "no-cache"
+    response = requests.get(f"{site.url}/bootstrap/loader.py", timeout=60)
+    assert response.content == files["bootstrap/loader.py"]
+    assert response.headers["Cache-Control"] == "no-cache"
 
 
-def switched_on(site):
-    """The web site, its container there."""
+def open_blob_site(site):
+    """Create the container if it is missing, and return the site."""
     if not site.exists():
         site.create_container(public_access="blob")
     return BlobSite(site, "the web site")
 
 
-def test_of_two_who_replace_what_both_have_read_one_is_refused(site):
-    account = switched_on(site)
+def test_compare_and_swap_rejects_stale_etag(site):
+    account = open_blob_site(site)
     name = "bootstrap/release.json"
     assert account.read(name, 100) is None
     assert account.compare_and_swap(name, b"first", None)
     assert not account.compare_and_swap(name, b"first of another", None)
     found = account.read(name, 100)
-    assert found and found.data == b"first"
+    assert found
+    assert found.data == b"first"
     assert account.compare_and_swap(name, b"second", found.etag)
     assert not account.compare_and_swap(name, b"second of another", found.etag)
     again = account.read(name, 100)
-    assert again and again.data == b"second"
-    # An answer that got lost is sent again: what is there is ours.
+    assert again
+    assert again.data == b"second"
+    # A retry after a lost response succeeds, because the content is already the same.
     assert account.compare_and_swap(name, b"second", found.etag)
     assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
     assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
@@ -99,9 +101,10 @@ def test_of_two_who_replace_what_both_have_read_one_is_refused(site):
         account.read(name, 5)
 
 
-def test_an_empty_file_is_read_as_one(site):
-    account = switched_on(site)
+def test_empty_blob_can_be_read_and_replaced(site):
+    account = open_blob_site(site)
     account.write("bootstrap/empty", b"")
     found = account.read("bootstrap/empty", 100)
-    assert found and found.data == b""
+    assert found
+    assert found.data == b""
     assert account.compare_and_swap("bootstrap/empty", b"no longer", found.etag)

@@ -1,4 +1,4 @@
-"""`azure up`, `plan` and `down`, as processes, against a strict fake of Azure on loopback."""
+"""Tests of what `azure up` creates, run as a process against the fake of Azure."""
 
 import json
 import math
@@ -14,13 +14,17 @@ from deploy.release.edit import build_agent
 from deploy.release.publish import load_cached_release
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import NAME
-from tests.azure.support.helpers import create_cluster, decoded, made, mutations, snapshot
+from tests.azure.support.helpers import (
+    create_cluster,
+    decode_custom_data,
+    list_mutations,
+    run_up,
+    take_snapshot,
+)
 
-# ---------------------------------------------------------------- up
 
-
-def test_up_creates_the_cluster_of_the_plan(operator):
-    operator.run("up", "--yes").done()
+def test_up_creates_all_planned_resources(operator):
+    operator.run("up", "--yes").expect_success()
     azure = operator.azure
     assert Counter(body["type"].split("/")[1] for body in azure.resources.values()) == {
         "virtualNetworks": 1,
@@ -29,12 +33,13 @@ def test_up_creates_the_cluster_of_the_plan(operator):
         "loadBalancers": 1,
         "networkInterfaces": 3,
         "virtualMachines": 3,
-        "disks": 3,  # Azure makes them with the machines
+        "disks": 3,  # Azure creates one OS disk per VM.
         "storageAccounts": 1,
     }
     probe = azure.body_of("loadBalancers", "loadBalancer")["properties"]["probes"][0]["properties"]
     assert probe["requestPath"] == "/probe.html"
-    assert (probe["intervalInSeconds"], probe["probeThreshold"]) == (5, 1)
+    assert probe["intervalInSeconds"] == 5
+    assert probe["probeThreshold"] == 1
     assert probe["noHealthyBackendsBehavior"] == "AllProbedDown"
     (account,) = azure.accounts
     properties = azure.body_of("storageAccounts", account)["properties"]
@@ -47,8 +52,8 @@ def test_up_creates_the_cluster_of_the_plan(operator):
     assert azure.rules_of("node1")["AllowSshFromOperator"]["sourceAddressPrefix"] == "192.0.2.77/32"
 
 
-def test_up_leaves_what_status_needs_and_the_web_site_serves_the_agent(operator):
-    made(operator)
+def test_up_writes_state_files_and_publishes_agent(operator):
+    run_up(operator)
     key_file = operator.state / "cluster.key"
     assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
     assert len(bytes.fromhex(key_file.read_text())) == 32
@@ -73,36 +78,44 @@ def test_up_leaves_what_status_needs_and_the_web_site_serves_the_agent(operator)
         for name in ("loader.py", "nodes_info.json")
     }
     assert served["loader.py"] == build_agent()
-    # Anybody may read it: it names the nodes as the operator's file does, but no subscription.
-    own = (operator.state / "nodes_info.json").read_text()
-    assert f"/subscriptions/{SUBSCRIPTION}/" in own
-    assert served["nodes_info.json"].decode() == own.replace(f"/subscriptions/{SUBSCRIPTION}/", "/")
+    # The public copy equals the operator's file, except that it omits the subscription.
+    private_copy = (operator.state / "nodes_info.json").read_text()
+    assert f"/subscriptions/{SUBSCRIPTION}/" in private_copy
+    assert served["nodes_info.json"].decode() == private_copy.replace(
+        f"/subscriptions/{SUBSCRIPTION}/", "/"
+    )
 
 
-def test_nothing_that_everybody_may_read_names_the_subscription(operator):
+def test_public_files_do_not_contain_subscription_id(operator):
     create_cluster(operator)
     assert SUBSCRIPTION in (operator.state / "nodes_info.json").read_text()
     files = operator.azure.web_files
     by_up = dict(files)
     files.clear()
-    operator.deploy("publish").done()
-    # A web server's folder, as the lab's is.
-    nodes, folder = operator.state / "nodes_info.json", operator.folder / "site"
-    operator.deploy("publish", "--to", str(folder), "--nodes-info", str(nodes))
-    in_folder = {str(f): f.read_bytes() for f in folder.rglob("[!.]*") if f.is_file()}
+    operator.deploy("publish").expect_success()
+    # Also publish to a web server's directory, as the lab does.
+    nodes = operator.state / "nodes_info.json"
+    directory = operator.folder / "site"
+    operator.deploy("publish", "--to", str(directory), "--nodes-info", str(nodes))
+    in_folder = {str(f): f.read_bytes() for f in directory.rglob("[!.]*") if f.is_file()}
     for served in (by_up, files, in_folder):
         assert len(served) >= 7
         for name, data in served.items():
             assert SUBSCRIPTION.encode() not in data, name
 
 
-def test_a_vm_boots_with_exactly_the_document_that_user_data_prints(operator):
+def test_vm_custom_data_equals_rendered_user_data(operator):
     settings = {
-        **{"period_seconds": 10, "look_seconds": 5, "peer_address": "private"},
-        **{"pause_seconds": 8, "scheduled_events": False, "stop_seconds": 20, "unhealthy": "stop"},
+        "period_seconds": 10,
+        "look_seconds": 5,
+        "peer_address": "private",
+        "pause_seconds": 8,
+        "scheduled_events": False,
+        "stop_seconds": 20,
+        "unhealthy": "stop",
     }
-    operator.settings(**settings)
-    made(operator)
+    operator.write_settings(**settings)
+    run_up(operator)
     assert operator.azure.custom_data("node3") == render_user_data(
         "node3",
         operator.read_state("nodes_info"),
@@ -114,7 +127,7 @@ def test_a_vm_boots_with_exactly_the_document_that_user_data_prints(operator):
     )
 
 
-def test_up_makes_no_request_twice_that_azure_would_answer_the_same(operator):
+def test_up_sends_no_redundant_requests(operator):
     assert operator.run("up", "--yes").code == 0
     answered = Counter(
         (
@@ -127,67 +140,77 @@ def test_up_makes_no_request_twice_that_azure_would_answer_the_same(operator):
         for r in operator.azure.log.records
     )
     twice = {(method, path.lower()) for (method, path, *_), times in answered.items() if times > 1}
-    # But for the group: no other `up` took it before it is written, and before each machine.
+    # Only the group is read repeatedly, to detect a concurrent `up` before writing to it.
     assert twice == {("GET", f"/subscriptions/{SUBSCRIPTION}/resourcegroups/{NAME}")}
 
 
-class Together:
-    """Lets Azure end nothing of a kind before all of it is begun; notes what waited alone."""
+class ParallelismGate:
+    """Hold back Azure's operations until all resources of their type have been requested.
+
+    `timed_out` collects the resource types for which the remaining requests never came.
+    """
 
     SECONDS = 20
-    """Longest wait for the others; in vain where one is only begun when another is done."""
+    """How long to wait for the remaining requests."""
 
     def __init__(self, azure):
-        azure.operation_seconds, azure.gate, self.azure = math.inf, self, azure
-        self.begun = Counter()
-        self.alone = set()
+        azure.operation_seconds = math.inf
+        azure.gate = self
+        self.azure = azure
+        self.started = Counter()
+        self.timed_out = set()
         self.last = time.monotonic()
 
     def __call__(self, request):
         if request.method == "PUT":
-            self.begun[kind_of(request.path)] += 1
+            self.started[get_resource_type(request.path)] += 1
             self.last = time.monotonic()
         is_late = time.monotonic() - self.last > self.SECONDS
         for operation in [*self.azure.operations.values()]:
-            kind = kind_of(operation.target)
-            if not operation.ended and (is_late or self.begun[kind] >= COUNTS.get(kind, 1)):
+            kind = get_resource_type(operation.target)
+            if not operation.ended and (
+                is_late or self.started[kind] >= EXPECTED_COUNTS.get(kind, 1)
+            ):
                 operation.done_at = 0
-                self.alone |= {kind} if is_late else set()
+                if is_late:
+                    self.timed_out.add(kind)
 
 
-COUNTS = {"publicIPAddresses": 4, "networkSecurityGroups": 3, "virtualMachines": 3}
+EXPECTED_COUNTS = {"publicIPAddresses": 4, "networkSecurityGroups": 3, "virtualMachines": 3}
 
 
-def kind_of(path):
+def get_resource_type(path):
     return path.split("/")[-2]
 
 
-def test_up_begins_with_all_resources_of_a_kind_before_it_waits_for_one(operator):
-    together = Together(operator.azure)
-    operator.run("up", "--yes").done()
-    assert together.alone == set()
-    assert COUNTS.items() <= together.begun.items()
+def test_up_creates_resources_of_same_type_in_parallel(operator):
+    gate = ParallelismGate(operator.azure)
+    operator.run("up", "--yes").expect_success()
+    assert gate.timed_out == set()
+    assert EXPECTED_COUNTS.items() <= gate.started.items()
 
 
-def test_up_brings_a_lost_vm_back_with_its_name_address_and_place(operator):
+def test_up_recreates_deleted_vm_with_same_name_address_and_zone(operator):
     create_cluster(operator)
-    before = snapshot(operator)
+    before = take_snapshot(operator)
     operator.azure.lose("node2")
     assert operator.run("plan").code == 3
-    operator.run("up", "--yes").done()
-    assert [request.path.split("/")[-1] for request in mutations(operator.azure)] == ["node2"]
-    assert snapshot(operator) == before
+    operator.run("up", "--yes").expect_success()
+    assert [request.path.split("/")[-1] for request in list_mutations(operator.azure)] == ["node2"]
+    assert take_snapshot(operator) == before
 
 
-def test_the_key_is_in_the_custom_data_and_nowhere_else(operator):
-    outcomes = [operator.run(verb, *more) for verb, *more in (("up", "--yes"), ("up",), ("plan",))]
+def test_cluster_key_is_sent_only_in_vm_custom_data(operator):
+    outcomes = [
+        operator.run(command, *more) for command, *more in (("up", "--yes"), ("up",), ("plan",))
+    ]
     key = operator.key
     assert all(outcome.code == 0 and key not in outcome.output for outcome in outcomes)
     for record in operator.azure.log.records:
         request = record.request
         data = request.data.decode(errors="replace")
         if request.method == "PUT" and "/virtualMachines/" in request.path:
-            assert key in json.dumps(decoded(json.loads(data)))
+            assert key in json.dumps(decode_custom_data(json.loads(data)))
         else:
             assert key not in f"{request.path}{request.query}{request.headers}{data}"
         assert key.encode() not in record.answer

@@ -1,0 +1,135 @@
+"""Tests of what `azure down` deletes, keeps and refuses."""
+
+import pytest
+
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import create_cluster, list_mutations, run_up
+from tests.azure.support.scenarios import (
+    VM_TYPE,
+    add_extension,
+    add_group,
+    add_nonempty_foreign_group,
+    add_resource,
+    list_disks,
+    unregister_providers,
+)
+
+
+def test_down_of_empty_group_registers_no_providers(operator):
+    add_group(operator, tags={"made-by": "azure-active-passive-cluster"})
+    unregister_providers(operator).run("down", "--yes").expect_success()
+    assert [request.method for request in list_mutations(operator.azure)] == ["DELETE"]
+
+
+def write_partial_files(operator):
+    """Write the temporary files that a killed command leaves in the state directory."""
+    operator.state.mkdir(parents=True, exist_ok=True)
+    for name in ("cluster.key", "endpoints.json"):
+        (operator.state / f".{name}.4711").write_text("half of it")
+
+
+def test_up_and_down_remove_partial_files_and_keep_operator_files(
+    operator,
+):
+    write_partial_files(operator)
+    run_up(operator)
+    assert sorted(file.name for file in operator.state.iterdir()) == [
+        ".lock",
+        "cluster.key",
+        "endpoints.json",
+        "nodes_info.json",
+        "region",
+        "release.json",
+    ]
+    write_partial_files(operator)
+    assert operator.run("down", "--yes").code == 0
+    assert not operator.state.exists()
+    run_up(operator)
+    write_partial_files(operator)
+    notes = [operator.state / name for name in ("notes.txt", ".cluster.key", ".notes.1")]
+    for note in notes:
+        note.write_text("mine")
+    assert operator.run("down", "--yes").code == 0
+    assert {*operator.state.iterdir()} - {operator.state / ".lock"} == {*notes}
+
+
+def test_down_requires_typing_the_group_name(operator):
+    create_cluster(operator)
+    output = operator.run("down", typed="yes\n").expect_error()
+    assert "that is not the group's name: nothing was deleted" in output
+    assert "node3-nic" in output
+    assert list_mutations(operator.azure) == []
+    assert operator.run("down", typed=f"{NAME}\n").code == 0
+    assert operator.azure.groups == {}
+
+
+def test_down_refuses_group_not_created_by_up(operator):
+    add_nonempty_foreign_group(operator)
+    output = operator.run("down", "--yes").expect_error()
+    assert "was not made by `azure up`: nothing was deleted" in output
+    assert list_mutations(operator.azure) == []
+
+
+def test_down_deletes_resources_that_azure_added_automatically(operator):
+    create_cluster(operator)
+    assert len(list_disks(operator)) == 3
+    add_extension(operator)
+    (account,) = operator.azure.accounts
+    add_resource(
+        operator, "Microsoft.EventGrid/systemTopics", f"{account}-7f1c"
+    )  # As Defender does.
+    operator.run("down", "--yes").expect_success()
+    assert operator.azure.resources == {}
+
+
+def build_attachment(operator):
+    return {"managedBy": operator.azure.body_of("virtualMachines", "node1")["id"]}
+
+
+def build_tagged_attachment(operator):
+    """Return the fields of a disk from `az vm disk attach --new`, which copies the VM's tags."""
+    return {**build_attachment(operator), "tags": list_disks(operator)[0]["tags"]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "more"),
+    [
+        ("Microsoft.Sql/servers", "payroll-db", lambda _: {}),
+        ("Microsoft.Compute/disks", "billing-data", build_attachment),
+        ("Microsoft.Compute/disks", "billing-data", build_tagged_attachment),
+        ("Microsoft.Compute/disks", "node1_OsDisk_1_0123456789abcdef", lambda _: {}),
+        ("Microsoft.Compute/disks", "node1_disk2", lambda _: {}),
+        (f"{VM_TYPE}/node1-of-others/extensions", "Monitor", lambda _: {}),
+        ("Microsoft.EventGrid/systemTopics", "billing-7f1c", lambda _: {}),
+        ("Microsoft.Compute/snapshots", "node1_snapshot", build_tagged_attachment),
+    ],
+)
+def test_down_refuses_group_containing_foreign_resource(operator, kind, name, more):
+    create_cluster(operator)
+    add_resource(operator, kind, name, **more(operator))
+    output = operator.run("down", "--yes").expect_error()
+    assert f"holds {name} ({kind}), which `azure up` did not make" in output
+    assert list_mutations(operator.azure) == []
+    assert operator.state.exists()
+
+
+@pytest.mark.parametrize("tagged", [False, True])
+def test_down_aborts_when_resource_is_added_during_prompt(operator, *, tagged):
+    create_cluster(operator)
+    address = operator.azure.body_of("publicIPAddresses", "node1PublicIp")
+    tags = {"tags": address["tags"]} if tagged else {}
+
+    def add_address():
+        add_resource(operator, "Microsoft.Network/publicIPAddresses", "shop", **tags)
+
+    output = operator.answer_late("down", "delete all of this: ", add_address).expect_error()
+    assert "shop (Microsoft.Network/publicIPAddresses)" in output
+    assert "nothing was deleted" in output.replace("\n", " ")
+    assert list_mutations(operator.azure) == []
+
+
+def test_down_keeps_cluster_key_when_group_is_missing(operator):
+    create_cluster(operator)
+    operator.azure.groups.clear()  # As if the wrong subscription were selected.
+    assert "nothing to remove" in operator.run("down", "--yes").expect_success()
+    assert (operator.state / "cluster.key").exists()

@@ -1,0 +1,344 @@
+"""Tests that following the hint in each error message leads to a working cluster."""
+
+import re
+import shlex
+import subprocess
+
+import pytest
+
+from deploy.azure.error_hints import ERROR_HINTS
+from tests.azure.support.credentials import OTHER_TENANT
+from tests.azure.support.fake_azure.az import EXPIRED
+from tests.azure.support.fake_azure.azure import TENANT
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.matchers import match_put
+from tests.azure.support.scenarios import SUBNET, add_existing_network
+
+YES = "y\ny\n"
+
+
+def request_quota_increase(operator):
+    """Raise all quotas, which Azure does only for pay-as-you-go subscriptions."""
+    if operator.azure.offer.startswith("PayAsYouGo"):
+        operator.azure.limits = dict.fromkeys(operator.azure.limits, 20)
+
+
+def upgrade_subscription(operator):
+    operator.azure.offer = "PayAsYouGo_2014-09-01"
+    operator.azure.is_disabled = False
+    request_quota_increase(operator)
+
+
+MANUAL_STEPS = {
+    "after ten minutes": lambda operator: setattr(operator.azure, "role_seconds", 0),
+    "Ask Azure for a higher quota": request_quota_increase,
+    "upgrade them to pay-as-you-go": upgrade_subscription,
+    "upgrade it if": upgrade_subscription,
+    "run this from inside": lambda operator: setattr(operator.azure, "inside", True),
+    "unset them": lambda operator: operator.environment.pop("AZURE_CLIENT_ID"),
+    "install the Azure CLI": lambda operator: (operator.folder / "az").rename(
+        operator.folder / "bin" / "az"
+    ),
+}
+"""The action that an operator takes when a hint contains the phrase."""
+
+
+def follow_hint(operator, refused, up_argv, alternative):
+    """Follow one alternative of an error's hint, then run `azure up` again.
+
+    Return the outcome and the arguments of that `up`.
+    """
+    hint = refused.output.splitlines()[-1]
+    assert refused.code == 2, refused.output
+    alternatives = re.split(r",? [Oo]r (?=first run|run)", hint)
+    advice = alternatives[min(alternative, len(alternatives) - 1)]
+    for phrase, step in MANUAL_STEPS.items():
+        if phrase in advice:
+            step(operator)
+    outcome = None
+    previous_output = ""
+    for command in re.findall(r"`([^`]+)`", advice):
+        argv = [previous_output if word == "ID" else word for word in shlex.split(command)]
+        if "azure" in argv:
+            typed = argv[argv.index("azure") :]
+            is_up = "up" in typed
+            outcome = operator.deploy(*typed, typed=YES if is_up else f"{NAME}\n")
+            up_argv, outcome = (typed, outcome) if is_up else (up_argv, None)
+        else:
+            done = subprocess.run(
+                ["sh", "-c", command],  # Hints may use shell syntax.
+                env=operator.environment,
+                capture_output=True,
+                text=True,
+                timeout=60,
+                check=False,
+            )
+            assert done.returncode == 0, (command, done.stderr)
+            previous_output = done.stdout.partition("\n")[0]
+    return outcome or operator.deploy(*up_argv, typed=YES), up_argv
+
+
+def build_endpoint_options(operator):
+    """Return the options that point a command at the fake."""
+    return ["--arm-endpoint", operator.azure.url, "--authority", operator.azure.url]
+
+
+def follow_hints_until_created(operator, *options, alternative=0):
+    """Run `azure up` and follow its hints until it succeeds. Return the errors on the way.
+
+    At most three errors may occur, and none may occur twice.
+    """
+    url = operator.azure.url
+    errors = []
+    (operator.folder / "cluster.toml").write_text(f'ssh_from = "{url}/my-address"\n')
+    up_argv = ["azure", "up", *build_endpoint_options(operator), *options]
+    outcome = operator.deploy(*up_argv, typed=YES)
+    while outcome.code:
+        refusal = outcome.output.partition("active-passive: ")[2].partition("\n")[0]
+        assert refusal not in errors, outcome.output
+        assert len(errors) < 3, outcome.output
+        errors.append(refusal)
+        outcome, up_argv = follow_hint(operator, outcome, up_argv, alternative)
+    assert "answers at" in outcome.output
+    machines = [operator.azure.body_of("virtualMachines", f"node{n}") for n in (1, 2, 3)]
+    assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
+    return errors
+
+
+def with_subscription(**state):
+    """Return a function that sets attributes of the fake subscription."""
+    return lambda operator: vars(operator.azure).update(state)
+
+
+def with_az_session(**state):
+    """Return a function that sets attributes of the fake `az` session."""
+    return lambda operator: vars(operator.azure.az).update(state)
+
+
+def make_guest(operator):
+    """Move the subscription to a tenant other than the operator's own."""
+    operator.azure.tenant = OTHER_TENANT
+    operator.environment["AZURE_SUBSCRIPTION_ID"] = operator.azure.subscription
+
+
+def with_refused_put(path_fragment, **fault):
+    """Return a function that makes Azure refuse one PUT request."""
+    return lambda operator: operator.azure.faults.append(
+        Fault(match_put(path_fragment), "refused", **fault)
+    )
+
+
+def use_wrong_secret(operator):
+    wrong = {"AZURE_TENANT_ID": TENANT, "AZURE_CLIENT_ID": "x", "AZURE_CLIENT_SECRET": "y"}
+    operator.environment |= wrong
+
+
+def add_proxy_response(operator):
+    operator.azure.faults.append(Fault(match_put("virtualNetworks/network"), "html"))
+
+
+def forbid_public_storage(operator):
+    add_existing_network(operator)
+    operator.azure.storage_closed = True
+
+
+def move_operator_outside_network(operator):
+    add_existing_network(operator)
+    operator.azure.inside = False
+    operator.azure.providers["Microsoft.Network"] = "Registered"  # The network's owner did this.
+    return ["--subnet", SUBNET, "--web-site", "private", "--peer-address", "private"]
+
+
+def forbid_public_addresses(operator):
+    add_existing_network(operator)
+    operator.azure.forbidden = "public addresses"
+
+
+AZURE_ERROR_SETUPS = {
+    "insufficient_claims": [with_az_session(factors=("pwd",))],
+    "AADSTS": [with_az_session(trouble=EXPIRED)],
+    "(login`": [with_az_session(trouble="Can't get the attribute.")],
+    "does not answer": [add_proxy_response],
+    r"\(AZURE": [use_wrong_secret],
+    "Subscription": [make_guest],
+    "AuthorizationPermissionMismatch": [
+        with_subscription(allowed_on_data=(), denied=("Microsoft.Auth*/write",))
+    ],
+    "AuthorizationFailed": [with_subscription(allowed=("*/read",))],
+    "AuthorizationFailure": [move_operator_outside_network],
+    "ReadOnlyDisabledSubscription": [with_subscription(is_disabled=True)],
+    "ByAzure": [
+        with_subscription(closed_regions=("swedencentral",), allowed_regions=("norwayeast",)),
+        with_subscription(company_regions=("norwayeast", "francecentral")),
+    ],
+    "AllocationFailed": [
+        with_subscription(full={("Standard_B2als_v2", "2")}),
+        with_refused_put("virtualMachines/node2", code="SkuNotAvailable"),
+        with_subscription(company_sizes=("Standard_M8ms", "Standard_D2s_v5")),
+    ],
+    "CountLimit": [
+        with_refused_put("publicIPAddresses", code="PublicIPCountLimitReached", status=400),
+    ],
+    "PolicyViolation.* tags": [
+        with_subscription(tags_demanded=("CostCenter", "Cost owner", "stage=test"))
+    ],
+    "^public": [forbid_public_addresses],
+    "^network": [with_subscription(forbidden="public addresses on interfaces")],
+    "^storage": [forbid_public_storage],
+    "PolicyViolation.* (?P<policy>": [with_subscription(encryption_demanded=True)],
+}
+"""The functions that provoke each error, by the start of its pattern in `ERROR_HINTS`."""
+
+
+def find_setups(pattern):
+    """Return the functions that provoke the error for a pattern of `ERROR_HINTS`."""
+    (found,) = (each for prefix, each in AZURE_ERROR_SETUPS.items() if pattern.startswith(prefix))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("pattern", "number"),
+    [
+        (pattern, number)
+        for pattern, _ in ERROR_HINTS
+        for number in range(len(find_setups(pattern)))
+    ],
+)
+def test_following_hint_resolves_azure_error(newcomer, pattern, number):
+    options = find_setups(pattern)[number](newcomer)
+    (error,) = follow_hints_until_created(newcomer, *(options or []))
+    assert re.search(pattern, error)
+
+
+# ---------------------------------------------------------------- errors from preflight checks
+
+
+def add_foreign_group(operator, state="Succeeded"):
+    resource_id = f"/subscriptions/{operator.azure.subscription}/resourceGroups/{NAME}"
+    group = {"id": resource_id, "name": NAME, "location": "swedencentral", "tags": {}}
+    operator.azure.groups[NAME] = group | {"properties": {"provisioningState": state}}
+
+
+def add_nonempty_foreign_group(operator):
+    add_foreign_group(operator)
+    resource_id = (
+        f"{operator.azure.groups[NAME]['id']}/providers/Microsoft.Network/virtualNetworks/theirs"
+    )
+    body = {"id": resource_id, "name": "theirs", "type": "Microsoft.Network/virtualNetworks"}
+    operator.azure.resources[resource_id.lower()] = {
+        **body,
+        "location": "westeurope",
+        "properties": {},
+    }
+
+
+def change_immutable_settings(operator):
+    follow_hints_until_created(operator)
+    return ["--region", "norwayeast", "--nodes", "5", "--frontend", "internal"]
+
+
+def delete_cluster_key(operator):
+    follow_hints_until_created(operator)
+    ssh = operator.folder / "bin" / "ssh"
+    ssh.write_text(f"#!/bin/sh\necho {operator.key}\n")
+    ssh.chmod(0o755)
+    (operator.state / "cluster.key").unlink()
+
+
+def delete_vm_with_shared_disk(operator):
+    follow_hints_until_created(operator, "--disk-gib", "64")
+    operator.azure.lose("node2")
+
+
+def use_image_with_unaccepted_terms(operator):
+    operator.azure.providers = dict.fromkeys(operator.azure.providers, "Registered")
+    return ["--image", "hardened:ubuntu:level-1:latest"]
+
+
+def use_subnet_in_other_region(operator):
+    add_existing_network(operator, location="norwayeast")
+    operator.azure.providers["Microsoft.Network"] = "Registered"
+    return ["--subnet", SUBNET, "--peer-address", "private"]
+
+
+PREFLIGHT_ERROR_SETUPS = {
+    "was not made by this command. It is empty": add_foreign_group,
+    "was not made by this command and holds 1": add_nonempty_foreign_group,
+    "is being deleted": lambda operator: add_foreign_group(operator, "Deleting"),
+    "was made with other settings": change_immutable_settings,
+    "cluster.key: missing": delete_cluster_key,
+    "would be without the disk": delete_vm_with_shared_disk,
+    "nobody has accepted its terms": use_image_with_unaccepted_terms,
+    "it is in norwayeast, and the cluster in swedencentral": use_subnet_in_other_region,
+    "size Standard_M8ms is not available": lambda _: ["--size", "Standard_M8ms"],
+    "needs 6 more cores": lambda operator: operator.azure.limits.update(cores=4),
+}
+
+
+@pytest.mark.parametrize("message", PREFLIGHT_ERROR_SETUPS)
+def test_following_hint_resolves_preflight_error(newcomer, message):
+    options = PREFLIGHT_ERROR_SETUPS[message](newcomer)
+    (error,) = follow_hints_until_created(newcomer, *(options or []))
+    assert message in error
+
+
+def test_following_hint_recreates_cluster_with_new_immutable_settings(newcomer):
+    follow_hints_until_created(newcomer, *change_immutable_settings(newcomer), alternative=1)
+    assert newcomer.azure.body_of("virtualMachines", "node5")["location"] == "norwayeast"
+
+
+# ---------------------------------------------------------------- several errors in a row
+
+
+def test_hints_guide_user_without_az_or_mfa_to_a_cluster(newcomer):
+    """The Azure CLI is not installed, and signing in asks only for a password."""
+    azure = newcomer.azure
+    azure.az.run(azure, ["logout"])
+    azure.az.asks_for = ("pwd",)
+    azure.allowed_on_data = ()
+    azure.role_seconds = 1
+    (newcomer.folder / "bin" / "az").rename(newcomer.folder / "az")
+    no_az, no_second_factor = follow_hints_until_created(newcomer)
+    assert "nobody said which subscription: install" in no_az
+    assert "insufficient_claims" in no_second_factor
+
+
+def test_hints_guide_free_trial_user_to_a_cluster(newcomer):
+    newcomer.azure.offer = "FreeTrial_2014-09-01"
+    newcomer.azure.limits |= {"cores": 4, "PublicIPAddresses": 3}
+    newcomer.azure.allowed_regions = ("norwayeast", "francecentral")
+    too_small, elsewhere = follow_hints_until_created(newcomer)
+    assert "needs 6 more cores, and this subscription may have 4 more" in too_small
+    assert "RequestDisallowedByAzure" in elsewhere
+
+
+def test_hints_guide_student_to_a_cluster_with_public_load_balancer(newcomer):
+    """The quotas are those publicly reported for Azure for Students on 2026-11-27."""
+    newcomer.azure.offer = "AzureForStudents_2018-01-01"
+    newcomer.azure.limits = {"cores": 6, "standardBasv2Family": 10, "PublicIPAddresses": 3}
+    newcomer.azure.limits |= {"IPv4StandardSkuPublicIpAddresses": 3}
+    (error,) = follow_hints_until_created(newcomer)
+    assert "needs 4 more public addresses, and this subscription may have 3 more" in error
+    assert newcomer.azure.body_of("publicIPAddresses", "loadBalancerPublicIp")
+
+
+def test_hints_guide_guest_of_another_tenant_to_a_cluster(newcomer):
+    make_guest(newcomer)
+    newcomer.azure.allowed = ("*/read",)
+    newcomer.azure.az.asks_for = ("pwd",)
+    unknown, no_second_factor, no_role = follow_hints_until_created(newcomer)
+    assert "Subscription '" in unknown
+    assert "insufficient_claims" in no_second_factor
+    assert "AuthorizationFailed" in no_role
+
+
+def test_hints_guide_user_under_company_policies_to_a_cluster(newcomer):
+    add_existing_network(newcomer, location="norwayeast")
+    newcomer.azure.tags_demanded = ("CostCenter",)
+    newcomer.azure.company_regions = ("norwayeast",)
+    newcomer.azure.forbidden = "public addresses"
+    tags, region, addresses = follow_hints_until_created(newcomer)
+    assert f"resource group {NAME}: RequestDisallowedByPolicy" in tags
+    assert "location NotIn norwayeast" in region
+    assert addresses.startswith("public address")

@@ -1,0 +1,52 @@
+"""Tests that the fake's blob service answers conditional uploads as Azure does."""
+
+import pytest
+import requests
+
+from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN
+from tests.azure.support.helpers import IMMUTABLE_SETTINGS
+
+UPLOADS = {
+    "shared key": (
+        None,
+        {"Authorization": f"SharedKey {IMMUTABLE_SETTINGS.storage_account}:AAAA"},
+        403,
+        "KeyBasedAuthenticationNotPermitted",
+    ),
+    "create-only, blob absent": (None, {"If-None-Match": "*"}, 201, ""),
+    "create-only, blob exists": ("new", {"If-None-Match": "*"}, 409, "BlobAlreadyExists"),
+    "matching ETag": ("new", {"If-Match": "THE TAG"}, 201, ""),
+    "stale ETag": ("new", {"If-Match": '"0x8D4"'}, 412, "ConditionNotMet"),
+    "ETag given, blob absent": (None, {"If-Match": '"0x8D4"'}, 412, "ConditionNotMet"),
+    "two conditions": (
+        "new",
+        {"If-Match": "THE TAG", "If-None-Match": "*"},
+        400,
+        "MultipleConditionHeadersNotSupported",
+    ),
+}
+
+
+@pytest.mark.parametrize(("existing", "headers", "status", "code"), UPLOADS.values(), ids=UPLOADS)
+def test_conditional_upload_returns_azure_status_and_error_code(
+    existing, headers, status, code, standing
+):
+    name = f"a-file-{status}-{existing}-{'-'.join(headers)}"
+    tag = upload_blob(standing, name, {}).headers["ETag"] if existing else ""
+    conditions = {key: tag if value == "THE TAG" else value for key, value in headers.items()}
+    response = upload_blob(standing, name, conditions)
+    assert response.status_code == status
+    assert response.headers.get("x-ms-error-code", "") == code
+    if status == 201:
+        assert response.headers["ETag"] != tag  # Even a write of the same bytes changes the ETag.
+
+
+def upload_blob(operator, name, headers):
+    default_headers = {"x-ms-blob-type": "BlockBlob", "x-ms-blob-content-type": "text/plain"}
+    return requests.put(
+        f"{operator.azure.url}/blob/{IMMUTABLE_SETTINGS.storage_account}/$web/{name}",
+        data=b"content",
+        headers={**default_headers, "Authorization": f"Bearer {STORAGE_TOKEN}", **headers},
+        verify=str(operator.certificate),
+        timeout=60,
+    )

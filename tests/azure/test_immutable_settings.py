@@ -1,0 +1,71 @@
+"""Tests that clusters created by earlier releases keep their settings when defaults change."""
+
+import io
+import json
+import os
+import subprocess
+import tarfile
+
+import pytest
+
+from tests.azure.support.fake_azure.operator import CHECKOUT
+from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
+from tests.azure.support.scenarios import PRIVATE_SETTINGS
+from tests.azure.support.templates import deploy_template, generate_template
+
+OLD_COMMITS = ("771115e", "d55b3de")
+# These releases create VMs in threads, where the SDK's models race. Avoid thread switches.
+OLD_RELEASE_SCRIPT = """import runpy, sys
+sys.setswitchinterval(100)
+runpy.run_module("deploy", run_name="__main__", alter_sys=True)"""
+
+
+@pytest.fixture(params=OLD_COMMITS)
+def old_cluster(operator, request):
+    """Return an operator whose cluster an earlier release created in its default region."""
+    argv = ["git", "-C", str(CHECKOUT), "archive", request.param, "agent", "deploy", "systemd"]
+    archive = subprocess.run(argv, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs the repository's history: {request.param}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(operator.folder / "released", filter="data")
+    operator.write_settings(**PRIVATE_SETTINGS)
+    azure = operator.azure
+    current_environment = operator.environment
+    azure.is_new_region = True  # 771115e used the SDK's newest API versions.
+    azure.closed_regions = ()
+    operator.environment = current_environment | {
+        "PYTHONPATH": os.fspath(operator.folder / "released")
+    }
+    operator.execute("-c", OLD_RELEASE_SCRIPT, *operator.arguments("up", "--yes")).expect_success()
+    operator.environment = current_environment
+    azure.is_new_region = False
+    azure.closed_regions = ("westeurope",)
+    azure.log.records.clear()
+    return operator
+
+
+def test_cluster_from_earlier_release_is_left_unchanged(old_cluster):
+    before = take_snapshot(old_cluster)["resources"]
+    assert deploy_template(old_cluster, generate_template(old_cluster)).status_code == 201
+    old_cluster.azure.log.records.clear()
+    old_cluster.deploy("publish").expect_success()
+    changed = {request.path.split("/")[1] for request in list_mutations(old_cluster.azure)}
+    assert changed <= {"blob"}  # Only the agent is uploaded; no resource changes.
+    plan = old_cluster.run("plan")
+    assert plan.code == 0, plan.output
+    assert plan.output.partition(",")[0] == "In westeurope", plan.output
+    assert json.loads(old_cluster.deploy("plan", "--json").output)["region"] == "westeurope"
+    assert old_cluster.run("up").code == 0
+    assert take_snapshot(old_cluster)["resources"] == before
+
+
+def test_deleted_vm_is_recreated_in_region_of_other_vms(old_cluster):
+    """The VMs' region wins even if the state directory names another one."""
+    (old_cluster.state / "region").write_text("norwayeast")
+    azure = old_cluster.azure
+    azure.lose("node2")
+    run_up(old_cluster)
+    assert {body["location"] for body in azure.resources.values()} == {"westeurope"}
+    refused = old_cluster.run("plan", "--region", "swedencentral")
+    assert "--region=westeurope`" in refused.output

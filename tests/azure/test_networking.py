@@ -1,0 +1,204 @@
+"""Tests of load balancer ports, internal load balancers and existing subnets."""
+
+import json
+
+import pytest
+
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
+from tests.azure.support.scenarios import NETWORK_GROUP, SUBNET, add_existing_network
+
+
+def occupy_address(operator, address):
+    """Add a foreign network interface that uses `address` in the existing subnet."""
+    foreign = operator.azure.body_of("networkInterfaces", "theirs")
+    more = json.loads(json.dumps(foreign).replace("/theirs", f"/at-{address}"))
+    (part,) = more["properties"]["ipConfigurations"]
+    part["properties"]["privateIPAddress"] = address
+    operator.azure.resources[more["id"].lower()] = {**more, "name": f"at-{address}"}
+
+
+def get_load_balancer(operator):
+    return operator.azure.body_of("loadBalancers", "loadBalancer")["properties"]
+
+
+# ---------------------------------------------------------------- ports
+
+
+def test_up_closes_removed_ports_and_keeps_foreign_rules(operator):
+    operator.write_settings(ports=["443", "udp/5060"])
+    run_up(operator)
+    assert operator.run("plan").code == 0  # Azure drops the TCP reset flag of UDP rules.
+    foreign = json.loads(json.dumps(get_load_balancer(operator)["loadBalancingRules"][0]))
+    foreign["name"] = "theirs"
+    foreign["properties"]["frontendPort"] = 99
+    foreign["properties"]["backendPort"] = 99
+    get_load_balancer(operator)["loadBalancingRules"].append(foreign)
+    operator.write_settings(ports="8443", idle_minutes=30, tcp_reset=False)
+    plan = operator.run("plan")
+    assert "loadBalancingRules[tcp-443]: there -> nothing" in plan.output
+    run_up(operator)
+    rules = get_load_balancer(operator)["loadBalancingRules"]
+    assert {rule["name"] for rule in rules} == {"tcp-8443", "theirs"}
+    firewall = operator.azure.rules_of("node1")
+    assert firewall["AllowTcpFromInternet"]["destinationPortRange"] == "8443"
+    assert "AllowUdpFromInternet" not in firewall
+    assert operator.run("plan").code == 0
+
+
+def test_cluster_port_is_used_by_probe_and_nodes(operator):
+    operator.write_settings(cluster_port=8080)
+    run_up(operator)
+    (probe,) = get_load_balancer(operator)["probes"]
+    actual = (probe["properties"]["port"], probe["properties"]["requestPath"])
+    assert actual == (8080, "/probe.html")
+    assert "cluster_port = 8080\n" in operator.azure.custom_data("node1")
+    assert operator.azure.groups[NAME]["tags"]["cluster-port"] == "8080"
+    assert operator.read_state("endpoints")["cluster_port"] == "8080"
+    assert operator.run("plan").code == 0
+
+
+# ---------------------------------------------------------------- an internal load balancer
+
+
+def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operator):
+    operator.write_settings(frontend="internal", ports="all", idle_minutes=100)
+    outcome = operator.run("up", "--yes")
+    assert "answers at http://10.0.0.254/, within its network alone, once" in outcome.output
+    assert "curl http" not in outcome.output  # The address is not reachable from here.
+    assert f"status --cluster {NAME}\n" in outcome.output
+    (frontend,) = get_load_balancer(operator)["frontendIPConfigurations"]
+    assert frontend["zones"] == ["1", "2", "3"]
+    assert frontend["properties"]["privateIPAddress"] == "10.0.0.254"
+    assert "publicIPAddress" not in frontend["properties"]
+    (rule,) = get_load_balancer(operator)["loadBalancingRules"]
+    assert rule["name"] == "all-ports"
+    every = {"protocol": "All", "frontendPort": 0, "backendPort": 0, "idleTimeoutInMinutes": 100}
+    assert (every | {"enableTcpReset": True}).items() <= rule["properties"].items()
+    names = {b["name"] for b in operator.azure.resources.values() if "publicIPAddr" in b["type"]}
+    assert names == {"node1PublicIp", "node2PublicIp", "node3PublicIp"}
+    assert "Internet" not in str(operator.azure.rules_of("node1"))
+    assert operator.read_state("endpoints")["load_balancer"] == "http://10.0.0.254"
+    assert operator.run("plan").code == 0
+    assert operator.run("down", "--yes").code == 0
+    assert operator.azure.resources == {}
+
+
+def test_up_keeps_address_range_and_subnet_added_to_cluster_network(operator):
+    operator.write_settings(frontend="internal")
+    run_up(operator)
+    network = operator.azure.body_of("virtualNetworks", "network")["properties"]
+    network["addressSpace"]["addressPrefixes"].append("10.1.0.0/16")
+    clients = {"name": "clients", "properties": {"addressPrefix": "10.1.1.0/24"}}
+    network["subnets"].append(clients)
+    assert operator.run("plan").code == 0
+    operator.write_settings(frontend="internal", tags={"team": "web"})
+    run_up(operator)
+    network = operator.azure.body_of("virtualNetworks", "network")["properties"]
+    assert network["addressSpace"]["addressPrefixes"] == ["10.0.0.0/24", "10.1.0.0/16"]
+    assert [subnet["name"] for subnet in network["subnets"]] == ["nodes", "clients"]
+    network["addressSpace"]["addressPrefixes"] = ["10.1.0.0/16"]
+    plan = operator.run("plan")
+    assert "addressSpace.addressPrefixes: 10.1.0.0/16 -> 10.0.0.0/24" in plan.output
+
+
+# ---------------------------------------------------------------- an existing network
+
+
+def test_nodes_in_existing_subnet_get_free_addresses_and_keep_static_ones(operator):
+    add_existing_network(operator)
+    operator.write_settings(subnet=SUBNET, frontend="internal")
+    run_up(operator)
+    (frontend,) = get_load_balancer(operator)["frontendIPConfigurations"]
+    assert frontend["properties"]["subnet"]["id"] == SUBNET
+    node_addresses = [entry["private_ip"] for entry in operator.read_state("nodes_info").values()]
+    frontend_ip = frontend["properties"]["privateIPAddress"]
+    assert sorted([frontend_ip, *node_addresses]) == [f"10.9.1.{number}" for number in (5, 6, 7, 8)]
+    assert operator.read_state("endpoints")["load_balancer"] == f"http://{frontend_ip}"
+    actual = operator.azure.files_of("node3")["/etc/bootstrap/first-boot/nodes_info.json"]
+    assert json.loads(actual["content"]) == operator.read_state("nodes_info")
+    assert "AllowPingFromNetwork" not in operator.azure.rules_of("node1")
+    assert operator.run("plan").code == 0
+
+    nic = operator.azure.body_of("networkInterfaces", "node1-nic")
+    pinned = [frontend["properties"], nic["properties"]["ipConfigurations"][0]["properties"]]
+    assert [part["privateIPAllocationMethod"] for part in pinned] == ["Dynamic", "Dynamic"]
+    for part in pinned:
+        part["privateIPAllocationMethod"] = "Static"
+    assert operator.run("plan").code == 0
+    operator.write_settings(subnet=SUBNET, frontend="internal", tags={"team": "web"})
+    run_up(operator)
+    (frontend,) = get_load_balancer(operator)["frontendIPConfigurations"]
+    assert frontend["properties"]["privateIPAllocationMethod"] == "Static"
+
+
+@pytest.mark.parametrize("frontend", ["public", "internal"])
+def test_existing_network_is_unchanged_and_recreated_node_keeps_its_address(operator, frontend):
+    add_existing_network(operator)
+    before = operator.azure.snapshot()
+    operator.write_settings(subnet=SUBNET, frontend=frontend)
+    cluster = take_snapshot(run_up(operator))
+    operator.azure.lose("node2")
+    run_up(operator)
+    assert take_snapshot(operator) == cluster
+    assert operator.run("down", "--yes").code == 0
+    assert operator.azure.snapshot()["resources"] == before["resources"]
+    assert not any(NETWORK_GROUP in request.path for request in list_mutations(operator.azure))
+
+
+@pytest.mark.parametrize(
+    ("missing", "message"),
+    [
+        ("read", "AuthorizationFailed: The client does not have authorization to perform action"),
+        ("subnets/join/action", "LinkedAuthorizationFailed: The client has permission to perform"),
+    ],
+)
+def test_up_names_missing_permission_on_existing_network(operator, missing, message):
+    add_existing_network(operator)
+    others = ("Microsoft.Compute/*", "Microsoft.Storage/*", "Microsoft.Resources/*")
+    kinds = ("locations", "loadBalancers", "networkInterfaces", "publicIPAddresses")
+    network = [f"Microsoft.Network/{kind}/*" for kind in (*kinds, "networkSecurityGroups")]
+    allowed = {"read", "write", "subnets/join/action"} - {missing}
+    of_networks = [f"Microsoft.Network/virtualNetworks/{action}" for action in allowed]
+    operator.azure.allowed = (*others, *network, *of_networks)
+    operator.write_settings(subnet=SUBNET)
+    output = operator.run("up", "--yes").expect_error()
+    assert message in output
+    assert f"Microsoft.Network/virtualNetworks/{missing}'" in output
+    operator.azure.allowed = ("*",)
+    run_up(operator)
+
+
+@pytest.mark.parametrize(("frontend", "free"), [("public", 3), ("internal", 4)])
+def test_up_refuses_subnet_with_too_few_free_addresses(operator, frontend, free):
+    add_existing_network(operator)
+    operator.write_settings(subnet=SUBNET, frontend=frontend)
+    # Leave one address fewer than the cluster needs.
+    for index in range(11 - 1 - free + 1):  # A /28 has 11 usable addresses; 1 is in use.
+        occupy_address(operator, f"10.9.1.{14 - index}")
+    outcome = operator.run("up", "--yes")
+    assert outcome.code == 2, outcome.output
+    assert list_mutations(operator.azure) == [], outcome.output
+    assert f"it has {free - 1} free addresses, and the cluster needs {free} more" in outcome.output
+    operator.azure.resources.popitem()
+    run_up(operator)
+    assert operator.run("plan").code == 0  # The subnet is full, but no address is needed.
+
+
+@pytest.mark.parametrize("closed", [{"frontend": "internal"}, {"cluster_port": 8080}])
+def test_restricted_nodes_behind_nat_gateway_require_private_peer_addresses(operator, closed):
+    """Traffic to a public address comes from the gateway's address, which no node allows."""
+    add_existing_network(operator)
+    (web,) = operator.azure.body_of("virtualNetworks", "hub")["properties"]["subnets"]
+    web["properties"]["natGateway"] = {"id": f"{SUBNET.partition('/virtual')[0]}/natGateways/out"}
+    operator.write_settings(subnet=SUBNET)
+    assert operator.run("plan").code == 3  # The nodes accept any source, so this works.
+    operator.write_settings(subnet=SUBNET, **closed)
+    outcome = operator.run("up", "--yes")
+    assert outcome.code == 2, outcome.output
+    assert list_mutations(operator.azure) == [], outcome.output
+    assert "from its NAT gateway out, not from their own public" in outcome.output
+    assert "--peer-address private`" in outcome.output
+    operator.write_settings(subnet=SUBNET, peer_address="private", **closed)
+    run_up(operator)
+    assert operator.run("plan").code == 0

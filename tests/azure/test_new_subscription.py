@@ -1,0 +1,189 @@
+"""Tests of the first `azure up` in a new subscription: roles, quotas, VM sizes and regions."""
+
+import re
+import shlex
+
+import pytest
+
+from tests.azure.support.credentials import SIGN_IN, install_az
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.fake_azure.server import TOKEN
+from tests.azure.support.helpers import create_cluster, list_mutations
+from tests.azure.support.matchers import match_put
+
+ROLE_PROMPT = "You lack the role Storage Blob Data Contributor for the web site's files, in cluster"
+ROLE_MISSING = "`az role assignment create --role"
+SMALLEST_SIZE = "Standard_F1als_v7"
+
+
+def run_azure(operator, command, *options, typed="y\n"):
+    """Run an `azure` command against the fake, without a cluster.toml."""
+    url = operator.azure.url
+    endpoints = ("--arm-endpoint", url, "--authority", url)
+    ssh_options = ("--ssh-from", f"{url}/my-address") if command != "down" else ()
+    return operator.deploy("azure", command, *endpoints, *ssh_options, *options, typed=typed)
+
+
+def run_suggested_command(operator, refused, typed="y\n"):
+    """Run the command that an error message suggests, exactly as printed."""
+    assert refused.code == 2, refused.output
+    (line,) = re.findall("[Rr]un `([^`]+ azure [^`]+)`", refused.output)
+    argv = shlex.split(line)
+    return operator.deploy(*argv[argv.index("azure") :], typed=typed)
+
+
+def assert_cluster_created(operator, outcome):
+    assert outcome.code == 0, outcome.output
+    assert "Cluster active-passive-cluster answers at" in outcome.output
+    machines = [operator.azure.body_of("virtualMachines", f"node{n}") for n in (1, 2, 3)]
+    assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
+
+
+# ---------------------------------------------------------------- roles
+
+
+def test_owner_is_granted_blob_role_after_confirming(newcomer):
+    newcomer.azure.allowed_on_data = ()
+    newcomer.azure.role_seconds = 3
+    outcome = run_azure(newcomer, "up", typed="y\ny\n")
+    assert_cluster_created(newcomer, outcome)
+    assert outcome.output.count(ROLE_PROMPT) == 1
+    assert f"In swedencentral, subscription {SUBSCRIPTION} (Free Trial), as `az" in outcome.output
+    assert run_azure(newcomer, "plan").code == 0
+
+
+def test_contributor_with_blob_role_is_not_prompted_for_it(newcomer):
+    newcomer.azure.denied = ("Microsoft.Authorization/*/write",)
+    outcome = run_azure(newcomer, "up")
+    assert_cluster_created(newcomer, outcome)
+    assert ROLE_PROMPT not in outcome.output
+
+
+@pytest.mark.parametrize(
+    ("options", "typed", "denied"),
+    [
+        (["--yes"], "", ()),
+        ([], "y\nn\n", ()),
+        ([], "y\n", ()),  # The input ends before the second prompt.
+        ([], "y\ny\n", ("Microsoft.Authorization/*/write",)),
+    ],
+)
+def test_up_names_missing_blob_role_when_it_is_not_granted(newcomer, options, typed, denied):
+    newcomer.azure.allowed_on_data = ()
+    newcomer.azure.denied = denied
+    output = run_azure(newcomer, "up", *options, typed=typed).expect_error()
+    assert ROLE_MISSING in output.splitlines()[-1]
+    given = [r for r in list_mutations(newcomer.azure) if "/roleAssignments/" in r.path]
+    assert len(given) == bool(denied)
+    assert (ROLE_PROMPT in output) == (not options)
+
+
+# ---------------------------------------------------------------- sizes, cores and addresses
+
+
+def test_up_suggests_quota_increase_when_no_size_fits(newcomer):
+    newcomer.azure.limits["cores"] = 2
+    refused = run_azure(newcomer, "plan")
+    assert refused.code == 3, refused.output  # Quotas are unknown until a provider is registered.
+    refused = run_azure(newcomer, "up")
+    assert "Ask Azure for a higher quota" in refused.output
+
+
+@pytest.mark.parametrize("code", ["AllocationFailed", "SkuNotAvailable"])
+def test_zone_without_capacity_suggests_other_size_for_that_vm_only(newcomer, code):
+    """Azure reports the shortage at once or later. A failed VM that is running keeps its size."""
+    if code == "AllocationFailed":
+        newcomer.azure.full = {("Standard_B2als_v2", "2")}
+    else:
+        newcomer.azure.faults.append(
+            Fault(match_put("virtualMachines/node2"), "refused", code=code)
+        )
+    refused = run_azure(newcomer, "up")
+    running_vm = newcomer.azure.body_of("virtualMachines", "node3")["properties"]
+    running_vm["provisioningState"] = "Failed"  # A failed extension causes this state.
+    assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
+    machines = [newcomer.azure.body_of("virtualMachines", f"node{n}") for n in (1, 2, 3)]
+    sizes = [body["properties"]["hardwareProfile"]["vmSize"] for body in machines]
+    assert sizes == ["Standard_B2als_v2", "Standard_D2s_v5", "Standard_B2als_v2"]
+
+
+def test_unavailable_size_suggests_smaller_size_only_as_last_resort(newcomer):
+    refused = run_azure(newcomer, "up", "--size", "Standard_M8ms")
+    assert f"--size {SMALLEST_SIZE}`" in refused.output  # No available size is as large.
+    newcomer.azure.restricted_sizes += ("Standard_B2als_v2",)
+    assert f"--size {SMALLEST_SIZE}`" in run_azure(newcomer, "up").output
+    refused = run_azure(newcomer, "up", "--size", "Standard_B2als_v2")
+    assert "--size Standard_D2s_v5`" in refused.output
+
+
+def test_unavailable_witness_size_suggests_other_witness_size(newcomer):
+    refused = run_azure(newcomer, "up", "--witness-size", "Standard_B1ms")
+    assert f"--witness-size {SMALLEST_SIZE}`" in refused.output
+    assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
+
+
+def test_prove_quota_error_suggests_a_prove_command(operator):
+    """`prove` must reach the load balancer from outside, so an internal one is not suggested."""
+    operator.azure.limits["cores"] = 4
+    refused = operator.run("prove")
+    assert (
+        run_suggested_command(operator, refused, typed="n\n").code == 130
+    )  # It got as far as the prompt.
+    operator.azure.limits["PublicIPAddresses"] = 3
+    assert "Ask Azure for a higher quota" in operator.run("prove").output
+
+
+# ---------------------------------------------------------------- the region
+
+
+@pytest.mark.parametrize("allowed", [(), ("norwayeast", "francecentral")])
+def test_closed_region_is_reported_once_with_an_open_alternative(newcomer, allowed):
+    newcomer.azure.allowed_regions = allowed
+    refused = run_azure(newcomer, "up", "--region", "westeurope")
+    assert refused.output.count("was disallowed by Azure") == 1
+    assert "Run `azure up` again" not in refused.output
+    assert newcomer.azure.resources == {}
+    assert (
+        "In swedencentral" in run_azure(newcomer, "plan").output
+    )  # The refused region is not saved.
+    assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
+    region = allowed[0] if allowed else "swedencentral"
+    assert newcomer.azure.body_of("virtualMachines", "node1")["location"] == region
+    assert newcomer.azure.groups[NAME]["location"] == "westeurope"
+    plan = run_azure(newcomer, "plan")
+    assert plan.code == 0, plan.output
+    assert plan.output.partition(",")[0] == f"In {region}", plan.output
+
+
+def test_refused_region_is_not_suggested_again(newcomer):
+    """A policy may allow a region that is still closed to new customers."""
+    newcomer.azure.allowed_regions = ("westeurope", "norwayeast", "francecentral")
+    newcomer.azure.closed_regions = ("westeurope", "norwayeast")
+    in_sweden = run_azure(newcomer, "up")
+    in_the_netherlands = run_suggested_command(newcomer, in_sweden)
+    in_norway = run_suggested_command(newcomer, in_the_netherlands)
+    assert_cluster_created(newcomer, run_suggested_command(newcomer, in_norway))
+
+
+# ---------------------------------------------------------------- the subscription
+
+
+def test_existing_cluster_keeps_its_subscription_when_az_default_changes(operator):
+    """An explicit --subscription still takes precedence."""
+    create_cluster(operator)
+    other = SUBSCRIPTION.replace("1", "3")
+    install_az(
+        operator,
+        f'[ "$1 $2" != "account show" ] || exec echo {other}\n{SIGN_IN.format(token=TOKEN)}',
+    )
+    operator.environment.pop("AZURE_SUBSCRIPTION_ID")
+    plan = operator.run("plan")
+    assert plan.code == 0, plan.output
+    assert f"subscription {SUBSCRIPTION}" in plan.output, plan.output
+    assert operator.read_state("endpoints")["subscription"]
+    assert "SubscriptionNotFound" in operator.run("plan", "--subscription", other).output
+    for file in operator.state.iterdir():
+        file.unlink()
+    assert "SubscriptionNotFound" in operator.run("plan").output

@@ -1,0 +1,62 @@
+"""Tests of the Azure roles that the commands need, and of the errors without them."""
+
+import re
+
+from tests.azure.support.helpers import create_cluster, run_up
+from tests.azure.support.scenarios import VM_TYPE, read_documented_role, unregister_providers
+
+
+def test_documented_role_has_exactly_the_required_actions(operator):
+    operator.azure.allowed = tuple(read_documented_role("Actions"))
+    operator.azure.allowed_on_data = tuple(read_documented_role("DataActions"))
+    unregister_providers(operator).azure.operation_seconds = 0.2
+    for command in ("up", "plan", "down"):
+        operator.run(command, *([] if command == "plan" else ["--yes"])).expect_success()
+    assert sorted(operator.azure.actions_used) == sorted(read_documented_role("Actions"))
+    assert sorted(operator.azure.data_actions_used) == sorted(read_documented_role("DataActions"))
+
+
+DATA_ROLE_HINT = (
+    " needs a role for the web site's files, which Owner and Contributor do not include. Let an"
+    ' owner run `az role assignment create --role "Storage Blob Data Contributor" --assignee '
+)
+
+
+def test_up_without_blob_role_names_it_and_creates_no_vm(operator):
+    operator.azure.allowed_on_data = ()  # The Owner role has no data actions.
+    output = operator.run("up", "--yes").expect_error()
+    assert "active-passive: release: AuthorizationPermissionMismatch: This request is not" in output
+    assert DATA_ROLE_HINT in output
+    assert "after ten minutes" in output
+    assert not any(b["type"] == VM_TYPE for b in operator.azure.resources.values())
+    operator.azure.allowed_on_data = ("*",)
+    run_up(operator)
+
+
+def test_unreadable_web_site_is_reported_and_other_changes_are_applied(operator):
+    """Each storage error has a new request ID, which must not count as a changed plan."""
+    create_cluster(operator)
+    operator.azure.allowed_on_data = ()
+    operator.write_settings(ssh_from="192.0.2.0/24")
+    plan = operator.run("plan")
+    assert plan.code == 3, plan.output
+    assert "change    firewall node1-nsg" in plan.output
+    assert "upload    release\n          it can't be looked at: Authorization" in plan.output
+    assert DATA_ROLE_HINT in plan.output
+    outcome = operator.answer_late(
+        "up", "Go on? [y/N]: ", lambda: None, "y\nn"
+    )  # Declines the role.
+    output = outcome.expect_error()
+    assert "changed while you were asked" not in output
+    assert DATA_ROLE_HINT in output
+    assert not re.search("RequestId|Time:", output)
+    ssh = operator.azure.rules_of("node1")["AllowSshFromOperator"]
+    assert ssh["sourceAddressPrefix"] == "192.0.2.0/24"
+
+
+def test_publish_without_blob_role_names_the_role(operator):
+    create_cluster(operator)
+    operator.azure.allowed_on_data = ()
+    output = operator.deploy("publish").expect_error()
+    assert "active-passive: publishing to cluster" in output
+    assert DATA_ROLE_HINT in output

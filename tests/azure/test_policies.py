@@ -1,0 +1,115 @@
+"""Tests of clusters in subscriptions whose policies forbid the default resources."""
+
+import json
+import re
+
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import SCOPE, run_up
+from tests.azure.support.scenarios import (
+    PRIVATE_SETTINGS,
+    SUBNET,
+    add_existing_network,
+    run_on_cluster,
+)
+
+CUSTOM_SITE_URL = "http://releases.corp.example"
+
+
+def list_resource_types(operator):
+    """Return the types of the resources in the cluster's resource group."""
+    group = f"/resourcegroups/{NAME}/"
+    found = [body for key, body in operator.azure.resources.items() if group in key]
+    return {body["type"].partition("/")[2] for body in found}
+
+
+def redirect_nodes_to_loopback(operator):
+    """Replace the nodes' private addresses, which may be real hosts on the tester's network."""
+    for name in ("nodes_info.json", "endpoints.json"):
+        file = operator.state / name
+        file.write_text(re.sub(r"\b10\.\d+\.\d+\.(\d+)", r"127.0.9.\1", file.read_text()))
+
+
+def assert_cluster_works(operator):
+    """Create a cluster, drain a node, and check that `plan` finds no differences."""
+    run_up(operator)
+    assert operator.run("plan").code == 0
+    nodes = operator.read_state("nodes_info")
+    assert {node["public_ip"] == node["private_ip"] for node in nodes.values()} == {True}
+    redirect_nodes_to_loopback(operator)
+    assert "ask from inside their network" in run_on_cluster(operator, "drain", "node2").output
+    assert operator.run("plan").code == 0
+
+
+def assert_down_removes_everything(operator):
+    down = operator.run("down", "--yes")
+    assert down.code == 0, down.output
+    assert list_resource_types(operator) == set(), down.output
+    assert not operator.state.exists(), down.output
+
+
+def test_cluster_without_public_node_addresses_uses_nat_gateway(operator):
+    operator.azure.forbidden = "public addresses on interfaces"
+    assert "--public-ips false --ssh-from" in operator.run("up", "--yes").expect_error()
+    operator.write_settings(**PRIVATE_SETTINGS)
+    fixed = operator.run("up", "--yes")
+    assert "was made with other settings: run `" in fixed.output
+    assert "--public-ips=true`, or first run `" in fixed.output
+    assert_down_removes_everything(operator)
+    assert_cluster_works(operator)
+    (subnet,) = operator.azure.body_of("virtualNetworks", "network")["properties"]["subnets"]
+    assert subnet["properties"]["natGateway"]["id"] == SCOPE.format_resource_id(
+        "NAT gateway", "natGateway"
+    )
+    assert_down_removes_everything(operator)
+
+
+def test_up_requires_existing_subnet_when_policy_forbids_all_public_addresses(operator):
+    operator.azure.forbidden = "public addresses"
+    operator.write_settings(**PRIVATE_SETTINGS)
+    refused = operator.run("up", "--yes").expect_error()
+    assert "choose a subnet that reaches the Internet, and run `" in refused
+    assert list_resource_types(operator) == set()
+    add_existing_network(operator)
+    operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)
+    assert_cluster_works(operator)
+    assert "publicIPAddresses" not in list_resource_types(operator)
+    assert_down_removes_everything(operator)
+
+
+def test_private_storage_account_requires_up_from_inside_the_network(operator):
+    operator.azure.storage_closed = True
+    add_existing_network(operator)
+    operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)
+    refused = operator.run("up", "--yes")
+    assert "--web-site private --subnet ID`" in refused.output
+    operator.write_settings(
+        **PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET, web_site="private"
+    )
+    operator.azure.inside = False
+    refused = operator.run("up", "--yes").expect_error()
+    assert "run this from inside, where its private name is known." in refused
+    assert "virtualMachines" not in list_resource_types(operator)
+    operator.azure.inside = True
+    assert_cluster_works(operator)
+    assert_down_removes_everything(operator)
+
+
+def test_cluster_with_custom_web_server_has_no_storage_account(operator):
+    operator.azure.storage_closed = True
+    operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
+    up = operator.run("up", "--yes")
+    assert f"let that serve {operator.state}/site, now and after each release" in up.output
+    assert f"bootstrap_url = {CUSTOM_SITE_URL}/bootstrap\n" in operator.azure.custom_data("node1")
+    assert_cluster_works(operator)
+    assert "storageAccounts" not in list_resource_types(operator)
+    paths = [record.request.path for record in operator.azure.log.records]
+    assert not any("/storageAccounts" in path for path in paths)  # Some clouds lack this API.
+    operator.write_settings(**PRIVATE_SETTINGS)
+    assert f"--web-site={CUSTOM_SITE_URL}`, or first run" in operator.run("plan").output
+    operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
+    release = json.loads((operator.state / "site" / "bootstrap" / "release.json").read_text())
+    assert release["drained"] == ["node2"]
+    redirect_nodes_to_loopback(operator)
+    run_on_cluster(operator, "keys", "rotate")
+    assert operator.run("plan").code == 0
+    assert_down_removes_everything(operator)

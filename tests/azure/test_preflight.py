@@ -1,0 +1,325 @@
+"""Tests of the checks that `azure up` makes before it changes anything."""
+
+import json
+import shutil
+import sys
+
+import pytest
+
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.fake_azure.operator import CHECKOUT, NAME
+from tests.azure.support.helpers import create_cluster, list_mutations, run_up
+from tests.azure.support.scenarios import (
+    NETWORK_GROUP,
+    SUBNET,
+    WITHOUT_LOOK_TAG,
+    WITHOUT_PAUSE_TAG,
+    WITHOUT_PORT_TAG,
+    add_existing_network,
+    add_group,
+    add_nonempty_foreign_group,
+    unregister_providers,
+    write_file,
+)
+
+
+def with_deleted_vm(prepare):
+    """Return a function that runs `prepare` and then deletes the VM of node2."""
+
+    def prepare_and_delete(operator):
+        prepare(operator)
+        operator.azure.lose("node2")
+
+    return prepare_and_delete
+
+
+def create_cluster_without_releases(operator):
+    """Create a legacy cluster, whose nodes cannot be given new timing settings."""
+    WITHOUT_LOOK_TAG(operator)
+    operator.azure.web_files.clear()
+    (operator.state / "release.json").unlink()
+
+
+def add_group_being_deleted(operator):
+    add_group(operator, properties={"provisioningState": "Deleting"})
+
+
+def delete_cluster_key(operator):
+    create_cluster(operator)
+    (operator.state / "cluster.key").unlink()
+
+
+def replace_cluster_key(operator):
+    create_cluster(operator)
+    (operator.state / "cluster.key").write_text("ab" * 32 + "\n")
+
+
+def use_private_key_as_public(operator):
+    (operator.folder / "id.pub").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\n")
+
+
+def use_ecdsa_key(operator):
+    (operator.folder / "id.pub").write_text(
+        "ecdsa-sha2-nistp256 AAAAE2VjZHNhLXNoYTItbmlzdHAyNTYAAAAIbmlzdHAy"
+        "NTYAAABBBDWD80K7ewL91Ye4AUrl4eFu+nztkq07yJJXpparXbOzBRftHPZk/AAM9i9c"
+        "UpO8xIUTlO/dHRzQXDJ9jTlNUQU= me@home"
+    )
+
+
+def delete_ssh_directory(operator):
+    shutil.rmtree(operator.folder / ".ssh")
+
+
+def forge_release(operator):
+    """Publish a modified release with the signature of the previous one."""
+    files = create_cluster(operator).azure.web_files
+    release = json.loads(files["bootstrap/release.json"])
+    other = json.dumps({**release, "generation": 2, "drained": ["node1"]}).encode()
+    files["bootstrap/release.json"] = files["bootstrap/releases/2/release.json"] = other
+    signature = files["bootstrap/releases/1/release.json.sig"]
+    files["bootstrap/releases/2/release.json.sig"] = signature
+
+
+def create_internal_cluster(operator):
+    run_up(operator, "--frontend", "internal")
+
+
+def create_balancer_without_interfaces(operator):
+    """Leave an internal load balancer without interfaces, then configure an existing subnet."""
+    fault = Fault(lambda r: "networkInterfaces/" in r.path, "refused", times=99, status=400)
+    operator.azure.faults.append(fault)
+    operator.run("up", "--yes", "--frontend", "internal").expect_error()
+    operator.azure.faults.clear()
+    with_subnet(SUBNET, frontend="internal")(operator)
+
+
+def switch_cluster_to_existing_subnet(operator):
+    with_subnet(SUBNET)(create_cluster(operator))
+
+
+def with_subnet(subnet, location="swedencentral", **more):
+    """Return a function that adds an existing network and configures `subnet`."""
+
+    def prepare(operator):
+        add_existing_network(operator, location)
+        operator.write_settings(subnet=subnet, **more)
+
+    return prepare
+
+
+def with_setup_file(name, content):
+    return lambda operator: operator.write_settings(setup=[write_file(operator, name, content)])
+
+
+def with_quota(name, limit_value):
+    return lambda operator: operator.azure.limits.update({name: limit_value})
+
+
+def delete_vm_and_lower_quota(operator):
+    create_cluster(operator)
+    operator.azure.limits["cores"] = 5
+    operator.azure.lose("node2")
+
+
+def delete_ssh_public_key(operator):
+    (operator.folder / "id.pub").unlink()
+
+
+def delete_signing_key(operator):
+    (operator.folder / ".ssh" / "id_ed25519.pub").unlink()
+
+
+def use_wrong_secret(operator):
+    operator.environment["AZURE_CLIENT_SECRET"] = "wrong"  # noqa: S105 - not a real secret
+
+
+def use_missing_address_service(operator):
+    operator.write_settings(ssh_from=f"{operator.azure.url}/no-such-service")
+
+
+def use_ipv6_address(operator):
+    operator.azure.own_address = b"2001:db8::7"
+
+
+def with_settings(**values):
+    return lambda operator: operator.write_settings(**values)
+
+
+REFUSALS = [
+    # A function that prepares the situation, the expected message, and extra options.
+    (add_nonempty_foreign_group, "was not made by this command and holds 1 resources (payroll-db"),
+    (add_nonempty_foreign_group, "was not made by this command and holds 1 resources", "--adopt"),
+    (add_group, "It is empty: run `"),
+    (add_group_being_deleted, f"is being deleted: run `az group wait --deleted --name {NAME}`"),
+    (create_cluster, "--nodes=3`, or first run `", "--nodes", "5"),
+    (
+        with_deleted_vm(create_cluster),
+        "--period-seconds=20`, or first run `publish",
+        "--period-seconds",
+        "10",
+    ),
+    (with_deleted_vm(create_cluster), "--look-seconds=2`", "--look-seconds", "5"),
+    (with_deleted_vm(WITHOUT_LOOK_TAG), "--look-seconds=20`", "--look-seconds", "2"),
+    (with_deleted_vm(create_cluster), "--pause-seconds=5`", "--pause-seconds", "0"),
+    (with_deleted_vm(WITHOUT_PAUSE_TAG), "--pause-seconds=5`", "--pause-seconds", "8"),
+    (create_cluster_without_releases, "--look-seconds=20`"),
+    (create_cluster, "--cluster-port=80`", "--cluster-port", "8080"),
+    (WITHOUT_PORT_TAG, "--cluster-port=80`", "--cluster-port", "81"),
+    (create_cluster, "--region=swedencentral`", "--region", "northeurope"),
+    (delete_cluster_key, "cluster.key: missing. Run `ssh azureuser@"),
+    (replace_cluster_key, "cluster.key: not the key of this cluster"),
+    (use_private_key_as_public, "id.pub: not a public SSH key: use one line like"),
+    (with_quota("cores", 5), "needs 6 more cores, and this subscription may have 5 more.\nRun `"),
+    (with_quota("standardBasv2Family", 4), "needs 6 more cores of standardbasv2family"),
+    (with_quota("PublicIPAddresses", 3), "needs 4 more public addresses"),
+    (with_quota("StandardSkuPublicIpAddresses", 3), "needs 4 more public addresses"),
+    (delete_vm_and_lower_quota, "the cluster needs 2 more cores, and this subscription"),
+    (use_ecdsa_key, "use one line of ssh-ed25519 or ssh-rsa"),
+    (delete_signing_key, "or name yours with signing_key in cluster.toml"),  # `up` has no --key.
+    (
+        delete_ssh_public_key,
+        "with `ssh-keygen -t ed25519`, or name yours with ssh_key in cluster.toml",
+    ),
+    (use_wrong_secret, "service principal the-operator (AZURE_CLIENT_ID) was refused: "),
+    (
+        use_missing_address_service,
+        "give the range that may reach SSH, like --ssh-from 203.0.113.7/32",
+    ),
+    (with_settings(size="Standard_M8ms"), "Standard_M8ms is not available to you in zone 2"),
+    (with_settings(witness_size="Standard_None"), "node3: size Standard_None is not available"),
+    # One example of invalid settings stands for all of them.
+    (
+        with_settings(),
+        "4 nodes: a majority needs an odd number of nodes, 3 or more",
+        "--nodes",
+        "4",
+    ),
+    (
+        with_settings(region="West Europe"),
+        "image = Canonical:ubuntu-24_04-lts:sever:latest: there is no such image in westeurope.",
+        "--image",
+        "Canonical:ubuntu-24_04-lts:sever:latest",
+    ),
+    (with_settings(image="Debian:debian-12:withdrawn:latest"), "there is no such image in sweden"),
+    (use_ipv6_address, "ssh_from: '2001:db8::7/32' is no address range"),
+    (with_settings(), "nobody said which subscription: ", "--subscription", ""),
+    (with_settings(), "begins with https://", "--arm-endpoint", "http://127.0.0.1"),
+    (delete_ssh_directory, "active-passive: operator's key: no file"),
+    (forge_release, "generation 2: its signature is no operator's"),
+    (create_cluster, "--frontend=public`", "--frontend", "internal"),
+    (create_internal_cluster, "--frontend=internal`", "--frontend", "public"),
+    # An existing subnet
+    (with_subnet(SUBNET.replace("/web", "/db")), "/db: there is no such subnet"),
+    (with_subnet(SUBNET.replace("/hub/", "/none/")), "there is no such subnet"),
+    (with_subnet(SUBNET.replace(NETWORK_GROUP, "none")), "there is no such subnet"),
+    (
+        with_subnet(SUBNET.replace(SUBSCRIPTION, "0" * 8)),
+        f"use one of the cluster's subscription, {SUBSCRIPTION}",
+    ),
+    (
+        with_subnet(SUBNET.replace(NETWORK_GROUP, NAME)),
+        "in the cluster's own resource group, which `azure down`",
+    ),
+    (
+        with_subnet("web"),
+        "subnet = web: use the resource id of a subnet, which `az network vnet subnet",
+    ),
+    (
+        with_subnet(SUBNET, "northeurope"),
+        "it is in northeurope, and the cluster in swedencentral: run `",
+    ),
+    (switch_cluster_to_existing_subnet, "--subnet=`, or first run"),
+    (create_balancer_without_interfaces, "--subnet=`, or first run"),
+    # The application's files
+    (
+        with_setup_file("setup.sh", b"echo hello\n"),
+        "setup.sh: it is run, so begin it with #!, as in #!/bin/sh",
+    ),
+    (with_setup_file("set up.sh", b"#!/bin/sh\n"), "set up.sh: use a name of letters, digits"),
+    (
+        with_settings(setup=["none.sh"]),
+        "none.sh: No such file or directory: name a file that is there",
+    ),
+    # A disk must be larger to be shared by more nodes.
+    (with_settings(nodes=5, disk_gib=512), "use 513 or more"),
+    (with_settings(nodes=7, disk_gib=4096), "use 4097 or more"),
+    (with_settings(nodes=11, disk_gib=9000), "10 nodes at most can share a disk"),
+]
+
+
+@pytest.mark.parametrize("row", REFUSALS, ids=lambda row: row[1])
+def test_up_refuses_invalid_setup_before_changing_anything(operator, row):
+    prepare, message, *options = row
+    prepare(operator)
+    operator.azure.log.records.clear()
+    before = operator.azure.snapshot()
+    output = operator.run("up", "--yes", *options).expect_error()
+    assert message in output
+    assert output.startswith("active-passive: ")
+    assert len(output.splitlines()) <= 2  # The second line is the hint.
+    assert list_mutations(operator.azure) == []
+    assert operator.azure.snapshot() == before
+
+
+def test_unknown_region_is_reported_with_azure_error(operator):
+    output = operator.run("up", "--yes", "--region", "atlantis").expect_error()
+    assert "LocationNotAvailableForResourceGroup: The provided location 'atlantis'" in output
+
+
+def test_adopting_empty_group_keeps_its_tags(operator):
+    add_group(operator)
+    run_up(operator, "--adopt")
+    assert operator.azure.groups[NAME]["tags"]["team"] == "payroll"
+    assert operator.run("plan").code == 0
+    assert operator.run("down", "--yes").code == 0
+    assert operator.azure.groups == {}
+
+
+@pytest.mark.parametrize("with_group", [False, True])
+def test_plan_registers_no_providers_in_new_subscription(operator, *, with_group):
+    if with_group:
+        add_group(operator)
+    outcome = unregister_providers(operator).run("plan", "--adopt")
+    assert outcome.code == 3, outcome.output
+    assert "register  provider Microsoft.Compute" in outcome.output
+    assert "check     sizes and limits" in outcome.output
+    assert list_mutations(operator.azure) == []
+    assert set(operator.azure.providers.values()) == {"NotRegistered"}
+
+
+@pytest.mark.parametrize(
+    ("changed", "message"),
+    [
+        ({"size": "Standard_M8ms"}, "Standard_M8ms is not available to you in zone 2"),
+        ({"nodes": 11}, "needs 22 more cores, and this subscription may have 20 more"),
+    ],
+)
+def test_up_checks_sizes_and_quota_right_after_registering_providers(operator, changed, message):
+    operator.write_settings(**changed)
+    output = unregister_providers(operator).run("up", "--yes").expect_error()
+    assert "active-passive: sizes and limits: swedencentral: " in output
+    assert "Run `azure up` again" not in output
+    assert message in output
+    assert {request.path.split("/")[-1] for request in list_mutations(operator.azure)} == {
+        "register"
+    }
+    assert operator.azure.groups == {}
+
+
+def test_exact_quota_suffices_and_existing_resources_are_not_counted_twice(operator):
+    operator.azure.limits |= {"cores": 6, "standardBasv2Family": 6, "PublicIPAddresses": 4}
+    operator.azure.limits["StaticPublicIPAddresses"] = -1  # Unlimited.
+    run_up(operator)
+    assert operator.run("plan").code == 0
+    operator.azure.lose("node2")
+    run_up(operator)
+
+
+def test_missing_azure_sdk_error_shows_install_command(operator, tmp_path):
+    (tmp_path / "azure").mkdir()
+    (tmp_path / "azure" / "__init__.py").write_text("raise ModuleNotFoundError(name='azure.core')")
+    operator.environment["PYTHONPATH"] = f"{tmp_path}:{CHECKOUT}"
+    output = operator.execute("-m", "deploy", *operator.arguments("up")).expect_error()
+    command = f"{sys.executable} -m pip install -e '{CHECKOUT}[azure]'"
+    assert f"azure.core is not installed: run `{command}`.\n" in output

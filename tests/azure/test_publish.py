@@ -1,0 +1,26 @@
+"""Tests of `publish` to the storage account of a cluster on Azure."""
+
+import re
+
+from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.helpers import create_cluster, list_mutations
+
+
+def test_publish_uploads_only_changed_files(operator):
+    create_cluster(operator)
+    files = operator.azure.web_files
+    expected = dict(files)
+    files["bootstrap/loader.py"] = b"print('the agent before')\n"
+    first = operator.deploy("publish").expect_success()
+    assert re.findall(r"^(\w+) http\S*/(\w+\.\w+)$", first, re.MULTILINE) == [
+        ("published", "loader.py"),
+    ]
+    assert files == expected
+    again = operator.deploy("publish", "--cluster", str(operator.state))
+    assert f"Release 1 of {NAME} says so already." in again.output
+    assert "published" not in again.output
+    assert len(list_mutations(operator.azure)) == 1
+
+
+def test_publish_without_known_cluster_is_refused(operator):
+    assert "this computer knows no cluster" in operator.deploy("publish").expect_error()

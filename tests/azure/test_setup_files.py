@@ -1,0 +1,58 @@
+"""Tests of how `azure up` delivers the application's setup files to the nodes."""
+
+import base64
+
+from deploy.cluster.setup_files import map_setup_files_to_site_paths
+from tests.azure.support.fake_azure.model import Fault
+from tests.azure.support.helpers import list_mutations, run_up
+from tests.azure.support.scenarios import write_file
+
+SCRIPT = b"#!/bin/sh\nset -e\ncp app.bin /usr/local/bin/app\n"
+
+
+def test_small_setup_files_go_into_custom_data_and_are_not_published(operator):
+    binary = bytes(range(256))
+    script = write_file(operator, "setup.sh", SCRIPT)
+    app = write_file(operator, "app.bin", binary)
+    operator.write_settings(setup=[script, app])
+    run_up(operator)
+    found = operator.azure.files_of("node2")
+    first = found["/etc/bootstrap/setup/setup.sh"]
+    second = found["/etc/bootstrap/setup/app.bin"]
+    assert first["content"].encode() == SCRIPT
+    assert first["permissions"] == "0755"
+    assert second["encoding"] == "b64"
+    assert base64.b64decode(second["content"]) == binary
+    served = b"".join(operator.azure.web_files.values())
+    assert SCRIPT not in served
+    assert binary not in served
+    assert operator.run("plan").code == 0
+
+
+def test_large_setup_files_are_published_and_listed_by_hash_in_custom_data(
+    operator,
+):
+    setup = {"setup.sh": SCRIPT, "app.bin": bytes(range(256)) * 400}
+    operator.write_settings(
+        setup=[write_file(operator, name, data) for name, data in setup.items()]
+    )
+    plan = operator.run("plan")
+    assert plan.code == 3
+    assert "upload    setup files\n          bootstrap/setup/" in plan.output
+    uploads = Fault(lambda r: "/setup/" in r.path, "refused", times=99, status=400, code="Never")
+    operator.azure.faults.append(uploads)
+    assert "active-passive: setup files: Never" in operator.run("up", "--yes").expect_error()
+    assert not any("virtualMachines" in r.path for r in list_mutations(operator.azure))
+    operator.azure.faults.clear()
+    run_up(operator)
+    served = map_setup_files_to_site_paths(setup)
+    assert {name: operator.azure.web_files[name] for name in served} == served
+    found = operator.azure.files_of("node1")
+    assert "/etc/bootstrap/setup/setup.sh" not in found
+    listed = found["/etc/bootstrap/first-boot/setup.sha256"]["content"].splitlines()
+    assert [f"bootstrap/setup/{line.replace('  ', '/')}" for line in listed] == [*served]
+    assert operator.run("plan").code == 0
+    del operator.azure.web_files[[*served][1]]
+    assert "upload    setup files" in operator.run("plan").output
+    run_up(operator)
+    assert [*served][1] in operator.azure.web_files
