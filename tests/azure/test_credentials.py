@@ -13,7 +13,12 @@ from deploy.azure.client import AzureTarget
 from tests.azure.support.credentials import OTHER_TENANT, SIGN_IN, install_az
 from tests.azure.support.fake_azure.az import SCRIPT
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION, TENANT
-from tests.azure.support.fake_azure.server import MFA, TOKEN, TOKEN_OF_MACHINE, TOKEN_WITH_CLAIMS
+from tests.azure.support.fake_azure.server import (
+    MANAGED_IDENTITY_TOKEN,
+    MFA,
+    TOKEN,
+    TOKEN_WITH_CLAIMS,
+)
 from tests.azure.support.helpers import list_mutations, run_up
 
 ENCODED_MFA = base64.b64encode(MFA.encode()).decode()
@@ -75,7 +80,7 @@ def test_managed_identity_is_used_and_named_without_az_login(operator, selected)
     install_az(operator, "echo \"Please run 'az login' to setup account.\" >&2; exit 1")
     operator.azure.allowed = ()
     output = operator.run("plan").expect_error()
-    assert collect_sent_tokens(operator) == {TOKEN_OF_MACHINE}
+    assert collect_sent_tokens(operator) == {MANAGED_IDENTITY_TOKEN}
     assert "AuthorizationFailed" in output
     assert "\nAzure was asked as managed identity of this machine. Let an owner run" in output
 
@@ -132,7 +137,7 @@ def test_sign_in_without_mfa_is_warned_about_before_confirmation(operator):
     """Azure requires MFA only for changes, and not of service principals."""
     assert "second factor" not in operator.run("plan").output
     install_az(operator, SCRIPT.replace("URL", operator.azure.url))
-    operator.azure.az.asks_for = ("pwd",)
+    operator.azure.az.prompted_factors = ("pwd",)
     operator.azure.az.run(operator.azure, ["login"])
     plan = operator.run("plan")
     assert plan.code == 3

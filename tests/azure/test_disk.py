@@ -4,7 +4,7 @@ NODES = ("node1", "node2", "node3")
 
 
 def get_disk_luns(operator, node):
-    profile = operator.azure.body_of("virtualMachines", node)["properties"]["storageProfile"]
+    profile = operator.azure.get_resource("virtualMachines", node)["properties"]["storageProfile"]
     return {one["name"]: one["lun"] for one in profile["dataDisks"]}
 
 
@@ -12,7 +12,7 @@ def test_shared_disk_is_attached_to_all_nodes_and_deleted_only_on_request(operat
     operator.write_settings(disk_gib=64)
     operator.azure.operation_seconds = 0.3  # Azure refuses concurrent attachments.
     operator.run("up", "--yes").expect_success()
-    disk = operator.azure.body_of("disks", "active")
+    disk = operator.azure.get_resource("disks", "active")
     properties = disk["properties"]
     assert disk["sku"]["name"] == "Premium_ZRS"
     assert properties["maxShares"] == 3
@@ -22,7 +22,7 @@ def test_shared_disk_is_attached_to_all_nodes_and_deleted_only_on_request(operat
 
     operator.write_settings()  # Like a colleague whose cluster.toml lacks the disk.
     assert operator.run("plan").code == 0
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
     refused = operator.run("up", "--yes")
     assert "node2 would be without the disk 'active', which node1 has" in refused.output
     assert refused.code == 2
@@ -33,13 +33,13 @@ def test_shared_disk_is_attached_to_all_nodes_and_deleted_only_on_request(operat
     refused = operator.run("down", "--yes")
     assert refused.code == 2, refused.output
     assert "--disk" in refused.output, refused.output
-    assert operator.azure.body_of("disks", "active")
+    assert operator.azure.get_resource("disks", "active")
     operator.run("down", "--yes", "--disk").expect_success()
     assert operator.azure.snapshot()["resources"] == {}
 
 
 def test_shared_disk_added_later_keeps_existing_data_disks(standing):
-    machine = standing.azure.body_of("virtualMachines", "node2")
+    machine = standing.azure.get_resource("virtualMachines", "node2")
     existing_disk = {"lun": 0, "name": "mine", "createOption": "Empty", "diskSizeGB": 4}
     machine["properties"]["storageProfile"]["dataDisks"] = [existing_disk]
     standing.write_settings(disk_gib=64)

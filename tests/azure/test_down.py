@@ -83,7 +83,7 @@ def test_down_deletes_resources_that_azure_added_automatically(operator):
 
 
 def build_attachment(operator):
-    return {"managedBy": operator.azure.body_of("virtualMachines", "node1")["id"]}
+    return {"managedBy": operator.azure.get_resource("virtualMachines", "node1")["id"]}
 
 
 def build_tagged_attachment(operator):
@@ -116,13 +116,15 @@ def test_down_refuses_group_containing_foreign_resource(operator, kind, name, mo
 @pytest.mark.parametrize("tagged", [False, True])
 def test_down_aborts_when_resource_is_added_during_prompt(operator, *, tagged):
     create_cluster(operator)
-    address = operator.azure.body_of("publicIPAddresses", "node1PublicIp")
+    address = operator.azure.get_resource("publicIPAddresses", "node1PublicIp")
     tags = {"tags": address["tags"]} if tagged else {}
 
     def add_address():
         add_resource(operator, "Microsoft.Network/publicIPAddresses", "shop", **tags)
 
-    output = operator.answer_late("down", "delete all of this: ", add_address).expect_error()
+    output = operator.run_with_delayed_answer(
+        "down", "delete all of this: ", add_address
+    ).expect_error()
     assert "shop (Microsoft.Network/publicIPAddresses)" in output
     assert "nothing was deleted" in output.replace("\n", " ")
     assert list_mutations(operator.azure) == []

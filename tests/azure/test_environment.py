@@ -17,10 +17,10 @@ for words in json.loads(sys.argv[1]):
 
 
 def test_up_publish_and_down_work_on_windows(operator):
-    up, down = (operator.arguments(command, "--yes") for command in ("up", "down"))
+    up, down = (operator.build_arguments(command, "--yes") for command in ("up", "down"))
     commands = json.dumps([up, ["publish", "--cluster", str(operator.state)], down])
     operator.environment |= WINDOWS | {"PACKAGES": SDK}
-    operator.execute("-c", RUN_COMMANDS_SCRIPT, commands).expect_success()
+    operator.run_python("-c", RUN_COMMANDS_SCRIPT, commands).expect_success()
     assert operator.azure.groups == {}
 
 

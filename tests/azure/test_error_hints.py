@@ -101,7 +101,7 @@ def follow_hints_until_created(operator, *options, alternative=0):
         errors.append(refusal)
         outcome, up_argv = follow_hint(operator, outcome, up_argv, alternative)
     assert "answers at" in outcome.output
-    machines = [operator.azure.body_of("virtualMachines", f"node{n}") for n in (1, 2, 3)]
+    machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
     return errors
 
@@ -157,13 +157,13 @@ def forbid_public_addresses(operator):
 
 AZURE_ERROR_SETUPS = {
     "insufficient_claims": [with_az_session(factors=("pwd",))],
-    "AADSTS": [with_az_session(trouble=EXPIRED)],
-    "(login`": [with_az_session(trouble="Can't get the attribute.")],
+    "AADSTS": [with_az_session(failure_message=EXPIRED)],
+    "(login`": [with_az_session(failure_message="Can't get the attribute.")],
     "does not answer": [add_proxy_response],
     r"\(AZURE": [use_wrong_secret],
     "Subscription": [make_guest],
     "AuthorizationPermissionMismatch": [
-        with_subscription(allowed_on_data=(), denied=("Microsoft.Auth*/write",))
+        with_subscription(allowed_data_actions=(), denied=("Microsoft.Auth*/write",))
     ],
     "AuthorizationFailed": [with_subscription(allowed=("*/read",))],
     "AuthorizationFailure": [move_operator_outside_network],
@@ -173,7 +173,7 @@ AZURE_ERROR_SETUPS = {
         with_subscription(company_regions=("norwayeast", "francecentral")),
     ],
     "AllocationFailed": [
-        with_subscription(full={("Standard_B2als_v2", "2")}),
+        with_subscription(exhausted_zones={("Standard_B2als_v2", "2")}),
         with_refused_put("virtualMachines/node2", code="SkuNotAvailable"),
         with_subscription(company_sizes=("Standard_M8ms", "Standard_D2s_v5")),
     ],
@@ -181,12 +181,12 @@ AZURE_ERROR_SETUPS = {
         with_refused_put("publicIPAddresses", code="PublicIPCountLimitReached", status=400),
     ],
     "PolicyViolation.* tags": [
-        with_subscription(tags_demanded=("CostCenter", "Cost owner", "stage=test"))
+        with_subscription(required_tags=("CostCenter", "Cost owner", "stage=test"))
     ],
     "^public": [forbid_public_addresses],
     "^network": [with_subscription(forbidden="public addresses on interfaces")],
     "^storage": [forbid_public_storage],
-    "PolicyViolation.* (?P<policy>": [with_subscription(encryption_demanded=True)],
+    "PolicyViolation.* (?P<policy>": [with_subscription(requires_encryption=True)],
 }
 """The functions that provoke each error, by the start of its pattern in `ERROR_HINTS`."""
 
@@ -248,7 +248,7 @@ def delete_cluster_key(operator):
 
 def delete_vm_with_shared_disk(operator):
     follow_hints_until_created(operator, "--disk-gib", "64")
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
 
 
 def use_image_with_unaccepted_terms(operator):
@@ -285,7 +285,7 @@ def test_following_hint_resolves_preflight_error(newcomer, message):
 
 def test_following_hint_recreates_cluster_with_new_immutable_settings(newcomer):
     follow_hints_until_created(newcomer, *change_immutable_settings(newcomer), alternative=1)
-    assert newcomer.azure.body_of("virtualMachines", "node5")["location"] == "norwayeast"
+    assert newcomer.azure.get_resource("virtualMachines", "node5")["location"] == "norwayeast"
 
 
 # ---------------------------------------------------------------- several errors in a row
@@ -295,8 +295,8 @@ def test_hints_guide_user_without_az_or_mfa_to_a_cluster(newcomer):
     """The Azure CLI is not installed, and signing in asks only for a password."""
     azure = newcomer.azure
     azure.az.run(azure, ["logout"])
-    azure.az.asks_for = ("pwd",)
-    azure.allowed_on_data = ()
+    azure.az.prompted_factors = ("pwd",)
+    azure.allowed_data_actions = ()
     azure.role_seconds = 1
     (newcomer.folder / "bin" / "az").rename(newcomer.folder / "az")
     no_az, no_second_factor = follow_hints_until_created(newcomer)
@@ -320,13 +320,13 @@ def test_hints_guide_student_to_a_cluster_with_public_load_balancer(newcomer):
     newcomer.azure.limits |= {"IPv4StandardSkuPublicIpAddresses": 3}
     (error,) = follow_hints_until_created(newcomer)
     assert "needs 4 more public addresses, and this subscription may have 3 more" in error
-    assert newcomer.azure.body_of("publicIPAddresses", "loadBalancerPublicIp")
+    assert newcomer.azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")
 
 
 def test_hints_guide_guest_of_another_tenant_to_a_cluster(newcomer):
     make_guest(newcomer)
     newcomer.azure.allowed = ("*/read",)
-    newcomer.azure.az.asks_for = ("pwd",)
+    newcomer.azure.az.prompted_factors = ("pwd",)
     unknown, no_second_factor, no_role = follow_hints_until_created(newcomer)
     assert "Subscription '" in unknown
     assert "insufficient_claims" in no_second_factor
@@ -335,7 +335,7 @@ def test_hints_guide_guest_of_another_tenant_to_a_cluster(newcomer):
 
 def test_hints_guide_user_under_company_policies_to_a_cluster(newcomer):
     add_existing_network(newcomer, location="norwayeast")
-    newcomer.azure.tags_demanded = ("CostCenter",)
+    newcomer.azure.required_tags = ("CostCenter",)
     newcomer.azure.company_regions = ("norwayeast",)
     newcomer.azure.forbidden = "public addresses"
     tags, region, addresses = follow_hints_until_created(newcomer)

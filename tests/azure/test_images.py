@@ -39,7 +39,7 @@ def test_up_requires_accepted_image_terms_before_creating_anything(operator, ima
     assert operator.azure.groups.keys() == {NETWORK_GROUP}
     operator.azure.accepted.add(("hardened", "ubuntu", "level-1"))
     run_up(operator)
-    assert operator.azure.body_of("virtualMachines", "node1")["plan"] == PLAN
+    assert operator.azure.get_resource("virtualMachines", "node1")["plan"] == PLAN
     template = json.JSONDecoder().raw_decode(operator.run("template").output)[0]
     assert [one["plan"] for one in template["resources"] if "plan" in one] == [PLAN] * 3
     assert operator.run("plan").code == 0

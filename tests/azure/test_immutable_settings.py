@@ -37,7 +37,9 @@ def old_cluster(operator, request):
     operator.environment = current_environment | {
         "PYTHONPATH": os.fspath(operator.folder / "released")
     }
-    operator.execute("-c", OLD_RELEASE_SCRIPT, *operator.arguments("up", "--yes")).expect_success()
+    operator.run_python(
+        "-c", OLD_RELEASE_SCRIPT, *operator.build_arguments("up", "--yes")
+    ).expect_success()
     operator.environment = current_environment
     azure.is_new_region = False
     azure.closed_regions = ("westeurope",)
@@ -64,7 +66,7 @@ def test_deleted_vm_is_recreated_in_region_of_other_vms(old_cluster):
     """The VMs' region wins even if the state directory names another one."""
     (old_cluster.state / "region").write_text("norwayeast")
     azure = old_cluster.azure
-    azure.lose("node2")
+    azure.remove_vm("node2")
     run_up(old_cluster)
     assert {body["location"] for body in azure.resources.values()} == {"westeurope"}
     refused = old_cluster.run("plan", "--region", "swedencentral")

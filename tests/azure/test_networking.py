@@ -11,7 +11,7 @@ from tests.azure.support.scenarios import NETWORK_GROUP, SUBNET, add_existing_ne
 
 def occupy_address(operator, address):
     """Add a foreign network interface that uses `address` in the existing subnet."""
-    foreign = operator.azure.body_of("networkInterfaces", "theirs")
+    foreign = operator.azure.get_resource("networkInterfaces", "theirs")
     more = json.loads(json.dumps(foreign).replace("/theirs", f"/at-{address}"))
     (part,) = more["properties"]["ipConfigurations"]
     part["properties"]["privateIPAddress"] = address
@@ -19,7 +19,7 @@ def occupy_address(operator, address):
 
 
 def get_load_balancer(operator):
-    return operator.azure.body_of("loadBalancers", "loadBalancer")["properties"]
+    return operator.azure.get_resource("loadBalancers", "loadBalancer")["properties"]
 
 
 # ---------------------------------------------------------------- ports
@@ -40,7 +40,7 @@ def test_up_closes_removed_ports_and_keeps_foreign_rules(operator):
     run_up(operator)
     rules = get_load_balancer(operator)["loadBalancingRules"]
     assert {rule["name"] for rule in rules} == {"tcp-8443", "theirs"}
-    firewall = operator.azure.rules_of("node1")
+    firewall = operator.azure.get_firewall_rules("node1")
     assert firewall["AllowTcpFromInternet"]["destinationPortRange"] == "8443"
     assert "AllowUdpFromInternet" not in firewall
     assert operator.run("plan").code == 0
@@ -52,7 +52,7 @@ def test_cluster_port_is_used_by_probe_and_nodes(operator):
     (probe,) = get_load_balancer(operator)["probes"]
     actual = (probe["properties"]["port"], probe["properties"]["requestPath"])
     assert actual == (8080, "/probe.html")
-    assert "cluster_port = 8080\n" in operator.azure.custom_data("node1")
+    assert "cluster_port = 8080\n" in operator.azure.get_custom_data("node1")
     assert operator.azure.groups[NAME]["tags"]["cluster-port"] == "8080"
     assert operator.read_state("endpoints")["cluster_port"] == "8080"
     assert operator.run("plan").code == 0
@@ -77,7 +77,7 @@ def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operat
     assert (every | {"enableTcpReset": True}).items() <= rule["properties"].items()
     names = {b["name"] for b in operator.azure.resources.values() if "publicIPAddr" in b["type"]}
     assert names == {"node1PublicIp", "node2PublicIp", "node3PublicIp"}
-    assert "Internet" not in str(operator.azure.rules_of("node1"))
+    assert "Internet" not in str(operator.azure.get_firewall_rules("node1"))
     assert operator.read_state("endpoints")["load_balancer"] == "http://10.0.0.254"
     assert operator.run("plan").code == 0
     assert operator.run("down", "--yes").code == 0
@@ -87,14 +87,14 @@ def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operat
 def test_up_keeps_address_range_and_subnet_added_to_cluster_network(operator):
     operator.write_settings(frontend="internal")
     run_up(operator)
-    network = operator.azure.body_of("virtualNetworks", "network")["properties"]
+    network = operator.azure.get_resource("virtualNetworks", "network")["properties"]
     network["addressSpace"]["addressPrefixes"].append("10.1.0.0/16")
     clients = {"name": "clients", "properties": {"addressPrefix": "10.1.1.0/24"}}
     network["subnets"].append(clients)
     assert operator.run("plan").code == 0
     operator.write_settings(frontend="internal", tags={"team": "web"})
     run_up(operator)
-    network = operator.azure.body_of("virtualNetworks", "network")["properties"]
+    network = operator.azure.get_resource("virtualNetworks", "network")["properties"]
     assert network["addressSpace"]["addressPrefixes"] == ["10.0.0.0/24", "10.1.0.0/16"]
     assert [subnet["name"] for subnet in network["subnets"]] == ["nodes", "clients"]
     network["addressSpace"]["addressPrefixes"] = ["10.1.0.0/16"]
@@ -115,12 +115,14 @@ def test_nodes_in_existing_subnet_get_free_addresses_and_keep_static_ones(operat
     frontend_ip = frontend["properties"]["privateIPAddress"]
     assert sorted([frontend_ip, *node_addresses]) == [f"10.9.1.{number}" for number in (5, 6, 7, 8)]
     assert operator.read_state("endpoints")["load_balancer"] == f"http://{frontend_ip}"
-    actual = operator.azure.files_of("node3")["/etc/bootstrap/first-boot/nodes_info.json"]
+    actual = operator.azure.get_cloud_init_files("node3")[
+        "/etc/bootstrap/first-boot/nodes_info.json"
+    ]
     assert json.loads(actual["content"]) == operator.read_state("nodes_info")
-    assert "AllowPingFromNetwork" not in operator.azure.rules_of("node1")
+    assert "AllowPingFromNetwork" not in operator.azure.get_firewall_rules("node1")
     assert operator.run("plan").code == 0
 
-    nic = operator.azure.body_of("networkInterfaces", "node1-nic")
+    nic = operator.azure.get_resource("networkInterfaces", "node1-nic")
     pinned = [frontend["properties"], nic["properties"]["ipConfigurations"][0]["properties"]]
     assert [part["privateIPAllocationMethod"] for part in pinned] == ["Dynamic", "Dynamic"]
     for part in pinned:
@@ -138,7 +140,7 @@ def test_existing_network_is_unchanged_and_recreated_node_keeps_its_address(oper
     before = operator.azure.snapshot()
     operator.write_settings(subnet=SUBNET, frontend=frontend)
     cluster = take_snapshot(run_up(operator))
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
     run_up(operator)
     assert take_snapshot(operator) == cluster
     assert operator.run("down", "--yes").code == 0
@@ -189,7 +191,7 @@ def test_up_refuses_subnet_with_too_few_free_addresses(operator, frontend, free)
 def test_restricted_nodes_behind_nat_gateway_require_private_peer_addresses(operator, closed):
     """Traffic to a public address comes from the gateway's address, which no node allows."""
     add_existing_network(operator)
-    (web,) = operator.azure.body_of("virtualNetworks", "hub")["properties"]["subnets"]
+    (web,) = operator.azure.get_resource("virtualNetworks", "hub")["properties"]["subnets"]
     web["properties"]["natGateway"] = {"id": f"{SUBNET.partition('/virtual')[0]}/natGateways/out"}
     operator.write_settings(subnet=SUBNET)
     assert operator.run("plan").code == 3  # The nodes accept any source, so this works.

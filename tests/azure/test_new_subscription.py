@@ -37,7 +37,7 @@ def run_suggested_command(operator, refused, typed="y\n"):
 def assert_cluster_created(operator, outcome):
     assert outcome.code == 0, outcome.output
     assert "Cluster active-passive-cluster answers at" in outcome.output
-    machines = [operator.azure.body_of("virtualMachines", f"node{n}") for n in (1, 2, 3)]
+    machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
 
 
@@ -45,7 +45,7 @@ def assert_cluster_created(operator, outcome):
 
 
 def test_owner_is_granted_blob_role_after_confirming(newcomer):
-    newcomer.azure.allowed_on_data = ()
+    newcomer.azure.allowed_data_actions = ()
     newcomer.azure.role_seconds = 3
     outcome = run_azure(newcomer, "up", typed="y\ny\n")
     assert_cluster_created(newcomer, outcome)
@@ -71,7 +71,7 @@ def test_contributor_with_blob_role_is_not_prompted_for_it(newcomer):
     ],
 )
 def test_up_names_missing_blob_role_when_it_is_not_granted(newcomer, options, typed, denied):
-    newcomer.azure.allowed_on_data = ()
+    newcomer.azure.allowed_data_actions = ()
     newcomer.azure.denied = denied
     output = run_azure(newcomer, "up", *options, typed=typed).expect_error()
     assert ROLE_MISSING in output.splitlines()[-1]
@@ -95,16 +95,16 @@ def test_up_suggests_quota_increase_when_no_size_fits(newcomer):
 def test_zone_without_capacity_suggests_other_size_for_that_vm_only(newcomer, code):
     """Azure reports the shortage at once or later. A failed VM that is running keeps its size."""
     if code == "AllocationFailed":
-        newcomer.azure.full = {("Standard_B2als_v2", "2")}
+        newcomer.azure.exhausted_zones = {("Standard_B2als_v2", "2")}
     else:
         newcomer.azure.faults.append(
             Fault(match_put("virtualMachines/node2"), "refused", code=code)
         )
     refused = run_azure(newcomer, "up")
-    running_vm = newcomer.azure.body_of("virtualMachines", "node3")["properties"]
+    running_vm = newcomer.azure.get_resource("virtualMachines", "node3")["properties"]
     running_vm["provisioningState"] = "Failed"  # A failed extension causes this state.
     assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
-    machines = [newcomer.azure.body_of("virtualMachines", f"node{n}") for n in (1, 2, 3)]
+    machines = [newcomer.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     sizes = [body["properties"]["hardwareProfile"]["vmSize"] for body in machines]
     assert sizes == ["Standard_B2als_v2", "Standard_D2s_v5", "Standard_B2als_v2"]
 
@@ -150,7 +150,7 @@ def test_closed_region_is_reported_once_with_an_open_alternative(newcomer, allow
     )  # The refused region is not saved.
     assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
     region = allowed[0] if allowed else "swedencentral"
-    assert newcomer.azure.body_of("virtualMachines", "node1")["location"] == region
+    assert newcomer.azure.get_resource("virtualMachines", "node1")["location"] == region
     assert newcomer.azure.groups[NAME]["location"] == "westeurope"
     plan = run_azure(newcomer, "plan")
     assert plan.code == 0, plan.output

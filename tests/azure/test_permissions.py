@@ -8,7 +8,7 @@ from tests.azure.support.scenarios import VM_TYPE, read_documented_role, unregis
 
 def test_documented_role_has_exactly_the_required_actions(operator):
     operator.azure.allowed = tuple(read_documented_role("Actions"))
-    operator.azure.allowed_on_data = tuple(read_documented_role("DataActions"))
+    operator.azure.allowed_data_actions = tuple(read_documented_role("DataActions"))
     unregister_providers(operator).azure.operation_seconds = 0.2
     for command in ("up", "plan", "down"):
         operator.run(command, *([] if command == "plan" else ["--yes"])).expect_success()
@@ -23,40 +23,40 @@ DATA_ROLE_HINT = (
 
 
 def test_up_without_blob_role_names_it_and_creates_no_vm(operator):
-    operator.azure.allowed_on_data = ()  # The Owner role has no data actions.
+    operator.azure.allowed_data_actions = ()  # The Owner role has no data actions.
     output = operator.run("up", "--yes").expect_error()
     assert "active-passive: release: AuthorizationPermissionMismatch: This request is not" in output
     assert DATA_ROLE_HINT in output
     assert "after ten minutes" in output
     assert not any(b["type"] == VM_TYPE for b in operator.azure.resources.values())
-    operator.azure.allowed_on_data = ("*",)
+    operator.azure.allowed_data_actions = ("*",)
     run_up(operator)
 
 
 def test_unreadable_web_site_is_reported_and_other_changes_are_applied(operator):
     """Each storage error has a new request ID, which must not count as a changed plan."""
     create_cluster(operator)
-    operator.azure.allowed_on_data = ()
+    operator.azure.allowed_data_actions = ()
     operator.write_settings(ssh_from="192.0.2.0/24")
     plan = operator.run("plan")
     assert plan.code == 3, plan.output
     assert "change    firewall node1-nsg" in plan.output
     assert "upload    release\n          it can't be looked at: Authorization" in plan.output
     assert DATA_ROLE_HINT in plan.output
-    outcome = operator.answer_late(
+    outcome = operator.run_with_delayed_answer(
         "up", "Go on? [y/N]: ", lambda: None, "y\nn"
     )  # Declines the role.
     output = outcome.expect_error()
     assert "changed while you were asked" not in output
     assert DATA_ROLE_HINT in output
     assert not re.search("RequestId|Time:", output)
-    ssh = operator.azure.rules_of("node1")["AllowSshFromOperator"]
+    ssh = operator.azure.get_firewall_rules("node1")["AllowSshFromOperator"]
     assert ssh["sourceAddressPrefix"] == "192.0.2.0/24"
 
 
 def test_publish_without_blob_role_names_the_role(operator):
     create_cluster(operator)
-    operator.azure.allowed_on_data = ()
+    operator.azure.allowed_data_actions = ()
     output = operator.deploy("publish").expect_error()
     assert "active-passive: publishing to cluster" in output
     assert DATA_ROLE_HINT in output

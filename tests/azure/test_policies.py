@@ -56,7 +56,7 @@ def test_cluster_without_public_node_addresses_uses_nat_gateway(operator):
     assert "--public-ips=true`, or first run `" in fixed.output
     assert_down_removes_everything(operator)
     assert_cluster_works(operator)
-    (subnet,) = operator.azure.body_of("virtualNetworks", "network")["properties"]["subnets"]
+    (subnet,) = operator.azure.get_resource("virtualNetworks", "network")["properties"]["subnets"]
     assert subnet["properties"]["natGateway"]["id"] == SCOPE.format_resource_id(
         "NAT gateway", "natGateway"
     )
@@ -99,7 +99,9 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
     up = operator.run("up", "--yes")
     assert f"let that serve {operator.state}/site, now and after each release" in up.output
-    assert f"bootstrap_url = {CUSTOM_SITE_URL}/bootstrap\n" in operator.azure.custom_data("node1")
+    assert f"bootstrap_url = {CUSTOM_SITE_URL}/bootstrap\n" in operator.azure.get_custom_data(
+        "node1"
+    )
     assert_cluster_works(operator)
     assert "storageAccounts" not in list_resource_types(operator)
     paths = [record.request.path for record in operator.azure.log.records]

@@ -9,7 +9,7 @@ import pytest
 from deploy.azure.resources import build_resources
 from deploy.cluster.plan import assign_addresses, build_plan
 from deploy.cluster.settings import merge_settings, read_cluster_toml
-from tests.azure.support.fake_azure.rules import firewall
+from tests.azure.support.fake_azure.rules import check_firewall
 from tests.azure.support.helpers import IMMUTABLE_SETTINGS, SCOPE, SSH_KEY
 
 DEFAULT_RULES = """
@@ -114,7 +114,9 @@ def describe_rules(file):
         idle = f", {rule['idleTimeoutInMinutes']} min" if "idleTimeoutInMinutes" in rule else ""
         reset = ", reset" if rule.get("enableTcpReset") else ""
         yield f"{each['name']}: {rule['protocol']} {rule['frontendPort']}{idle}{reset}"
-    firewall("node1-nsg", bodies["firewall node1-nsg"], {})  # Raises if Azure would refuse it.
+    check_firewall(
+        "node1-nsg", bodies["firewall node1-nsg"], {}
+    )  # Raises if Azure would refuse it.
     for each in bodies["firewall node1-nsg"]["properties"]["securityRules"]:
         name = each["name"]
         rule = each["properties"]

@@ -29,7 +29,7 @@ def with_deleted_vm(prepare):
 
     def prepare_and_delete(operator):
         prepare(operator)
-        operator.azure.lose("node2")
+        operator.azure.remove_vm("node2")
 
     return prepare_and_delete
 
@@ -119,7 +119,7 @@ def with_quota(name, limit_value):
 def delete_vm_and_lower_quota(operator):
     create_cluster(operator)
     operator.azure.limits["cores"] = 5
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
 
 
 def delete_ssh_public_key(operator):
@@ -312,7 +312,7 @@ def test_exact_quota_suffices_and_existing_resources_are_not_counted_twice(opera
     operator.azure.limits["StaticPublicIPAddresses"] = -1  # Unlimited.
     run_up(operator)
     assert operator.run("plan").code == 0
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
     run_up(operator)
 
 
@@ -320,6 +320,6 @@ def test_missing_azure_sdk_error_shows_install_command(operator, tmp_path):
     (tmp_path / "azure").mkdir()
     (tmp_path / "azure" / "__init__.py").write_text("raise ModuleNotFoundError(name='azure.core')")
     operator.environment["PYTHONPATH"] = f"{tmp_path}:{CHECKOUT}"
-    output = operator.execute("-m", "deploy", *operator.arguments("up")).expect_error()
+    output = operator.run_python("-m", "deploy", *operator.build_arguments("up")).expect_error()
     command = f"{sys.executable} -m pip install -e '{CHECKOUT}[azure]'"
     assert f"azure.core is not installed: run `{command}`.\n" in output

@@ -172,7 +172,7 @@ def serve_probe_results(web, name, **changed):
 
 
 def change_probe_interval(azure):
-    probes = azure.body_of("loadBalancers", "loadBalancer")["properties"]["probes"]
+    probes = azure.get_resource("loadBalancers", "loadBalancer")["properties"]["probes"]
     probes[0]["properties"]["intervalInSeconds"] = 15
 
 
@@ -191,7 +191,7 @@ FAULTS = [
     ("fetch its release", lambda azure, *_: azure.web_files.pop("bootstrap/release.json")),
     (
         "zone of its own",
-        lambda azure, *_: azure.body_of("virtualMachines", "node2").update(zones=["1"]),
+        lambda azure, *_: azure.get_resource("virtualMachines", "node2").update(zones=["1"]),
     ),
     ("second `azure up`", lambda azure, *_: change_probe_interval(azure)),
     ("clients served", alter_status("node1", active="")),

@@ -28,10 +28,12 @@ def test_recreated_node_of_legacy_cluster_gets_same_config_as_peers(
     prepare(operator)
     operator.write_settings(**settings)
     assert operator.run("plan").code == 0
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
     run_up(operator)
     first, second = (
-        operator.azure.files_of(name)["/etc/bootstrap/first-boot/loader.conf"]["content"]
+        operator.azure.get_cloud_init_files(name)["/etc/bootstrap/first-boot/loader.conf"][
+            "content"
+        ]
         for name in ("node1", "node2")
     )
     assert line in second
@@ -78,12 +80,14 @@ def test_up_applies_confirmed_plan_despite_unrelated_changes_during_prompt(opera
     operator.azure.own_address = b"198.51.100.7"
 
     def change_during_prompt():
-        firewall = operator.azure.body_of("networkSecurityGroups", "node1-nsg")["properties"]
+        firewall = operator.azure.get_resource("networkSecurityGroups", "node1-nsg")["properties"]
         firewall["securityRules"].append(FOREIGN_RULE)
         operator.azure.own_address = b"198.51.100.8"
 
-    operator.answer_late("up", "Go on? [y/N]: ", change_during_prompt, "y").expect_success()
-    rules = operator.azure.rules_of("node1")
+    operator.run_with_delayed_answer(
+        "up", "Go on? [y/N]: ", change_during_prompt, "y"
+    ).expect_success()
+    rules = operator.azure.get_firewall_rules("node1")
     assert rules["AllowSshFromOperator"]["sourceAddressPrefix"] == "198.51.100.7/32"
     assert "AllowTheirs" in rules
 
@@ -91,8 +95,8 @@ def test_up_applies_confirmed_plan_despite_unrelated_changes_during_prompt(opera
 def test_up_aborts_when_plan_changes_during_prompt(operator):
     create_cluster(operator)
     operator.write_settings(ssh_from="192.0.2.0/24")
-    outcome = operator.answer_late(
-        "up", "Go on? [y/N]: ", lambda: operator.azure.lose("node2"), "y"
+    outcome = operator.run_with_delayed_answer(
+        "up", "Go on? [y/N]: ", lambda: operator.azure.remove_vm("node2"), "y"
     )
     assert "changed while you were asked: nothing was done" in outcome.expect_error()
     assert list_mutations(operator.azure) == []
@@ -100,7 +104,7 @@ def test_up_aborts_when_plan_changes_during_prompt(operator):
 
 def test_changing_source_ranges_keeps_foreign_firewall_rules(operator):
     create_cluster(operator)
-    firewall = operator.azure.body_of("networkSecurityGroups", "node2-nsg")["properties"]
+    firewall = operator.azure.get_resource("networkSecurityGroups", "node2-nsg")["properties"]
     firewall["securityRules"].append(FOREIGN_RULE)
     assert operator.run("plan").code == 0
     operator.write_settings(
@@ -110,7 +114,7 @@ def test_changing_source_ranges_keeps_foreign_firewall_rules(operator):
     assert plan.code == 3
     assert "securityRules[AllowHttpFromInternet]: there -> nothing" in plan.output
     run_up(operator)
-    rules = operator.azure.rules_of("node2")
+    rules = operator.azure.get_firewall_rules("node2")
     assert set(rules) == {
         "AllowHttpFromRanges",
         "AllowHttpFromPeers",
@@ -137,7 +141,7 @@ def test_operator_address_is_merged_with_overlapping_ssh_ranges(operator):
     ):
         operator.write_settings(ssh_from=given)
         run_up(operator)
-        assert operator.azure.rules_of("node1")["AllowSshFromOperator"][key] == sent
+        assert operator.azure.get_firewall_rules("node1")["AllowSshFromOperator"][key] == sent
         assert operator.run("plan").code == 0
 
 
@@ -145,9 +149,9 @@ def test_up_reverts_manual_changes_to_resources(operator):
     """test_diff.py covers more kinds of differences."""
     create_cluster(operator)
     before = take_snapshot(operator)
-    probe = operator.azure.body_of("loadBalancers", "loadBalancer")["properties"]["probes"][0]
+    probe = operator.azure.get_resource("loadBalancers", "loadBalancer")["properties"]["probes"][0]
     probe["properties"]["noHealthyBackendsBehavior"] = "AllProbedUp"
-    nic = operator.azure.body_of("networkInterfaces", "node3-nic")["properties"]
+    nic = operator.azure.get_resource("networkInterfaces", "node3-nic")["properties"]
     nic["ipConfigurations"][0]["properties"]["loadBalancerBackendAddressPools"] = []
     plan = operator.run("plan")
     assert "probes[probe].noHealthyBackendsBehavior: AllProbedUp -> AllProbedDown" in plan.output
@@ -171,7 +175,9 @@ def test_up_enables_terminate_notification_on_existing_vm(operator):
     run_up(operator)
     add_extension(operator)
     before = take_snapshot(operator)
-    del operator.azure.body_of("virtualMachines", "node1")["properties"]["scheduledEventsProfile"]
+    del operator.azure.get_resource("virtualMachines", "node1")["properties"][
+        "scheduledEventsProfile"
+    ]
     operator.write_settings(size="Standard_D2s_v5")  # The size must not be applied.
     plan = operator.run("plan")
     assert "change    virtual machine node1\n          scheduledEventsProfile." in plan.output

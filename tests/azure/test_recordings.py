@@ -92,7 +92,7 @@ def test_fake_put_matches_recorded_status_state_and_headers(standing, key):
     if key == NIC:
         return  # There is no recording of an update to an interface.
     wait_until_provisioned(operator, key)
-    body = operator.azure.shown(before) if key == VM else build_creation_body(key)
+    body = operator.azure.render(before) if key == VM else build_creation_body(key)
     assert put_and_summarize(operator, key, body) in facts
 
 

@@ -16,7 +16,7 @@ def test_small_setup_files_go_into_custom_data_and_are_not_published(operator):
     app = write_file(operator, "app.bin", binary)
     operator.write_settings(setup=[script, app])
     run_up(operator)
-    found = operator.azure.files_of("node2")
+    found = operator.azure.get_cloud_init_files("node2")
     first = found["/etc/bootstrap/setup/setup.sh"]
     second = found["/etc/bootstrap/setup/app.bin"]
     assert first["content"].encode() == SCRIPT
@@ -47,7 +47,7 @@ def test_large_setup_files_are_published_and_listed_by_hash_in_custom_data(
     run_up(operator)
     served = map_setup_files_to_site_paths(setup)
     assert {name: operator.azure.web_files[name] for name in served} == served
-    found = operator.azure.files_of("node1")
+    found = operator.azure.get_cloud_init_files("node1")
     assert "/etc/bootstrap/setup/setup.sh" not in found
     listed = found["/etc/bootstrap/first-boot/setup.sha256"]["content"].splitlines()
     assert [f"bootstrap/setup/{line.replace('  ', '/')}" for line in listed] == [*served]

@@ -5,7 +5,7 @@ from tests.azure.support.helpers import create_cluster, run_up
 
 
 def test_configured_tags_are_set_on_all_resources(operator):
-    operator.azure.tags_demanded = ("cost-center", "Owner")
+    operator.azure.required_tags = ("cost-center", "Owner")
     assert "RequestDisallowedByPolicy" in operator.run("up", "--yes").expect_error()
     operator.write_settings(tags={"cost-center": "42", "Owner": "web team"})
     run_up(operator)
@@ -26,7 +26,7 @@ def test_new_tag_is_added_to_all_but_vms_and_foreign_tags_are_kept(operator):
     assert f"change    resource group {NAME}\n          tags.owner: nothing -> web" in plan.output
     run_up(operator, "--tags", "owner=web")
     assert operator.azure.groups[NAME]["tags"] == {**before, "owner": "web"}
-    address = operator.azure.body_of("publicIPAddresses", "node1PublicIp")
+    address = operator.azure.get_resource("publicIPAddresses", "node1PublicIp")
     assert address["tags"]["owner"] == "web"
     again = operator.run("plan", "--tags", "owner=web").expect_success()
     assert "virtual machine node1 stays, though it differs: tags.owner" in again

@@ -79,7 +79,7 @@ def test_recreated_cluster_gets_new_identity(operator):
 
 
 def test_template_can_be_edited_to_satisfy_encryption_policy(operator):
-    operator.azure.encryption_demanded = True
+    operator.azure.requires_encryption = True
     refused = operator.run("up", "--yes")
     assert "to the output of `azure template`, and deploy that." in refused.output
     assert operator.run("down", "--yes").code == 0

@@ -10,7 +10,9 @@ SECURITY_LABELS = {None: "none", True: "secure boot", False: "TPM only"}
 
 
 def describe_vm_security(operator):
-    machines = [operator.azure.body_of("virtualMachines", name)["properties"] for name in NODES]
+    machines = [
+        operator.azure.get_resource("virtualMachines", name)["properties"] for name in NODES
+    ]
     profiles = [body.get("securityProfile", {}).get("uefiSettings") for body in machines]
     return [SECURITY_LABELS[uefi and uefi["secureBootEnabled"]] for uefi in profiles]
 
@@ -38,13 +40,15 @@ def test_new_vms_use_trusted_launch_if_image_and_sizes_support_it(operator, sett
 def remove_trusted_launch(operator):
     """Make the VMs look like those of a release without Trusted Launch."""
     for name in NODES:
-        del operator.azure.body_of("virtualMachines", name)["properties"]["securityProfile"]
+        del operator.azure.get_resource("virtualMachines", name)["properties"]["securityProfile"]
 
 
 def disable_secure_boot(operator):
     """Disable secure boot, as an operator with unsigned kernel modules would."""
     for name in NODES:
-        profile = operator.azure.body_of("virtualMachines", name)["properties"]["securityProfile"]
+        profile = operator.azure.get_resource("virtualMachines", name)["properties"][
+            "securityProfile"
+        ]
         profile["uefiSettings"]["secureBootEnabled"] = False
 
 
@@ -58,7 +62,7 @@ def test_recreated_vm_copies_security_profile_of_other_vms(
     create_cluster(operator)
     prepare(operator)
     assert operator.run("up").code == 0  # Saves the profile for `azure template`.
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
     if by_pipeline:
         assert (
             deploy_template(operator, generate_template(operator), newNodes=["node2"]).status_code

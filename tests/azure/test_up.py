@@ -36,20 +36,29 @@ def test_up_creates_all_planned_resources(operator):
         "disks": 3,  # Azure creates one OS disk per VM.
         "storageAccounts": 1,
     }
-    probe = azure.body_of("loadBalancers", "loadBalancer")["properties"]["probes"][0]["properties"]
+    probe = azure.get_resource("loadBalancers", "loadBalancer")["properties"]["probes"][0][
+        "properties"
+    ]
     assert probe["requestPath"] == "/probe.html"
     assert probe["intervalInSeconds"] == 5
     assert probe["probeThreshold"] == 1
     assert probe["noHealthyBackendsBehavior"] == "AllProbedDown"
     (account,) = azure.accounts
-    properties = azure.body_of("storageAccounts", account)["properties"]
+    properties = azure.get_resource("storageAccounts", account)["properties"]
     assert properties["allowSharedKeyAccess"] is False
-    subnet = azure.body_of("virtualNetworks", "network")["properties"]["subnets"][0]
+    subnet = azure.get_resource("virtualNetworks", "network")["properties"]["subnets"][0]
     assert subnet["properties"]["defaultOutboundAccess"] is False
-    zones = [azure.body_of("virtualMachines", f"node{i}")["zones"] for i in (1, 2, 3)]
+    zones = [azure.get_resource("virtualMachines", f"node{i}")["zones"] for i in (1, 2, 3)]
     assert zones == [["1"], ["2"], ["3"]]
-    assert azure.body_of("publicIPAddresses", "loadBalancerPublicIp")["zones"] == ["1", "2", "3"]
-    assert azure.rules_of("node1")["AllowSshFromOperator"]["sourceAddressPrefix"] == "192.0.2.77/32"
+    assert azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")["zones"] == [
+        "1",
+        "2",
+        "3",
+    ]
+    assert (
+        azure.get_firewall_rules("node1")["AllowSshFromOperator"]["sourceAddressPrefix"]
+        == "192.0.2.77/32"
+    )
 
 
 def test_up_writes_state_files_and_publishes_agent(operator):
@@ -59,15 +68,15 @@ def test_up_writes_state_files_and_publishes_agent(operator):
     assert len(bytes.fromhex(key_file.read_text())) == 32
     nodes = operator.read_state("nodes_info")
     assert list(nodes) == ["node1", "node2", "node3"]
-    address = operator.azure.body_of("publicIPAddresses", "node2PublicIp")
+    address = operator.azure.get_resource("publicIPAddresses", "node2PublicIp")
     assert nodes["node2"] == {
         "ip_configuration_name": "default",
-        "network_interface_id": operator.azure.body_of("networkInterfaces", "node2-nic")["id"],
+        "network_interface_id": operator.azure.get_resource("networkInterfaces", "node2-nic")["id"],
         "private_ip": "10.0.0.5",
         "public_ip": address["properties"]["ipAddress"],
     }
     endpoints = operator.read_state("endpoints")
-    balancer = operator.azure.body_of("publicIPAddresses", "loadBalancerPublicIp")
+    balancer = operator.azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")
     assert endpoints["load_balancer"] == f"http://{balancer['properties']['ipAddress']}"
     served = {
         name: requests.get(
@@ -116,7 +125,7 @@ def test_vm_custom_data_equals_rendered_user_data(operator):
     }
     operator.write_settings(**settings)
     run_up(operator)
-    assert operator.azure.custom_data("node3") == render_user_data(
+    assert operator.azure.get_custom_data("node3") == render_user_data(
         "node3",
         operator.read_state("nodes_info"),
         Settings(name=NAME, **settings),
@@ -193,7 +202,7 @@ def test_up_creates_resources_of_same_type_in_parallel(operator):
 def test_up_recreates_deleted_vm_with_same_name_address_and_zone(operator):
     create_cluster(operator)
     before = take_snapshot(operator)
-    operator.azure.lose("node2")
+    operator.azure.remove_vm("node2")
     assert operator.run("plan").code == 3
     operator.run("up", "--yes").expect_success()
     assert [request.path.split("/")[-1] for request in list_mutations(operator.azure)] == ["node2"]

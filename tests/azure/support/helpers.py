@@ -16,8 +16,8 @@ from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import Settings
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import NAME, SSH_KEY, Operator, write_private
-from tests.azure.support.fake_azure.routes import routes
-from tests.azure.support.fake_azure.server import TOKEN, fake_azure
+from tests.azure.support.fake_azure.routes import get_routes
+from tests.azure.support.fake_azure.server import TOKEN, open_fake_azure
 
 MUTATING_METHODS = ("PUT", "DELETE", "PATCH", "POST")
 SCOPE = ResourceGroupScope(SUBSCRIPTION, NAME)
@@ -36,7 +36,7 @@ ACCOUNT = f"storage account {IMMUTABLE_SETTINGS.storage_account}"
 @contextmanager
 def open_operator(certificate, directory):
     """Yield an operator with a fake of Azure on a port of its own."""
-    with fake_azure(*certificate) as azure:
+    with open_fake_azure(*certificate) as azure:
         yield Operator(azure, directory, certificate[0])
 
 
@@ -77,7 +77,11 @@ def create_cluster(operator):
 
 def list_mutations(azure):
     """Return the logged requests that change something, leaving out sign-ins."""
-    return [item for item in azure.log.of(*MUTATING_METHODS) if not item.path.endswith("/token")]
+    return [
+        item
+        for item in azure.log.list_requests(*MUTATING_METHODS)
+        if not item.path.endswith("/token")
+    ]
 
 
 def take_snapshot(operator):
@@ -148,7 +152,7 @@ def build_creation_body(key):
 def send_request(operator, method, path, body=None, version=""):
     """Send an authenticated request to the fake, by default with a supported API version."""
     versions = (
-        item.api_version for item in routes() if item.method == method and item.path.match(path)
+        item.api_version for item in get_routes() if item.method == method and item.path.match(path)
     )
     return requests.request(
         method,

@@ -3,13 +3,13 @@
 from deploy.prove.checks import CLUSTER_CHECKS
 
 
-def find_row(word):
-    """Return the only check whose question contains `word`."""
-    (found,) = (check for check in CLUSTER_CHECKS if word in check.question)
+def find_row(keyword):
+    """Return the only check whose question contains `keyword`."""
+    (found,) = (check for check in CLUSTER_CHECKS if keyword in check.question)
     return found
 
 
-def verdict(record, check):
+def verdict(runner, check):
     """Run one check and return its verdict."""
-    record.run_check(check)
-    return record.results[-1].verdict
+    runner.run_check(check)
+    return runner.results[-1].verdict

@@ -132,7 +132,7 @@ VM_TYPE = "Microsoft.Compute/virtualMachines"
 
 def add_extension(operator):
     """Add an extension to the VM of node1, as Azure Monitor does."""
-    machine = operator.azure.body_of("virtualMachines", "node1")["id"].split("/providers/")[1]
+    machine = operator.azure.get_resource("virtualMachines", "node1")["id"].split("/providers/")[1]
     add_resource(operator, f"{machine}/extensions", "Monitor", type=f"{VM_TYPE}/extensions")
 
 

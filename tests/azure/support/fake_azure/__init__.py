@@ -1,5 +1,6 @@
-"""A strict Azure on loopback: it answers as Azure does, and refuses what Azure refuses.
+"""A strict fake of Azure on loopback, which refuses what Azure refuses.
 
-`server` reads requests, and `azure` answers them: it has the state. `rules` says what is refused
-of each kind of resource, `shapes` what Azure adds to it. `operator` runs our commands.
+`server` handles HTTPS and signing in. `azure` holds the subscription's state and implements the
+resource manager. `rules` validates each type of resource, and `shapes` adds what Azure adds to it.
+`operator` runs the project's commands against the fake.
 """

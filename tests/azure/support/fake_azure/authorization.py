@@ -1,17 +1,17 @@
-"""Policies that a subscription is under, what they deny, and roles that somebody gives."""
+"""Azure Policy and role assignments (the Microsoft.Authorization provider)."""
 
 import math
 import re
 import time
 
-from tests.azure.support.fake_azure.model import Answer, Refused
-from tests.azure.support.fake_azure.rules import refuse
+from tests.azure.support.fake_azure.model import AzureError, Response
+from tests.azure.support.fake_azure.rules import refuse_if
 
-OPERATOR = "22222222-3333-4444-5555-666666666666"
-"""The id of whoever is signed in, which tokens name."""
+OPERATOR_ID = "22222222-3333-4444-5555-666666666666"
+"""The object ID of the signed-in user, as it appears in tokens."""
 
-DATA_ROLE = "ba92f5b4-2d11-453d-a403-e96b0029c9fe"
-"""Of the role Storage Blob Data Contributor, in each subscription."""
+BLOB_ROLE_ID = "ba92f5b4-2d11-453d-a403-e96b0029c9fe"
+"""The ID of the built-in role Storage Blob Data Contributor."""
 
 ASSIGNMENT = re.compile(
     r"(?i)^(.+)/providers/Microsoft\.Authorization/roleAssignments/[0-9a-f-]{36}$"
@@ -19,71 +19,83 @@ ASSIGNMENT = re.compile(
 PROVIDER = "Microsoft.Authorization"
 
 
-def answer_authorization(azure, request):
-    """Answer what is asked of Microsoft.Authorization."""
+def handle_authorization(azure, request):
+    """Handle a request to list policy assignments or to assign a role."""
     match = ASSIGNMENT.match(request.path)
     version = request.query["api-version"]
-    wrong = version != ("2022-04-01" if match else "2022-06-01")
-    refuse(wrong, "NoRegisteredProviderFound", f"The api-version '{version}' is not supported.")
+    is_unsupported = version != ("2022-04-01" if match else "2022-06-01")
+    refuse_if(
+        is_unsupported,
+        "NoRegisteredProviderFound",
+        f"The api-version '{version}' is not supported.",
+    )
     if match is None:
-        azure.need(f"{PROVIDER}/policyAssignments/read", request.path)
-        return Answer(200, {"value": policies(azure)})
-    azure.need(f"{PROVIDER}/roleAssignments/write", request.path)
-    azure.existing(match[1])
-    return give_role(azure, request)
+        azure.require_action(f"{PROVIDER}/policyAssignments/read", request.path)
+        return Response(200, {"value": list_policy_assignments(azure)})
+    azure.require_action(f"{PROVIDER}/roleAssignments/write", request.path)
+    azure.require_resource(match[1])
+    return assign_blob_role(azure, request)
 
 
-def violation(azure, title, *expressions):
-    """What Azure tells of a policy that denies, as Azure/azure-cli issue 27562 and others show it.
+def build_violation(azure, title, *expressions):
+    """Build the details of a policy denial, as shown in Azure/azure-cli issue 27562.
 
-    An expression: a field, what the resource has there, an operator and the policy's own value.
+    Each expression is a tuple of field, actual value, operator and the policy's target value.
     """
-    looked_at = [
+    evaluated = [
         {
-            **{"result": "True", "expressionKind": "Field", "expression": field, "path": field},
+            "result": "True",
+            "expressionKind": "Field",
+            "expression": field,
+            "path": field,
             **({"expressionValue": value} if value else {}),
-            **{"targetValue": target, "operator": operator},
+            "targetValue": target,
+            "operator": operator,
         }
         for field, value, operator, target in expressions
     ]
-    own = f"/subscriptions/{azure.subscription}/providers/{PROVIDER}"
+    resource_id = f"/subscriptions/{azure.subscription}/providers/{PROVIDER}"
     info = {
-        "evaluationDetails": {"evaluatedExpressions": looked_at},
-        **{"policyDefinitionDisplayName": title, "policyDefinitionEffect": "deny"},
-        **{"policyAssignmentId": f"{own}/policyAssignments/{title}", "policyAssignmentName": title},
+        "evaluationDetails": {"evaluatedExpressions": evaluated},
+        "policyDefinitionDisplayName": title,
+        "policyDefinitionEffect": "deny",
+        "policyAssignmentId": f"{resource_id}/policyAssignments/{title}",
+        "policyAssignmentName": title,
     }
     return {"type": "PolicyViolation", "info": info}
 
 
-def deny(azure, name, violations):
-    """Refuse what policies deny that nobody has lifted: all of them at once."""
-    left = [one for one in violations if one["info"]["policyAssignmentId"] not in azure.exempt]
-    if left:
+def enforce_policies(azure, name, violations):
+    """Raise one error that lists all violated policies without an exemption."""
+    enforced = [one for one in violations if one["info"]["policyAssignmentId"] not in azure.exempt]
+    if enforced:
         titles = [
-            {"policyAssignment": {"name": one["info"]["policyAssignmentName"]}} for one in left
+            {"policyAssignment": {"name": one["info"]["policyAssignmentName"]}} for one in enforced
         ]
         message = f"Resource '{name}' was disallowed by policy. Policy identifiers: '{titles}'."
-        more = {"target": name, "additionalInfo": left}
-        raise Refused(403, "RequestDisallowedByPolicy", message, **more)
+        more = {"target": name, "additionalInfo": enforced}
+        raise AzureError(403, "RequestDisallowedByPolicy", message, **more)
 
 
-def policies(azure):
-    """Most have no parameters; that of trials and students names regions."""
-    every = [{"name": "audit", "properties": {"displayName": "Audit"}}]
+def list_policy_assignments(azure):
+    """Return the policy assignments. Trials and students have one that lists regions."""
+    assignments = [{"name": "audit", "properties": {"displayName": "Audit"}}]
     if azure.allowed_regions:
         regions = {"listOfAllowedLocations": {"value": [*azure.allowed_regions]}}
-        about = {"displayName": "Allowed resource deployment regions", "parameters": regions}
-        every.append({"name": "sys.regionrestriction", "properties": about})
-    return every
+        properties = {"displayName": "Allowed resource deployment regions", "parameters": regions}
+        assignments.append({"name": "sys.regionrestriction", "properties": properties})
+    return assignments
 
 
-def give_role(azure, request):
-    """Give the operator the role on the data of a storage account, which counts after a while."""
-    wanted = request.body["properties"]
-    is_known = wanted["roleDefinitionId"].endswith(f"/roleDefinitions/{DATA_ROLE}")
-    refuse(not is_known, "RoleDefinitionDoesNotExist", wanted["roleDefinitionId"], 404)
-    refuse(wanted["principalId"] != OPERATOR, "PrincipalNotFound", wanted["principalId"])
+def assign_blob_role(azure, request):
+    """Assign the blob role to the operator. It takes effect after `role_seconds`."""
+    properties = request.body["properties"]
+    is_known = properties["roleDefinitionId"].endswith(f"/roleDefinitions/{BLOB_ROLE_ID}")
+    refuse_if(not is_known, "RoleDefinitionDoesNotExist", properties["roleDefinitionId"], 404)
+    refuse_if(
+        properties["principalId"] != OPERATOR_ID, "PrincipalNotFound", properties["principalId"]
+    )
     message = "The role assignment already exists."
-    refuse(azure.role_at < math.inf, "RoleAssignmentExists", message, 409)
+    refuse_if(azure.role_at < math.inf, "RoleAssignmentExists", message, 409)
     azure.role_at = time.monotonic() + azure.role_seconds
-    return Answer(201, {"id": request.path, "properties": wanted})
+    return Response(201, {"id": request.path, "properties": properties})

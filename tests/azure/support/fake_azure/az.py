@@ -1,7 +1,7 @@
-"""Azure's own command, as far as our messages name it, for somebody at a terminal.
+"""A fake of the Azure CLI commands that the project runs or suggests in its messages.
 
-Its answers are those of azure-cli 2.91, to which a fake in memory answered. It keeps each token
-until `az logout`, so a second `az login` changes nothing.
+The output follows azure-cli 2.91. Tokens are cached until `az logout`, so a second `az login` alone
+does not replace them.
 """
 
 import argparse
@@ -15,7 +15,7 @@ import sys
 import time
 from dataclasses import dataclass, field
 
-from tests.azure.support.fake_azure.authorization import OPERATOR
+from tests.azure.support.fake_azure.authorization import OPERATOR_ID
 from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN
 
 SCRIPT = f"""exec {sys.executable} -ISE -c '
@@ -27,7 +27,7 @@ print(out, end="")
 print(err, end="", file=sys.stderr)
 sys.exit(code)' "$@"
 """
-"""What stands for `az`: whoever made the fake of Azure answers."""
+"""The body of an `az` executable that forwards its arguments to the fake at URL."""
 
 COMMANDS = {
     "login": "--tenant --scope --claims-challenge",
@@ -40,7 +40,7 @@ COMMANDS = {
     "vm image terms accept": "--publisher --offer --plan",
     "group wait": "--name --deleted",
 }
-"""The options that each command takes."""
+"""The options that each command accepts."""
 
 
 EXPIRED = """AADSTS50078: Presented multi-factor authentication has expired. Trace ID: 5
@@ -50,116 +50,122 @@ az login --tenant "{tenant}" --scope "{resource}/.default"
 """
 
 
-class Failed(Exception):  # noqa: N818 - it is what `az` says
-    """An error, as `az` prints it."""
+class AzError(Exception):
+    """An error that `az` prints before it exits with status 1."""
 
 
 @dataclass
 class Az:
-    """What `az` keeps in somebody's home."""
+    """The sign-in state that `az` keeps in the user's home directory."""
 
-    tenants: set[str] = field(default_factory=set)  # whose subscriptions it knows
-    factors: tuple[str, ...] = ()  # with which somebody signed in; none: nobody did
-    asks_for: tuple[str, ...] = ("pwd", "mfa")  # of who signs in, without a challenge
-    trouble: str = ""  # why there is no token until somebody signs in again
-    tokens: dict[str, str] = field(default_factory=dict)  # by resource
+    tenants: set[str] = field(default_factory=set)  # The tenants that the user signed in to.
+    factors: tuple[str, ...] = ()  # The factors used to sign in; empty if signed out.
+    prompted_factors: tuple[str, ...] = ("pwd", "mfa")  # Without a claims challenge.
+    failure_message: str = ""  # If set, token requests fail until the next login.
+    tokens: dict[str, str] = field(default_factory=dict)  # Cached tokens, by resource.
 
-    def run(self, azure, words):
-        """Run a command; its exit code, and what it prints."""
-        name = next((name for name in COMMANDS if words[: name.count(" ") + 1] == name.split()), "")
+    def run(self, azure, argv):
+        """Run a command, and return its exit code, standard output and standard error."""
+        name = next((name for name in COMMANDS if argv[: name.count(" ") + 1] == name.split()), "")
         parser = argparse.ArgumentParser("az", allow_abbrev=False)
         for option in COMMANDS.get(name, "").split():
             flag = {"action": "store_true"} if option == "--deleted" else {}
             parser.add_argument(option, **flag)
-        said = io.StringIO()
+        stderr = io.StringIO()
         try:
-            with contextlib.redirect_stderr(said):
-                given = parser.parse_args(words[name.count(" ") + 1 :] if name else [*words, "-x"])
-            return 0, getattr(self, name.replace(" ", "_").replace("-", "_"))(azure, given), ""
+            with contextlib.redirect_stderr(stderr):
+                args = parser.parse_args(argv[name.count(" ") + 1 :] if name else [*argv, "-x"])
+            return 0, getattr(self, name.replace(" ", "_").replace("-", "_"))(azure, args), ""
         except SystemExit:
-            return 2, "", f"{shlex.join(words)}: {said.getvalue()}"
-        except Failed as error:
+            return 2, "", f"{shlex.join(argv)}: {stderr.getvalue()}"
+        except AzError as error:
             return 1, "", f"ERROR: {error}\n"
 
-    def login(self, azure, given):
-        """Somebody signs in in a browser, and passes a second factor if one is asked for."""
-        self.factors = ("pwd", "mfa") if given.claims_challenge else self.asks_for
-        self.tenants |= {given.tenant or azure.home}
-        self.trouble = ""
+    def login(self, azure, args):
+        """Sign in through a browser, with a second factor if one is requested."""
+        self.factors = ("pwd", "mfa") if args.claims_challenge else self.prompted_factors
+        self.tenants |= {args.tenant or azure.home}
+        self.failure_message = ""
         return "[]"
 
-    def logout(self, _azure, _given):
-        """Forget all of it."""
+    def logout(self, _azure, _args):
+        """Forget the account and all cached tokens."""
         if not self.factors:
-            raise Failed("There are no active accounts.")
-        self.factors, self.tenants, self.tokens = (), set(), {}
+            raise AzError("There are no active accounts.")
+        self.factors = ()
+        self.tenants = set()
+        self.tokens = {}
         return ""
 
-    def account_show(self, azure, _given):
-        """The id of the subscription, if `az` knows one."""
+    def account_show(self, azure, _args):
+        """Return the subscription's ID, if the user has signed in to its tenant."""
         if azure.tenant not in self.tenants:
-            raise Failed("Please run 'az login' to setup account.")
+            raise AzError("Please run 'az login' to setup account.")
         return f"{azure.subscription}\n"
 
-    def account_get_access_token(self, azure, given):
-        """A token, kept from the last time or got with what somebody signed in with."""
+    def account_get_access_token(self, azure, args):
+        """Return the cached token for a resource, or else a new one."""
         if not self.factors:
-            raise Failed("Please run 'az login' to setup account.")
-        if given.subscription != azure.subscription or azure.tenant not in self.tenants:
-            raise Failed(f"Subscription '{given.subscription}' not found. Check the spelling.")
-        if self.trouble:
-            raise Failed(self.trouble.format(tenant=azure.tenant, resource=given.resource))
-        token = self.tokens.setdefault(given.resource, self.new_token(azure, given.resource))
+            raise AzError("Please run 'az login' to setup account.")
+        if args.subscription != azure.subscription or azure.tenant not in self.tenants:
+            raise AzError(f"Subscription '{args.subscription}' not found. Check the spelling.")
+        if self.failure_message:
+            raise AzError(self.failure_message.format(tenant=azure.tenant, resource=args.resource))
+        token = self.tokens.setdefault(args.resource, self.create_token(azure, args.resource))
         return json.dumps({"accessToken": token, "expires_on": 4102444800, "tokenType": "Bearer"})
 
-    def new_token(self, azure, resource):
-        """What says who signed in, and how."""
+    def create_token(self, azure, resource):
+        """Create a token that names the user, the tenant and the authentication factors."""
         if "storage" in resource:
             return STORAGE_TOKEN
-        claims = {"oid": OPERATOR, "tid": azure.tenant, "amr": self.factors}
+        claims = {"oid": OPERATOR_ID, "tid": azure.tenant, "amr": self.factors}
         body = base64.urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip("=")
         return f"e30.{body}.az"
 
-    # ------------------------------------------------------------ what an owner types
+    # ------------------------------------------------------------ commands suggested in hints
 
-    def role_assignment_create(self, azure, given):
-        """Give somebody a role."""
-        assert (given.assignee, given.scope.split("/")[2]) == (OPERATOR, azure.subscription)
-        if given.role == "Contributor":
-            azure.allowed, azure.denied = ("*",), ("Microsoft.Authorization/*/write",)
+    def role_assignment_create(self, azure, args):
+        """Assign a role to the operator."""
+        assert args.assignee == OPERATOR_ID
+        assert args.scope.split("/")[2] == azure.subscription
+        if args.role == "Contributor":
+            azure.allowed = ("*",)
+            azure.denied = ("Microsoft.Authorization/*/write",)
         else:
-            assert given.role == "Storage Blob Data Contributor"
+            assert args.role == "Storage Blob Data Contributor"
             azure.role_at = min(azure.role_at, time.monotonic() + azure.role_seconds, math.inf)
         return "{}"
 
-    def policy_exemption_create(self, azure, given):
-        """Lift a policy from a resource group that is there."""
-        assert given.scope.rpartition("/")[2].lower() in azure.groups
-        assert (given.exemption_category, bool(given.name)) == ("Waiver", True)
-        azure.exempt.add(given.policy_assignment)
+    def policy_exemption_create(self, azure, args):
+        """Exempt an existing resource group from a policy."""
+        assert args.scope.rpartition("/")[2].lower() in azure.groups
+        assert args.exemption_category == "Waiver"
+        assert bool(args.name)
+        azure.exempt.add(args.policy_assignment)
         return "{}"
 
-    def network_vnet_list(self, azure, given):
-        """The ids of all subnets."""
-        assert (given.query, given.output) == ("[].subnets[].id", "tsv")
+    def network_vnet_list(self, azure, args):
+        """Return the IDs of all subnets."""
+        assert args.query == "[].subnets[].id"
+        assert args.output == "tsv"
         found = (body["properties"].get("subnets", []) for body in azure.resources.values())
         return "".join(f"{subnet['id']}\n" for subnets in found for subnet in subnets)
 
-    def vm_image_terms_accept(self, azure, given):
-        """Accept what an image is sold with."""
-        azure.accepted.add((given.publisher, given.offer, given.plan))
+    def vm_image_terms_accept(self, azure, args):
+        """Accept the terms of a marketplace image."""
+        azure.accepted.add((args.publisher, args.offer, args.plan))
         return "{}"
 
-    def group_wait(self, azure, given):
-        """Wait until a group is deleted."""
-        assert given.deleted
-        group = azure.groups.pop(given.name.lower())
+    def group_wait(self, azure, args):
+        """Complete the deletion of a resource group."""
+        assert args.deleted
+        group = azure.groups.pop(args.name.lower())
         assert group["properties"]["provisioningState"] == "Deleting"
         return ""
 
 
-def claims_in(token):
-    """What a token of `az` says, or nothing."""
+def parse_claims(token):
+    """Return the claims of a token that `az` issued, or an empty dict for any other token."""
     if not token.endswith(".az"):
         return {}
     body = token.split(".")[1]

@@ -1,4 +1,4 @@
-"""The fake's state, and what each operation does to it."""
+"""The state of the fake subscription, and the resource manager's operations on it."""
 
 import base64
 import copy
@@ -17,51 +17,61 @@ from typing import Any
 import yaml
 
 from tests.azure.support.fake_azure.authorization import PROVIDER as AUTHORIZATION
-from tests.azure.support.fake_azure.authorization import answer_authorization, deny, violation
+from tests.azure.support.fake_azure.authorization import (
+    build_violation,
+    enforce_policies,
+    handle_authorization,
+)
 from tests.azure.support.fake_azure.az import Az
 from tests.azure.support.fake_azure.blobs import Account
 from tests.azure.support.fake_azure.deployments import PATH as DEPLOYMENT
-from tests.azure.support.fake_azure.deployments import deploy
+from tests.azure.support.fake_azure.deployments import deploy_template
 from tests.azure.support.fake_azure.model import (
-    Answer,
+    AzureError,
     Body,
     Fault,
-    Log,
     Operation,
-    Refused,
     Request,
+    RequestLog,
+    Response,
     is_poll,
 )
-from tests.azure.support.fake_azure.routes import routes
+from tests.azure.support.fake_azure.routes import get_routes
 from tests.azure.support.fake_azure.rules import (
     IMAGES,
-    NAMES,
+    NAME_PATTERNS,
     RULES,
-    plan_of,
-    references,
-    refuse,
-    retryable,
+    build_retryable_error,
+    get_purchase_plan,
+    iter_references,
+    refuse_if,
 )
-from tests.azure.support.fake_azure.schemas import Reader
-from tests.azure.support.fake_azure.shapes import WHEN, completed, guid, shown
+from tests.azure.support.fake_azure.schemas import BodyReader
+from tests.azure.support.fake_azure.shapes import (
+    TIMESTAMP,
+    complete_body,
+    make_guid,
+    render_resource,
+)
 from tests.azure.support.fake_azure.sizes import SIZES
 
 SUBSCRIPTION = "11111111-2222-3333-4444-555555555555"
 TENANT = "66666666-7777-8888-9999-000000000000"
 REGIONS = ("westeurope", "northeurope", "swedencentral", "norwayeast", "francecentral")
 NAMESPACES = ("Microsoft.Network", "Microsoft.Compute", "Microsoft.Storage")
-SDKS_OWN_VERSION = "2016-02-01"  # of the requests by which the SDK registers a provider unasked
-VOLATILE = frozenset({"etag"})
-IN_FLUX = ("Creating", "Updating", "Deleting")
-BEGUN = {"Retry-After": "1"}
-"""Of the answer that begins an operation, in whole seconds; nobody waits for these."""
-GOES_ON = {"Retry-After": "0.05"}
-"""Of an answer about an operation that has not ended."""
+AUTO_REGISTER_API_VERSION = "2016-02-01"  # The SDK uses it to register providers on its own.
+VOLATILE_KEYS = frozenset({"etag"})
+BUSY_STATES = ("Creating", "Updating", "Deleting")
+STARTED_HEADERS = {"Retry-After": "1"}
+"""Headers of the response that starts an operation. Clients do not wait this long."""
+PENDING_HEADERS = {"Retry-After": "0.05"}
+"""Headers of the response to polling an unfinished operation."""
 GATEWAY = {"X-Ms-Failure-Cause": "gateway"}
 
 LOCATION = "providers/{}/locations/westeurope"
-STATUS, RESULT = "Azure-AsyncOperation", "Location"
-PLACES = {
+STATUS = "Azure-AsyncOperation"
+RESULT = "Location"
+POLL_PATHS = {
     ("Microsoft.Network", STATUS): f"{LOCATION}/operations/{{}}?",
     ("Microsoft.Network", RESULT): f"{LOCATION}/operationResults/{{}}?",
     ("Microsoft.Compute", STATUS): f"{LOCATION}/operations/{{}}?p=1&",
@@ -69,7 +79,7 @@ PLACES = {
     ("Microsoft.Storage", RESULT): f"{LOCATION}/asyncoperations/{{}}?monitor=true&",
     ("Microsoft.Resources", RESULT): "operationresults/{1}?",
 }
-"""Where to ask how an operation goes, by who works on it and by style."""
+"""The path for polling an operation, by provider and by the header that carries it."""
 
 IMAGE = "Microsoft.Compute/locations/publishers/artifacttypes/offers/skus/versions"
 AGREEMENT = re.compile(
@@ -87,93 +97,99 @@ ACTIONS = {
     "restart": "{type}/restart/action",
     "get_web_site": "Microsoft.Storage/storageAccounts/blobServices/read",
     "put_web_site": "Microsoft.Storage/storageAccounts/blobServices/write",
-    "sizes": "Microsoft.Compute/skus/read",
-    "image_versions": f"{IMAGE}/read",
-    "image": f"{IMAGE}/read",
-    "cores_used": "Microsoft.Compute/locations/usages/read",
-    "addresses_used": "Microsoft.Network/locations/usages/read",
+    "list_sizes": "Microsoft.Compute/skus/read",
+    "list_image_versions": f"{IMAGE}/read",
+    "get_image": f"{IMAGE}/read",
+    "list_compute_usages": "Microsoft.Compute/locations/usages/read",
+    "list_network_usages": "Microsoft.Network/locations/usages/read",
     "get_group": "Microsoft.Resources/subscriptions/resourceGroups/read",
     "put_group": "Microsoft.Resources/subscriptions/resourceGroups/write",
     "delete_group": "Microsoft.Resources/subscriptions/resourceGroups/delete",
-    "everything": "Microsoft.Resources/subscriptions/resourceGroups/resources/read",
+    "list_group_resources": "Microsoft.Resources/subscriptions/resourceGroups/resources/read",
     "get_provider": "Microsoft.Resources/subscriptions/providers/read",
     "register": "{namespace}/register/action",
 }
-"""What a role must allow, https://learn.microsoft.com/azure/role-based-access-control/resource-provider-operations."""
+"""The RBAC action that each handler requires.
+
+https://learn.microsoft.com/azure/role-based-access-control/resource-provider-operations
+"""
 
 
 @dataclass
 class FakeAzure:
-    """One subscription. Everything public is for tests to set and to look at."""
+    """One subscription. Tests set and inspect its attributes directly."""
 
     url: str = ""
     operation_seconds: float = 0.0
-    web_site_seconds: float = 0.0  # from the web site's switch until its container is there
+    web_site_seconds: float = 0.0  # The delay until an enabled web site's container exists.
     allowed: tuple[str, ...] = ("*",)
-    denied: tuple[str, ...] = ()  # of these: NotActions
-    closed_groups: tuple[str, ...] = ()  # resource groups in which the operator has no role
-    allowed_on_data: tuple[str, ...] = ("*",)  # no Actions of a role include it, "*" neither
+    denied: tuple[str, ...] = ()  # The NotActions of the operator's role.
+    closed_groups: tuple[str, ...] = ()  # Groups in which the operator has no role.
+    allowed_data_actions: tuple[str, ...] = ("*",)  # The role's DataActions.
     actions_used: set[str] = field(default_factory=set)
     data_actions_used: set[str] = field(default_factory=set)
-    role_seconds: float = 0.0  # until a role counts that was given
-    role_at: float = math.inf  # when the operator's role on data counts, on the monotonic clock
-    tags_demanded: tuple[str, ...] = ()  # by a policy that denies what lacks them
-    forbidden: str = ""  # by a policy: "public addresses on interfaces", or all "public addresses"
-    storage_closed: bool = False  # by a policy that denies accounts which the Internet reaches
-    encryption_demanded: bool = False  # by a policy: at the host of each machine
-    company_regions: tuple[str, ...] = ()  # by a policy of a company; else all
-    company_sizes: tuple[str, ...] = ()  # likewise, of machines
-    exempt: set[str] = field(default_factory=set)  # policies that somebody lifted
-    offer: str = "PayAsYouGo_2014-09-01"  # how the subscription is paid
-    is_disabled: bool = False  # as a free trial that has ended
+    role_seconds: float = 0.0  # The delay until an assigned role takes effect.
+    role_at: float = math.inf  # The monotonic time at which the blob role takes effect.
+    required_tags: tuple[str, ...] = ()  # Policy: required tags, as "name" or "name=value".
+    forbidden: str = ""  # Policy: "public addresses on interfaces" or "public addresses".
+    storage_closed: bool = False  # Policy: storage accounts must not be public.
+    requires_encryption: bool = False  # Policy: VMs must use encryption at host.
+    company_regions: tuple[str, ...] = ()  # Policy: the allowed regions; empty allows all.
+    company_sizes: tuple[str, ...] = ()  # Policy: the allowed VM sizes; empty allows all.
+    exempt: set[str] = field(default_factory=set)  # The IDs of exempted policy assignments.
+    offer: str = "PayAsYouGo_2014-09-01"  # The subscription's billing offer.
+    is_disabled: bool = False  # As after the end of a free trial.
     subscription: str = SUBSCRIPTION
     az: Az = field(default_factory=Az)
-    accepted: set[tuple[str, ...]] = field(default_factory=set)  # plans: publisher, product, name
-    is_new_region: bool = False  # which has the newest versions of everything
-    closed_regions: tuple[str, ...] = ("westeurope",)  # to all who have nothing there
-    allowed_regions: tuple[str, ...] = ()  # by the policy for trials and students; else all
-    restricted_sizes: tuple[str, ...] = ("Standard_B1ms",)  # as for new subscriptions
-    inside: bool = True  # whether the operator is in the nodes' network
-    own_address: bytes = b"192.0.2.77"  # what a service that tells one's address answers
-    claims: str = ""  # what a token must hold for a change: JSON, like that of MFA
-    full: set[tuple[str, str]] = field(default_factory=set)  # sizes and zones without capacity
+    accepted: set[tuple[str, ...]] = field(default_factory=set)  # Image plans with accepted terms.
+    is_new_region: bool = False  # Whether the SDK's newest API versions are accepted.
+    closed_regions: tuple[str, ...] = ("westeurope",)  # Closed to new customers.
+    allowed_regions: tuple[str, ...] = ()  # The regions for trials and students; empty allows all.
+    restricted_sizes: tuple[str, ...] = ("Standard_B1ms",)  # Unavailable to new subscriptions.
+    inside: bool = True  # Whether the operator is in the nodes' network.
+    own_address: bytes = b"192.0.2.77"  # The operator's address, as /my-address reports it.
+    claims: str = ""  # The JSON claims that a token needs for changes, such as MFA.
+    exhausted_zones: set[tuple[str, str]] = field(default_factory=set)  # Pairs of size and zone.
     limits: dict[str, int] = field(
         default_factory=lambda: {
-            **{"cores": 20, "standardBasv2Family": 20, "standardDSv5Family": 20},
-            **{"PublicIPAddresses": 20, "StaticPublicIPAddresses": 20},
+            "cores": 20,
+            "standardBasv2Family": 20,
+            "standardDSv5Family": 20,
+            "PublicIPAddresses": 20,
+            "StaticPublicIPAddresses": 20,
             "StandardSkuPublicIpAddresses": 20,
         }
     )
-    tenant: str = TENANT  # whose tokens the subscription takes
-    home: str = TENANT  # that `az login` without a tenant leads to
+    tenant: str = TENANT  # The tenant that owns the subscription.
+    home: str = TENANT  # The tenant that a plain `az login` signs in to.
     faults: list[Fault] = field(default_factory=list)
     kill: Callable[[], None] = lambda: None
-    gate: Callable[[Request], object] = lambda _: None  # each request passes it, several at once
-    log: Log = field(default_factory=Log)
+    gate: Callable[[Request], object] = lambda _: None  # Called concurrently for each request.
+    log: RequestLog = field(default_factory=RequestLog)
     providers: dict[str, str] = field(
         default_factory=lambda: dict.fromkeys(NAMESPACES, "Registered")
     )
     groups: dict[str, Body] = field(default_factory=dict)
     resources: dict[str, Body] = field(default_factory=dict)
     accounts: dict[str, Account] = field(default_factory=dict)
-    deleted_accounts: set[str] = field(default_factory=set)  # their names, for about an hour
+    deleted_accounts: set[str] = field(default_factory=set)  # Names that cannot be reused yet.
     operations: dict[str, Operation] = field(default_factory=dict)
-    power: dict[str, str] = field(default_factory=dict)  # machines: "on", "shut down" or "cut"
-    unplaced: set[str] = field(default_factory=set)  # machines that never got a host
+    power: dict[str, str] = field(default_factory=dict)  # By VM: "on", "shut down" or "cut".
+    unplaced: set[str] = field(default_factory=set)  # VMs whose allocation failed.
     lock: Any = field(default_factory=threading.RLock)
 
-    # ------------------------------------------------------------ for tests
+    # ------------------------------------------------------------ helpers for tests
 
     def snapshot(self):
-        """Everything there is, without what differs from one creation to the next.
+        """Return all groups, resources and blobs, without ETags.
 
-        A client that was killed may have asked for something that is still under way.
+        This first waits for pending operations, which a killed client may have left behind.
         """
         self.settle()
         with self.lock:
             everything = {"groups": self.groups, "resources": self.resources}
             files = {account.name: account.containers for account in self.accounts.values()}
-            return {**strip(copy.deepcopy(everything)), "files": copy.deepcopy(files)}
+            return {**strip_volatile_keys(copy.deepcopy(everything)), "files": copy.deepcopy(files)}
 
     def settle(self):
         """Wait until all operations have ended."""
@@ -183,126 +199,139 @@ class FakeAzure:
             with self.lock:
                 self.advance()
 
-    def body_of(self, kind, name):
-        """A resource by the end of its id."""
+    def get_resource(self, kind, name):
+        """Return the stored resource of a type and name."""
         end = f"/{kind}/{name}".lower()
         return next(body for key, body in self.resources.items() if key.endswith(end))
 
-    def custom_data(self, name):
-        """The document that a machine was made with."""
-        profile = self.body_of("virtualMachines", name)["properties"]["osProfile"]
+    def get_custom_data(self, name):
+        """Return the decoded cloud-init document of a VM."""
+        profile = self.get_resource("virtualMachines", name)["properties"]["osProfile"]
         return base64.b64decode(profile["customData"]).decode()
 
-    def files_of(self, name):
-        """The files in that document, by their paths."""
-        files = yaml.safe_load(self.custom_data(name))["write_files"]
+    def get_cloud_init_files(self, name):
+        """Return the files that a VM's cloud-init document writes, by path."""
+        files = yaml.safe_load(self.get_custom_data(name))["write_files"]
         return {file["path"]: file for file in files}
 
-    def rules_of(self, node):
-        """The rules of a node's firewall, by their names."""
-        rules = self.body_of("networkSecurityGroups", f"{node}-nsg")["properties"]["securityRules"]
+    def get_firewall_rules(self, node):
+        """Return the rules of a node's network security group, by name."""
+        rules = self.get_resource("networkSecurityGroups", f"{node}-nsg")["properties"][
+            "securityRules"
+        ]
         return {rule["name"]: rule["properties"] for rule in rules}
 
     @property
     def web_files(self):
-        """What the web site of the only account serves."""
+        """The files on the web site of the only storage account."""
         (account,) = self.accounts.values()
         return account.containers["$web"]
 
-    def lose(self, name):
-        """Somebody deletes a machine."""
-        del self.resources[self.body_of("virtualMachines", name)["id"].lower()]
+    def remove_vm(self, name):
+        """Remove a VM at once, as if someone had deleted it."""
+        del self.resources[self.get_resource("virtualMachines", name)["id"].lower()]
 
     # ------------------------------------------------------------ dispatch
 
-    def answer(self, request):
-        """Answer a request to the resource manager, with all that Azure checks first."""
+    def handle_request(self, request):
+        """Authorize, validate and handle a request to the resource manager."""
         with self.lock:
             self.advance()
             if is_poll(request.path):
                 return self.poll(request)
             if match := AGREEMENT.match(request.path):
-                self.need("Microsoft.MarketplaceOrdering/agreements/read", request.path)
+                self.require_action("Microsoft.MarketplaceOrdering/agreements/read", request.path)
                 accepted = {"properties": {"accepted": match.groups() in self.accepted}}
-                return Answer(200, {"id": request.path, **accepted})
+                return Response(200, {"id": request.path, **accepted})
             message = f"The subscription '{SUBSCRIPTION}' is disabled and marked as read only."
             is_off = self.is_disabled and request.method != "GET"
-            refuse(is_off, "ReadOnlyDisabledSubscription", message, 409)
+            refuse_if(is_off, "ReadOnlyDisabledSubscription", message, 409)
             if f"/{AUTHORIZATION}/" in request.path:
-                return answer_authorization(self, request)
-            if "/galleries/" in request.path:  # each version of the API tells the plan
-                self.need("Microsoft.Compute/galleries/images/read", request.path)
-                return Answer(200, self.existing(request.path))
+                return handle_authorization(self, request)
+            if "/galleries/" in request.path:  # Every API version returns the purchase plan.
+                self.require_action("Microsoft.Compute/galleries/images/read", request.path)
+                return Response(200, self.require_resource(request.path))
             if request.method == "PUT" and (match := DEPLOYMENT.match(request.path)):
-                self.need("Microsoft.Resources/deployments/write", request.path)
-                return deploy(self, replace(request, names=match.groupdict()))
-            route, request = self.route_of(request)
-            read = Reader(*route.model, request.body) if route.model else None
+                self.require_action("Microsoft.Resources/deployments/write", request.path)
+                return deploy_template(self, replace(request, names=match.groupdict()))
+            route, request = self.match_route(request)
+            read = BodyReader(*route.model, request.body) if route.model else None
             self.check_allowed(route, request, read.body if read else {})
             self.check_registered(request)
             if read:
-                refuse(read.wrong, "InvalidRequestContent", f"wrong: {', '.join(read.wrong)}")
+                refuse_if(
+                    read.invalid_paths,
+                    "InvalidRequestContent",
+                    f"wrong: {', '.join(read.invalid_paths)}",
+                )
             handler = getattr(self, route.handler)
             return handler(request, read.body) if read else handler(request)
 
-    def about(self, request):
-        """The subscription itself, https://learn.microsoft.com/rest/api/resources/subscriptions/get."""
-        wrong = request.query["api-version"] != "2022-12-01"
-        refuse(wrong, "InvalidApiVersionParameter", request.query["api-version"])
-        self.need("Microsoft.Resources/subscriptions/read", request.path)
-        body = {"id": request.path, "displayName": "Free Trial", "tenantId": self.tenant}
-        return Answer(200, body | {"subscriptionPolicies": {"quotaId": self.offer}})
+    def get_subscription(self, request):
+        """Describe the subscription.
 
-    def route_of(self, request):
-        """The operation that a request means."""
-        known = [(r, r.path.match(request.path)) for r in routes() if r.method == request.method]
-        for route, match in known:
+        https://learn.microsoft.com/rest/api/resources/subscriptions/get.
+        """
+        wrong = request.query["api-version"] != "2022-12-01"
+        refuse_if(wrong, "InvalidApiVersionParameter", request.query["api-version"])
+        self.require_action("Microsoft.Resources/subscriptions/read", request.path)
+        body = {"id": request.path, "displayName": "Free Trial", "tenantId": self.tenant}
+        return Response(200, body | {"subscriptionPolicies": {"quotaId": self.offer}})
+
+    def match_route(self, request):
+        """Return a request's route, and the request with its path parameters filled in."""
+        for route in get_routes():
+            match = route.path.match(request.path) if route.method == request.method else None
             if match is None:
                 continue
             version = request.query.get("api-version")
-            of_provider = route.handler in ("get_provider", "register")
-            known = {route.api_version, *([route.newest] if self.is_new_region else [])}
-            refuse(
-                version not in known and not (of_provider and version == SDKS_OWN_VERSION),
+            is_provider_request = route.handler in ("get_provider", "register")
+            supported = {route.api_version, *([route.newest] if self.is_new_region else [])}
+            refuse_if(
+                version not in supported
+                and not (is_provider_request and version == AUTO_REGISTER_API_VERSION),
                 "InvalidApiVersionParameter",
                 f"The api-version '{version}' is invalid; supported is '{route.api_version}'.",
             )
             names = match.groupdict()
-            refuse(
+            refuse_if(
                 names["subscription_id"] != SUBSCRIPTION,
                 "SubscriptionNotFound",
                 f"The subscription '{names['subscription_id']}' could not be found.",
                 404,
             )
             return route, Request(**{**vars(request), "names": names})
-        raise Refused(404, "InvalidResourceType", f"{request.method} {request.path}")
+        raise AzureError(404, "InvalidResourceType", f"{request.method} {request.path}")
 
     def check_allowed(self, route, request, body):
-        """What a role must allow for a request, and for what its body joins."""
+        """Check that the operator may make the request and join the referenced resources."""
         namespace = request.names.get("resource_provider_namespace", "")
         kind = "/".join(request.path.split("/providers/")[-1].split("/")[:2])
-        own = ACTIONS[route.handler].format(type=kind, namespace=namespace)
-        self.need(own, request.path)
+        action = ACTIONS[route.handler].format(type=kind, namespace=namespace)
+        self.require_action(action, request.path)
         if route.handler != "put":
             return
-        for key, named in references(body.get("properties", {})):
-            if key not in ("managedDisk", "imageReference") and not named.lower().startswith(
-                request.path.lower()
-            ):
-                parts = named.split("/providers/")[-1].split("/")
-                self.need_to_join("/".join([parts[0], *parts[1::2], "join/action"]), named, own)
+        for key, referenced_id in iter_references(body.get("properties", {})):
+            if key not in (
+                "managedDisk",
+                "imageReference",
+            ) and not referenced_id.lower().startswith(request.path.lower()):
+                parts = referenced_id.split("/providers/")[-1].split("/")
+                self.require_join_action(
+                    "/".join([parts[0], *parts[1::2], "join/action"]), referenced_id, action
+                )
         if kind.lower().endswith("/virtualmachines"):
-            self.need("Microsoft.Compute/disks/write", request.path)
+            self.require_action("Microsoft.Compute/disks/write", request.path)
 
     def check_registered(self, request):
-        """A provider answers nobody whose subscription is not registered, not to look either."""
+        """Refuse all requests, even reads, to a provider that is not registered."""
         namespace = request.path.partition("/providers/")[2].split("/")[0]
         if "resource_provider_namespace" in request.names or not namespace:
             return
         unknown = namespace == "Microsoft.Storage" and self.providers[namespace] != "Registered"
         message = f"Subscription {SUBSCRIPTION} was not found."  # Azure/azure-cli issue 29267
-        refuse(unknown and request.method == "GET", "SubscriptionNotFound", message, 404)
-        refuse(
+        refuse_if(unknown and request.method == "GET", "SubscriptionNotFound", message, 404)
+        refuse_if(
             self.providers.get(namespace) != "Registered",
             "MissingSubscriptionRegistration",
             f"The subscription is not registered to use namespace '{namespace}'. See"
@@ -310,8 +339,8 @@ class FakeAzure:
             409,
         )
 
-    def may(self, action, scope):
-        """Whether the operator's role allows an action there."""
+    def is_allowed(self, action, scope):
+        """Return whether the operator's role allows an action at a scope, and record the action."""
         self.actions_used.add(action)
         if any(f"/resourcegroups/{name}/" in scope.lower() for name in self.closed_groups):
             return False
@@ -319,105 +348,106 @@ class FakeAzure:
             return False
         return any(fnmatchcase(action.lower(), pattern.lower()) for pattern in self.allowed)
 
-    def need_to_join(self, action, scope, own):
-        """Refuse to join what the role does not allow; as in cloud-provider-azure issue 1999."""
-        refuse(
-            not self.may(action, scope),
+    def require_join_action(self, action, scope, main_action):
+        """Refuse a reference that the role may not join (cloud-provider-azure issue 1999)."""
+        refuse_if(
+            not self.is_allowed(action, scope),
             "LinkedAuthorizationFailed",
-            f"The client has permission to perform action '{own}'; however, it does not have"
-            f" permission to perform action '{action}' on the linked scope(s) '{scope}' or the"
-            " linked scope(s) are invalid.",
+            f"The client has permission to perform action '{main_action}'; however, it does not"
+            f" have permission to perform action '{action}' on the linked scope(s) '{scope}' or"
+            " the linked scope(s) are invalid.",
             403,
         )
 
-    def need(self, action, scope):
-        """Refuse what the role does not allow."""
-        refuse(
-            not self.may(action, scope),
+    def require_action(self, action, scope):
+        """Refuse an action that the operator's role does not allow."""
+        refuse_if(
+            not self.is_allowed(action, scope),
             "AuthorizationFailed",
             f"The client does not have authorization to perform action '{action}' over scope"
             f" '{scope}' or the scope is invalid.",
             403,
         )
 
-    def missed_tags(self, body):
-        """The tags that a policy demands of groups and resources, some with their values."""
-        for name, _, value in (tag.partition("=") for tag in self.tags_demanded):
+    def iter_tag_violations(self, body):
+        """Yield a policy violation for each required tag that is missing or has the wrong value."""
+        for name, _, value in (tag.partition("=") for tag in self.required_tags):
             found = (body.get("tags") or {}).get(name)
             if found is None or value not in ("", found):
                 rule = ("NotEquals", value) if value else ("Exists", "false")
-                yield violation(self, f"require-{name}", (f"tags[{name}]", found, *rule))
+                yield build_violation(self, f"require-{name}", (f"tags[{name}]", found, *rule))
 
-    def violations(self, full_type, body):
-        """What the Internet must not reach, or is not encrypted (Azure/Enterprise-Scale).
-
-        Also regions and sizes that a company does not use.
-        """
-        yield from self.missed_tags(body)
-        about, text = body["properties"], str(body["properties"])
-        region, kind = body["location"], full_type.partition("/")[2]
-        size = about.get("hardwareProfile", {}).get("vmSize")
+    def iter_violations(self, full_type, body):
+        """Yield a resource's violations of company policies, modelled on Azure/Enterprise-Scale."""
+        yield from self.iter_tag_violations(body)
+        properties = body["properties"]
+        text = str(body["properties"])
+        region = body["location"]
+        kind = full_type.partition("/")[2]
+        size = properties.get("hardwareProfile", {}).get("vmSize")
         of_type = ("type", full_type, "Equals", full_type)
         if self.company_regions and region not in self.company_regions:
-            lists = ("location", region, "NotIn", [*self.company_regions])
-            yield violation(self, "regions", lists, ("location", region, "NotEquals", "global"))
+            expression = ("location", region, "NotIn", [*self.company_regions])
+            yield build_violation(
+                self, "regions", expression, ("location", region, "NotEquals", "global")
+            )
         if size and self.company_sizes and size not in self.company_sizes:
-            lists = (f"{full_type}/sku.name", size, "In", [*self.company_sizes])
-            yield violation(self, "sizes", of_type, lists)
-        is_reached = self.storage_closed and about.get("publicNetworkAccess") != "Disabled"
-        is_open = self.encryption_demanded and "'encryptionAtHost': True" not in text
+            expression = (f"{full_type}/sku.name", size, "In", [*self.company_sizes])
+            yield build_violation(self, "sizes", of_type, expression)
+        is_exposed = self.storage_closed and properties.get("publicNetworkAccess") != "Disabled"
+        is_unencrypted = self.requires_encryption and "'encryptionAtHost': True" not in text
         has_address = self.forbidden and "'publicIPAddress'" in text
-        for its, denied, part in (
+        for denied_kind, denied, part in (
             ("publicIPAddresses", self.forbidden == "public addresses", "/sku.name"),
             ("networkInterfaces", has_address, "/ipconfigurations[*].publicIpAddress.id"),
-            ("storageAccounts", is_reached, "/publicNetworkAccess"),
-            ("virtualMachines", is_open, "/securityProfile.encryptionAtHost"),
+            ("storageAccounts", is_exposed, "/publicNetworkAccess"),
+            ("virtualMachines", is_unencrypted, "/securityProfile.encryptionAtHost"),
         ):
-            if kind == its and denied:
+            if kind == denied_kind and denied:
                 field = (full_type + part, None, "NotEquals", "Other")
-                yield violation(self, f"no-{kind}", of_type, field)
+                yield build_violation(self, f"no-{kind}", of_type, field)
 
-    def check_subscription(self, name, body):
-        """Refuse a region to newcomers, or to a trial (microsoft/vscode-apimanagement issue 464).
+    def check_region_access(self, name, body):
+        """Refuse a region that is closed to new customers or to this kind of subscription.
 
-        A group may be anywhere.
+        Resource groups are exempt. See microsoft/vscode-apimanagement issue 464.
         """
         region = body["location"]
         has_any = any(region == other["location"] for other in self.resources.values())
-        for condition, why in {
+        for condition, reason in {
             region in self.closed_regions and not has_any: "The selected region is currently not"
             " accepting new customers: https://aka.ms/locationineligible.",
             bool(self.allowed_regions) and region not in self.allowed_regions: "This policy"
             " maintains a set of best available regions where your subscription can deploy"
             " resources.",
         }.items():
-            message = f"Resource '{name}' was disallowed by Azure: {why}"
-            refuse(condition, "RequestDisallowedByAzure", message, 403)
+            message = f"Resource '{name}' was disallowed by Azure: {reason}"
+            refuse_if(condition, "RequestDisallowedByAzure", message, 403)
 
-    def may_on_data(self, action):
-        """Whether the operator's role allows an action on the files of storage."""
+    def is_data_action_allowed(self, action):
+        """Return whether the operator's role allows a data action, and record the action."""
         self.data_actions_used.add(action)
         if time.monotonic() >= self.role_at:
             return True
-        return any(fnmatchcase(action.lower(), one.lower()) for one in self.allowed_on_data)
+        return any(fnmatchcase(action.lower(), one.lower()) for one in self.allowed_data_actions)
 
-    # ------------------------------------------------------------ operations that take long
+    # ------------------------------------------------------------ long-running operations
 
     def advance(self):
-        """End the operations whose time has come."""
+        """End the operations that are due."""
         for operation in self.operations.values():
             if not operation.ended and operation.done_at <= time.monotonic():
                 operation.ended = True
                 operation.end()
 
     def end_operations(self):
-        """End at once what goes on, and what begins from now on."""
+        """Make all pending and future operations end at once."""
         self.operation_seconds = 0.0
         for operation in [*self.operations.values()]:
             operation.done_at = 0.0
 
-    def begin(self, request, namespace, end):
-        """Start an operation; a fault may have decided that it fails."""
+    def start_operation(self, request, namespace, end):
+        """Start a long-running operation, which an injected fault may doom to fail."""
         operation = Operation(
             name=secrets.token_hex(8),
             done_at=time.monotonic() + self.operation_seconds,
@@ -430,87 +460,91 @@ class FakeAzure:
         fault = self.take_fault(request, ("fails", "preempted"))
         if fault:
             operation.failure = {"code": fault.code, "message": fault.message, **fault.more}
-            operation.preempted = fault.what == "preempted"
+            operation.preempted = fault.kind == "preempted"
         return operation
 
     def take_fault(self, request, kinds):
-        """The first fault of some kinds that is meant for a request; it is used up."""
+        """Consume and return the first fault of these kinds that matches the request, if any."""
         with self.lock:
             for fault in self.faults:
-                if fault.times > 0 and fault.what in kinds and fault.where(request):
+                if fault.times > 0 and fault.kind in kinds and fault.matches(request):
                     fault.times -= 1
                     return fault
         return None
 
-    def links(self, operation, *styles):
-        """Where to ask how an operation goes."""
+    def build_poll_headers(self, operation, *styles):
+        """Return the headers that tell a client where to poll an operation."""
         query = f"api-version={operation.api_version}"
-        who = operation.namespace
-        places = {s: PLACES[who, s].format(who, operation.name) + query for s in styles}
+        provider = operation.namespace
+        places = {
+            s: POLL_PATHS[provider, s].format(provider, operation.name) + query for s in styles
+        }
         return {s: f"{self.url}/subscriptions/{SUBSCRIPTION}/{at}" for s, at in places.items()}
 
     def poll(self, request):
-        """How an operation goes."""
+        """Handle a request for the status or the result of an operation."""
         operation = self.operations[request.path.rsplit("/", 1)[-1]]
         if operation.namespace in ("Microsoft.Network", "Microsoft.Compute"):
-            self.need(f"{operation.namespace}/locations/operations/read", request.path)
+            self.require_action(f"{operation.namespace}/locations/operations/read", request.path)
         if operation.namespace == "Microsoft.Resources":
-            self.need("Microsoft.Resources/subscriptions/operationresults/read", request.path)
+            self.require_action(
+                "Microsoft.Resources/subscriptions/operationresults/read", request.path
+            )
         if operation.namespace == "Microsoft.Storage":
-            self.need("Microsoft.Storage/operations/read", request.path)
+            self.require_action("Microsoft.Storage/operations/read", request.path)
         if "/operations/" in request.path and "monitor" not in request.query:
-            return self.status_of(operation)
-        return self.result_of(operation)
+            return self.get_operation_status(operation)
+        return self.get_operation_result(operation)
 
-    def status_of(self, operation):
-        """A status within 200; Azure's machines tell times, too."""
+    def get_operation_status(self, operation):
+        """Respond to an Azure-AsyncOperation URL. The compute provider includes timestamps."""
         failure = operation.failure or {}
-        ends = "Succeeded" if not failure else "Failed"
-        ends = "Canceled" if failure.get("code") == "Canceled" else ends
-        body = {"status": ends if operation.ended else "InProgress"}
+        final_status = "Failed" if failure else "Succeeded"
+        if failure.get("code") == "Canceled":
+            final_status = "Canceled"
+        body = {"status": final_status if operation.ended else "InProgress"}
         if operation.namespace == "Microsoft.Compute":
-            body |= {"name": operation.name, "startTime": WHEN}
-            body |= {"endTime": WHEN} if operation.ended else {}
-        if operation.ended and ends == "Failed":
+            body |= {"name": operation.name, "startTime": TIMESTAMP}
+            body |= {"endTime": TIMESTAMP} if operation.ended else {}
+        if operation.ended and final_status == "Failed":
             body["error"] = failure
-        return Answer(200, body, {} if operation.ended else GOES_ON)
+        return Response(200, body, {} if operation.ended else PENDING_HEADERS)
 
-    def result_of(self, operation):
-        """202 without a body until it has ended; then what became of it."""
+    def get_operation_result(self, operation):
+        """Respond to a Location URL, with status 202 until the operation has ended."""
         if not operation.ended:
-            return Answer(202, None, self.links(operation, RESULT) | GOES_ON)
+            return Response(202, None, self.build_poll_headers(operation, RESULT) | PENDING_HEADERS)
         if operation.failure:
-            return Answer(409, {"error": operation.failure})
+            return Response(409, {"error": operation.failure})
         body = self.resources.get(operation.target.lower())
-        return Answer(200, self.shown(body) if body else None)
+        return Response(200, self.render(body) if body else None)
 
-    def shown(self, body):
-        """A resource as Azure answers it."""
-        return shown(body, self.resources)
+    def render(self, body):
+        """Return a stored resource as a GET returns it."""
+        return render_resource(body, self.resources)
 
     # ------------------------------------------------------------ resource groups
 
     def get_group(self, request):
-        """A group, or 404."""
-        return Answer(200, self.group_of(request))
+        return Response(200, self.require_group(request))
 
-    def group_of(self, request):
-        """The group that a request names."""
+    def require_group(self, request):
+        """Return the resource group that a request names, or raise a 404 error."""
         name = request.names["resource_group_name"]
         group = self.groups.get(name.lower())
         if group is None:
             message = f"Resource group '{name}' could not be found."
-            raise Refused(404, "ResourceGroupNotFound", message, headers=GATEWAY)
+            raise AzureError(404, "ResourceGroupNotFound", message, headers=GATEWAY)
         return group
 
     def put_group(self, request, body):
-        """Create a group, or set its tags."""
+        """Create a resource group or replace its tags."""
         name = request.names["resource_group_name"]
         check_region(body)
-        deny(self, name, self.missed_tags(body))
-        before = self.groups.get(name.lower())
-        moved = before is not None and before["location"] != body["location"]
-        refuse(moved, "InvalidResourceGroupLocation", name, 409)
+        enforce_policies(self, name, self.iter_tag_violations(body))
+        existing = self.groups.get(name.lower())
+        moved = existing is not None and existing["location"] != body["location"]
+        refuse_if(moved, "InvalidResourceGroupLocation", name, 409)
         self.groups[name.lower()] = {
             "id": f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{name}",
             "name": name,
@@ -519,14 +553,16 @@ class FakeAzure:
             "tags": body.get("tags", {}),
             "properties": {"provisioningState": "Succeeded"},
         }
-        return Answer(200 if before else 201, self.groups[name.lower()])
+        return Response(200 if existing else 201, self.groups[name.lower()])
 
     def delete_group(self, request):
-        """Delete a group with everything in it; asked again meanwhile, say the same."""
-        group = self.group_of(request)
+        """Start deleting a group and its resources. A repeated request joins that operation."""
+        group = self.require_group(request)
         for running in self.operations.values():
             if not running.ended and running.target == request.path:
-                return Answer(202, None, self.links(running, RESULT) | BEGUN)
+                return Response(
+                    202, None, self.build_poll_headers(running, RESULT) | STARTED_HEADERS
+                )
         group["properties"]["provisioningState"] = "Deleting"
         prefix = group["id"].lower() + "/"
 
@@ -538,20 +574,20 @@ class FakeAzure:
             for key in [key for key in self.resources if key.startswith(prefix)]:
                 self.forget_account(self.resources.pop(key)["name"])
 
-        operation = self.begin(request, "Microsoft.Resources", end)
-        return Answer(202, None, self.links(operation, RESULT) | BEGUN)
+        operation = self.start_operation(request, "Microsoft.Resources", end)
+        return Response(202, None, self.build_poll_headers(operation, RESULT) | STARTED_HEADERS)
 
-    def everything(self, request):
-        """What a group holds, without properties."""
-        prefix = self.group_of(request)["id"].lower() + "/"
+    def list_group_resources(self, request):
+        """List the resources of a group, without their properties."""
+        prefix = self.require_group(request)["id"].lower() + "/"
         keys = ("id", "name", "type", "location", "tags", "managedBy")
-        return Answer(
+        return Response(
             200,
             {
                 "value": [
                     {key: body[key] for key in keys if key in body}
-                    for place, body in self.resources.items()
-                    if place.startswith(prefix)
+                    for resource_key, body in self.resources.items()
+                    if resource_key.startswith(prefix)
                 ]
             },
         )
@@ -559,48 +595,51 @@ class FakeAzure:
     # ------------------------------------------------------------ providers and sizes
 
     def get_provider(self, request):
-        """Whether a provider is registered; one that is registering is so the next time."""
+        """Return a provider's registration state. A pending registration completes afterwards."""
         name = request.names["resource_provider_namespace"]
         body = {"namespace": name, "registrationState": self.providers[name]}
         if body["registrationState"] == "Registering":
             self.providers[name] = "Registered"
-        return Answer(200, body)
+        return Response(200, body)
 
     def register(self, request):
-        """Begin to register a provider."""
+        """Start registering a provider."""
         name = request.names["resource_provider_namespace"]
         self.providers[name] = "Registering"
-        return Answer(200, {"namespace": name, "registrationState": "Registering"})
+        return Response(200, {"namespace": name, "registrationState": "Registering"})
 
-    def sizes(self, request):
-        """VM sizes of a region, on two pages."""
+    def list_sizes(self, request):
+        """List the VM sizes of a region, split over two pages."""
         region = request.query["$filter"].split("'")[1]
         restricted = self.restricted_sizes
         skus = [
-            size.sku(name, region, is_restricted=name in restricted) for name, size in SIZES.items()
+            size.to_sku(name, region, is_restricted=name in restricted)
+            for name, size in SIZES.items()
         ]
         skus.append({"resourceType": "disks", "name": "Standard_LRS", "locations": [region]})
         if "page" in request.query:
-            return Answer(200, {"value": skus[2:]})
+            return Response(200, {"value": skus[2:]})
         query = f"api-version={request.query['api-version']}&$filter=location eq '{region}'&page=2"
-        return Answer(200, {"value": skus[:2], "nextLink": f"{self.url}{request.path}?{query}"})
+        return Response(200, {"value": skus[:2], "nextLink": f"{self.url}{request.path}?{query}"})
 
-    def image_versions(self, request):
-        """The newest version of a marketplace image; a list without pages."""
-        self.image(request)
+    def list_image_versions(self, request):
+        """List the newest version of a marketplace image. This API has no paging."""
+        self.get_image(request)
         every = [{"id": request.path, "name": "1.0.7", "location": "westeurope"}]
-        return Answer(200, [] if request.names["skus"] == "withdrawn" else every)
+        return Response(200, [] if request.names["skus"] == "withdrawn" else every)
 
-    def image(self, request):
-        """A marketplace image, with its plan where it is sold."""
+    def get_image(self, request):
+        """Describe a marketplace image, including any purchase plan."""
         names = tuple(request.names[key].lower() for key in ("publisher_name", "offer", "skus"))
-        refuse(names not in IMAGES, "NotFound", f"Artifact: VMImage was not found: {names}.", 404)
-        plan = plan_of(names)
+        refuse_if(
+            names not in IMAGES, "NotFound", f"Artifact: VMImage was not found: {names}.", 404
+        )
+        plan = get_purchase_plan(names)
         more = {"plan": plan} if plan else {}
-        return Answer(200, {"name": "1.0.7", "properties": IMAGES[names] | more})
+        return Response(200, {"name": "1.0.7", "properties": IMAGES[names] | more})
 
-    def used(self, name):
-        """How much of something that is limited there is."""
+    def count_usage(self, name):
+        """Return the current usage of a quota."""
         types = [body["type"].split("/")[1] for body in self.resources.values()]
         if name.endswith("Addresses"):
             return types.count("publicIPAddresses")
@@ -608,15 +647,15 @@ class FakeAzure:
         sizes = [SIZES[b["properties"]["hardwareProfile"]["vmSize"]] for b in machines]
         return sum(size.cores for size in sizes if name in (size.family, "cores"))
 
-    def usages(self, names):
-        """What is used of what there may be."""
-        return Answer(
+    def build_usage_response(self, names):
+        """Return the usage and the limit of the named quotas."""
+        return Response(
             200,
             {
                 "value": [
                     {
                         "unit": "Count",
-                        "currentValue": self.used(name),
+                        "currentValue": self.count_usage(name),
                         "limit": self.limits[name],
                         "name": {"value": name, "localizedValue": name},
                     }
@@ -625,338 +664,370 @@ class FakeAzure:
             },
         )
 
-    def cores_used(self, _):
-        """Cores, of all machines in a region and by family."""
-        return self.usages([name for name in self.limits if not name.endswith("Addresses")])
+    def list_compute_usages(self, _):
+        """List the quotas of cores, in total and by VM family."""
+        return self.build_usage_response(
+            [name for name in self.limits if not name.endswith("Addresses")]
+        )
 
-    def addresses_used(self, _):
-        """Public addresses in a region."""
-        return self.usages([name for name in self.limits if name.endswith("Addresses")])
+    def list_network_usages(self, _):
+        """List the quotas of public addresses."""
+        return self.build_usage_response(
+            [name for name in self.limits if name.endswith("Addresses")]
+        )
 
-    def check_limits(self, own, body):
-        """Refuse what is more than the subscription may have (Azure/AKS and others, in public)."""
-        if "/publicipaddresses/" in own.lower():
+    def check_quota(self, resource_id, body):
+        """Refuse a new resource that exceeds a quota, with messages from Azure/AKS issues."""
+        if "/publicipaddresses/" in resource_id.lower():
             others = {k: v for k, v in self.limits.items() if not k.startswith("Static")}
             limits = [v for k, v in others.items() if k.endswith("Addresses")]
             limit = min(value for value in limits if value >= 0)
-            refuse(
-                self.used("PublicIPAddresses") >= limit,
+            refuse_if(
+                self.count_usage("PublicIPAddresses") >= limit,
                 "PublicIPCountLimitReached",
                 f"Cannot create more than {limit} public IP addresses for this subscription in"
                 " this region.",
             )
-        if "/virtualmachines/" in own.lower():
+        if "/virtualmachines/" in resource_id.lower():
             family, cores = SIZES[body["properties"]["hardwareProfile"]["vmSize"]][:2]
             for name in {"cores", family} & self.limits.keys():
-                limit, now = self.limits[name], self.used(name)
-                refuse(
-                    now + cores > limit,
+                limit = self.limits[name]
+                usage = self.count_usage(name)
+                refuse_if(
+                    usage + cores > limit,
                     "OperationNotAllowed",
                     f"Operation could not be completed as it results in exceeding approved {name}"
                     f" quota. Additional details - Deployment Model: Resource Manager, Location:"
-                    f" {body['location']}, Current Limit: {limit}, Current Usage: {now}, Additional"
-                    f" Required: {cores}, (Minimum) New Limit Required: {now + cores}.",
+                    f" {body['location']}, Current Limit: {limit}, Current Usage: {usage},"
+                    f" Additional Required: {cores}, (Minimum) New Limit Required:"
+                    f" {usage + cores}.",
                     409,
                 )
 
     # ------------------------------------------------------------ resources
 
     def get(self, request):
-        """A resource, or 404."""
-        self.group_of(request)
-        body = self.shown(self.existing(request.path))
+        """Return a resource, or raise a 404 error."""
+        self.require_group(request)
+        body = self.render(self.require_resource(request.path))
         if request.query.get("$expand") == "instanceView":
-            body["properties"]["instanceView"] = {"statuses": [*self.statuses(body)]}
-        return Answer(200, body, {"ETag": body["etag"]} if "etag" in body else {})
+            body["properties"]["instanceView"] = {"statuses": [*self.iter_vm_statuses(body)]}
+        return Response(200, body, {"ETag": body["etag"]} if "etag" in body else {})
 
-    def statuses(self, machine):
-        """How a machine was made, and whether it runs: one that failed may run, too.
+    def iter_vm_statuses(self, machine):
+        """Yield a VM's provisioning and power states. A failed VM may still be running.
 
-        Azure/azure-sdk-for-python issue 2303, hail-is/hail pull request 11393.
+        See Azure/azure-sdk-for-python issue 2303 and hail-is/hail pull request 11393.
         """
         state = machine["properties"]["provisioningState"].lower()
         is_unplaced = machine["name"] in self.unplaced
-        why = {"failed": "/AllocationFailed" if is_unplaced else "/VMExtensionProvisioningError"}
-        yield {"code": f"ProvisioningState/{state}{why.get(state, '')}", "level": "Info"}
+        reason = {"failed": "/AllocationFailed" if is_unplaced else "/VMExtensionProvisioningError"}
+        yield {"code": f"ProvisioningState/{state}{reason.get(state, '')}", "level": "Info"}
         if not is_unplaced:
             yield {"code": "PowerState/running", "level": "Info"}
 
-    def existing(self, path):
-        """A resource that is there."""
+    def require_resource(self, path):
+        """Return the stored resource at a path, or raise a 404 error."""
         body = self.resources.get(path.lower())
         if body is None:
             message = f"The Resource '{path}' was not found."
-            raise Refused(404, "ResourceNotFound", message, headers=GATEWAY)
+            raise AzureError(404, "ResourceNotFound", message, headers=GATEWAY)
         return body
 
     def list_of_type(self, request):
-        """A group's resources of a type."""
-        self.group_of(request)
+        """List a group's resources of one type."""
+        self.require_group(request)
         prefix = request.path.lower()
         every = {k: body for k, body in self.resources.items() if k.rpartition("/")[0] == prefix}
-        return Answer(200, {"value": [*map(self.shown, every.values())]})
+        return Response(200, {"value": [*map(self.render, every.values())]})
 
     def put(self, request, body):
-        """Create or change a resource, if Azure would."""
-        group = self.group_of(request)
-        refuse(
+        """Validate a resource, then start creating or updating it."""
+        group = self.require_group(request)
+        refuse_if(
             group["properties"]["provisioningState"] == "Deleting",
             "ResourceGroupBeingDeleted",
             f"The resource group '{group['name']}' is in deprovisioning state.",
             409,
         )
-        own, (namespace, kind, name) = request.path, request.path.split("/")[-3:]
+        resource_id = request.path
+        namespace, kind, name = request.path.split("/")[-3:]
         full_type = f"{namespace}/{kind}"
         check_nested(request.body)
         check_name(full_type, name)
         check_region(body)
-        self.check_subscription(name, body)
-        deny(self, name, self.violations(full_type, body))
-        body = completed(own, full_type, {**body, "name": name})
-        self.check_references(own, body)
-        RULES[full_type.lower()](own, body, self.resources)
-        before = self.resources.get(own.lower())
-        self.check_before(own, body, before)
-        if before is None:
-            self.check_limits(own, body)
-        self.resources[own.lower()] = self.kept(own, body, before)
-        return self.begun(request, namespace, before)
+        self.check_region_access(name, body)
+        enforce_policies(self, name, self.iter_violations(full_type, body))
+        body = complete_body(resource_id, full_type, {**body, "name": name})
+        self.check_references(resource_id, body)
+        RULES[full_type.lower()](resource_id, body, self.resources)
+        existing = self.resources.get(resource_id.lower())
+        self.check_updatable(resource_id, body, existing)
+        if existing is None:
+            self.check_quota(resource_id, body)
+        self.resources[resource_id.lower()] = self.prepare_for_storage(resource_id, body, existing)
+        return self.start_put(request, namespace, existing)
 
-    def check_references(self, own, body):
-        """Everything that a body names exists and is ready."""
-        inside = {**self.resources, own.lower(): body}
-        for key, named in references(body["properties"]):
+    def check_references(self, resource_id, body):
+        """Check that every referenced resource exists and is ready."""
+        inside = {**self.resources, resource_id.lower(): body}
+        for key, referenced_id in iter_references(body["properties"]):
             if key in ("managedDisk", "imageReference"):
                 continue
-            whole, part = split_id(named)
-            target = inside.get(whole)
-            found = target is not None and (not part or has_part(target, *part))
-            refuse(
+            parent_id, part = split_id(referenced_id)
+            target = inside.get(parent_id)
+            found = target is not None and (not part or has_child(target, *part))
+            refuse_if(
                 not found,
                 "InvalidResourceReference",
-                f"Resource {named} referenced by resource {own} was not found.",
+                f"Resource {referenced_id} referenced by resource {resource_id} was not found.",
             )
-            far = target and target["location"] != body["location"] and "/subnets/" in named.lower()
-            refuse(
-                far,
+            is_in_other_region = (
+                target
+                and target["location"] != body["location"]
+                and "/subnets/" in referenced_id.lower()
+            )
+            refuse_if(
+                is_in_other_region,
                 "InvalidResourceReference",
-                f"Resource {named} referenced by resource {own} was not found. Please make sure"
-                " that the referenced resource exists, and that both resources are in the same"
-                " region.",
+                f"Resource {referenced_id} referenced by resource {resource_id} was not found."
+                " Please make sure that the referenced resource exists, and that both resources"
+                " are in the same region.",
             )
             state = (target or {})["properties"].get("provisioningState", "Succeeded")
-            if state in IN_FLUX and whole != own.lower():
-                message = f"Cannot proceed: {named} is not in Succeeded state but {state}."
-                raise retryable("ReferencedResourceNotProvisioned", message)
+            if state in BUSY_STATES and parent_id != resource_id.lower():
+                message = f"Cannot proceed: {referenced_id} is not in Succeeded state but {state}."
+                raise build_retryable_error("ReferencedResourceNotProvisioned", message)
 
-    def check_before(self, own, body, before):
-        """A resource in the middle of something cannot be changed, nor moved."""
-        if before is None:
+    def check_updatable(self, resource_id, body, existing):
+        """Refuse to update a resource that is busy, or to move it to another region."""
+        if existing is None:
             return
-        if before["properties"]["provisioningState"] in IN_FLUX:
-            self.refuse_busy(before)
-        moved = before["location"] != body["location"]
-        refuse(moved, "InvalidResourceLocation", f"{own} is in {before['location']}.", 409)
+        if existing["properties"]["provisioningState"] in BUSY_STATES:
+            self.refuse_busy(existing)
+        moved = existing["location"] != body["location"]
+        refuse_if(
+            moved, "InvalidResourceLocation", f"{resource_id} is in {existing['location']}.", 409
+        )
 
     def refuse_busy(self, body):
-        """Each provider has its own words for: I am still at it."""
-        own, state = body["id"], body["properties"]["provisioningState"]
-        if "Microsoft.Network" in own:
-            message = f"An operation is updating resource {own}."
-            raise retryable("RetryableErrorDueToAnotherOperation", message, retry_after=1)
-        if "Microsoft.Storage" in own:
+        """Raise the error that the resource's provider uses for a busy resource."""
+        resource_id = body["id"]
+        state = body["properties"]["provisioningState"]
+        if "Microsoft.Network" in resource_id:
+            message = f"An operation is updating resource {resource_id}."
+            raise build_retryable_error(
+                "RetryableErrorDueToAnotherOperation", message, retry_after=1
+            )
+        if "Microsoft.Storage" in resource_id:
             message = "An operation is currently performing on this storage account."
-            raise Refused(409, "StorageAccountOperationInProgress", message)
-        raise Refused(409, "OperationNotAllowed", f"{own} is {state}.")
+            raise AzureError(409, "StorageAccountOperationInProgress", message)
+        raise AzureError(409, "OperationNotAllowed", f"{resource_id} is {state}.")
 
-    def kept(self, own, body, before):
-        """A body as it is kept from now on."""
-        body["etag"] = f'W/"{guid(secrets.token_hex(8))}"'
+    def prepare_for_storage(self, resource_id, body, existing):
+        """Add the ETag and the values that Azure assigns or carries over, and return the body."""
+        body["etag"] = f'W/"{make_guid(secrets.token_hex(8))}"'
         properties = body["properties"]
-        if before and "ipAddress" in before["properties"]:
-            properties["ipAddress"] = before["properties"]["ipAddress"]
-        if "virtualMachines" in own:
-            old = before["properties"]["osProfile"] if before else {}
+        if existing and "ipAddress" in existing["properties"]:
+            properties["ipAddress"] = existing["properties"]["ipAddress"]
+        if "virtualMachines" in resource_id:
+            old = existing["properties"]["osProfile"] if existing else {}
             properties["osProfile"] = {**old, **properties.get("osProfile", {})}
-            self.give_os_disk(body)
-        if "storageAccounts" in own:
+            self.create_os_disk(body)
+        if "storageAccounts" in resource_id:
             properties["primaryEndpoints"] = self.endpoints(body["name"])
         return body
 
     def endpoints(self, account):
-        """Where a storage account answers; only two of these do here."""
+        """Return a storage account's endpoints. The fake serves only `blob` and `web`."""
         addresses = {"blob": f"{self.url}/blob/{account}/", "web": f"{self.url}/web/{account}/"}
         others = ("dfs", "file", "queue", "table")
         return addresses | {name: f"https://{account}.{name}.example/" for name in others}
 
-    def give_os_disk(self, machine):
-        """A machine's disk is a resource of its own, with the machine's tags and place.
+    def create_os_disk(self, machine):
+        """Create a VM's OS disk as a separate resource, with the VM's tags and location.
 
-        Its id says the group in capitals, as Azure's do (Azure/bicep issue 2729).
+        As on Azure, the disk's ID has the group's name in capitals (Azure/bicep issue 2729).
         """
         digest = hashlib.sha256(machine["id"].lower().encode()).hexdigest()[:32]
         name = f"{machine['name']}_OsDisk_1_{digest}"
         parts = machine["id"].split("/")
-        own = "/".join([*parts[:4], parts[4].upper(), *parts[5:7], "disks", name])
-        self.resources[own.lower()] = {
+        resource_id = "/".join([*parts[:4], parts[4].upper(), *parts[5:7], "disks", name])
+        self.resources[resource_id.lower()] = {
             **{key: copy.deepcopy(machine.get(key)) for key in ("location", "zones", "tags")},
-            **{"id": own, "name": name, "type": "Microsoft.Compute/disks"},
+            "id": resource_id,
+            "name": name,
+            "type": "Microsoft.Compute/disks",
             "managedBy": machine["id"],
             "properties": {"provisioningState": "Succeeded", "diskState": "Attached"},
         }
         os_disk = machine["properties"]["storageProfile"].setdefault("osDisk", {})
         os_disk["name"] = name
-        os_disk["managedDisk"] = {**os_disk.get("managedDisk", {}), "id": own}
+        os_disk["managedDisk"] = {**os_disk.get("managedDisk", {}), "id": resource_id}
 
-    def begun(self, request, namespace, before):
-        """The answer to a PUT; what it began ends when its time has come, or has already."""
+    def start_put(self, request, namespace, existing):
+        """Start the operation for a PUT and return the response. Some types finish at once."""
         body = self.resources[request.path.lower()]
-        state = {"Microsoft.Network": "Updating"}.get(
-            namespace, "Updating" if before else "Creating"
-        )
+        state = "Updating" if existing or namespace == "Microsoft.Network" else "Creating"
         body["properties"]["provisioningState"] = state
-        operation = self.begin(request, namespace, lambda: self.end_put(body, operation))
-        if "/virtualMachines/" in request.path and not is_there(before):
-            self.place(body, operation)
+        operation = self.start_operation(request, namespace, lambda: self.end_put(body, operation))
+        if "/virtualMachines/" in request.path and not is_provisioned(existing):
+            self.allocate_vm(body, operation)
         if "networkInterfaces" in request.path or (
-            "storageAccounts" in request.path and is_there(before)
+            "storageAccounts" in request.path and is_provisioned(existing)
         ):
             del self.operations[operation.name]
             self.end_put(body, operation)
-            return Answer(200 if before else 201, self.shown(body))
+            return Response(200 if existing else 201, self.render(body))
         if namespace == "Microsoft.Storage":
-            return Answer(202, None, self.links(operation, RESULT) | BEGUN)
-        headers = self.links(operation, STATUS) | {"Azure-AsyncNotification": "Enabled"}
-        later = namespace == "Microsoft.Network" or not before
-        headers |= BEGUN if later else {}
+            return Response(202, None, self.build_poll_headers(operation, RESULT) | STARTED_HEADERS)
+        headers = self.build_poll_headers(operation, STATUS) | {
+            "Azure-AsyncNotification": "Enabled"
+        }
+        has_retry_after = namespace == "Microsoft.Network" or not existing
+        headers |= STARTED_HEADERS if has_retry_after else {}
         created = 202 if "/disks/" in request.path else 201
-        return Answer(200 if before else created, self.shown(body), headers)
+        return Response(200 if existing else created, self.render(body), headers)
 
-    def place(self, machine, operation):
-        """Find a host for a machine; without one it stays, as failed (azurerm issue 7516)."""
+    def allocate_vm(self, machine, operation):
+        """Allocate a host. Without capacity, the VM remains as failed (azurerm issue 7516)."""
         size = machine["properties"]["hardwareProfile"]["vmSize"]
-        if {(size, zone) for zone in machine["zones"]} & self.full:
+        if {(size, zone) for zone in machine["zones"]} & self.exhausted_zones:
             operation.failure = {"code": "AllocationFailed", "message": "No capacity for this."}
         failed = (operation.failure or {}).get("code") == "AllocationFailed"
-        (self.unplaced.add if failed else self.unplaced.discard)(machine["name"])
+        if failed:
+            self.unplaced.add(machine["name"])
+        else:
+            self.unplaced.discard(machine["name"])
 
     def end_put(self, body, operation):
-        """The end of a creation or a change."""
+        """Finish creating or updating a resource."""
         failed = bool(operation.failure) and not operation.preempted
         body["properties"]["provisioningState"] = "Failed" if failed else "Succeeded"
         if failed:
             return
         if "publicIPAddresses" in body["type"]:
-            body["properties"]["ipAddress"] = address_of(body["id"])
+            body["properties"]["ipAddress"] = derive_public_address(body["id"])
         if "privateEndpoints" in body["type"]:
-            self.connect(body)
+            self.connect_private_endpoint(body)
         if "storageAccounts" in body["type"]:
             account = self.accounts.setdefault(body["name"], Account(body["name"]))
             account.is_public = body["properties"].get("publicNetworkAccess") != "Disabled"
 
-    def connect(self, endpoint):
-        """A private endpoint has an interface, without any tag, and opens a part of an account."""
+    def connect_private_endpoint(self, endpoint):
+        """Create a private endpoint's untagged interface, and open its storage service."""
         properties = endpoint["properties"]
         connection = properties["privateLinkServiceConnections"][0]["properties"]
         account = connection["privateLinkServiceId"].rsplit("/", 1)[-1]
         self.accounts[account].endpoints |= {*connection["groupIds"]}
-        name, kind = properties["customNetworkInterfaceName"], "Microsoft.Network/networkInterfaces"
-        own = f"{endpoint['id'].partition('/providers/')[0]}/providers/{kind}/{name}"
+        name = properties["customNetworkInterfaceName"]
+        kind = "Microsoft.Network/networkInterfaces"
+        resource_id = f"{endpoint['id'].partition('/providers/')[0]}/providers/{kind}/{name}"
         subnet = {"id": properties["subnet"]["id"]}
-        inner = {"ipConfigurations": [{"name": "default", "properties": {"subnet": subnet}}]}
-        body = completed(own, kind, {"location": endpoint["location"], "properties": inner})
-        RULES[kind.lower()](own, body, self.resources)
+        nested = {"ipConfigurations": [{"name": "default", "properties": {"subnet": subnet}}]}
+        body = complete_body(
+            resource_id, kind, {"location": endpoint["location"], "properties": nested}
+        )
+        RULES[kind.lower()](resource_id, body, self.resources)
         body |= {"name": name, "etag": endpoint["etag"]}
         body["properties"]["provisioningState"] = "Succeeded"
-        self.resources[own.lower()] = body
+        self.resources[resource_id.lower()] = body
 
     def delete(self, request):
-        """Delete a machine."""
-        self.group_of(request)
-        own = request.path.lower()
-        if own not in self.resources:
-            return Answer(204)
-        self.resources[own]["properties"]["provisioningState"] = "Deleting"
-        operation = self.begin(request, "Microsoft.Compute", functools.partial(self.forget, own))
-        headers = self.links(operation, STATUS, RESULT) | {"Azure-AsyncNotification": "Enabled"}
-        return Answer(202, None, headers | BEGUN)
+        """Start deleting a VM."""
+        self.require_group(request)
+        resource_id = request.path.lower()
+        if resource_id not in self.resources:
+            return Response(204)
+        self.resources[resource_id]["properties"]["provisioningState"] = "Deleting"
+        operation = self.start_operation(
+            request, "Microsoft.Compute", functools.partial(self.forget, resource_id)
+        )
+        headers = self.build_poll_headers(operation, STATUS, RESULT) | {
+            "Azure-AsyncNotification": "Enabled"
+        }
+        return Response(202, None, headers | STARTED_HEADERS)
 
-    def forget(self, own):
-        """The end of a deletion; a machine's disk goes along where the machine says so."""
-        body = self.resources.pop(own)
+    def forget(self, resource_id):
+        """Finish deleting a VM, and delete its OS disk if `deleteOption` says so."""
+        body = self.resources.pop(resource_id)
         disk = body["properties"].get("storageProfile", {}).get("osDisk", {})
         if disk.get("deleteOption") == "Delete":
             del self.resources[disk["managedDisk"]["id"].lower()]
 
     def forget_account(self, name):
-        """Storage knows no account of this name for a while, also no new one.
+        """Delete a storage account. Its name stays unusable for a while, even for a new one.
 
-        Azure/azure-cli issue 13406, Azure/azure-rest-api-specs issue 19785.
+        See Azure/azure-cli issue 13406 and Azure/azure-rest-api-specs issue 19785.
         """
         if self.accounts.pop(name, None):
             self.deleted_accounts.add(name)
 
     def power_off(self, request):
-        """Stop a machine, in order or not."""
+        """Stop a VM, with or without a graceful shutdown."""
         skips = request.query.get("skipShutdown", "").lower() == "true"
-        return self.switch(request, "cut" if skips else "shut down")
+        return self.start_power_change(request, "cut" if skips else "shut down")
 
     def power_on(self, request):
-        """Start a machine; for one that runs this is no error."""
-        return self.switch(request, "on")
+        """Start a VM. Starting a running VM is not an error."""
+        return self.start_power_change(request, "on")
 
     def restart(self, request):
-        """Stop a machine and start it."""
-        return self.switch(request, "on")
+        """Restart a VM."""
+        return self.start_power_change(request, "on")
 
-    def switch(self, request, power):
-        """Begin to switch a machine on or off; nobody else may be at work on it."""
-        own = request.path.rpartition("/")[0]
-        name = self.existing(own)["name"]
+    def start_power_change(self, request, power):
+        """Start changing a VM's power state, unless another operation on the VM is pending."""
+        resource_id = request.path.rpartition("/")[0]
+        name = self.require_resource(resource_id)["name"]
         is_busy = any(
-            not one.ended and one.target.startswith(own) for one in self.operations.values()
+            not one.ended and one.target.startswith(resource_id) for one in self.operations.values()
         )
-        refuse(is_busy, "AnotherOperationInProgress", f"Another operation on {name}.", 409)
+        refuse_if(is_busy, "AnotherOperationInProgress", f"Another operation on {name}.", 409)
         end = functools.partial(self.power.__setitem__, name, power)
-        operation = self.begin(request, "Microsoft.Compute", end)
-        return Answer(202, None, self.links(operation, STATUS, RESULT) | BEGUN)
+        operation = self.start_operation(request, "Microsoft.Compute", end)
+        return Response(
+            202, None, self.build_poll_headers(operation, STATUS, RESULT) | STARTED_HEADERS
+        )
 
     # ------------------------------------------------------------ storage accounts
 
-    def account_of(self, request):
-        """A storage account that is ready."""
-        self.group_of(request)
-        whole = request.path.partition("/blobServices")[0]
-        if whole.lower() not in self.resources:
-            message = f"The parent resource '{whole}' could not be found."
-            raise Refused(404, "ParentResourceNotFound", message, headers=GATEWAY)
+    def require_account(self, request):
+        """Return the storage account that a request names, which must be provisioned."""
+        self.require_group(request)
+        parent_id = request.path.partition("/blobServices")[0]
+        if parent_id.lower() not in self.resources:
+            message = f"The parent resource '{parent_id}' could not be found."
+            raise AzureError(404, "ParentResourceNotFound", message, headers=GATEWAY)
         account = self.accounts.get(request.names["account_name"])
         if account is None:
-            raise Refused(409, "StorageAccountIsNotProvisioned", request.names["account_name"])
+            raise AzureError(409, "StorageAccountIsNotProvisioned", request.names["account_name"])
         return account
 
     def get_web_site(self, request):
-        """The blob service."""
-        site = self.account_of(request).web_site
+        """Return the properties of the blob service, including its static web site."""
+        site = self.require_account(request).web_site
         properties = {
             "staticWebsite": site,
             "cors": {"corsRules": []},
             "deleteRetentionPolicy": {"allowPermanentDelete": False, "enabled": False},
         }
-        return Answer(200, self.blob_service(request) | {"properties": properties})
+        return Response(200, self.describe_blob_service(request) | {"properties": properties})
 
     def put_web_site(self, request, body):
-        """Switch the web site on or off."""
-        account = self.account_of(request)
+        """Enable or disable the static web site."""
+        account = self.require_account(request)
         account.web_site = body["properties"]["staticWebsite"]
         if "$web" not in account.containers:
             account.containers["$web"] = {}
             account.web_site_at = time.monotonic() + self.web_site_seconds
-        return Answer(200, self.blob_service(request) | {"properties": body["properties"]})
+        return Response(
+            200, self.describe_blob_service(request) | {"properties": body["properties"]}
+        )
 
-    def blob_service(self, request):
-        """What names the blob service of an account."""
-        account = self.existing(request.path.partition("/blobServices")[0])
+    def describe_blob_service(self, request):
+        """Return the identifying fields of an account's blob service."""
+        account = self.require_resource(request.path.partition("/blobServices")[0])
         return {
             "id": request.path,
             "name": "default",
@@ -965,15 +1036,15 @@ class FakeAzure:
         }
 
 
-def is_there(body):
-    """Whether a resource was made, and well."""
+def is_provisioned(body):
+    """Return whether a resource exists and was provisioned successfully."""
     return body is not None and body["properties"]["provisioningState"] == "Succeeded"
 
 
 def check_nested(body):
-    """Refuse what a machine answers of its extensions (terraform-provider-azurerm #29336)."""
+    """Refuse a VM body that echoes its extensions (terraform-provider-azurerm issue 29336)."""
     for one in body.get("resources", []):
-        refuse(
+        refuse_if(
             one["type"].count("/") != one["name"].count("/"),
             "MismatchingNestedResourceSegments",
             f"The resource with name '{one['name']}' and type '{one['type']}' has incorrect segment"
@@ -983,40 +1054,44 @@ def check_nested(body):
 
 
 def check_region(body):
-    """Refuse a region that is not there."""
+    """Refuse an unknown region."""
     region = body["location"]
     if region not in REGIONS:
         message = f"The provided location '{region}' is not available."
-        raise Refused(400, "LocationNotAvailableForResourceGroup", message, headers=GATEWAY)
+        raise AzureError(400, "LocationNotAvailableForResourceGroup", message, headers=GATEWAY)
 
 
 def check_name(full_type, name):
-    """Refuse a name that this type of resource can't have."""
+    """Refuse a name that is invalid for the type of resource."""
     code = "AccountNameInvalid" if "storageAccounts" in full_type else "InvalidResourceName"
-    bad = re.fullmatch(NAMES[full_type.lower()], name) is None
-    refuse(bad, code, f"Resource name {name} is invalid.")
+    bad = re.fullmatch(NAME_PATTERNS[full_type.lower()], name) is None
+    refuse_if(bad, code, f"Resource name {name} is invalid.")
 
 
-def split_id(named):
-    """The id of a resource, and the list and name of the part of it that is meant."""
-    parts = named.lower().split("/")
+def split_id(referenced_id):
+    """Split an ID into the parent's ID and, for a child, its list key and name."""
+    parts = referenced_id.lower().split("/")
     return "/".join(parts[:9]), (parts[9], parts[10]) if len(parts) > 10 else None
 
 
-def has_part(body, key, name):
-    """Whether a resource's list has a member."""
-    lists = {k.lower(): v for k, v in body["properties"].items()}
-    return any(member["name"].lower() == name for member in lists.get(key, []))
+def has_child(body, key, name):
+    """Return whether one of a resource's lists has a member with this name."""
+    expression = {k.lower(): v for k, v in body["properties"].items()}
+    return any(member["name"].lower() == name for member in expression.get(key, []))
 
 
-def address_of(own):
-    """For a public one: it depends on the id alone, and whoever asks it reaches this machine."""
-    digest = hashlib.sha256(own.lower().encode()).digest()
+def derive_public_address(resource_id):
+    """Derive a stable public address from a resource ID. It is in the loopback range."""
+    digest = hashlib.sha256(resource_id.lower().encode()).digest()
     return f"127.{18 + digest[0] % 2}.{digest[1]}.{digest[2]}"
 
 
-def strip(value):
-    """Without what differs from one creation to the next."""
+def strip_volatile_keys(value):
+    """Return a copy of a JSON value without the keys that change with every write."""
     if isinstance(value, dict):
-        return {key: strip(inner) for key, inner in value.items() if key not in VOLATILE}
-    return [strip(inner) for inner in value] if isinstance(value, list) else value
+        return {
+            key: strip_volatile_keys(nested)
+            for key, nested in value.items()
+            if key not in VOLATILE_KEYS
+        }
+    return [strip_volatile_keys(nested) for nested in value] if isinstance(value, list) else value

@@ -1,4 +1,4 @@
-"""A certificate for 127.0.0.1, made when a test needs it."""
+"""Self-signed TLS certificates for local test servers."""
 
 import datetime
 import ipaddress
@@ -10,14 +10,11 @@ from cryptography.x509.oid import NameOID
 
 
 def make_certificate(folder, address="127.0.0.1", days=1):
-    """The files of a certificate, which is its own authority, and of its key.
-
-    `days`: until it expires.
-    """
+    """Write a self-signed certificate that expires in `days`; return its path and its key's."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fake Azure")])
     now = datetime.datetime.now(datetime.timezone.utc)
-    name_on_it = x509.IPAddress(ipaddress.ip_address(address))
+    alternative_name = x509.IPAddress(ipaddress.ip_address(address))
     public = key.public_key()
     certificate = (
         x509.CertificateBuilder()
@@ -27,12 +24,13 @@ def make_certificate(folder, address="127.0.0.1", days=1):
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(days=2))
         .not_valid_after(now + datetime.timedelta(days=days))
-        .add_extension(x509.SubjectAlternativeName([name_on_it]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([alternative_name]), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .sign(key, hashes.SHA256())
     )
-    certificate_file, key_file = folder / "certificate.pem", folder / "key.pem"
+    certificate_file = folder / "certificate.pem"
+    key_file = folder / "key.pem"
     certificate_file.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     key_file.write_bytes(
         key.private_bytes(

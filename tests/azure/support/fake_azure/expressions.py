@@ -1,4 +1,4 @@
-"""The expressions of ARM templates, as far as our templates use them, evaluated as Azure does.
+"""An evaluator for the ARM template expressions that the project's templates use.
 
 https://learn.microsoft.com/azure/azure-resource-manager/templates/template-functions
 """
@@ -7,41 +7,43 @@ import base64
 import re
 from collections.abc import Mapping
 
-from tests.azure.support.fake_azure.model import Refused
+from tests.azure.support.fake_azure.model import AzureError
 
 TOKEN = re.compile(r"\s*(?:'((?:[^']|'')*)'|(-?\d+)|(\w+)|(.))")
-LONGEST = 24_576
+MAX_EXPRESSION_LENGTH = 24_576
 
 
-def invalid(message):
-    """What Azure says to a template that it does not understand."""
-    return Refused(400, "InvalidTemplate", f"Deployment template validation failed: '{message}'.")
+def build_template_error(message):
+    """Return Azure's error for an invalid template."""
+    return AzureError(
+        400, "InvalidTemplate", f"Deployment template validation failed: '{message}'."
+    )
 
 
-def evaluated(value, scope):
-    """A value of a template with its expressions evaluated.
+def evaluate(value, scope):
+    """Return a template value with all its expressions evaluated.
 
-    `scope` has the functions that know the deployment: `parameters`, `reference` and the like.
+    `scope` holds the functions that depend on the deployment, such as `parameters` and `reference`.
     """
     if isinstance(value, dict):
-        return {key: evaluated(inner, scope) for key, inner in value.items()}
+        return {key: evaluate(nested, scope) for key, nested in value.items()}
     if isinstance(value, list):
-        return [evaluated(inner, scope) for inner in value]
+        return [evaluate(nested, scope) for nested in value]
     if not isinstance(value, str) or (value[:1], value[-1:]) != ("[", "]"):
         return value
     if value.startswith("[["):
         return value[1:]
-    if len(value) > LONGEST:
-        raise invalid(f"the language expression '{value[:50]}' is too long")
-    tokens = [*tokens_of(value[1:-1])]
-    result = Parser(tokens, scope).expression(live=True)
+    if len(value) > MAX_EXPRESSION_LENGTH:
+        raise build_template_error(f"the language expression '{value[:50]}' is too long")
+    tokens = [*tokenize(value[1:-1])]
+    result = Parser(tokens, scope).parse_expression(live=True)
     if tokens:
-        raise invalid(f"end of string expected at '{tokens[0]}'")
+        raise build_template_error(f"end of string expected at '{tokens[0]}'")
     return result
 
 
-def tokens_of(text):
-    """The kind and the value of each token."""
+def tokenize(text):
+    """Yield the kind and the value of each token."""
     for string, number, name, sign in TOKEN.findall(text):
         if number:
             yield "value", int(number)
@@ -54,65 +56,66 @@ def tokens_of(text):
 
 
 class Parser:
-    """Reads an expression and evaluates it; of an `if` only the branch that counts (`live`)."""
+    """Parse and evaluate an expression. `live` is false in the untaken branch of an `if`."""
 
     def __init__(self, tokens, scope):
-        self.tokens, self.scope = tokens, {**FUNCTIONS, **scope}
+        self.tokens = tokens
+        self.scope = {**FUNCTIONS, **scope}
 
-    def next_is(self, sign):
-        """Whether that sign comes next; then it is read."""
+    def accept(self, sign):
+        """Consume the next token if it is `sign`, and return whether it was."""
         if self.tokens[:1] != [("sign", sign)]:
             return False
         del self.tokens[0]
         return True
 
-    def expression(self, *, live):
-        """A value or a call, with what is asked of its result."""
+    def parse_expression(self, *, live):
+        """Parse a literal or a call, followed by any property or index accesses."""
         if not self.tokens:
-            raise invalid("the expression ends too early")
+            raise build_template_error("the expression ends too early")
         kind, value = self.tokens.pop(0)
-        if kind == "name" and self.next_is("("):
-            value = self.call(value, live=live)
+        if kind == "name" and self.accept("("):
+            value = self.parse_call(value, live=live)
         elif kind != "value":
-            raise invalid(f"unexpected '{value}'")
+            raise build_template_error(f"unexpected '{value}'")
         while self.tokens and self.tokens[0] in (("sign", "."), ("sign", "[")):
-            if self.next_is("."):
+            if self.accept("."):
                 key = self.tokens.pop(0)[1]
-            elif self.next_is("["):
-                key = self.expression(live=live)
-                self.next_is("]")
-            value = part_of(value, key) if live else None
+            elif self.accept("["):
+                key = self.parse_expression(live=live)
+                self.accept("]")
+            value = get_member(value, key) if live else None
         return value
 
-    def call(self, name, *, live):
-        """A function's result."""
+    def parse_call(self, name, *, live):
+        """Parse a function's arguments and return its result."""
         arguments = []
-        while not self.next_is(")"):
+        while not self.accept(")"):
             is_other_branch = (
                 name == "if" and arguments and bool(arguments[0]) != (len(arguments) == 1)
             )
-            arguments.append(self.expression(live=live and not is_other_branch))
-            self.next_is(",")
+            arguments.append(self.parse_expression(live=live and not is_other_branch))
+            self.accept(",")
         if name not in self.scope:
-            raise invalid(f"The template function '{name}' is not valid")
+            raise build_template_error(f"The template function '{name}' is not valid")
         return self.scope[name](*arguments) if live else None
 
 
-def part_of(value, key):
-    """A property, whatever its letter case, or a member."""
+def get_member(value, key):
+    """Return an array element, or an object property regardless of letter case."""
     if isinstance(value, Mapping):
-        for known, inner in value.items():
+        for known, nested in value.items():
             if known.lower() == key.lower():
-                return inner
-        raise invalid(f"The language expression property '{key}' doesn't exist")
+                return nested
+        raise build_template_error(f"The language expression property '{key}' doesn't exist")
     return value[key]
 
 
-def contains(where, what):
-    """Whether an array has a member, a text another one, or an object a property."""
-    if isinstance(where, Mapping):
-        return str(what).lower() in map(str.lower, where)
-    return what in where
+def contains(container, item):
+    """Implement `contains` for arrays, strings and objects."""
+    if isinstance(container, Mapping):
+        return str(item).lower() in map(str.lower, container)
+    return item in container
 
 
 FUNCTIONS = {

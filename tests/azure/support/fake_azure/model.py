@@ -1,4 +1,4 @@
-"""What passes between the fake's parts: requests, answers, refusals, operations, faults."""
+"""The data types that the parts of the fake share."""
 
 import json
 import threading
@@ -9,52 +9,57 @@ from typing import Any
 Body = dict[str, Any]
 
 
-class Refused(Exception):  # noqa: N818 - it is Azure's answer
-    """What Azure says no to, with its status, its code and its words."""
+class AzureError(Exception):
+    """An error response of Azure, with its HTTP status, error code and message."""
 
     def __init__(self, status, code, message, **more):
         super().__init__(message)
-        self.status, self.headers = status, dict(more.pop("headers", {}))
-        self.error = {"code": code, "message": message, **more}  # more: details, additionalInfo
+        self.status = status
+        self.headers = dict(more.pop("headers", {}))
+        self.error = {
+            "code": code,
+            "message": message,
+            **more,
+        }  # Such as details or additionalInfo.
 
-    def answer(self):
-        """The refusal as it goes over the wire."""
-        return Answer(self.status, {"error": self.error}, self.headers)
+    def to_response(self):
+        """Return the HTTP response for this error."""
+        return Response(self.status, {"error": self.error}, self.headers)
 
 
 @dataclass(frozen=True)
 class Request:
-    """One request as it came in; `path` keeps its letter case and its percent signs."""
+    """An incoming request. `path` keeps its letter case and percent-encoding."""
 
     method: str
     path: str
     query: Mapping[str, str]
     headers: Mapping[str, str]
     data: bytes
-    names: Mapping[str, str] = field(default_factory=dict)  # from the route's pattern
+    names: Mapping[str, str] = field(default_factory=dict)  # The parameters in the route's path.
 
     @property
     def body(self):
-        """The JSON body."""
+        """The parsed JSON body."""
         try:
             body = json.loads(self.data or b"{}")
         except ValueError as error:
-            raise Refused(400, "InvalidRequestContent", f"not JSON: {error}") from error
+            raise AzureError(400, "InvalidRequestContent", f"not JSON: {error}") from error
         if not isinstance(body, dict):
-            raise Refused(400, "InvalidRequestContent", "the body must be an object")
+            raise AzureError(400, "InvalidRequestContent", "the body must be an object")
         return body
 
 
 @dataclass(frozen=True)
-class Answer:
-    """A status with a JSON body or bytes, and headers."""
+class Response:
+    """An HTTP response, whose body is JSON or bytes."""
 
     status: int
     body: Body | list[Body] | bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def data(self):
-        """The body as it goes over the wire."""
+        """Return the body as bytes."""
         if isinstance(self.body, bytes):
             return self.body
         return b"" if self.body is None else json.dumps(self.body).encode()
@@ -62,7 +67,7 @@ class Answer:
 
 @dataclass
 class Operation:
-    """Something Azure works on; `end` runs once, when its time has come."""
+    """A long-running operation. `end` is called once, at the monotonic time `done_at`."""
 
     name: str
     done_at: float
@@ -70,41 +75,45 @@ class Operation:
     target: str
     namespace: str
     api_version: str
-    failure: Body | None = None  # the error that a poll tells
-    preempted: bool = False  # a newer operation ends what this one began
+    failure: Body | None = None  # The error that polling returns.
+    preempted: bool = False  # A newer operation completes the resource instead.
     ended: bool = False
 
 
 @dataclass
 class Fault:
-    """What goes wrong with the next `times` requests that `where` picks.
+    """A failure to inject into the next `times` requests that `matches` selects.
 
-    `what`: "throttled", "unavailable", "busy" (409), "retryable" (429), "refused" (with `status`,
-    `code`, `message` and `more`), "fails" (the operation that it begins), "preempted" (it fails,
-    and the resource succeeds by a newer one), "cut" (the connection, before the request has any
-    effect), "cut after", "kill" and "kill after"; or what a proxy answers in Azure's place: "html",
-    "html as json", "nothing", "a list" and "an empty object".
+    `kind` is one of:
+
+    - "throttled" (429), "unavailable" (503), "busy" (409) or "retryable" (429): a transient error.
+    - "refused": an error with the given `status`, `code`, `message` and `more`.
+    - "fails": the request is accepted, but its operation fails with that error.
+    - "preempted": the operation fails, but a newer one completes the resource.
+    - "cut" or "cut after": the connection drops before or after the request takes effect.
+    - "kill" or "kill after": the client is killed before or after the request takes effect.
+    - A key of `server.PROXY_BODIES`: a proxy responds instead of Azure.
     """
 
-    where: Callable[[Request], bool]
-    what: str
+    matches: Callable[[Request], bool]
+    kind: str
     times: int = 1
     code: str = "AllocationFailed"
     message: str = "Allocation failed. We do not have sufficient capacity in this zone."
-    retry_after: int = 1  # seconds, of "throttled"
+    retry_after: int = 1  # In seconds, for "throttled" and "retryable".
     status: int = 409
-    more: Body = field(default_factory=dict)  # details, additionalInfo
+    more: Body = field(default_factory=dict)  # Extra fields of the error.
 
 
 def is_poll(path):
-    """Whether a path asks how an operation goes."""
-    places = ("/operations/", "/operationresults/", "/asyncoperations/")
-    return any(place in path.lower() for place in places)
+    """Return whether a path polls a long-running operation."""
+    fragments = ("/operations/", "/operationresults/", "/asyncoperations/")
+    return any(fragment in path.lower() for fragment in fragments)
 
 
 @dataclass(frozen=True)
-class Record:
-    """A request and how it was answered."""
+class LogEntry:
+    """A request and its response."""
 
     request: Request
     status: int
@@ -114,17 +123,16 @@ class Record:
 
 
 @dataclass
-class Log:
-    """Every request, in the order of their ends."""
+class RequestLog:
+    """All requests, in the order in which they finished."""
 
-    records: list[Record] = field(default_factory=list)
+    records: list[LogEntry] = field(default_factory=list)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def add(self, record):
-        """Add one."""
         with self.lock:
             self.records.append(record)
 
-    def of(self, *methods):
-        """The requests of some methods."""
+    def list_requests(self, *methods):
+        """Return the requests that used one of the HTTP methods."""
         return [record.request for record in self.records if record.request.method in methods]

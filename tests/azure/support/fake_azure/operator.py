@@ -1,4 +1,4 @@
-"""Runs `python -m deploy` against the fake, as a process, the way an operator would."""
+"""A simulated operator, who runs `python -m deploy` as a process against the fake."""
 
 import json
 import multiprocessing
@@ -20,42 +20,42 @@ from tests.azure.support.fake_azure.server import CLIENT, SECRET
 from tests.support.ssh_keys import make_ssh_key
 
 CHECKOUT = Path(__file__).resolve().parents[4]
-LIMIT_SECONDS = 300
-"""Of a command that hangs: on a busy machine an `up` takes more than a minute."""
+TIMEOUT_SECONDS = 300
+"""The time after which a command counts as hung. On a busy machine, `up` takes over a minute."""
 
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIN7r0v4m3xkPz0Jm2m8cQwq6k1YdVtV5b0m3uH5o9Wpe me@home"
 NAME = "active-passive-cluster"
 
-FORKS = forkserver.ForkServer()
-"""A process a command, without the seconds that the first one takes.
+FORK_SERVER = forkserver.ForkServer()
+"""Forks one process per command, which saves several seconds of imports each time.
 
-A server of our own: Python's has loaded what the tests of the agent need.
+Python's default fork server is not used, because the agent's tests preload other modules in it.
 """
-FORKS.set_forkserver_preload(["tests.azure.support.fake_azure.rehearsal"])
-START = threading.Lock()
+FORK_SERVER.set_forkserver_preload(["tests.azure.support.fake_azure.preload"])
+START_LOCK = threading.Lock()
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a command ended."""
+    """The exit code and the combined output of a command."""
 
     code: int
     output: str
 
     def expect_success(self):
-        """What a command said that succeeded."""
+        """Assert that the command succeeded, and return its output."""
         assert self.code == 0, self.output
         return self.output
 
     def expect_error(self):
-        """What a command said that ended with an error."""
+        """Assert that the command failed with exit code 2, and return its output."""
         assert self.code == 2, self.output
         return self.output
 
 
 @dataclass
 class Operator:
-    """Somebody with a folder, an SSH key, a sign-in and a file of settings."""
+    """A user with a home directory, an SSH key, Azure credentials and a cluster.toml."""
 
     azure: FakeAzure
     folder: Path
@@ -64,10 +64,10 @@ class Operator:
     count: int = 0
 
     def __post_init__(self):
-        """Set everything up."""
+        """Create the operator's files and environment."""
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / "id.pub").write_text(SSH_KEY + "\n")
-        for name, content in signing_key().items():
+        for name, content in get_signing_key_files().items():
             write_private(self.folder / ".ssh" / name, content)
         self.write_settings()
         clean = {k: v for k, v in os.environ.items() if not k.startswith("AZURE_")}
@@ -87,50 +87,53 @@ class Operator:
 
     @property
     def state(self):
-        """The cluster's folder."""
+        """The cluster's state directory."""
         return self.folder / "state" / "azure-active-passive-cluster" / NAME
 
     @property
     def key(self):
-        """The cluster's key."""
+        """The cluster key."""
         return (self.state / "cluster.key").read_text().strip()
 
     def read_state(self, name):
-        """What a file of the cluster's folder says: `nodes_info` or `endpoints`."""
+        """Parse `nodes_info` or `endpoints` from the state directory."""
         return json.loads((self.state / f"{name}.json").read_text())
 
     def write_settings(self, **changed):
-        """Write the file of settings."""
+        """Replace cluster.toml with the test defaults plus the given settings."""
         values = {
             "ssh_key": str(self.folder / "id.pub"),
             "ssh_from": f"{self.azure.url}/my-address",
             **changed,
         }
-        lines = [f"{key} = {toml(value)}" for key, value in values.items()]
+        lines = [f"{key} = {format_toml(value)}" for key, value in values.items()]
         (self.folder / "cluster.toml").write_text("\n".join(lines) + "\n")
 
-    def arguments(self, verb, *more):
-        """A verb of `azure` with the options that lead it to the fake."""
+    def build_arguments(self, command, *more):
+        """Return the arguments of an `azure` subcommand that talks to the fake."""
         url = self.azure.url
         config = str(self.folder / "cluster.toml")
-        where = ["--arm-endpoint", url, "--authority", url, "--config", config]
-        return ["azure", verb, *where, *more]
+        options = ["--arm-endpoint", url, "--authority", url, "--config", config]
+        return ["azure", command, *options, *more]
 
-    def run(self, verb, *more, typed=""):
-        """Run a verb of `azure` to its end, with something typed at its questions."""
-        return self.deploy(*self.arguments(verb, *more), typed=typed)
+    def run(self, command, *more, typed=""):
+        """Run an `azure` subcommand to completion, with `typed` as its standard input."""
+        return self.deploy(*self.build_arguments(command, *more), typed=typed)
 
-    def deploy(self, *words, typed=""):
-        """Run any verb to its end."""
-        return ended(*self.begin(*words, typed=typed))
+    def deploy(self, *argv, typed=""):
+        """Run any command to completion."""
+        return wait_for_outcome(*self.spawn(*argv, typed=typed))
 
-    def start(self, verb, *more):
-        """Start a verb of `azure`."""
-        return self.begin(*self.arguments(verb, *more))
+    def start(self, command, *more):
+        """Start an `azure` subcommand, and return its process and its output file."""
+        return self.spawn(*self.build_arguments(command, *more))
 
-    def begin(self, *words, typed=""):
-        """Start any verb; `azure.kill` now means its process. `typed`: None if it comes later."""
-        with START:
+    def spawn(self, *argv, typed=""):
+        """Start any command, and make it the target of `azure.kill`.
+
+        Return its process and its output file. If `typed` is None, the input is a FIFO.
+        """
+        with START_LOCK:
             self.count += 1
             typed_file = self.folder / f"input-{self.count}"
             if typed is None:
@@ -140,43 +143,45 @@ class Operator:
             output = self.folder / f"output-{self.count}"
             output.touch()
             process = multiprocessing.get_context("forkserver").Process(
-                target=run_deploy, args=(words, self.environment, typed_file, output)
+                target=run_deploy, args=(argv, self.environment, typed_file, output)
             )
-            with patch.object(forkserver, "connect_to_new_process", FORKS.connect_to_new_process):
+            with patch.object(
+                forkserver, "connect_to_new_process", FORK_SERVER.connect_to_new_process
+            ):
                 process.start()
         self.azure.kill = lambda: kill(process)
         return process, output
 
-    def answer_late(self, verb, question, meanwhile, answer=NAME):
-        """Run a verb that asks; what happens meanwhile happens before the answer."""
-        begun = time.monotonic()
-        process, output = self.begin(*self.arguments(verb), typed=None)
+    def run_with_delayed_answer(self, command, question, meanwhile, answer=NAME):
+        """Run an `azure` subcommand, and call `meanwhile` before answering its prompt."""
+        started_at = time.monotonic()
+        process, output = self.spawn(*self.build_arguments(command), typed=None)
         while not output.read_text().endswith(question):
             assert process.is_alive(), output.read_text()
-            assert time.monotonic() - begun < LIMIT_SECONDS, output.read_text()
+            assert time.monotonic() - started_at < TIMEOUT_SECONDS, output.read_text()
             time.sleep(0.02)
         meanwhile()
         (self.folder / f"input-{self.count}").write_text(f"{answer}\n")
-        return ended(process, output)
+        return wait_for_outcome(process, output)
 
-    def execute(self, *words):
-        """Run a Python of its own, which begins in the operator's environment."""
-        done = subprocess.run(
-            [sys.executable, *words],
+    def run_python(self, *argv):
+        """Run a new Python interpreter in the operator's environment."""
+        result = subprocess.run(
+            [sys.executable, *argv],
             env=self.environment,
             cwd=self.folder,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=LIMIT_SECONDS,
+            timeout=TIMEOUT_SECONDS,
             check=False,
         )
-        return Outcome(done.returncode, done.stdout + done.stderr)
+        return Outcome(result.returncode, result.stdout + result.stderr)
 
 
-def ended(process, output):
-    """How a command that was begun ends, which it does in time."""
-    process.join(LIMIT_SECONDS)
+def wait_for_outcome(process, output):
+    """Wait for a command to end. Kill it and raise `TimeoutError` if it hangs."""
+    process.join(TIMEOUT_SECONDS)
     if process.is_alive():
         kill(process)
         raise TimeoutError(output.read_text())
@@ -184,49 +189,53 @@ def ended(process, output):
 
 
 @cache
-def signing_key():
-    """The key in the operator's home that signs releases, and its public half."""
+def get_signing_key_files():
+    """Return the contents of the release signing key and its public key, by file name."""
     with tempfile.TemporaryDirectory() as folder:
         key = make_ssh_key(Path(folder) / "id_ed25519", "me@home")
         return {path.name: path.read_bytes() for path in (key, key.with_suffix(".pub"))}
 
 
 def write_private(path, content):
-    """A file as ssh-keygen wants a private key to be."""
+    """Write a file that only its owner can read, as ssh-keygen requires of private keys."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     path.write_bytes(content)
     path.chmod(0o600)
 
 
 def kill(process):
-    """Kill -9, and be sure of it."""
+    """Send SIGKILL to a process and wait until it has ended."""
     os.kill(process.pid, signal.SIGKILL)
-    process.join(LIMIT_SECONDS)
+    process.join(TIMEOUT_SECONDS)
 
 
-def toml(value):
-    """A value as TOML writes it."""
+def format_toml(value):
+    """Format a value as TOML."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{toml(key)} = {toml(one)}" for key, one in value.items()) + "}"
+        return (
+            "{"
+            + ", ".join(f"{format_toml(key)} = {format_toml(one)}" for key, one in value.items())
+            + "}"
+        )
     if isinstance(value, list):
-        return "[" + ", ".join(map(toml, value)) + "]"
+        return "[" + ", ".join(map(format_toml, value)) + "]"
     if isinstance(value, bool):
         return str(value).lower()
     return f'"{value}"' if isinstance(value, str) else str(value)
 
 
-def run_deploy(words, environment, typed, output):
-    """The child's part: be `python -m deploy` with these words, in the operator's folder."""
+def run_deploy(argv, environment, typed, output):
+    """Act as `python -m deploy` in the forked child, in the operator's directory."""
     os.environ.clear()
     os.environ.update(environment)
-    tempfile.tempdir = None  # or it would be that of the run
+    tempfile.tempdir = None  # Python has cached the test run's directory.
     os.chdir(output.parent)
-    os.dup2(os.open(typed, os.O_RDWR), 0)  # to read alone, it would wait for who writes
+    os.dup2(os.open(typed, os.O_RDWR), 0)  # Opening a FIFO read-only would wait for a writer.
     sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115
     descriptor = os.open(output, os.O_WRONLY)
     for stream in (1, 2):
         os.dup2(descriptor, stream)
-    sys.argv = ["deploy", *words]
-    from deploy.__main__ import main  # noqa: PLC0415 - loaded before the fork
+    sys.argv = ["deploy", *argv]
+    from deploy.__main__ import main  # noqa: PLC0415 - preloaded by the fork server
 
     sys.exit(main())

@@ -1,4 +1,4 @@
-"""Which requests the fake knows: method, address and api-version as the installed SDK has them."""
+"""The requests that the fake accepts, with methods and URLs taken from the installed SDK."""
 
 import functools
 import importlib
@@ -7,33 +7,36 @@ import re
 from dataclasses import dataclass
 from urllib.parse import parse_qs, urlsplit
 
-NETWORK, COMPUTE = "azure.mgmt.network", "azure.mgmt.compute"
-STORAGE, RESOURCES = "azure.mgmt.storage", "azure.mgmt.resource.resources"
+NETWORK = "azure.mgmt.network"
+COMPUTE = "azure.mgmt.compute"
+STORAGE = "azure.mgmt.storage"
+RESOURCES = "azure.mgmt.resource.resources"
 
 
 @dataclass(frozen=True)
 class Route:
-    """One operation of Azure."""
+    """One operation of Azure's REST API."""
 
     method: str
     path: re.Pattern[str]
-    api_version: str  # that every region has
-    newest: str  # of the installed SDK
+    api_version: str  # The version that every region supports.
+    newest: str  # The version of the installed SDK.
     handler: str
-    model: tuple[str, str] | None  # package and name of the body's model
+    model: tuple[str, str] | None  # The package and name of the body's model.
 
 
-EVERYWHERE = {
+GLOBAL_API_VERSIONS = {
     "Microsoft.Compute": "2025-04-01",
     "Microsoft.Compute/disks": "2025-01-02",
     "Microsoft.Compute/skus": "2021-07-01",
     "Microsoft.Network": "2025-03-01",
     "Microsoft.Storage": "2025-08-01",
 }
-"""A region gets new versions months after others (Azure/azure-sdk-for-python issue 24961)."""
+"""API versions available in all regions. Newer ones lag (Azure/azure-sdk-for-python issue 24961).
+"""
 
 OPERATIONS = [
-    # package, what its request is built by, our handler, the body's model
+    # The SDK package, its request builder, the method of `FakeAzure`, and the body's model.
     *(
         (NETWORK, f"{group}_{verb}", handler, model if handler == "put" else None)
         for group, model in (
@@ -59,13 +62,13 @@ OPERATIONS = [
     (COMPUTE, "virtual_machines_start", "power_on", None),
     (COMPUTE, "virtual_machines_restart", "restart", None),
     (COMPUTE, "disks_create_or_update", "put", "Disk"),
-    (COMPUTE, "disks_get", "get", None),  # the SDK, at the end of a creation
+    (COMPUTE, "disks_get", "get", None),  # The SDK sends this after creating a disk.
     (COMPUTE, "disks_list_by_resource_group", "list_of_type", None),
-    (COMPUTE, "resource_skus_list", "sizes", None),
-    (COMPUTE, "usage_list", "cores_used", None),
-    (COMPUTE, "virtual_machine_images_list", "image_versions", None),
-    (COMPUTE, "virtual_machine_images_get", "image", None),
-    (NETWORK, "usages_list", "addresses_used", None),
+    (COMPUTE, "resource_skus_list", "list_sizes", None),
+    (COMPUTE, "usage_list", "list_compute_usages", None),
+    (COMPUTE, "virtual_machine_images_list", "list_image_versions", None),
+    (COMPUTE, "virtual_machine_images_get", "get_image", None),
+    (NETWORK, "usages_list", "list_network_usages", None),
     (STORAGE, "storage_accounts_create", "put", "StorageAccountCreateParameters"),
     (STORAGE, "storage_accounts_get_properties", "get", None),
     (STORAGE, "storage_accounts_list_by_resource_group", "list_of_type", None),
@@ -74,20 +77,20 @@ OPERATIONS = [
     (RESOURCES, "resource_groups_get", "get_group", None),
     (RESOURCES, "resource_groups_create_or_update", "put_group", "ResourceGroup"),
     (RESOURCES, "resource_groups_delete", "delete_group", None),
-    (RESOURCES, "resources_list_by_resource_group", "everything", None),
+    (RESOURCES, "resources_list_by_resource_group", "list_group_resources", None),
     (RESOURCES, "providers_get", "get_provider", None),
     (RESOURCES, "providers_register", "register", None),
 ]
 
 
 @functools.cache
-def routes():
-    """Every operation above, with the address that the SDK builds for it."""
-    return [route(*operation) for operation in OPERATIONS]
+def get_routes():
+    """Return the route of every entry in `OPERATIONS`."""
+    return [build_route(*operation) for operation in OPERATIONS]
 
 
-def route(package, operation, handler, model):
-    """Build the SDK's own request with marked arguments, and make a pattern of its address."""
+def build_route(package, operation, handler, model):
+    """Have the SDK build a request with placeholder arguments, and turn its URL into a pattern."""
     operations = importlib.import_module(f"{package}.operations._operations")
     build = getattr(operations, f"build_{operation}_request")
     names = [
@@ -100,6 +103,10 @@ def route(package, operation, handler, model):
     pattern = re.sub(r"zz(\w+?)zz", r"(?P<\1>[^/]+)", re.escape(url.path).replace(r"\_", "_"))
     newest = parse_qs(url.query)["api-version"][0]
     kind = "/".join(url.path.partition("/providers/")[2].split("/")[:2])
-    everywhere = EVERYWHERE.get(kind) or EVERYWHERE.get(kind.partition("/")[0]) or newest
+    global_version = (
+        GLOBAL_API_VERSIONS.get(kind) or GLOBAL_API_VERSIONS.get(kind.partition("/")[0]) or newest
+    )
     body = (package, model) if model else None
-    return Route(request.method, re.compile(f"(?i)^{pattern}$"), everywhere, newest, handler, body)
+    return Route(
+        request.method, re.compile(f"(?i)^{pattern}$"), global_version, newest, handler, body
+    )

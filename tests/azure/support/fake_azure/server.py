@@ -1,4 +1,4 @@
-"""The fake on HTTPS: sign-in, resource manager, storage, and the faults that tests ask for."""
+"""The fake's HTTPS server, which handles signing in, routing and injected faults."""
 
 import base64
 import contextlib
@@ -9,26 +9,31 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
-from tests.azure.support.fake_azure.authorization import OPERATOR
-from tests.azure.support.fake_azure.az import claims_in
+from tests.azure.support.fake_azure.authorization import OPERATOR_ID
+from tests.azure.support.fake_azure.az import parse_claims
 from tests.azure.support.fake_azure.azure import TENANT, FakeAzure
-from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN, answer_blob, answer_web
-from tests.azure.support.fake_azure.model import Answer, Record, Refused, Request
-from tests.azure.support.fake_azure.routes import routes
-from tests.azure.support.fake_azure.rules import retryable
+from tests.azure.support.fake_azure.blobs import (
+    STORAGE_TOKEN,
+    handle_blob_request,
+    handle_web_request,
+)
+from tests.azure.support.fake_azure.model import AzureError, LogEntry, Request, Response
+from tests.azure.support.fake_azure.routes import get_routes
+from tests.azure.support.fake_azure.rules import build_retryable_error
 
-CLAIMS = base64.urlsafe_b64encode(json.dumps({"oid": OPERATOR}).encode()).decode().rstrip("=")
+CLAIMS = base64.urlsafe_b64encode(json.dumps({"oid": OPERATOR_ID}).encode()).decode().rstrip("=")
 TOKEN = f"e30.{CLAIMS}.sig"
-TOKEN_OF_MACHINE = "a-token-of-the-machine"  # noqa: S105 - as above
+MANAGED_IDENTITY_TOKEN = "a-token-of-the-machine"  # noqa: S105 - not a real secret
 TOKEN_WITH_CLAIMS = "a-token-with-claims"  # noqa: S105
 STORAGE_SCOPE = "https://storage.azure.com/.default"
 MFA = '{"access_token":{"acrs":{"essential":true,"values":["p1"]}}}'
-"""What it wants of each person who changes something, since July 2026."""
-CLIENT, SECRET = "the-operator", "the-operators-secret"
+"""The claims that Azure has required of every user who changes a resource since July 2026."""
+CLIENT = "the-operator"
+SECRET = "the-operators-secret"  # noqa: S105 - not a real secret
 
-BEFORE = ("throttled", "unavailable", "busy", "retryable", "refused", "cut", "kill")
-AFTER = ("cut after", "kill after")
-OF_A_PROXY = {
+FAULTS_BEFORE_HANDLING = ("throttled", "unavailable", "busy", "retryable", "refused", "cut", "kill")
+FAULTS_AFTER_HANDLING = ("cut after", "kill after")
+PROXY_BODIES = {
     "html": (b"<!DOCTYPE html>\n<title>Access denied</title> by your company.", "text/html"),
     "html as json": (b"<!DOCTYPE html>\n<title>Access denied</title>", "application/json"),
     "nothing": (b"", "application/json"),
@@ -36,17 +41,17 @@ OF_A_PROXY = {
     "an empty object": (b"{}", "application/json"),
     "nested": (b"[" * 30_000, "application/json"),
 }
-"""What others than Azure answer with a status of 200: bodies and their types."""
+"""The bodies and content types that a proxy might return with status 200, by kind of fault."""
 
 
 BEARER = {"token_type": "Bearer", "expires_in": 3600, "expires_on": 4102444800}
 
 
-def claims_challenge(claims):
-    """What the resource manager says to a change by somebody who signed in without MFA.
+def build_claims_challenge(claims):
+    """Return the response to a change by a user who signed in without MFA.
 
+    See Azure/azure-dev issue 5425 and
     https://learn.microsoft.com/entra/identity/authentication/concept-mandatory-multifactor-authentication
-    and Azure/azure-dev issue 5425.
     """
     encoded = base64.b64encode(claims.encode()).decode()
     challenge = (
@@ -55,11 +60,11 @@ def claims_challenge(claims):
     )
     message = "Resource was disallowed by Azure: Users must use MFA for Create operation."
     error = {"code": "RequestDisallowedByAzure", "message": message}
-    return Answer(401, {"error": error}, {"WWW-Authenticate": challenge})
+    return Response(401, {"error": error}, {"WWW-Authenticate": challenge})
 
 
-def wrong_tenant(tenant):
-    """What it says to a token of another tenant (Azure/azure-dev issue 1409)."""
+def build_wrong_tenant_response(tenant):
+    """Return the response to a token of another tenant (Azure/azure-dev issue 1409)."""
     message = (
         f"The access token is from the wrong issuer 'https://sts.windows.net/{TENANT}/'. It must"
         f" match the tenant 'https://sts.windows.net/{tenant}/' associated with this subscription."
@@ -67,15 +72,15 @@ def wrong_tenant(tenant):
     )
     challenge = f'Bearer authorization_uri="https://login.windows.net/{tenant}"'
     error = {"code": "InvalidAuthenticationTokenTenant", "message": message}
-    return Answer(
+    return Response(
         401, {"error": error}, {"WWW-Authenticate": f'{challenge}, error="invalid_token"'}
     )
 
 
-def no_token(azure, request):
-    """What it says to nobody: whose the subscription is (many clients rely on that)."""
+def build_missing_token_response(azure, request):
+    """Return the response to an anonymous request, from which clients learn the tenant."""
     if not request.path.startswith(f"/subscriptions/{azure.subscription}"):
-        raise Refused(404, "SubscriptionNotFound", f"{request.path} could not be found.")
+        raise AzureError(404, "SubscriptionNotFound", f"{request.path} could not be found.")
     challenge = (
         f'Bearer authorization_uri="https://login.windows.net/{azure.tenant}", error='
         '"invalid_token", error_description="The authentication failed because of missing'
@@ -83,15 +88,15 @@ def no_token(azure, request):
     )
     message = "Authentication failed. The 'Authorization' header is missing."
     error = {"code": "AuthenticationFailed", "message": message}
-    return Answer(401, {"error": error}, {"WWW-Authenticate": challenge})
+    return Response(401, {"error": error}, {"WWW-Authenticate": challenge})
 
 
-class Cut(Exception):  # noqa: N818 - it is what happens to the connection
-    """The connection ends without an answer."""
+class DropConnectionError(Exception):
+    """Raised to close the connection without a response."""
 
 
 class Handler(BaseHTTPRequestHandler):
-    """One connection."""
+    """Serves one connection."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -99,49 +104,48 @@ class Handler(BaseHTTPRequestHandler):
     timeout = 60
 
     def setup(self):
-        """What a connection asks is for the subscription that was there at its begin."""
+        """Bind the connection to the current subscription, even if that is replaced later."""
         super().setup()
         self.azure = self.server.azure
 
     def serve(self):
-        """Read a request, answer it, write it down."""
-        begun = time.monotonic()
-        request = self.request_read()
-        if len(request.data) < self.promised_bytes:
-            self.close_connection = True  # who sent it was killed: half a request does nothing
+        """Read one request, respond to it, and log both."""
+        started_at = time.monotonic()
+        request = self.read_request()
+        if len(request.data) < self.content_length:
+            self.close_connection = True  # The client was killed; ignore the partial request.
             return
         self.azure.gate(request)
         try:
-            answer = self.answer_with_faults(request)
-        except Refused as refused:
-            answer = refused.answer()
-        except Cut:
-            self.azure.log.add(Record(request, 0, b"", begun, time.monotonic()))
+            response = self.respond_with_faults(request)
+        except AzureError as refused:
+            response = refused.to_response()
+        except DropConnectionError:
+            self.azure.log.add(LogEntry(request, 0, b"", started_at, time.monotonic()))
             self.close_connection = True
             return
-        data = answer.data()
-        self.azure.log.add(Record(request, answer.status, data, begun, time.monotonic()))
-        with contextlib.suppress(OSError):  # the client may be gone, or killed by us
-            self.write(answer, data)
+        data = response.data()
+        self.azure.log.add(LogEntry(request, response.status, data, started_at, time.monotonic()))
+        with contextlib.suppress(OSError):  # The client may have been killed.
+            self.write(response, data)
 
     do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = serve  # noqa: N815 - http.server's names
 
     @property
-    def promised_bytes(self):
-        """How long the body of the request is to be."""
+    def content_length(self):
+        """The declared length of the request body."""
         return int(self.headers.get("Content-Length") or 0)
 
-    def request_read(self):
-        """The request with its body."""
+    def read_request(self):
         url = urlsplit(self.path)
-        data = self.rfile.read(self.promised_bytes)
+        data = self.rfile.read(self.content_length)
         query = dict(parse_qsl(url.query, keep_blank_values=True))
         return Request(self.command, url.path, query, dict(self.headers), data)
 
-    def write(self, answer, data):
-        """Send an answer."""
-        self.send_response(answer.status)
-        headers = {"Content-Type": "application/json", **answer.headers}
+    def write(self, response, data):
+        """Send a response."""
+        self.send_response(response.status)
+        headers = {"Content-Type": "application/json", **response.headers}
         for name, value in headers.items():
             self.send_header(name, value)
         self.send_header("Content-Length", str(len(data)))
@@ -150,69 +154,73 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(data)
         self.wfile.flush()
 
-    def answer_with_faults(self, request):
-        """The answer, unless a test wants something to go wrong before or after it."""
-        fault = self.azure.take_fault(request, tuple(OF_A_PROXY))
+    def respond_with_faults(self, request):
+        """Return the response to a request, applying any fault before or after handling it."""
+        fault = self.azure.take_fault(request, tuple(PROXY_BODIES))
         if fault:
-            body, kind = OF_A_PROXY[fault.what]
-            return Answer(200, body, {"Content-Type": kind})
-        fault = self.azure.take_fault(request, BEFORE)
+            body, kind = PROXY_BODIES[fault.kind]
+            return Response(200, body, {"Content-Type": kind})
+        fault = self.azure.take_fault(request, FAULTS_BEFORE_HANDLING)
         if fault:
-            refuse_for(fault, request)
-            self.end_here(fault.what)
-        answer = self.answer(request)
-        fault = self.azure.take_fault(request, AFTER)
-        self.end_here(fault.what.removesuffix(" after") if fault else "")
-        return answer
+            raise_injected_error(fault, request)
+            self.interrupt(fault.kind)
+        response = self.dispatch(request)
+        fault = self.azure.take_fault(request, FAULTS_AFTER_HANDLING)
+        self.interrupt(fault.kind.removesuffix(" after") if fault else "")
+        return response
 
-    def end_here(self, what):
-        """Kill the client, or cut its connection."""
-        if what == "kill":
+    def interrupt(self, kind):
+        """Kill the client or drop its connection, if the kind of fault says so."""
+        if kind == "kill":
             self.azure.kill()
-        if what in ("kill", "cut"):
-            raise Cut
+        if kind in ("kill", "cut"):
+            raise DropConnectionError
 
-    def answer(self, request):
-        """Who is asked, by the path."""
+    def dispatch(self, request):
+        """Pass a request to the service that its path belongs to."""
         if request.path in ("/az", "/my-address"):
-            words = json.loads(request.data or "null")  # that somebody typed after `az`
-            own = self.azure.own_address
-            return Answer(200, [*self.azure.az.run(self.azure, words)] if words else own)
+            argv = json.loads(request.data or "null")  # The arguments of `az`.
+            address = self.azure.own_address
+            return Response(200, [*self.azure.az.run(self.azure, argv)] if argv else address)
         if request.path.startswith(f"/{TENANT}/"):
             return self.sign_in(request)
         if request.path.startswith("/blob/"):
             with self.azure.lock:
                 azure = self.azure
                 known = {n: a for n, a in azure.accounts.items() if n not in azure.deleted_accounts}
-                return answer_blob(known, request, azure.may_on_data, inside=azure.inside)
+                return handle_blob_request(
+                    known, request, azure.is_data_action_allowed, inside=azure.inside
+                )
         if request.path.startswith("/web/"):
-            return answer_web(self.azure.accounts, request)
+            return handle_web_request(self.azure.accounts, request)
         if request.path.startswith("/msi/"):
-            return Answer(200, {**BEARER, "access_token": TOKEN_OF_MACHINE, "resource": "x"})
-        return self.answer_of_manager(request)
+            return Response(
+                200, {**BEARER, "access_token": MANAGED_IDENTITY_TOKEN, "resource": "x"}
+            )
+        return self.handle_arm_request(request)
 
-    def answer_of_manager(self, request):
-        """The resource manager, to whoever has a token that it takes."""
+    def handle_arm_request(self, request):
+        """Check the bearer token, then pass the request to the resource manager."""
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
         if not token:
-            return no_token(self.azure, request)
-        person = claims_in(token)
-        if not person and token not in (TOKEN, TOKEN_OF_MACHINE, TOKEN_WITH_CLAIMS):
-            raise Refused(401, "AuthenticationFailed", "Authentication failed.")
-        if self.azure.tenant != person.get("tid", TENANT):
-            return wrong_tenant(self.azure.tenant)
-        wanted = MFA if person and "mfa" not in person["amr"] else self.azure.claims
+            return build_missing_token_response(self.azure, request)
+        user_claims = parse_claims(token)
+        if not user_claims and token not in (TOKEN, MANAGED_IDENTITY_TOKEN, TOKEN_WITH_CLAIMS):
+            raise AzureError(401, "AuthenticationFailed", "Authentication failed.")
+        if self.azure.tenant != user_claims.get("tid", TENANT):
+            return build_wrong_tenant_response(self.azure.tenant)
+        wanted = MFA if user_claims and "mfa" not in user_claims["amr"] else self.azure.claims
         if wanted and request.method != "GET" and token != TOKEN_WITH_CLAIMS:
-            return claims_challenge(wanted)
+            return build_claims_challenge(wanted)
         if request.path == f"/subscriptions/{self.azure.subscription}":
-            return self.azure.about(request)
-        return self.azure.answer(request)
+            return self.azure.get_subscription(request)
+        return self.azure.handle_request(request)
 
     def sign_in(self, request):
-        """Where tokens come from, and a token for who knows the secret."""
+        """Serve the OpenID configuration, or issue a token for the correct client secret."""
         base = f"{self.azure.url}/{TENANT}"
         if request.method == "GET":
-            return Answer(
+            return Response(
                 200,
                 {
                     "issuer": f"{base}/v2.0",
@@ -221,60 +229,62 @@ class Handler(BaseHTTPRequestHandler):
                 },
             )
         form = dict(parse_qsl(request.data.decode()))
-        right = {
+        expected = {
             "client_id": CLIENT,
             "client_secret": SECRET,
             "grant_type": "client_credentials",
         }
         scopes = {f"{self.azure.url}/.default": TOKEN, STORAGE_SCOPE: STORAGE_TOKEN}
-        if not right.items() <= form.items() or form["scope"] not in scopes:
+        if not expected.items() <= form.items() or form["scope"] not in scopes:
             error = {"error": "invalid_client", "error_description": "AADSTS7000215: Invalid."}
-            return Answer(401, error)
+            return Response(401, error)
         wanted = json.loads(form.get("claims") or "{}").get("access_token", {})
         demanded = json.loads(self.azure.claims or "{}").get("access_token", {})
         with_claims = bool(demanded) and demanded.items() <= wanted.items()
         token = TOKEN_WITH_CLAIMS if with_claims else scopes[form["scope"]]
-        return Answer(200, {**BEARER, "access_token": token})
+        return Response(200, {**BEARER, "access_token": token})
 
     def log_message(self, *_):
-        """The log is `FakeAzure.log`."""
+        """Print nothing, because requests are recorded in `FakeAzure.log`."""
 
 
-def refuse_for(fault, request):
-    """The refusals that tests ask for."""
-    if fault.what == "throttled":
+def raise_injected_error(fault, request):
+    """Raise the error for a fault, if its kind stands for an error response."""
+    if fault.kind == "throttled":
         wait = {"Retry-After": str(fault.retry_after)}
-        raise Refused(429, "TooManyRequests", "Too many requests.", headers=wait)
-    if fault.what == "unavailable":
-        raise Refused(503, "ServiceUnavailable", "The service is unavailable.")
-    if fault.what == "busy":
-        raise Refused(409, "AnotherOperationInProgress", "Another operation is in progress.")
-    if fault.what == "retryable":
-        raise retryable("RetryableErrorDueToAnotherOperation", request.path, fault.retry_after)
-    if fault.what == "refused":
-        raise Refused(fault.status, fault.code, fault.message, **fault.more)
+        raise AzureError(429, "TooManyRequests", "Too many requests.", headers=wait)
+    if fault.kind == "unavailable":
+        raise AzureError(503, "ServiceUnavailable", "The service is unavailable.")
+    if fault.kind == "busy":
+        raise AzureError(409, "AnotherOperationInProgress", "Another operation is in progress.")
+    if fault.kind == "retryable":
+        raise build_retryable_error(
+            "RetryableErrorDueToAnotherOperation", request.path, fault.retry_after
+        )
+    if fault.kind == "refused":
+        raise AzureError(fault.status, fault.code, fault.message, **fault.more)
 
 
 class Server(ThreadingHTTPServer):
-    """A thread a connection; one that is cut is no news."""
+    """An HTTP server with one thread per connection."""
 
     daemon_threads = True
     request_queue_size = 128
     azure: FakeAzure
 
     def begin_anew(self):
-        """A fresh subscription at this address."""
+        """Replace the subscription with an empty one, and return it."""
         self.azure = FakeAzure(f"https://127.0.0.1:{self.server_port}")
         return self.azure
 
     def handle_error(self, *_):
-        """A client that was killed leaves its connections open."""
+        """Ignore errors, which killed clients cause routinely."""
 
 
 @contextlib.contextmanager
 def open_server(certificate, key):
-    """An address for one subscription after the other, until the block ends."""
-    routes()  # the first use of the SDK takes a second: not during a test
+    """Yield a running server, which can host one subscription after another."""
+    get_routes()  # Import the SDK here, so that no test's timing includes it.
     server = Server(("127.0.0.1", 0), Handler)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
@@ -293,7 +303,7 @@ def open_server(certificate, key):
 
 
 @contextlib.contextmanager
-def fake_azure(certificate, key):
-    """A fresh subscription at an address of its own, until the block ends."""
+def open_fake_azure(certificate, key):
+    """Yield an empty subscription on a server of its own."""
     with open_server(certificate, key) as server:
         yield server.azure

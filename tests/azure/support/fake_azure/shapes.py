@@ -1,13 +1,13 @@
-"""What Azure adds to a resource: values that nobody stated, and what points back at it.
+"""The defaults, read-only fields and back references that Azure adds to a resource.
 
-The keys are those of recorded answers, see `facts.json`.
+The keys are those of the recorded responses in `facts.json`.
 """
 
 import copy
 import uuid
 from collections.abc import Mapping
 
-WHEN = "2024-01-01T00:00:00.0000000Z"
+TIMESTAMP = "2024-01-01T00:00:00.0000000Z"
 
 DEFAULT_RULES = (
     ("AllowVnetInBound", "Allow", 65000, "Inbound", "VirtualNetwork", "VirtualNetwork"),
@@ -26,7 +26,7 @@ RANGES = {
     "destinationAddressPrefixes": [],
 }
 
-ADDED = {
+DEFAULT_PROPERTIES = {
     "disks": {"diskState": "Unattached", "networkAccessPolicy": "AllowAll"},
     "virtualnetworks": {
         "enableDdosProtection": False,
@@ -98,9 +98,9 @@ ADDED = {
         },
     },
 }
-"""Properties that a resource gets where its body does not say otherwise; they can be written."""
+"""The writable properties that Azure fills in, by resource type."""
 
-ADDED_TO_MEMBERS = {
+DEFAULT_MEMBER_PROPERTIES = {
     "subnets": {
         "delegations": [],
         "privateEndpointNetworkPolicies": "Disabled",
@@ -120,38 +120,38 @@ ADDED_TO_MEMBERS = {
         "primary": True,
     },
 }
-"""The same for the members of a resource's lists."""
+"""The writable properties that Azure fills in for the members of a resource's lists."""
 
 
-def completed(own, full_type, body):
-    """What is kept of a body: with defaults, and with a rule's pool under both of its names."""
-    body = copy.deepcopy(body) | {"id": own, "type": full_type}
+def complete_body(resource_id, full_type, body):
+    """Return the body as Azure stores it, with IDs and default values."""
+    body = copy.deepcopy(body) | {"id": resource_id, "type": full_type}
     kind = full_type.rsplit("/", 1)[-1].lower()
-    properties = filled(body.get("properties", {}), ADDED[kind])
-    for key, defaults in ADDED_TO_MEMBERS.items():
+    properties = fill_defaults(body.get("properties", {}), DEFAULT_PROPERTIES[kind])
+    for key, defaults in DEFAULT_MEMBER_PROPERTIES.items():
         for member in properties.get(key, []):
-            member["properties"] = filled(member.get("properties", {}), defaults)
+            member["properties"] = fill_defaults(member.get("properties", {}), defaults)
     for rule in properties.get("loadBalancingRules", []):
-        both_pools(rule["properties"])
-        forget_reset(rule["properties"])
-    for key, part in parts_of(properties):
-        part["id"] = f"{own}/{key}/{part['name']}"
+        sync_pool_keys(rule["properties"])
+        clear_udp_reset(rule["properties"])
+    for key, part in iter_children(properties):
+        part["id"] = f"{resource_id}/{key}/{part['name']}"
         part.setdefault("properties", {})
     if kind in ("publicipaddresses", "loadbalancers"):
-        body["sku"] = filled(body.get("sku", {}), {"tier": "Regional"})
+        body["sku"] = fill_defaults(body.get("sku", {}), {"tier": "Regional"})
     return body | {"properties": properties}
 
 
-def filled(value, defaults):
-    """A value with what it lacks of the defaults."""
+def fill_defaults(value, defaults):
+    """Return a value with its missing keys filled in recursively from the defaults."""
     if not isinstance(value, Mapping) or not isinstance(defaults, Mapping):
         return value
-    whole = {key: filled(value[key], defaults.get(key)) for key in value}
+    whole = {key: fill_defaults(value[key], defaults.get(key)) for key in value}
     return whole | {key: copy.deepcopy(d) for key, d in defaults.items() if key not in value}
 
 
-def both_pools(rule):
-    """Whoever states one pool of a rule gets it back as a list, too; the other way as well."""
+def sync_pool_keys(rule):
+    """Set a rule's backend pool under both its singular and its plural key."""
     pools = rule.get("backendAddressPools") or []
     if "backendAddressPool" in rule and not pools:
         rule["backendAddressPools"] = [dict(rule["backendAddressPool"])]
@@ -159,54 +159,54 @@ def both_pools(rule):
         rule["backendAddressPool"] = dict(pools[0])
 
 
-def forget_reset(rule):
-    """What a rule of UDP says of resets is not kept: kubernetes-sigs/cloud-provider-azure #1087."""
+def clear_udp_reset(rule):
+    """Drop the TCP reset flag of a UDP rule (kubernetes-sigs/cloud-provider-azure issue 1087)."""
     if rule["protocol"].lower() == "udp":
         rule["enableTcpReset"] = False
 
 
-def guid(text):
-    """A GUID that depends on nothing but a text."""
+def make_guid(text):
+    """Return a GUID that is derived from the text."""
     return str(uuid.uuid5(uuid.NAMESPACE_URL, text.lower()))
 
 
-# ---------------------------------------------------------------- as a GET answers
+# ---------------------------------------------------------------- responses to GET
 
 
-def shown(body, resources):
-    """A resource as a GET answers it: nobody's custom data, and what only Azure can write."""
+def render_resource(body, resources):
+    """Return a resource as a GET returns it, with read-only fields and without custom data."""
     body = copy.deepcopy(body)
     kind = body["type"].rsplit("/", 1)[-1].lower()
     properties = body["properties"]
     if "Microsoft.Network" in body["type"]:
-        show_network(body, resources)
+        add_network_fields(body, resources)
     if kind == "networksecuritygroups":
-        properties["defaultSecurityRules"] = [*default_rules(body)]
+        properties["defaultSecurityRules"] = [*iter_default_rules(body)]
     if kind == "networkinterfaces":
-        show_interface(body)
+        add_interface_fields(body)
     if kind == "virtualmachines":
-        show_machine(body, resources)
+        add_vm_fields(body, resources)
     if kind == "storageaccounts":
-        show_account(body)
+        add_account_fields(body)
     return body
 
 
-def show_network(body, resources):
-    """Network resources and their parts have etags, and know who points at them."""
+def add_network_fields(body, resources):
+    """Add ETags and back references to a network resource and its children."""
     properties = body["properties"]
-    properties["resourceGuid"] = guid(body["id"])
+    properties["resourceGuid"] = make_guid(body["id"])
     whole = {body["id"].lower(): body}
-    for key, part in parts_of(properties):
+    for key, part in iter_children(properties):
         part["id"] = f"{body['id']}/{key}/{part['name']}"
-        show_part(body, key, part)
+        add_child_fields(body, key, part)
         whole[part["id"].lower()] = part
-    for target, key, pointer in pointers(resources):
+    for target, key, source_id in iter_back_references(resources):
         if target in whole:
-            point(whole[target]["properties"], key, pointer)
+            add_back_reference(whole[target]["properties"], key, source_id)
 
 
-def show_part(body, key, part):
-    """A part of a network resource has a type, an etag and a state of its own."""
+def add_child_fields(body, key, part):
+    """Add the type, ETag and provisioning state to a child of a network resource."""
     part |= {"etag": body["etag"], "type": f"{body['type']}/{key}"}
     part["properties"]["provisioningState"] = body["properties"]["provisioningState"]
     if key == "loadBalancingRules":
@@ -216,52 +216,57 @@ def show_part(body, key, part):
         }
 
 
-def parts_of(properties):
-    """The members of a resource's lists that have names, with the list's key."""
+def iter_children(properties):
+    """Yield the named members of a resource's lists, each with the key of its list."""
     for key, members in properties.items():
         for member in members if isinstance(members, list) else []:
             if isinstance(member, dict) and "name" in member:
                 yield key, member
 
 
-def pointers(resources):
-    """Who is pointed at, under which key it shows that, and by whom."""
+def iter_back_references(resources):
+    """Yield the target ID, the key in the target, and the source ID of every reference."""
     for body in resources.values():
-        own, properties = body["id"], body["properties"]
+        resource_id = body["id"]
+        properties = body["properties"]
         for frontend in properties.get("frontendIPConfigurations", []):
-            named = f"{own}/frontendIPConfigurations/{frontend['name']}"
-            yield of(frontend, "publicIPAddress"), "ipConfiguration", named
-            yield of(frontend, "subnet"), "ipConfigurations", named  # azure-sdk-for-java #38116
+            source_id = f"{resource_id}/frontendIPConfigurations/{frontend['name']}"
+            yield get_referenced_id(frontend, "publicIPAddress"), "ipConfiguration", source_id
+            yield (
+                get_referenced_id(frontend, "subnet"),
+                "ipConfigurations",
+                source_id,
+            )  # azure-sdk-for-java #38116
         for rule in properties.get("loadBalancingRules", []):
-            named = f"{own}/loadBalancingRules/{rule['name']}"
+            source_id = f"{resource_id}/loadBalancingRules/{rule['name']}"
             for key in ("frontendIPConfiguration", "backendAddressPool", "probe"):
-                yield of(rule, key), "loadBalancingRules", named
+                yield get_referenced_id(rule, key), "loadBalancingRules", source_id
         for configuration in properties.get("ipConfigurations", []):
-            named = f"{own}/ipConfigurations/{configuration['name']}"
-            yield of(configuration, "publicIPAddress"), "ipConfiguration", named
-            yield of(configuration, "subnet"), "ipConfigurations", named
+            source_id = f"{resource_id}/ipConfigurations/{configuration['name']}"
+            yield get_referenced_id(configuration, "publicIPAddress"), "ipConfiguration", source_id
+            yield get_referenced_id(configuration, "subnet"), "ipConfigurations", source_id
             for pool in configuration["properties"].get("loadBalancerBackendAddressPools", []):
-                yield pool["id"].lower(), "backendIPConfigurations", named
-        yield of(body, "networkSecurityGroup"), "networkInterfaces", own
+                yield pool["id"].lower(), "backendIPConfigurations", source_id
+        yield get_referenced_id(body, "networkSecurityGroup"), "networkInterfaces", resource_id
         for nic in properties.get("networkProfile", {}).get("networkInterfaces", []):
-            yield nic["id"].lower(), "virtualMachine", own
+            yield nic["id"].lower(), "virtualMachine", resource_id
 
 
-def of(body, key):
-    """The id that a body names under a key, without letter case."""
+def get_referenced_id(body, key):
+    """Return the lowercase ID that a body references under a key, or an empty string."""
     return str(body["properties"].get(key, {}).get("id", "")).lower()
 
 
-def point(properties, key, pointer):
-    """Show who points here: some may be several."""
+def add_back_reference(properties, key, source_id):
+    """Record a back reference, which is a single value or a list depending on the key."""
     if key in ("ipConfiguration", "virtualMachine"):
-        properties[key] = {"id": pointer}
+        properties[key] = {"id": source_id}
     else:
-        properties[key] = [*properties.get(key, []), {"id": pointer}]
+        properties[key] = [*properties.get(key, []), {"id": source_id}]
 
 
-def default_rules(body):
-    """The rules that every firewall ends with."""
+def iter_default_rules(body):
+    """Yield the rules that Azure appends to every network security group."""
     for name, access, priority, direction, source, target in DEFAULT_RULES:
         rule = {
             "provisioningState": body["properties"]["provisioningState"],
@@ -276,14 +281,14 @@ def default_rules(body):
             "direction": direction,
             **copy.deepcopy(RANGES),
         }
-        own = f"{body['id']}/defaultSecurityRules/{name}"
-        part = {"name": name, "id": own, "properties": rule}
-        show_part(body, "defaultSecurityRules", part)
+        resource_id = f"{body['id']}/defaultSecurityRules/{name}"
+        part = {"name": name, "id": resource_id, "properties": rule}
+        add_child_fields(body, "defaultSecurityRules", part)
         yield part
 
 
-def show_interface(body):
-    """What an interface tells about itself."""
+def add_interface_fields(body):
+    """Add the read-only fields of a network interface."""
     body["kind"] = "Regular"
     body["properties"] |= {
         "vnetEncryptionSupported": False,
@@ -296,27 +301,28 @@ def show_interface(body):
     body["properties"]["dnsSettings"] |= suffix
 
 
-def show_machine(body, resources):
-    """A machine tells no custom data, which image `latest` was, and its extensions."""
-    properties, inside = body["properties"], f"{body['id']}/extensions/".lower()
+def add_vm_fields(body, resources):
+    """Add a VM's extensions and exact image version, and remove its custom data."""
+    properties = body["properties"]
+    inside = f"{body['id']}/extensions/".lower()
     if extensions := [one for key, one in resources.items() if key.startswith(inside)]:
         body["resources"] = copy.deepcopy(extensions)
     properties["osProfile"].pop("customData", None)
     properties["storageProfile"]["imageReference"]["exactVersion"] = "24.04.202401010"
-    properties |= {"vmId": guid(body["id"] + body["etag"]), "timeCreated": WHEN}
+    properties |= {"vmId": make_guid(body["id"] + body["etag"]), "timeCreated": TIMESTAMP}
     body.pop("etag")
 
 
-def show_account(body):
-    """A storage account tells when its keys were made, and where it answers."""
+def add_account_fields(body):
+    """Add the read-only fields of a storage account."""
     body.pop("etag")
     body["sku"]["tier"] = "Standard"
     properties = body["properties"]
     for service in properties["encryption"]["services"].values():
-        service["lastEnabledTime"] = WHEN
+        service["lastEnabledTime"] = TIMESTAMP
     properties |= {
-        "creationTime": WHEN,
-        "keyCreationTime": {"key1": WHEN, "key2": WHEN},
+        "creationTime": TIMESTAMP,
+        "keyCreationTime": {"key1": TIMESTAMP, "key2": TIMESTAMP},
         "primaryLocation": body["location"],
         "privateEndpointConnections": [],
         "statusOfPrimary": "available",

@@ -1,14 +1,14 @@
-"""The sizes of machines, as Azure tells them: names and values of `az vm list-skus`."""
+"""VM sizes, with the names and values of `az vm list-skus`."""
 
 from typing import NamedTuple
 
-from tests.azure.support.fake_azure.model import Refused
+from tests.azure.support.fake_azure.model import AzureError
 
 ALL_ZONES = ("1", "2", "3")
 
 
 class Size(NamedTuple):
-    """What is told of a size."""
+    """The capabilities of a VM size."""
 
     family: str
     cores: int
@@ -19,21 +19,26 @@ class Size(NamedTuple):
     controllers: str = "SCSI"
     has_trusted_launch: bool = True
 
-    def sku(self, name, region, *, is_restricted):
-        """The size as a region's list has it."""
+    def to_sku(self, name, region, *, is_restricted):
+        """Return the entry for this size in a region's list of SKUs."""
         capabilities = {
-            **{"vCPUs": str(self.cores), "MemoryGB": str(self.gib), "PremiumIO": "True"},
-            **{"HyperVGenerations": self.generations, "CpuArchitectureType": self.architecture},
+            "vCPUs": str(self.cores),
+            "MemoryGB": str(self.gib),
+            "PremiumIO": "True",
+            "HyperVGenerations": self.generations,
+            "CpuArchitectureType": self.architecture,
             "DiskControllerTypes": self.controllers,
             **({} if self.has_trusted_launch else {"TrustedLaunchDisabled": "True"}),
         }
         restriction = {"type": "Location", "reasonCode": "NotAvailableForSubscription"}
         return {
-            **{"resourceType": "virtualMachines", "name": name, "family": self.family},
+            "resourceType": "virtualMachines",
+            "name": name,
+            "family": self.family,
             "locations": [region],
             "locationInfo": [{"location": region, "zones": [*self.zones]}],
             "capabilities": [{"name": key, "value": value} for key, value in capabilities.items()],
-            "restrictions": [restriction] * is_restricted,
+            "restrictions": [restriction] if is_restricted else [],
         }
 
 
@@ -52,8 +57,12 @@ SIZES = {
 
 
 def check_size(name, security, image):
-    """Refuse a size that does not boot this image, or not in this way; the words are ours."""
-    size, wanted = SIZES[name], image["hyperVGeneration"]
+    """Refuse a size that cannot boot the image or lacks Trusted Launch.
+
+    The messages are not from recordings.
+    """
+    size = SIZES[name]
+    wanted = image["hyperVGeneration"]
     is_trusted = security.get("securityType") == "TrustedLaunch"
     features = {one["name"]: one["value"] for one in image.get("features", [])}
     controllers = features.get("DiskControllerTypes", "SCSI")
@@ -65,4 +74,4 @@ def check_size(name, security, image):
         is_trusted and "SecurityType" not in features: "The image does not support TrustedLaunch.",
     }.items():
         if condition:
-            raise Refused(400, "InvalidParameter", f"The selected VM size {message}")
+            raise AzureError(400, "InvalidParameter", f"The selected VM size {message}")
