@@ -61,10 +61,13 @@ def follow_hint(operator, refused, up_argv, alternative):
     for command in re.findall(r"`([^`]+)`", advice):
         argv = [previous_output if word == "ID" else word for word in shlex.split(command)]
         if "azure" in argv:
-            typed = argv[argv.index("azure") :]
-            is_up = "up" in typed
-            outcome = operator.deploy(*typed, typed=YES if is_up else f"{NAME}\n")
-            up_argv, outcome = (typed, outcome) if is_up else (up_argv, None)
+            azure_argv = argv[argv.index("azure") :]
+            if "up" in azure_argv:
+                up_argv = azure_argv
+                outcome = operator.deploy(*azure_argv, typed=YES)
+            else:
+                operator.deploy(*azure_argv, typed=f"{NAME}\n")
+                outcome = None
         else:
             done = subprocess.run(
                 ["sh", "-c", command],  # Hints may use shell syntax.

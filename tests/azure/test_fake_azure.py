@@ -36,23 +36,31 @@ def get_nested(body, *path):
 
 def set_values(*path, **values):
     """Return a function that sets values at a path in a body."""
-    return lambda body: get_nested(body, *path).update(values)
+
+    def set_invalid_value(body):
+        get_nested(body, *path).update(values)
+
+    return set_invalid_value
 
 
 def remove_key(*path, key):
     """Return a function that removes a key at a path in a body."""
-    return lambda body: get_nested(body, *path).pop(key)
+
+    def remove_required_key(body):
+        get_nested(body, *path).pop(key)
+
+    return remove_required_key
 
 
 def duplicate_rule(**values):
     """Return a function that adds a modified copy of a load balancer's first rule."""
 
-    def add(body):
+    def add_colliding_rule(body):
         rules = body["properties"]["loadBalancingRules"]
         first = copy.deepcopy(rules[0]["properties"])
         rules.append({"name": "again", "properties": {**first, **values}})
 
-    return add
+    return add_colliding_rule
 
 
 NODES = ("subnets", 0, "properties")

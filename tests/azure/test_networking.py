@@ -50,8 +50,8 @@ def test_cluster_port_is_used_by_probe_and_nodes(operator):
     operator.write_settings(cluster_port=8080)
     run_up(operator)
     (probe,) = get_load_balancer(operator)["probes"]
-    actual = (probe["properties"]["port"], probe["properties"]["requestPath"])
-    assert actual == (8080, "/probe.html")
+    assert probe["properties"]["port"] == 8080
+    assert probe["properties"]["requestPath"] == "/probe.html"
     assert "cluster_port = 8080\n" in operator.azure.get_custom_data("node1")
     assert operator.azure.groups[NAME]["tags"]["cluster-port"] == "8080"
     assert operator.read_state("endpoints")["cluster_port"] == "8080"
@@ -73,8 +73,8 @@ def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operat
     assert "publicIPAddress" not in frontend["properties"]
     (rule,) = get_load_balancer(operator)["loadBalancingRules"]
     assert rule["name"] == "all-ports"
-    every = {"protocol": "All", "frontendPort": 0, "backendPort": 0, "idleTimeoutInMinutes": 100}
-    assert (every | {"enableTcpReset": True}).items() <= rule["properties"].items()
+    ha_ports = {"protocol": "All", "frontendPort": 0, "backendPort": 0, "idleTimeoutInMinutes": 100}
+    assert (ha_ports | {"enableTcpReset": True}).items() <= rule["properties"].items()
     names = {b["name"] for b in operator.azure.resources.values() if "publicIPAddr" in b["type"]}
     assert names == {"node1PublicIp", "node2PublicIp", "node3PublicIp"}
     assert "Internet" not in str(operator.azure.get_firewall_rules("node1"))

@@ -137,8 +137,8 @@ def add_extension(operator):
 
 
 def list_disks(operator):
-    every = operator.azure.resources.values()
-    return [body for body in every if body["type"] == "Microsoft.Compute/disks"]
+    resources = operator.azure.resources.values()
+    return [body for body in resources if body["type"] == "Microsoft.Compute/disks"]
 
 
 def read_documented_role(part):
