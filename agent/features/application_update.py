@@ -9,12 +9,13 @@ import json
 import re
 import time
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from agent.config.keys import read_keys
 from agent.config.release import Application, Release
 from agent.features.service_readiness import find_setup_problem
-from agent.protocol.context import ClusterContext, LocalStatus, RolloutStep
+from agent.protocol.context import ClusterContext, LocalStatus, RolloutState, RolloutStep
+from agent.protocol.state import STARTING_OR_SERVING, RolePhase
 from agent.rules.application_rollout import (
     RolloutContext,
     decide_rollout_step,
@@ -32,6 +33,7 @@ from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason, get_reason_code, get_reason_fields
+from agent.util.string_enum import StringEnum
 from agent.util.systemctl import run_systemd_command, try_systemctl
 
 APPLICATION_TRIAL_SECONDS = 100.0
@@ -46,20 +48,26 @@ APPLICATION_FAULT_CODES = (
 SETUP_GRACE_SECONDS = 600.0
 """So long `setup.sh` of another version may go on: apt would leave half a package behind."""
 
-SETUP_STEP_STATES, CANARY_STEP_STATES = (
-    ("sets up", "proven"),
-    ("moves", "tries"),
-)  # what the node does that a step names
+SETUP_STEP_STATES = (
+    RolloutState.SETTING_UP,
+    RolloutState.PROVEN,
+)  # The node that the step names installs the version.
+CANARY_STEP_STATES = (
+    RolloutState.MOVING,
+    RolloutState.ON_TRIAL,
+)  # The node that the step names tries the version.
 SETUP_MANIFEST_PATTERN = re.compile(r"# \S+(\n[0-9a-f]{64}  [\w.@+~-]+)+")
 UNKNOWN_VERSION = "unknown"  # the version that a machine had before any release named one
 
-ApplicationStage = Literal[
-    "heard of",  # this node still has another version, which has served
-    "first",  # nothing has served here yet
-    "begun",  # it is being set up, or on trial
-    "serves",
-    "failed",
-]
+
+class ApplicationStage(StringEnum):
+    """How far this node is with the application version of the current release."""
+
+    ANNOUNCED = "announced"  # This node still has another version, which has served.
+    FIRST_VERSION = "first version"  # No version has served here yet.
+    IN_PROGRESS = "in progress"  # The version is being set up, or is on trial.
+    PROVEN = "proven"
+    FAILED = "failed"
 
 
 class ApplicationState(NamedTuple):
@@ -93,16 +101,12 @@ class ApplicationState(NamedTuple):
     def stage(self) -> ApplicationStage:
         """What `runs` and `why` say of `version`. The step says whether it is set up or tried."""
         if self.failure_reason:
-            return "failed"
+            return ApplicationStage.FAILED
         if self.proven_version is None:
-            return "first"
-        return (
-            "serves"
-            if self.proven_version == self.version
-            else "heard of"
-            if self.proven_version
-            else "begun"
-        )
+            return ApplicationStage.FIRST_VERSION
+        if self.proven_version == self.version:
+            return ApplicationStage.PROVEN
+        return ApplicationStage.ANNOUNCED if self.proven_version else ApplicationStage.IN_PROGRESS
 
     @property
     def is_current_attempt(self) -> bool:
@@ -153,7 +157,7 @@ def evaluate_application_trial(
     """What a look says of a version that this node tries: what clients get from it counts."""
     state, moment = outcome.state, outcome.view.observation
     service, seconds = moment.service, moment.now_seconds
-    if state.role not in ("starting", "serving"):
+    if state.role not in STARTING_OR_SERVING:
         # If only its lease was lost in this look, that says nothing of the version.
         is_its_fault = get_reason_code(state.last_fault) in APPLICATION_FAULT_CODES
         if is_its_fault and state.last_failed_at >= state.cycle_started_at:
@@ -163,7 +167,9 @@ def evaluate_application_trial(
             )
         return now
     # What ends once the version is proven was perhaps stopped by somebody.
-    ended = service.failed_units or (() if now.stage == "serves" else service.stopped_units)
+    ended = service.failed_units or (
+        () if now.stage == ApplicationStage.PROVEN else service.stopped_units
+    )
     if service.state in (ServiceState.RUNNING, ServiceState.FAILED) and ended:
         return now._replace(
             failure_reason=f"{format_units(ended)} failed, or has ended", failed_unit=ended[0]
@@ -172,7 +178,11 @@ def evaluate_application_trial(
     if now.baseline_restarts is not None and service.restart_count > now.baseline_restarts:
         why = f"{format_units(service.restarted_units)} has crashed, and was started again"
         return now._replace(failure_reason=why, failed_unit=service.restarted_units[0])
-    if state.role != "serving" or outcome.cluster_outage or outcome.context.local.unhealthy_reason:
+    if (
+        state.role != RolePhase.SERVING
+        or outcome.cluster_outage
+        or outcome.context.local.unhealthy_reason
+    ):
         return now._replace(serving_since=0.0)
     if not now.serving_since:
         restarts = service.restart_count if now.baseline_restarts is None else now.baseline_restarts
@@ -198,7 +208,7 @@ def is_unit_missing_enablement(paths: Paths, unit: str) -> bool:
 
 def describe_rollout_wait(version: str, step: RolloutStep, members: ClusterContext) -> str:
     """What this node waits for until it gets a version."""
-    if step.state == "waits":
+    if step.state == RolloutState.WAITING:
         return f"waits with {version}: {step.reason}"
     if members.node_name in members.drained:
         return f"gets {version} once it is undrained"
@@ -208,10 +218,10 @@ def describe_rollout_wait(version: str, step: RolloutStep, members: ClusterConte
 
 def format_trial_suffix(outcome: CycleResult) -> str:
     """The end of the sentence that this node tries a version."""
-    if outcome.state.role == "starting":
+    if outcome.state.role == RolePhase.STARTING:
         minutes = outcome.context.local.start_timeout_seconds / 60
         return f": clients wait for its first start, which may take {minutes:.0f} minutes"
-    return "" if outcome.state.role else " once it gets the role"
+    return "" if outcome.state.has_role else " once it gets the role"
 
 
 class ApplicationUpdateFeature(Feature):
@@ -245,18 +255,22 @@ class ApplicationUpdateFeature(Feature):
         )
 
     @property
-    def own_step_state(self) -> str:
-        """The state of that step if it names this node, else ""."""
-        return self.step.state if self.step.node == self.executor.context.node_name else ""
+    def own_step_state(self) -> RolloutState | str | None:
+        """The state of that step if it names this node, else None."""
+        return self.step.state if self.step.node == self.executor.context.node_name else None
 
     @property
     def should_start_setup(self) -> bool:
         """Whether this node has begun, and setup.sh is still to be started."""
         goes_on = self.has_files and (self.paths.config_dir / "setup.failed").exists()
         is_mine = (
-            self.own_step_state in SETUP_STEP_STATES or not self.step.state
+            self.own_step_state in SETUP_STEP_STATES or self.step.state == RolloutState.NOT_STARTED
         )  # else another node does it
-        return self.state.stage == "begun" and is_mine and not (self.is_set_up or goes_on)
+        return (
+            self.state.stage == ApplicationStage.IN_PROGRESS
+            and is_mine
+            and not (self.is_set_up or goes_on)
+        )
 
     def save_state(self, now: ApplicationState) -> None:
         """Keep this for the next run, and the next boot. Raises `OSError`."""
@@ -287,34 +301,36 @@ class ApplicationUpdateFeature(Feature):
             )
         if (
             self.own_step_state in CANARY_STEP_STATES
-            and now.stage != "failed"
-            and (role or step.state == "moves")
+            and now.stage != ApplicationStage.FAILED
+            and (role or step.state == RolloutState.MOVING)
         ):
             # A check that asks the service fails on every passive node.
             unhealthy = condition.unhealthy_reason if now.is_warmed_up else ""
             return condition._replace(
                 is_canary=True, pending_update=None, unhealthy_reason=unhealthy
             )
-        if now.stage == "failed":
+        if now.stage == ApplicationStage.FAILED:
             sentence = f"its new application failed: {now.failure_reason}"
             failed = Reason(
                 "application_failed", sentence, version=now.version, unit=now.failed_unit
             )
             return condition._replace(unhealthy_reason=failed)
         why = condition.avoid_reason
-        if step.state == "proven" and now.stage != "serves":
+        if step.state == RolloutState.PROVEN and now.stage != ApplicationStage.PROVEN:
             newer = "another node has served with a newer application"
             why = why or Reason("older_application", newer)
-        elif now.stage == "begun" or (now.stage == "first" and not role):
+        elif now.stage == ApplicationStage.IN_PROGRESS or (
+            now.stage == ApplicationStage.FIRST_VERSION and not role
+        ):
             why = why or Reason("application_untried", "its application has not served yet")
         return condition._replace(avoid_reason=why)
 
     def find_application_error(self) -> str:
         """Why this version can't be set up here, or has failed."""
-        if self.state.stage == "failed":
+        if self.state.stage == ApplicationStage.FAILED:
             return self.state.failure_reason
         why = find_setup_problem(self.paths) if self.has_files else ""
-        if why or self.state.stage != "begun":
+        if why or self.state.stage != ApplicationStage.IN_PROGRESS:
             return why if get_reason_code(why) == "setup_failed" else ""
         names = [line[66:] for line in self.state.checksums.splitlines()]
         unit = next((name for name in names if is_unit_missing_enablement(self.paths, name)), "")
@@ -367,13 +383,17 @@ class ApplicationUpdateFeature(Feature):
     def advance_rollout(self, outcome: CycleResult, release: Release, wanted: Application) -> None:
         """Judge this version, note the newest step, and lead. Raises `OSError`."""
         now, state, seconds = self.state, outcome.state, outcome.view.observation.now_seconds
-        term = state.term if state.role in ("starting", "serving") else 0
+        term = state.term if state.role in STARTING_OR_SERVING else 0
         if term != now.term:  # its service begins anew, and so does what clients get
             now = now._replace(serving_since=0.0, baseline_restarts=None, is_warmed_up=False)
-        is_spreading = self.step.state == "proven" and self.step.node and now.stage == "serves"
+        is_spreading = (
+            self.step.state == RolloutState.PROVEN
+            and self.step.node
+            and now.stage == ApplicationStage.PROVEN
+        )
         if (
             now.is_current_attempt
-            and now.stage != "failed"
+            and now.stage != ApplicationStage.FAILED
             and (self.own_step_state in CANARY_STEP_STATES or is_spreading)
         ):
             rounds = self.settings.healthy_after
@@ -397,19 +417,21 @@ class ApplicationUpdateFeature(Feature):
         step, is_here = now.rollout_step, now.rollout_step.node == self.executor.context.node_name
         if step.version != now.version:
             return now
-        if step.state == "tries" and is_here and not now.is_current_attempt:  # it had it already
+        if (
+            step.state == RolloutState.ON_TRIAL and is_here and not now.is_current_attempt
+        ):  # it had it already
             return now._replace(
                 started_attempt=step.attempt, proven_version="", failure_reason="", failed_unit=""
             )
         has_it = now.proven_version == now.version and now.is_current_attempt
-        if step.state == "proven" and self.is_set_up and not has_it:
+        if step.state == RolloutState.PROVEN and self.is_set_up and not has_it:
             return now._replace(
                 started_attempt=step.attempt,
                 proven_version=now.version,
                 failure_reason="",
                 failed_unit="",
             )
-        if step.state == "failed" and self.is_set_up:
+        if step.state == RolloutState.FAILED and self.is_set_up:
             return now._replace(proven_version="", failure_reason=now.failure_reason or step.reason)
         return now
 
@@ -422,10 +444,10 @@ class ApplicationUpdateFeature(Feature):
         with contextlib.suppress(OSError):  # the next run tries again
             self.load_version_manifest(release.application, self.run_deadline - time.monotonic())
             is_due = self.own_step_state in SETUP_STEP_STATES and not self.state.is_current_attempt
-            is_due = is_due and members.local.is_proven and not outcome.state.role
+            is_due = is_due and members.local.is_proven and not outcome.state.has_role
             if is_due and is_step_committed(self.state.rollout_step, members, seen.markers):
                 self.begin_attempt()
-            if self.should_start_setup and not outcome.state.role:
+            if self.should_start_setup and not outcome.state.has_role:
                 self.start_setup()
         return True
 
@@ -471,10 +493,10 @@ class ApplicationUpdateFeature(Feature):
             return Reason("application_unreadable", why, version=version)
         if self.state.version != version:
             return Reason("application_heard_of", f"hears of {version}")
-        if step.state == "failed":
+        if step.state == RolloutState.FAILED:
             why = f"{version} failed on {step.node}: {step.reason}"
             return Reason("application_failed", why, node=step.node, version=version)
-        if step.state == "waits" or step.node != outcome.context.node_name:
+        if step.state == RolloutState.WAITING or step.node != outcome.context.node_name:
             return Reason(
                 "application_waits", describe_rollout_wait(version, step, outcome.context)
             )

@@ -13,7 +13,8 @@ import requests
 from agent.config.keys import read_keys
 from agent.protocol.context import ClusterContext, LocalStatus
 from agent.protocol.marker import Marker
-from agent.protocol.rank import TIER_UNFIT
+from agent.protocol.rank import Tier
+from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.explain import format_node_outages
 from agent.runtime.feature import Feature
@@ -107,7 +108,7 @@ def describe_lost_redundancy(members: ClusterContext, markers: Mapping[str, Mark
     if len(markers) < members.majority:
         away = [name for name in members.peers if name not in markers]
         return f"{members.node_name} does not see {' and '.join(away)}"
-    if any(marker.rank.tier < TIER_UNFIT and not marker.node_outage for marker in markers.values()):
+    if any(marker.rank.tier < Tier.UNFIT and not marker.node_outage for marker in markers.values()):
         return ""
     failed = format_node_outages({name: marker.node_outage for name, marker in markers.items()})
     return failed or "no other node could take the role"
@@ -140,7 +141,7 @@ def build_notification_messages(
     """What is so at this moment, by a name for each; `last`: who was active before."""
     me, state, markers = members.node_name, outcome.state, outcome.view.markers
     so = {OUTAGE_TOPIC: outcome.cluster_outage and f"{outcome.cluster_outage}."}
-    if state.role == "serving":
+    if state.role == RolePhase.SERVING:
         before = f", after {last}" if last not in ("", me) else ""
         weak = describe_lost_redundancy(members, markers)
         so |= {

@@ -12,7 +12,7 @@ from agent.protocol.context import LocalStatus
 from agent.rules.effects import CycleResult
 from agent.runtime.executor import EffectExecutor
 from agent.runtime.feature import Feature
-from agent.runtime.os_patching import read_patch_progress
+from agent.runtime.os_patching import PatchStep, read_patch_progress
 from agent.update.release_client import RELEASE_REFETCH_SECONDS
 from agent.util.clocks import format_utc
 from agent.util.files import read_optional_text, try_write_atomic
@@ -70,7 +70,7 @@ def has_missed_patch_window(machine: EffectExecutor) -> bool:
     """Whether the last patch day brought nothing."""
     last = read_patch_progress(machine.paths).last_install
     late_seconds = time.time() - last.due_at - 7 * DAY_SECONDS - PATCH_WINDOW_SECONDS
-    return expects_weekly_patching(machine) and (last.step != "done" or late_seconds > 0)
+    return expects_weekly_patching(machine) and (last.step != PatchStep.DONE or late_seconds > 0)
 
 
 def has_kept_back_packages(machine: EffectExecutor) -> bool:

@@ -10,7 +10,7 @@ import requests
 from agent.config.identity import fetch_metadata
 from agent.config.nodes_info import find_node_by_vm_name
 from agent.protocol.context import LocalStatus
-from agent.protocol.rank import TIER_NORMAL
+from agent.protocol.rank import Tier
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.util.files import try_write_atomic, write_atomic
@@ -117,7 +117,7 @@ class ScheduledEventsFeature(Feature):
             for name in event.Resources
         }
         members, markers = outcome.context, outcome.view.markers
-        well = [name for name, marker in markers.items() if marker.rank.tier <= TIER_NORMAL]
+        well = [name for name, marker in markers.items() if marker.rank.tier <= Tier.NORMAL]
         serving = [n for n, m in markers.items() if m.is_active and m.is_serving]
         active = [name for name in serving if name not in going]
         ahead = members.order[: members.order.index(members.node_name)]

@@ -90,7 +90,7 @@ class ServiceReadinessFeature(Feature):
         # Each `switchover` ends at another moment. Other orders forget nothing.
         until = release.preferred.until if release and release.preferred else 0
         known_until, *known = (read_optional_text(self.paths.manually_stopped_units) or "0").split()
-        if not outcome.state.role:
+        if not outcome.state.has_role:
             names = [name for name in names if name in known]
         if members.preferred_node == members.node_name and until != int(known_until):
             names = [name for name in names if name not in known]

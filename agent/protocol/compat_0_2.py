@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.config.timing import MIN_READY_CYCLES
-from agent.protocol.rank import TIER_LAST_RESORT, TIER_NORMAL, TIER_UNFIT, TIER_UNFIT_ACTIVE, Rank
+from agent.protocol.rank import Rank, Tier
 
 
 def build_legacy_marker_fields(
@@ -18,8 +18,8 @@ def build_legacy_marker_fields(
     return {
         "candidate": is_candidate
         and not is_yielding,  # they ask only if no node ahead of them does
-        "quorum_runs": good_looks if rank.tier <= TIER_NORMAL else 0,
-        "unfit": "it could not serve" if rank.tier >= TIER_UNFIT_ACTIVE else "",
+        "quorum_runs": good_looks if rank.tier <= Tier.NORMAL else 0,
+        "unfit": "it could not serve" if rank.tier >= Tier.UNFIT_ACTIVE else "",
         "yields_to": None,
     }
 
@@ -30,6 +30,6 @@ def upgrade_legacy_marker_fields(fields: Mapping[str, Any], place: int) -> dict[
         return dict(fields)
     active = bool(fields["active"])
     well = active or fields["quorum_runs"] >= MIN_READY_CYCLES
-    unfit = TIER_UNFIT_ACTIVE if active else TIER_UNFIT
-    tier = unfit if fields.get("unfit") else TIER_NORMAL if well else TIER_LAST_RESORT
-    return {**fields, "asks": fields["candidate"], "rank": [tier, 0, place]}
+    unfit = Tier.UNFIT_ACTIVE if active else Tier.UNFIT
+    tier = unfit if fields.get("unfit") else Tier.NORMAL if well else Tier.LAST_RESORT
+    return {**fields, "asks": fields["candidate"], "rank": [tier.value, 0, place]}

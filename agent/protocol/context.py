@@ -6,15 +6,36 @@ from typing import Annotated, Any, NamedTuple
 from agent.config.release import Release
 from agent.config.timing import CANARY_START_TIMEOUT_SECONDS, Timing
 from agent.util.reason import Reason
+from agent.util.string_enum import StringEnum
 
 AGENT_UPDATE_REASON = Reason("new_agent", "its agent is to be replaced")
 OS_PATCH_REASON = Reason("new_updates", "its updates are to be installed")
 
 
+class UpdateKind(StringEnum):
+    """What a pending update changes on a node."""
+
+    AGENT = "build"  # The agent, or the other files that a release installs.
+    OS_PATCH = "patched"  # Updates of the operating system that have not begun.
+    OS_PATCH_IN_PROGRESS = "restarts"  # The same once they have begun: they wait for nothing else.
+
+
+class RolloutState(StringEnum):
+    """The state of an application rollout. The values are in markers and `application.json`."""
+
+    NOT_STARTED = ""
+    WAITING = "waits"  # Something blocks the rollout.
+    SETTING_UP = "sets up"  # The canary node installs the version.
+    MOVING = "moves"  # The active role moves to the canary node.
+    ON_TRIAL = "tries"  # The canary node serves with the version.
+    PROVEN = "proven"  # The trial has passed, and the other nodes install the version.
+    FAILED = "failed"
+
+
 class PendingUpdate(NamedTuple):
     """What comes to one node after the other, and this one does not have yet."""
 
-    kind: str  # "build", "patched", or "restarts" if it has begun with updates
+    kind: UpdateKind
     target: str | int
     reason: str  # an active node hands its role over for that
     skipped_node: str = ""  # a node that is off, and for which updates don't wait
@@ -30,8 +51,8 @@ class RolloutStep(NamedTuple):
     number: Annotated[int, "number"] = 0  # within that tenure
     version: Annotated[str, "version"] = ""
     publication: Annotated[int, "publication"] = 0  # the operator may publish a version again
-    # "waits", "sets up", "moves", "tries", "proven" or "failed"
-    state: Annotated[str, "state"] = ""
+    # A plain string is a state that only a newer agent knows.
+    state: Annotated[RolloutState | str, "state"] = RolloutState.NOT_STARTED
     node: Annotated[str, "node"] = ""  # which node does that
     reason: Annotated[str, "why"] = ""  # why it waits, takes longer, or has failed
     attempt: Annotated[int, "attempt"] = 0  # only grows: a node begins once with each

@@ -1,24 +1,28 @@
 """Ranks. Each node states its own, and of all that ask for votes, the lowest gets them."""
 
+from enum import IntEnum
 from typing import Annotated, NamedTuple
 
 from agent.util.json_codec import json_array
+
+
+class Tier(IntEnum):
+    """The first and most significant part of a rank. The numbers are sent in markers."""
+
+    PREFERRED = 0  # The operator prefers this node for now.
+    STICKY = 1  # The node is active, and the role should stay where it is.
+    NORMAL = 2
+    LAST_RESORT_ACTIVE = 3  # The node is active, but should serve only if no other node can.
+    LAST_RESORT = 4  # The same for a passive node.
+    UNFIT_ACTIVE = 5  # The node is active, but cannot or must not serve.
+    UNFIT = 6  # The same for a passive node, which does not ask for votes.
 
 
 @json_array
 class Rank(NamedTuple):
     """A node's own claim to the role. The lowest wins, and names break ties."""
 
-    tier: Annotated[int, "tier"]
+    tier: Annotated[int, "tier"]  # A `Tier`, or a number that only a newer agent knows.
     # of nodes that are last: the term of its last tenure, so they try in turn
     last_active_term: Annotated[int, "turn"]
     priority: Annotated[int, "place"]  # in the operator's order
-
-
-TIER_PREFERRED = 0  # by the operator, for now
-TIER_STICKY = 1  # active, and the role should stay where it is
-TIER_NORMAL = 2
-TIER_LAST_RESORT_ACTIVE = 3  # active, and should serve only if no other node can
-TIER_LAST_RESORT = 4  # the same, but passive
-TIER_UNFIT_ACTIVE = 5  # active, and can't serve, or must not
-TIER_UNFIT = 6  # the same, but passive: it does not ask for votes

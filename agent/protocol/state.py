@@ -9,11 +9,26 @@ from typing import Annotated, Any, NamedTuple
 from agent.config.timing import MAX_PROMISE_SECONDS, Timing
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Grant, Marker, Term
-from agent.protocol.rank import TIER_LAST_RESORT, Rank
+from agent.protocol.rank import Rank, Tier
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import from_json, json_array, json_fields, read_json
 from agent.util.paths import Paths
+from agent.util.string_enum import StringEnum
+
+
+class RolePhase(StringEnum):
+    """Where a node is in the life cycle of the active role. The values are in `state.json`."""
+
+    PASSIVE = ""
+    STARTING = "starting"  # It has the votes and starts its service. There is no probe yet.
+    SERVING = "serving"  # It serves the probe.
+    STOPPING = (
+        "stopping"  # Its probe is gone, and it keeps the votes until its service has stopped.
+    )
+
+
+STARTING_OR_SERVING = (RolePhase.STARTING, RolePhase.SERVING)
 
 
 @json_array
@@ -59,9 +74,10 @@ class SafetyState:
     request_ms: Annotated[int, "stamp"] = 0
     # loader.service looks for this and the next field in state.json
     is_candidate: Annotated[bool, "asks"] = False
-    role: Annotated[str, "role"] = ""  # "starting", "serving", "stopping"; "" for a passive node
+    # A plain string is a phase that only a newer agent knows.
+    role: Annotated[RolePhase | str, "role"] = RolePhase.PASSIVE
     rank: Annotated[Rank, "rank"] = Rank(
-        TIER_LAST_RESORT, 0, 0
+        Tier.LAST_RESORT, 0, 0
     )  # with which it asks: any rank is safe
     # of this node's request: it asks, and serves, with it until it gives up
     term: Annotated[int, "term"] = 0
@@ -72,6 +88,11 @@ class SafetyState:
     wall_offset_seconds: Annotated[float | None, "wall_offset_seconds"] = None
     # When the wall clock was set ahead lately, and by how much: so long this machine stood still.
     pauses: Annotated[Mapping[str, float], "pauses"] = field(default_factory=dict)
+
+    @property
+    def has_role(self) -> bool:
+        """Whether this node holds the active role, even if its service is starting or stopping."""
+        return self.role != RolePhase.PASSIVE
 
     def is_in_vote_holdoff(self, now: float) -> bool:
         """Whether this node may not vote yet."""
@@ -128,7 +149,7 @@ def build_local_marker(members: ClusterContext, state: SafetyState, now: float) 
         request_ms=state.request_ms,
         rank=state.rank,
         is_candidate=state.is_candidate,
-        is_active=bool(state.role),
+        is_active=state.has_role,
         in_vote_holdoff=state.is_in_vote_holdoff(now),
         vote=state.vote and state.vote.to_grant(now),
         relinquished_ms=state.relinquished_ms,
@@ -139,7 +160,7 @@ def build_local_marker(members: ClusterContext, state: SafetyState, now: float) 
         term=state.term or None,
         highest_voted_term=state.highest_voted_term,
         promise_seconds=members.timing.promise_seconds,
-        is_serving=state.role == "serving",
+        is_serving=state.role == RolePhase.SERVING,
         patch_level=members.local.patch_level,
         is_patching=members.local.is_patching,
         patch_failed=members.local.patch_failed,

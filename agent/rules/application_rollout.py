@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from agent.config.release import Application, Release
-from agent.protocol.context import ClusterContext, RolloutStep
+from agent.protocol.context import ClusterContext, RolloutState, RolloutStep, UpdateKind
 from agent.protocol.marker import Marker, Markers
 from agent.rules.effects import CycleResult
 from agent.rules.ranking import is_manually_stopped
@@ -61,7 +61,12 @@ class RolloutContext(NamedTuple):
         return (last.version, last.publication) == (wanted.version, wanted.publication)
 
     def make_step(
-        self, state: str, node: str = "", reason: str = "", *, new_attempt: bool = False
+        self,
+        state: RolloutState | str,
+        node: str = "",
+        reason: str = "",
+        *,
+        new_attempt: bool = False,
     ) -> RolloutStep:
         """A new decision, or the last one if that says the same."""
         last, term, prefer = self.last_step, self.cycle_result.state.term, self.release.preferred
@@ -80,7 +85,7 @@ def decide_rollout_step(lead: RolloutContext) -> RolloutStep:
     last, prefer = lead.last_step, lead.release.preferred
     if not lead.is_target_unchanged:
         return choose_canary(lead)
-    if last.state == "failed" and prefer and prefer.until != last.switchover_until:
+    if last.state == RolloutState.FAILED and prefer and prefer.until != last.switchover_until:
         return (
             choose_canary(lead) if lead.cycle_result.context.preferred_node == last.node else last
         )
@@ -98,9 +103,9 @@ def choose_canary(lead: RolloutContext) -> RolloutStep:
             return choose_next_rollout_node(lead)  # this node serves with it
         failed = next((name for name, marker in markers.items() if marker.application_error), "")
         if failed and not lead.target.publication:
-            return lead.make_step("failed", failed, markers[failed].application_error)
+            return lead.make_step(RolloutState.FAILED, failed, markers[failed].application_error)
     if own.installed_version == wanted:
-        return lead.make_step("tries", members.node_name, new_attempt=True)
+        return lead.make_step(RolloutState.ON_TRIAL, members.node_name, new_attempt=True)
     # A node that has no other version first. The last in the order may be a small witness. A health
     # check may ask the service, and so fail on all passive nodes.
     others, order = lead.eligible_peers, members.order
@@ -115,22 +120,28 @@ def choose_canary(lead: RolloutContext) -> RolloutStep:
     }
     node = min(rank, key=lambda name: rank[name], default="")
     if why := next(iter_rollout_blockers(lead, node), ""):
-        return lead.make_step("waits", last.node if lead.is_target_unchanged else "", why)
-    return lead.make_step("sets up", node, new_attempt=True)
+        return lead.make_step(
+            RolloutState.WAITING, last.node if lead.is_target_unchanged else "", why
+        )
+    return lead.make_step(RolloutState.SETTING_UP, node, new_attempt=True)
 
 
 def advance_waiting_step(lead: RolloutContext) -> RolloutStep:
     """No other node gets a version while the one that has begun with it is away."""
     last, members = lead.last_step, lead.cycle_result.context
     if last.node in members.drained:
-        return lead.make_step("failed", last.node, ROLLOUT_NODE_DRAINED)
+        return lead.make_step(RolloutState.FAILED, last.node, ROLLOUT_NODE_DRAINED)
     if last.node in ("", members.node_name, *lead.cycle_result.view.markers):
         return choose_canary(lead)
     is_late = (
         last.reason == ROLLOUT_NODE_UNREACHABLE
         and lead.blocked_seconds > ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     )
-    return lead.make_step("failed" if is_late else "waits", last.node, ROLLOUT_NODE_UNREACHABLE)
+    return lead.make_step(
+        RolloutState.FAILED if is_late else RolloutState.WAITING,
+        last.node,
+        ROLLOUT_NODE_UNREACHABLE,
+    )
 
 
 def iter_rollout_blockers(lead: RolloutContext, node: str) -> Iterator[str]:
@@ -142,7 +153,7 @@ def iter_rollout_blockers(lead: RolloutContext, node: str) -> Iterator[str]:
     if lead.release.is_in_maintenance(outcome.view.observation.wall_seconds):
         yield "the maintenance ends first"
     # This node may be the last to get it: perhaps no other one can take the role before the trial.
-    is_old = own.pending_update is not None and own.pending_update.kind == "build"
+    is_old = own.pending_update is not None and own.pending_update.kind == UpdateKind.AGENT
     build = lead.release.build if is_old else own.build
     for marker in markers.values():
         if (
@@ -166,7 +177,7 @@ def advance_setup_step(lead: RolloutContext) -> RolloutStep:
     if node == members.node_name:  # it had to serve before it could begin
         return choose_canary(lead)
     if node in members.drained:
-        return lead.make_step("failed", node, ROLLOUT_NODE_DRAINED)
+        return lead.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
     has_read = marker is not None and marker.rollout_step.sort_key >= last.sort_key
     is_ready = (
         marker is not None
@@ -175,13 +186,17 @@ def advance_setup_step(lead: RolloutContext) -> RolloutStep:
     )
     if marker and has_read and is_ready and marker.is_proven:
         if members.local.enabled_units and not marker.enabled_units:
-            return lead.make_step("failed", node, "no unit of it runs with the role")
+            return lead.make_step(RolloutState.FAILED, node, "no unit of it runs with the role")
         why = next(iter_rollout_blockers(lead, node), "")
-        return lead.make_step("waits", node, why) if why else lead.make_step("moves", node)
+        return (
+            lead.make_step(RolloutState.WAITING, node, why)
+            if why
+            else lead.make_step(RolloutState.MOVING, node)
+        )
     trouble = marker.application_error if marker and has_read else last.reason
     trouble = trouble if marker else ROLLOUT_NODE_UNREACHABLE
     if trouble != last.reason:
-        return lead.make_step("sets up", node, trouble)
+        return lead.make_step(RolloutState.SETTING_UP, node, trouble)
     limit_seconds = {
         "": ROLLOUT_SETUP_TIMEOUT_SECONDS,
         ROLLOUT_NODE_UNREACHABLE: ROLLOUT_ABSENCE_TIMEOUT_SECONDS,
@@ -190,7 +205,11 @@ def advance_setup_step(lead: RolloutContext) -> RolloutStep:
         trouble
         or f"its setup.sh has not ended within {ROLLOUT_SETUP_TIMEOUT_SECONDS / 60:.0f} minutes"
     )
-    return lead.make_step("failed", node, late) if lead.blocked_seconds > limit_seconds else last
+    return (
+        lead.make_step(RolloutState.FAILED, node, late)
+        if lead.blocked_seconds > limit_seconds
+        else last
+    )
 
 
 def advance_trial_step(lead: RolloutContext) -> RolloutStep:
@@ -200,9 +219,9 @@ def advance_trial_step(lead: RolloutContext) -> RolloutStep:
     if trier and trier.proven_version == last.version:
         return choose_next_rollout_node(lead)
     if trier and trier.application_error:
-        return lead.make_step("failed", node, trier.application_error)
+        return lead.make_step(RolloutState.FAILED, node, trier.application_error)
     if node in members.drained:
-        return lead.make_step("failed", node, ROLLOUT_NODE_DRAINED)
+        return lead.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
     return advance_undecided_trial(lead)
 
 
@@ -210,19 +229,21 @@ def advance_undecided_trial(lead: RolloutContext) -> RolloutStep:
     """Nobody knows yet how good the version is. The role should be where it is tried."""
     last, members, node = lead.last_step, lead.cycle_result.context, lead.last_step.node
     is_here = node == members.node_name
-    if is_here and last.state == "moves":
-        return lead.make_step("tries", node, last.reason)
+    if is_here and last.state == RolloutState.MOVING:
+        return lead.make_step(RolloutState.ON_TRIAL, node, last.reason)
     if (
         last.term != lead.cycle_result.state.term
     ):  # a lost lease says nothing against the version: once
-        again = lead.make_step("tries" if is_here else "moves", node, ROLLOUT_ROLE_LOST)
+        again = lead.make_step(
+            RolloutState.ON_TRIAL if is_here else RolloutState.MOVING, node, ROLLOUT_ROLE_LOST
+        )
         return (
-            lead.make_step("failed", node, f"{ROLLOUT_ROLE_LOST}, twice")
+            lead.make_step(RolloutState.FAILED, node, f"{ROLLOUT_ROLE_LOST}, twice")
             if last.reason == ROLLOUT_ROLE_LOST
             else again
         )
     if not is_here and (why := next(iter_rollout_blockers(lead, node), "")):
-        return lead.make_step("waits", node, why)
+        return lead.make_step(RolloutState.WAITING, node, why)
     job = "" if is_here else (lead.cycle_result.view.observation.service.running_job or "")
     if last.reason not in (
         ROLLOUT_ROLE_LOST,
@@ -233,7 +254,11 @@ def advance_undecided_trial(lead: RolloutContext) -> RolloutStep:
         ROLLOUT_SETUP_TIMEOUT_SECONDS if is_here or job else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     )
     late = "it never served for long enough" if is_here else "it has not taken the role"
-    return lead.make_step("failed", node, late) if lead.blocked_seconds > limit_seconds else last
+    return (
+        lead.make_step(RolloutState.FAILED, node, late)
+        if lead.blocked_seconds > limit_seconds
+        else last
+    )
 
 
 def advance_proven_step(lead: RolloutContext) -> RolloutStep:
@@ -253,7 +278,7 @@ def advance_proven_step(lead: RolloutContext) -> RolloutStep:
     )
     node = next((name for name, why in ill.items() if why), "")
     return (
-        lead.make_step("failed", node, ill[node])
+        lead.make_step(RolloutState.FAILED, node, ill[node])
         if last.node and node
         else choose_next_rollout_node(lead)
     )
@@ -262,7 +287,7 @@ def advance_proven_step(lead: RolloutContext) -> RolloutStep:
 def choose_next_rollout_node(lead: RolloutContext) -> RolloutStep:
     """Name the next node that gets a version with which one has served; none if all have it."""
     last, members, others = lead.last_step, lead.cycle_result.context, lead.eligible_peers
-    is_spreading = lead.is_target_unchanged and last.state == "proven"
+    is_spreading = lead.is_target_unchanged and last.state == RolloutState.PROVEN
     late = last.reason if is_spreading else ""
     able = [
         n
@@ -276,15 +301,15 @@ def choose_next_rollout_node(lead: RolloutContext) -> RolloutStep:
     able = [name for name in able if others[name].is_proven and name not in late.split()]
     if lead.release.is_in_maintenance(lead.cycle_result.view.observation.wall_seconds):
         able = []
-    return lead.make_step("proven", min(able, key=members.order.index, default=""), late)
+    return lead.make_step(RolloutState.PROVEN, min(able, key=members.order.index, default=""), late)
 
 
 ROLLOUT_STEP_HANDLERS: Mapping[str, Callable[[RolloutContext], RolloutStep]] = {
-    "waits": advance_waiting_step,
-    "sets up": advance_setup_step,
-    "moves": advance_trial_step,
-    "tries": advance_trial_step,
-    "proven": advance_proven_step,
-    "failed": lambda lead: lead.last_step,
+    RolloutState.WAITING: advance_waiting_step,
+    RolloutState.SETTING_UP: advance_setup_step,
+    RolloutState.MOVING: advance_trial_step,
+    RolloutState.ON_TRIAL: advance_trial_step,
+    RolloutState.PROVEN: advance_proven_step,
+    RolloutState.FAILED: lambda lead: lead.last_step,
 }
 """What follows each step."""

@@ -14,8 +14,8 @@ from agent.config.timing import (
 from agent.protocol.compat_0_2 import build_legacy_marker_fields
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Markers, parse_marker
-from agent.protocol.rank import TIER_LAST_RESORT_ACTIVE, TIER_NORMAL
-from agent.protocol.state import ElectionState, build_local_marker
+from agent.protocol.rank import Tier
+from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase, build_local_marker
 from agent.rules.effects import (
     Advertise,
     CycleResult,
@@ -54,8 +54,8 @@ def build_outgoing_markers(
     members: ClusterContext, state: ElectionState, moment: Observation, markers: Markers
 ) -> OutgoingMarkers:
     """The markers for all peers that answer."""
-    defers = bool(state.role) and state.rank.tier >= TIER_LAST_RESORT_ACTIVE
-    defers = defers and any(marker.rank.tier <= TIER_NORMAL for marker in markers.values())
+    defers = state.has_role and state.rank.tier >= Tier.LAST_RESORT_ACTIVE
+    defers = defers and any(marker.rank.tier <= Tier.NORMAL for marker in markers.values())
     besides = build_legacy_marker_fields(
         state.rank, state.good_cycles, is_candidate=state.is_candidate, is_yielding=defers
     )
@@ -144,10 +144,10 @@ def begin_cycle(
         if not (yield Demote(decision.demotion_reason)).effect_result:
             return state, False
         state = decision.state
-    elif fault and not state.role and state.vote and state.vote.candidate == members.node_name:
+    elif fault and not state.has_role and state.vote and state.vote.candidate == members.node_name:
         # Others may be bound to it. While another node is active, they are not: then it was late.
         state = record_failure(state, fault, now)
-    if state.role:  # peers with one look a run see already now that it makes way
+    if state.has_role:  # peers with one look a run see already now that it makes way
         state = replace(state, rank=max(state.rank, compute_rank(members, state, view)[0]))
     state = replace(state, request_ms=int(now * 1000), cycle_started_at=now, cycle_finished=False)
     try:
@@ -173,10 +173,12 @@ def apply_decision(
             limit_seconds += compute_probe_grace_seconds(members.timing, sum(state.pauses.values()))
             is_running = view.observation.service.state == ServiceState.RUNNING
             runs = not members.local.service_units or is_running
-            commits = state.role != "serving" and runs  # else it renews, or starts the service
+            commits = (
+                state.role != RolePhase.SERVING and runs
+            )  # else it renews, or starts the service
             moment = yield RenewLease(until_seconds, limit_seconds, commits)
-            if moment.effect_result and (commits or not state.role):
-                role = "serving" if commits else "starting"
+            if moment.effect_result and (commits or not state.has_role):
+                role = RolePhase.SERVING if commits else RolePhase.STARTING
                 outage = "" if commits else "its service was not there after 0 s"
                 active = replace(
                     state, role=role, phase_since=moment.now_seconds, node_outage=outage
@@ -192,7 +194,7 @@ def apply_decision(
         yield Advertise(build_outgoing_markers(members, state, moment, view.markers))
     except OSError as error:  # if this node is active, its keeper ends the lease
         trouble = describe_effect_error(error)
-        if not state.role:
+        if not state.has_role:
             gone = (yield Demote()).effect_result  # it may be there already, or half made
             if gone and until_seconds is not None:
                 state = record_failure(
@@ -230,7 +232,7 @@ def run_cycle(
         view = view._replace(fault=trouble)
         if trouble:
             reason = reason if trouble in reason else f"{reason}; {trouble}"
-            if not state.role and decision.serve_until is not None:  # others may be able
+            if not state.has_role and decision.serve_until is not None:  # others may be able
                 members = members.with_local_status(unfit_reason=trouble)
         if moment.now_seconds >= until_seconds or (decision.is_settled and not trouble):
             break
@@ -244,7 +246,7 @@ def finish_cycle(
 ) -> EffectSteps[ElectionState]:
     """Note how the look went. A peer that never answered in it loses its marker."""
     well = not view.fault
-    serves = state.role in ("starting", "serving")
+    serves = state.role in STARTING_OR_SERVING
     if members.local.is_leaving and serves and (yield Demote(LEAVING_MESSAGE)).effect_result:
         state = step_down(members, state, view.observation.now_seconds)
     is_current = view.had_quorum and not find_peer_with_newer_release(members, view.markers)
@@ -310,6 +312,6 @@ def run_cycles(
         state, moment = outcome.state, (yield outcome)
         now = moment.now_seconds
         run_ends = min(run_ends, now + compute_remaining_run_seconds(times, moment.wall_seconds))
-        if (leaves and not state.role) or not several or max(now, next_look) >= run_ends:
+        if (leaves and not state.has_role) or not several or max(now, next_look) >= run_ends:
             return
         start = yield Sleep(max(0.0, next_look - now) + 0.002)  # not a moment too early

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from agent.protocol.context import ClusterContext
-from agent.protocol.rank import TIER_LAST_RESORT_ACTIVE
-from agent.protocol.state import ElectionState
+from agent.protocol.rank import Tier
+from agent.protocol.state import ElectionState, RolePhase
 from agent.rules.observation import CycleView
 from agent.rules.role import Decision
 from agent.util.reason import Reason
@@ -13,20 +13,20 @@ from agent.util.reason import Reason
 def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -> str:
     """Why this node is active or passive, in one sentence."""
     me, state, ended = members.node_name, decision.state, decision.demotion_reason
-    if state.role == "stopping":
+    if state.role == RolePhase.STOPPING:
         why = f"{me} is stopping its service{ended and f': {ended}'}"
         return Reason("stopping", why, cause=ended)
-    if state.role == "starting":
+    if state.role == RolePhase.STARTING:
         seconds, service = (
             view.observation.now_seconds - state.phase_since,
             view.observation.service,
         )
         why = f"{me} has the votes of a majority, and starts its service since {seconds:.0f} s"
         return Reason("starting", why + service.message_suffix, **service.reason_fields)
-    if state.role or decision.serve_until is not None:
+    if state.has_role or decision.serve_until is not None:
         why, defers = (
             f"{me} has the votes of a majority",
-            state.rank.tier >= TIER_LAST_RESORT_ACTIVE,
+            state.rank.tier >= Tier.LAST_RESORT_ACTIVE,
         )
         if state.node_outage:
             why += f", but {state.node_outage}"
@@ -56,7 +56,11 @@ def find_cluster_outage_reason(
         for name, one in view.markers.items()
         if one.is_active
     ]
-    known += [(state.role == "serving", members.node_name, state.node_outage)] if state.role else []
+    known += (
+        [(state.role == RolePhase.SERVING, members.node_name, state.node_outage)]
+        if state.has_role
+        else []
+    )
     serving, name, outage = max(known, default=(False, "", ""))
     if serving:
         why = f"{name} is active, but {outage}"

@@ -1,8 +1,8 @@
 """Which nodes hold a release, and who is next to get what is new (docs/protocol.md section 9)."""
 
-from agent.protocol.context import ClusterContext, PendingUpdate
+from agent.protocol.context import ClusterContext, PendingUpdate, RolloutState, UpdateKind
 from agent.protocol.marker import Marker, Markers
-from agent.protocol.rank import TIER_STICKY
+from agent.protocol.rank import Tier
 
 
 def find_peer_with_newer_release(members: ClusterContext, markers: Markers) -> str:
@@ -19,7 +19,7 @@ def find_update_due_reason(members: ClusterContext, markers: Markers, *, is_acti
         or find_nodes_updating_first(members, markers, is_active=is_active)
     ):
         return ""
-    if pending.kind == "patched" and find_peer_with_newer_release(
+    if pending.kind == UpdateKind.OS_PATCH and find_peer_with_newer_release(
         members, markers
     ):  # with another order, perhaps
         return ""
@@ -36,25 +36,35 @@ def find_nodes_updating_first(
     Updates wait for agents and applications, and applications for agents. What a node has begun
     waits for none of them. So no two of these ever wait for each other.
     """
-    kind, value, _, without = members.local.pending_update or PendingUpdate("build", "", "")
+    kind, value, _, without = members.local.pending_update or PendingUpdate(
+        UpdateKind.AGENT, "", ""
+    )
     later = members.order[members.order.index(members.node_name) :]
 
     def is_before(name: str) -> bool:
         marker, is_drained = markers.get(name), name in members.drained
         if not marker:  # its updates may have broken it; on a drained one, an operator works
-            return kind == "patched" and name != without and not is_drained
-        if kind == "patched" and (marker.is_patching or not marker.is_proven or is_drained):
+            return kind == UpdateKind.OS_PATCH and name != without and not is_drained
+        if kind == UpdateKind.OS_PATCH and (
+            marker.is_patching or not marker.is_proven or is_drained
+        ):
             return marker.is_patching or not marker.is_proven
-        theirs = marker.build == value if kind == "build" else marker.patch_level >= int(value)
+        theirs = (
+            marker.build == value if kind == UpdateKind.AGENT else marker.patch_level >= int(value)
+        )
         # Passive nodes are first, from the end of the order, and the active node is last.
         return not (theirs and marker.is_proven) and (
             is_active or (name in later and not marker.is_active)
         )
 
-    if kind == "restarts":
+    if kind == UpdateKind.OS_PATCH_IN_PROGRESS:
         return set()
     step = members.local.rollout_step
-    gets_application = kind == "patched" and step.state not in ("", "waits", "failed")
+    gets_application = kind == UpdateKind.OS_PATCH and step.state not in (
+        RolloutState.NOT_STARTED,
+        RolloutState.WAITING,
+        RolloutState.FAILED,
+    )
     return {*filter(is_before, members.peers)} | ({step.node} - {""} if gets_application else set())
 
 
@@ -73,7 +83,7 @@ def describe_update_blocker(members: ClusterContext, markers: Markers, *, is_act
 def is_peer_manually_stopped(marker: Marker) -> bool:
     """Whether somebody has stopped the service of its sender, which is active and stays so."""
     serves = marker.is_active and marker.is_serving
-    return serves and bool(marker.node_outage) and marker.rank.tier == TIER_STICKY
+    return serves and bool(marker.node_outage) and marker.rank.tier == Tier.STICKY
 
 
 def is_preferred_node(members: ClusterContext, markers: Markers) -> bool:

@@ -19,10 +19,17 @@ from agent.protocol.context import (
     ClusterContext,
     LocalStatus,
     PendingUpdate,
+    UpdateKind,
     apply_release_directives,
 )
 from agent.protocol.marker import format_marker
-from agent.protocol.state import ElectionState, load_highest_voted_term, load_state
+from agent.protocol.state import (
+    STARTING_OR_SERVING,
+    ElectionState,
+    RolePhase,
+    load_highest_voted_term,
+    load_state,
+)
 from agent.rules.effects import (
     Advertise,
     CycleResult,
@@ -132,7 +139,9 @@ class EffectExecutor:
                 if self.paths.loader_conf in self.outdated_files
                 else AGENT_UPDATE_REASON
             )
-            members = members.with_local_status(pending_update=PendingUpdate("build", build, why))
+            members = members.with_local_status(
+                pending_update=PendingUpdate(UpdateKind.AGENT, build, why)
+            )
         return apply_release_directives(self.release, members, time.time())
 
     def is_leaving(self, unsaved: bool) -> bool:
@@ -147,7 +156,7 @@ class EffectExecutor:
         """The time, and whether the probe is there, or may be created in this tenure."""
         # The wall clock first: if the machine pauses in between, Apache's limit is too early.
         wall_seconds, now = time.time(), read_raw_clock()
-        has_role = self.role in ("starting", "serving")
+        has_role = self.role in STARTING_OR_SERVING
         has_probe = not self.has_term_ended() if has_role else self.paths.probe.exists()
         frozen = (read_optional_text(self.paths.frozen_disk_term) or "").strip()
         return Observation(now, wall_seconds, has_probe, value, self.service.status, frozen)
@@ -158,7 +167,7 @@ class EffectExecutor:
         If only the probe is missing, somebody else deleted it, perhaps to deploy a web site.
         """
         is_refused = (read_optional_text(self.paths.lease_until) or "").strip() == "0"
-        is_gone = self.role == "serving" and not self.paths.probe.exists()
+        is_gone = self.role == RolePhase.SERVING and not self.paths.probe.exists()
         return is_refused or (is_gone and not is_lease_valid(self.paths))
 
     def drive_cycles(self, steps: CycleSteps) -> Iterable[CycleResult]:
@@ -230,7 +239,9 @@ class EffectExecutor:
             self.service.status.state == ServiceState.STOPPED
             and not self.paths.start_allowed_flag.exists()
         )
-        if self.role == "starting" and is_unheard:  # systemd was busy until the last run ended
+        if (
+            self.role == RolePhase.STARTING and is_unheard
+        ):  # systemd was busy until the last run ended
             self.service.invalidate_status(pending_start_term=self.term)
         return replies
 
@@ -276,7 +287,7 @@ class EffectExecutor:
         if read_raw_clock() >= until_seconds or (self.role and self.has_term_ended()):
             self.service.pending_start_term = 0
             return False
-        is_deleted = self.role == "serving" and not self.paths.probe.exists()
+        is_deleted = self.role == RolePhase.SERVING and not self.paths.probe.exists()
         self.write_lease_files(until_seconds, limit_seconds)
         if create_probe or is_deleted:
             return self.create_probe(until_seconds, is_promotion=create_probe)

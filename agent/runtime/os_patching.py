@@ -2,23 +2,40 @@
 
 import re
 import time
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from agent.config.release import PATCH_WINDOW_SECONDS, Release
 from agent.config.timing import MIN_READY_CYCLES
-from agent.protocol.context import OS_PATCH_REASON, ClusterContext, PendingUpdate
+from agent.protocol.context import OS_PATCH_REASON, ClusterContext, PendingUpdate, UpdateKind
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import describe_update_blocker, find_update_due_reason
 from agent.util.files import read_optional_text, write_atomic
+from agent.util.json_codec import from_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason
+from agent.util.string_enum import StringEnum
 from agent.util.systemctl import run_systemd_command
 
-PATCH_STEP_DESCRIPTIONS = {
-    "lists": "looks for updates",
-    "tells": "looks for updates",  # and installs none: for `patch --dry-run`
-    "installs": "installs updates",
-    "restarts": "restarts after updates",
+
+class PatchStep(StringEnum):
+    """A step of updating the operating system. `patch.sh` reads and writes the same values."""
+
+    LISTING = "lists"
+    LISTING_ONLY = "tells"  # For `patch --dry-run`, which installs nothing.
+    WAITING = "waits"  # Other nodes come first.
+    INSTALLING = "installs"
+    REBOOTING = "restarts"
+    DONE = "done"
+    CANCELLED = "stopped"
+    FAILED = "failed"
+
+
+PATCH_STEP_DESCRIPTIONS: Mapping[str, str] = {
+    PatchStep.LISTING: "looks for updates",
+    PatchStep.LISTING_ONLY: "looks for updates",
+    PatchStep.INSTALLING: "installs updates",
+    PatchStep.REBOOTING: "restarts after updates",
 }
 """What a node is at, in words."""
 
@@ -27,7 +44,9 @@ class PatchProgress(NamedTuple):
     """How far this node is with the updates that were due at one moment."""
 
     due_at: int = 0  # that moment, in seconds of the wall clock
-    step: str = "done"  # or one of STEPS, "waits" for its turn, "stopped" by an order, "failed"
+    step: PatchStep | str = (
+        PatchStep.DONE
+    )  # A plain string is a step that only a newer agent knows.
     # What has failed, or the boot that is to end. `partly` after that: not all updates came.
     # Of a list that installed nothing, all of this as it was before.
     detail: str = ""
@@ -39,7 +58,10 @@ class PatchProgress(NamedTuple):
     @property
     def last_install(self) -> "PatchProgress":
         """The same of the last ones that were to be installed."""
-        has_listed = self.step in ("tells", "done") and self.detail not in ("", "partly")
+        has_listed = self.step in (PatchStep.LISTING_ONLY, PatchStep.DONE) and self.detail not in (
+            "",
+            "partly",
+        )
         return parse_patch_progress(self.detail) if has_listed else self
 
     @property
@@ -51,7 +73,7 @@ class PatchProgress(NamedTuple):
     def is_in_progress(self) -> bool:
         """Whether this node may be half updated, or is to restart."""
         return (
-            self.step in ("installs", "restarts")
+            self.step in (PatchStep.INSTALLING, PatchStep.REBOOTING)
             and self.is_within_deadline
             and not self.is_on_trial
         )
@@ -62,14 +84,14 @@ class PatchProgress(NamedTuple):
         Later ones end that. A drained node gets none, as its operator wants it.
         """
         why = "`sudo journalctl -u patch` there says why"
-        if self.step == "failed":
+        if self.step == PatchStep.FAILED:
             return f"updates failed: {self.detail}: {why}"
-        if self.step == "done" and self.detail:
+        if self.step == PatchStep.DONE and self.detail:
             return f"not all updates could be had: {why}"
-        if self.step in ("done", "stopped") or self.is_within_deadline or drained:
+        if self.step in (PatchStep.DONE, PatchStep.CANCELLED) or self.is_within_deadline or drained:
             return ""
         late = f"updates came to no end within {PATCH_WINDOW_SECONDS // 3600} hours"
-        return late if self.step == "waits" else f"{late}: {why}"
+        return late if self.step == PatchStep.WAITING else f"{late}: {why}"
 
 
 def parse_patch_progress(line: str) -> PatchProgress:
@@ -80,7 +102,9 @@ def parse_patch_progress(line: str) -> PatchProgress:
     parts = re.fullmatch(r"(\d{1,11}) (\w+) ?(.*)\n?", line)
     since = int(parts[1]) if parts else 0
     since = since if since < time.time() + PATCH_WINDOW_SECONDS else 0
-    return PatchProgress(since, parts[2], parts[3]) if parts else PatchProgress()
+    if not parts:
+        return PatchProgress()
+    return PatchProgress(since, from_json(PatchStep | str, parts[2]), parts[3])
 
 
 def read_patch_progress(paths: Paths) -> PatchProgress:
@@ -88,7 +112,7 @@ def read_patch_progress(paths: Paths) -> PatchProgress:
     now = parse_patch_progress(read_optional_text(paths.config_dir / "patched") or "")
     # Before that restart nothing is tried: it may be what a new systemd needs to work.
     boot = (read_optional_text(paths.boot_id) or "").strip()
-    has_restarted = now.step == "restarts" and now.detail.split(" ")[0] != boot
+    has_restarted = now.step == PatchStep.REBOOTING and now.detail.split(" ")[0] != boot
     return now._replace(is_on_trial=has_restarted and now.is_within_deadline)
 
 
@@ -97,13 +121,15 @@ def apply_patch_progress(
 ) -> ClusterContext:
     """The members with how far this one is with the updates that a release asks for."""
     last, drained = now.last_install, members.node_name in release.drained
-    is_due = now.step == "waits" and now.due_at == release.find_patch_due_time(time.time())
+    is_due = now.step == PatchStep.WAITING and now.due_at == release.find_patch_due_time(
+        time.time()
+    )
     without = release.patch_skipped_node if now.due_at == release.patch_requested_at else ""
-    kind = "restarts" if now.is_in_progress else "patched"
+    kind = UpdateKind.OS_PATCH_IN_PROGRESS if now.is_in_progress else UpdateKind.OS_PATCH
     pending = PendingUpdate(kind, now.due_at, OS_PATCH_REASON, without)
     return members.with_local_status(
         pending_update=pending if now.is_in_progress or (is_due and not drained) else None,
-        patch_level=last.due_at if last.step == "done" else 0,
+        patch_level=last.due_at if last.step == PatchStep.DONE else 0,
         is_patching=now.is_in_progress or now.is_on_trial,
         patch_failed=bool(last.describe_failure(drained=drained)),
     )
@@ -129,7 +155,7 @@ def advance_patching(paths: Paths, release: Release, outcome: CycleResult, unabl
     pending = members.local.pending_update
     turn = (
         pending
-        and not outcome.state.role
+        and not outcome.state.has_role
         and find_update_due_reason(members, seen, is_active=False)
     )
     # A check that asks the service fails on every passive node, before its updates, too.
@@ -140,18 +166,24 @@ def advance_patching(paths: Paths, release: Release, outcome: CycleResult, unabl
         unable = ""  # of a version that has not served yet, or has failed: not for the updates
     is_well = not unable and outcome.state.good_cycles >= MIN_READY_CYCLES
     if now.is_on_trial and is_well:
-        save_patch_progress(paths, PatchProgress(now.due_at, "done", now.detail.partition(" ")[2]))
-    elif now.step in ("lists", "waits") and now.is_within_deadline and not (installs or is_ordered):
-        save_patch_progress(paths, PatchProgress(now.due_at, "stopped"))
+        save_patch_progress(
+            paths, PatchProgress(now.due_at, PatchStep.DONE, now.detail.partition(" ")[2])
+        )
+    elif (
+        now.step in (PatchStep.LISTING, PatchStep.WAITING)
+        and now.is_within_deadline
+        and not (installs or is_ordered)
+    ):
+        save_patch_progress(paths, PatchProgress(now.due_at, PatchStep.CANCELLED))
     elif since > now.due_at and not now.is_in_progress:
-        tells = PatchProgress(since, "tells", str(now.last_install))
-        start_patch_service(paths, PatchProgress(since, "lists") if installs else tells)
-    elif now.step in ("lists", "tells") and since == now.due_at:
+        tells = PatchProgress(since, PatchStep.LISTING_ONLY, str(now.last_install))
+        start_patch_service(paths, PatchProgress(since, PatchStep.LISTING) if installs else tells)
+    elif now.step in (PatchStep.LISTING, PatchStep.LISTING_ONLY) and since == now.due_at:
         start_patch_service(paths, now)
-    elif turn and now.step == "restarts":
+    elif turn and now.step == PatchStep.REBOOTING:
         run_systemd_command("systemctl", "reboot")
     elif turn:
-        start_patch_service(paths, PatchProgress(now.due_at, "installs"))
+        start_patch_service(paths, PatchProgress(now.due_at, PatchStep.INSTALLING))
 
 
 def save_patch_progress(paths: Paths, now: PatchProgress) -> None:
@@ -175,14 +207,14 @@ def describe_patch_status(paths: Paths, outcome: CycleResult) -> str:
         remedy = f"start {' and '.join(away)}, and run `patch`" if away else "run `patch`"
         if len(away) == 1:
             remedy += f", or `patch --without {away[0]}`"
-        why = f"{failure}: {remedy}" if now.step == "waits" else failure
+        why = f"{failure}: {remedy}" if now.step == PatchStep.WAITING else failure
         return Reason("updates_failed", why)
-    if now.last_install.step == "stopped":
+    if now.last_install.step == PatchStep.CANCELLED:
         return Reason("updates_called_off", "updates were called off: `patch` installs them")
-    if now.step == "waits" and drained:
+    if now.step == PatchStep.WAITING and drained:
         return Reason("updates_wait", "updates wait until it is undrained")
-    if now.step == "waits":
-        first = describe_update_blocker(members, seen, is_active=bool(outcome.state.role))
+    if now.step == PatchStep.WAITING:
+        first = describe_update_blocker(members, seen, is_active=outcome.state.has_role)
         return Reason("updates_wait", f"updates wait for {first or 'their turn'}")
     return (
         Reason("updating", PATCH_STEP_DESCRIPTIONS[now.step], step=now.step)

@@ -7,6 +7,7 @@ from functools import partial
 
 from agent.config.keys import read_keys, write_keys
 from agent.config.release import load_current_release
+from agent.protocol.context import UpdateKind
 from agent.protocol.marker import compute_key_id
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import find_update_due_reason
@@ -120,11 +121,11 @@ def prepare_next_run(machine: EffectExecutor, outcome: CycleResult) -> None:
         now = read_keys(paths)  # a release may have brought another one since this run began
         write_keys(now[now.index(keys[-1]) :], paths)  # all nodes have it by now
     pending = outcome.context.local.pending_update
-    if held and not (pending and pending.kind == "build"):
+    if held and not (pending and pending.kind == UpdateKind.AGENT):
         advance_patching(paths, held, outcome, find_unfit_reason(outcome))
     elif (
         held
-        and not outcome.state.role
+        and not outcome.state.has_role
         and find_update_due_reason(outcome.context, markers, is_active=False)
     ):
         if (

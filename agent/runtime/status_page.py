@@ -19,6 +19,7 @@ from agent.config.timing import (
     timing_settings,
 )
 from agent.protocol.marker import read_page
+from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.ranking import find_local_fault
 from agent.rules.votes import compute_lease_expiry
@@ -97,9 +98,9 @@ def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str
     return {
         "node": members.node_name,
         "zone": identity.zone,
-        "role": "active" if state.role == "serving" else "passive",
-        "active": members.node_name if state.role == "serving" else next(active, ""),
-        "term": state.term if state.role else state.highest_voted_term.number,
+        "role": "active" if state.role == RolePhase.SERVING else "passive",
+        "active": members.node_name if state.role == RolePhase.SERVING else next(active, ""),
+        "term": state.term if state.has_role else state.highest_voted_term.number,
         "reason": outcome.reason,
         "at": format_utc(moment.wall_seconds),
         **{key: round(seconds, 1) for key, seconds in timing_settings(times).items()},
@@ -110,7 +111,7 @@ def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str
         "unfit": find_unfit_reason(outcome),
         "outage": outcome.cluster_outage,
         "disk_used_percent": measure_disk_usage_percent(disk)
-        if state.role and os.path.ismount(disk)
+        if state.has_role and os.path.ismount(disk)
         else None,
         "private_ip": identity.private_ip,
         "public_ip": identity.public_ip,
@@ -131,7 +132,7 @@ def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str
             for n in members.peers
         },
         "vote": vote and {"candidate": vote.candidate, "seconds": vote.remaining_seconds},
-        "lease_seconds": round(max(0.0, lease_seconds), 1) if state.role else None,
+        "lease_seconds": round(max(0.0, lease_seconds), 1) if state.has_role else None,
         "holding_seconds": round(max(0.0, state.holdoff_ends_at - now), 1) or None,
         "resting_seconds": round(rests, 1) if rests > 0 else None,
         "worst_case_failover_seconds": round(compute_max_failover_seconds(times), 1),

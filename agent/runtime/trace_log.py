@@ -2,6 +2,7 @@
 
 import logging
 
+from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.observation import CycleView
 from agent.runtime.executor import EffectExecutor
@@ -40,7 +41,7 @@ def log_peer_connectivity(
 
 def format_role_verdict(me: str, outcome: CycleResult) -> str:
     """The outcome in the log's original words."""
-    if outcome.state.role == "serving":
+    if outcome.state.role == RolePhase.SERVING:
         return f"Node {me} reachability reach quorum and is preferred, set as active"
     reach = "reach quorum but not preferred" if outcome.view.had_quorum else "does not reach quorum"
     return f"Node {me} reachability {reach}, set as passive"
@@ -64,5 +65,5 @@ def log_cycle_trace(machine: EffectExecutor, outcome: CycleResult) -> None:
     logging.info("Filtered reachable ordered nodes %s", ordered)
     logging.info("%s", format_role_verdict(members.node_name, outcome))
     logging.info("%s", outcome.reason)
-    if not outcome.state.role and not machine.paths.probe.exists():
+    if not outcome.state.has_role and not machine.paths.probe.exists():
         logging.info("probe.html already does not exist")

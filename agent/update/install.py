@@ -163,7 +163,7 @@ def try_begin_file_trial(
     paths: Paths, settings: AgentSettings, changed: FileContents, units: list[str]
 ) -> bool:
     """Begin the trial of these files, unless something is in the way. Raises `Busy`."""
-    if load_state(paths, settings.timing).role or paths.probe.exists():
+    if load_state(paths, settings.timing).has_role or paths.probe.exists():
         raise BusyError("no other files now: this node is active")
     if refresh_service_status(paths, known_units(paths)).state not in INACTIVE_STATES:
         raise BusyError("no other files now: what runs with the role runs here")

@@ -28,7 +28,7 @@ def world(world):
 def takes_over(world, due):
     """node1 serves after node2, which last said that the timer is due then."""
     world.leads(
-        "node2", term=7, job_due_times={TIMER: due}, rank=loader.Rank(loader.TIER_PREFERRED, 0, 1)
+        "node2", term=7, job_due_times={TIMER: due}, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1)
     )
     world.run()
     assert not world.active
@@ -51,7 +51,7 @@ def test_a_job_that_was_due_between_two_tenures_is_told_until_its_next_time(worl
     world.run()
     assert world.status()["warning"] == said
     world.passes(2 * HOUR)
-    world.leads("node2", term=8, rank=loader.Rank(loader.TIER_PREFERRED, 0, 1))
+    world.leads("node2", term=8, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1))
     world.run()
     assert world.status()["warning"] == ""
 

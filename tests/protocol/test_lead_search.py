@@ -217,7 +217,7 @@ def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, clu
     others = [name for name in simulation.order if name not in active]
     # Nobody takes the role from the only node that serves: what is new for it waits for a repair.
     states = [simulation.nodes[name].state for name in others]
-    is_spared = all(state.node_outage or state.rank.tier >= AGENT.TIER_UNFIT for state in states)
+    is_spared = all(state.node_outage or state.rank.tier >= AGENT.Tier.UNFIT for state in states)
     reached = others if is_spared else simulation.order
     updates = {simulation.step_of(name).step for name in reached}
     assert updates == {"done"} or not night.told["patch_requested_at"], seen

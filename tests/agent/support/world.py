@@ -464,7 +464,7 @@ class World:
             receiver=self.me,
             incarnation_id=f"epoch of {peer}",
             request_ms=int(loader.read_raw_clock() * 1000),
-            rank=loader.Rank(loader.TIER_NORMAL, 0, list(self.nodes).index(peer)),
+            rank=loader.Rank(loader.Tier.NORMAL, 0, list(self.nodes).index(peer)),
             is_candidate=False,
             is_active=False,
             in_vote_holdoff=False,
@@ -503,7 +503,7 @@ class World:
     def votes(self, peer, *, unfit=False, **fields):
         """The peer is up, sees this node and votes for each of its requests. `fields`: others."""
         if unfit:
-            fields["rank"] = loader.Rank(loader.TIER_UNFIT, 0, 0)
+            fields["rank"] = loader.Rank(loader.Tier.UNFIT, 0, 0)
 
         def page(_):
             return Page(self.signed(self.marker(peer, vote=self.vote_of(peer), **fields)))

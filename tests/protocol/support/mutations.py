@@ -40,8 +40,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "iter_penalties",
-        "TIER_LAST_RESORT if own.enabled_units else TIER_UNFIT",
-        "TIER_LAST_RESORT",
+        "Tier.LAST_RESORT if own.enabled_units else Tier.UNFIT",
+        "Tier.LAST_RESORT",
         name="who has no service at all takes the role",
     ),
     Mutation(
@@ -82,13 +82,13 @@ DECISIONS = by_name(
     ),
     Mutation(
         "select_units_to_retry",
-        'state.role == "serving" and is_running and (not service.stopped_units)',
-        'state.role == "serving" and is_running',
+        "state.role == RolePhase.SERVING and is_running and (not service.stopped_units)",
+        "state.role == RolePhase.SERVING and is_running",
         name="what somebody stopped is started with what requires it",
     ),
     Mutation(
         "decide_handover",
-        "handicap.tier == TIER_UNFIT and (members.local.unfit_reason or members.local.unhealthy_reason)",
+        "handicap.tier == Tier.UNFIT and (members.local.unfit_reason or members.local.unhealthy_reason)",
         "members.local.unfit_reason or members.local.unhealthy_reason",
         name="an unhealthy node stops what somebody works on",
     ),
@@ -112,7 +112,7 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_role",
-        "len(holding) >= members.majority and stopped and (not rival) and (rank.tier < TIER_UNFIT)",
+        "len(holding) >= members.majority and stopped and (not rival) and (rank.tier < Tier.UNFIT)",
         "len(holding) >= members.majority and stopped and (not rival)",
         name="who could not serve stands",
     ),
@@ -166,7 +166,7 @@ DECISIONS = by_name(
     ),
     Mutation(
         "find_failback_delay_reason",
-        "m.is_active and m.rank.tier < TIER_LAST_RESORT_ACTIVE",
+        "m.is_active and m.rank.tier < Tier.LAST_RESORT_ACTIVE",
         "m.is_active",
         name="a failback waits though the active node is to go",
     ),
@@ -178,8 +178,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "compute_rank",
-        'members.failback_disabled or state.role == "starting" or (not agreed)',
-        'members.failback_disabled or state.role == "starting"',
+        "members.failback_disabled or state.role == RolePhase.STARTING or (not agreed)",
+        "members.failback_disabled or state.role == RolePhase.STARTING",
         name="an order counts before all hold it",
     ),
     Mutation(
@@ -196,13 +196,13 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_role",
-        "len(holding) >= members.majority and stopped and (not rival) and (rank.tier < TIER_UNFIT)",
-        "len(holding) >= members.majority and stopped and (rank.tier < TIER_UNFIT)",
+        "len(holding) >= members.majority and stopped and (not rival) and (rank.tier < Tier.UNFIT)",
+        "len(holding) >= members.majority and stopped and (rank.tier < Tier.UNFIT)",
         name="who comes behind asks",
     ),
     Mutation(
         "compute_rank",
-        "state.last_active_term if handicap.tier == TIER_LAST_RESORT else 0",
+        "state.last_active_term if handicap.tier == Tier.LAST_RESORT else 0",
         "0",
         name="failures do not count among the last",
     ),
@@ -358,7 +358,7 @@ DECISIONS = by_name(
     ),
     Mutation(
         "compute_rank",
-        'members.failback_disabled or state.role == "starting" or (not agreed)',
+        "members.failback_disabled or state.role == RolePhase.STARTING or (not agreed)",
         "members.failback_disabled or not agreed",
         name="a start is cut short for the order's sake",
     ),
@@ -382,8 +382,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_role",
-        'state.role != "serving"',
-        'state.role == "stopping"',
+        "state.role != RolePhase.SERVING",
+        "state.role == RolePhase.STOPPING",
         name="a start keeps the stamp of its look",
     ),
     Mutation(
@@ -430,8 +430,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "iter_penalties",
-        "Penalty(TIER_LAST_RESORT if active else TIER_UNFIT, find_timing_mismatch_reason(members, view))",
-        'Penalty(TIER_UNFIT, "" if active else find_timing_mismatch_reason(members, view))',
+        "Penalty(Tier.LAST_RESORT if active else Tier.UNFIT, find_timing_mismatch_reason(members, view))",
+        'Penalty(Tier.UNFIT, "" if active else find_timing_mismatch_reason(members, view))',
         name="an active node serves until its votes are too brief",
     ),
     Mutation(
@@ -631,7 +631,7 @@ RELEASES = by_name(
     Mutation(
         "find_outdated_release_reason",
         "newer and late",
-        "newer and late and state.role",
+        "newer and late and state.has_role",
         name="who is behind stands",
     ),
     Mutation(
@@ -700,7 +700,7 @@ ONE_RUNNING_SERVICE = by_name(
     ),
     Mutation(
         "step_down",
-        'replace(state, role="stopping", is_candidate=renew_votes, phase_since=now)',
+        "replace(state, role=RolePhase.STOPPING, is_candidate=renew_votes, phase_since=now)",
         "relinquish_votes(state)",
         name="votes are free before the service has stopped",
     ),
@@ -756,7 +756,7 @@ AVAILABILITY = by_name(
     ),
     Mutation(
         "compute_rank",
-        "state.last_active_term if handicap.tier == TIER_LAST_RESORT else 0",
+        "state.last_active_term if handicap.tier == Tier.LAST_RESORT else 0",
         "0",
         name="the same node tries each time",
     ),
@@ -783,14 +783,14 @@ KEEPS_LOST_VOTES = Mutation(
 )
 NO_RENEWAL_WHILE_STOPPING = Mutation(
     "step_down",
-    'replace(state, role="stopping", is_candidate=renew_votes, phase_since=now)',
-    'replace(state, role="stopping", is_candidate=False, phase_since=now)',
+    "replace(state, role=RolePhase.STOPPING, is_candidate=renew_votes, phase_since=now)",
+    "replace(state, role=RolePhase.STOPPING, is_candidate=False, phase_since=now)",
     name="the lease is not renewed while the service stops",
 )
 LATE_NODE_BACKS_OFF = Mutation(
     "begin_cycle",
-    "fault and (not state.role) and state.vote and (state.vote.candidate == members.node_name)",
-    "fault and (not state.role) and True",
+    "fault and (not state.has_role) and state.vote and (state.vote.candidate == members.node_name)",
+    "fault and (not state.has_role) and True",
     name="a node backs off merely because it was late",
 )
 FORGETS_SERVICE_STATUS = Mutation(
@@ -803,7 +803,7 @@ FORGETS_SERVICE_STATUS = Mutation(
 PROBE_BEFORE_SERVICE = Mutation(
     "apply_decision",
     "not members.local.service_units or is_running",
-    "not members.local.service_units or state.role",
+    "not members.local.service_units or state.has_role",
     name="the probe does not wait for the service",
 )
 BELIEVES_OLD_MARKERS = Mutation(
