@@ -17,7 +17,7 @@ from agent.config.nodes_info import (
     read_nodes,
 )
 from agent.config.release import load_current_release
-from agent.util.background import BackgroundTasks
+from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import http_request
 from agent.util.http_types import RequestError
@@ -131,7 +131,7 @@ def find_non_azure_identity(paths: Paths) -> Identity | None:
 
 
 def resolve_identity(
-    background: BackgroundTasks, paths: Paths, timeout_seconds: float, until_seconds: float
+    fetcher: BackgroundWorker[Identity], paths: Paths, timeout_seconds: float, until_seconds: float
 ) -> Identity:
     """Say who this node is, or was in an earlier run of this boot. Raises `BadInput` if unknown.
 
@@ -142,7 +142,7 @@ def resolve_identity(
     known: Identity | None = read_json(paths.identity, Identity)
     if known is None:
         timeout_seconds = until_seconds - time.monotonic() - 5 * timeout_seconds
-    identity = find_non_azure_identity(paths) or background.result("identity", timeout_seconds)
+    identity = find_non_azure_identity(paths) or fetcher.result(timeout_seconds)
     if not isinstance(identity, Identity):
         logging.warning("Instance metadata service: %s", identity or "no answer yet")
         if known is None:

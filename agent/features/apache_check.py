@@ -10,11 +10,13 @@ import requests
 
 from agent.config.timing import Timing
 from agent.protocol.context import LocalStatus
+from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.runtime.keeper import is_lease_valid
 from agent.runtime.peer_client import format_node_url
 from agent.update.install import write_index_page
+from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
@@ -26,7 +28,6 @@ LEASE_IGNORED_REASON = Reason(
     "Apache would serve probe.html after its lease: apache.conf is overridden or missing, or its"
     " time zone is not UTC",
 )
-RECHECK_NEEDED = "ask again"  # in place of the role in which it was asked
 LIKELY_CAUSE_BY_STATUS = {  # the cause of a wrong answer, by its status; docs/operate.md has the remedies
     200: "a cache or an application answers for it",
     301: "a redirect of all paths",
@@ -78,16 +79,19 @@ class ApacheCheckFeature(Feature):
         self.base_url = format_node_url(
             self.executor.identity.private_ip, self.settings.cluster_port
         )
+        self.checker: BackgroundWorker[str] = self.background.create_worker()
         self.state_path = self.paths.runtime_dir / "unserved"  # for the next run
         self.confirmed_problem = read_optional_text(self.state_path) or ""
         self.probe_expires: bool | None = None  # whether the probe does, None if unknown
-        self.last_check_failed, self.checked_role = bool(self.confirmed_problem), RECHECK_NEEDED
+        self.last_check_failed = bool(self.confirmed_problem)
+        # The role phase at the last check, or None if another check is due.
+        self.checked_role: RolePhase | str | None = None
 
     def before_cycle(self, condition: LocalStatus) -> LocalStatus:
         """Say what is wrong, and ask again if it is time."""
-        if self.executor.role != self.checked_role and "pages" not in self.background.pending:
+        if self.executor.role != self.checked_role and not self.checker.is_pending:
             self.checked_role = self.executor.role
-            self.background.submit("pages", self.check_pages_and_index)
+            self.checker.submit(self.check_pages_and_index)
         if self.confirmed_problem == LEASE_IGNORED_REASON:  # clients are served all the same
             return condition._replace(avoid_reason=condition.avoid_reason or LEASE_IGNORED_REASON)
         why = self.confirmed_problem and Reason("pages_unserved", self.confirmed_problem)
@@ -95,7 +99,7 @@ class ApacheCheckFeature(Feature):
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
         """Read the answer, and show whether Apache ends a lease."""
-        answer = self.background.result("pages", 0)
+        answer = self.checker.result(0)
         if isinstance(answer, str):
             self.confirmed_problem, self.last_check_failed = (
                 answer if self.last_check_failed else "",
@@ -103,7 +107,7 @@ class ApacheCheckFeature(Feature):
             )
             try_write_atomic(self.state_path, self.confirmed_problem)
         if answer:
-            self.checked_role = RECHECK_NEEDED
+            self.checked_role = None
         self.warning = LEASE_IGNORED_REASON if self.probe_expires is False else ""
         return {"probe_expires": self.probe_expires}
 

@@ -29,6 +29,7 @@ from agent.service.records import known_units, linked_units
 from agent.service.status import ServiceState, format_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.update.release_client import decrypt_with_keys
+from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
@@ -232,6 +233,8 @@ class ApplicationUpdateFeature(Feature):
         self.state: ApplicationState = (
             read_json(self.paths.application_state, ApplicationState) or ApplicationState()
         )
+        # Each encrypted file list has its own worker, so a late result can't pass for a newer list.
+        self.decrypters: dict[str, BackgroundWorker[str]] = {}
         self.last_result: CycleResult | None = None
         self.undecryptable_application: Application | None = None
 
@@ -357,15 +360,14 @@ class ApplicationUpdateFeature(Feature):
         """Read which files a version has that this node has not heard of. Raises `OSError`."""
         if wanted.version == self.state.version or wanted == self.undecryptable_application:
             return
-        if wanted.encrypted_checksums not in self.background.pending:
+        ciphertext = wanted.encrypted_checksums
+        if ciphertext not in self.decrypters:
+            self.decrypters[ciphertext] = self.background.create_worker()
+        decrypter = self.decrypters[ciphertext]
+        if not decrypter.is_pending:
             keys = read_keys(self.paths)
-            self.background.submit(
-                wanted.encrypted_checksums,
-                lambda _: decrypt_with_keys(
-                    wanted.encrypted_checksums, keys, SETUP_MANIFEST_PATTERN
-                ),
-            )
-        if (text := self.background.result(wanted.encrypted_checksums, patience_seconds)) is None:
+            decrypter.submit(lambda _: decrypt_with_keys(ciphertext, keys, SETUP_MANIFEST_PATTERN))
+        if (text := decrypter.result(patience_seconds)) is None:
             return
         if not isinstance(text, str) or not text:
             self.undecryptable_application = wanted

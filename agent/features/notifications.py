@@ -19,6 +19,7 @@ from agent.rules.effects import CycleResult
 from agent.rules.explain import format_node_outages
 from agent.runtime.feature import Feature
 from agent.update.release_client import decrypt_with_keys
+from agent.util.background import BackgroundWorker
 from agent.util.files import write_atomic
 from agent.util.http_client import http_request, request_with_proxy_fallback
 from agent.util.http_types import RequestError
@@ -232,10 +233,11 @@ class NotificationFeature(Feature):
 
     def start_run(self) -> None:
         """Read the news, and send what is still due."""
-        self.state_path = self.paths.runtime_dir / "news.json"
+        self.state_path = self.paths.notification_state
         self.state: NotificationState = read_json(
             self.state_path, NotificationState
         ) or NotificationState("", {}, [], {})
+        self.sender: BackgroundWorker[bool] = self.background.create_worker()
         self.topics_in_flight: list[str] = []  # what the message on its way says
         self.has_delivery_failed = False  # in this run: a later one tries again
         self.send_pending()
@@ -288,11 +290,11 @@ class NotificationFeature(Feature):
         self.topics_in_flight, words = [*due], (release.encrypted_webhook_url, self.paths, text)
         # To connect, and again for the answer; by a proxy, and again without.
         seconds = min(WEBHOOK_TIMEOUT_SECONDS, left_seconds / 4)
-        self.background.submit("message", lambda link: send_notification(link, *words, seconds))
+        self.sender.submit(lambda link: send_notification(link, *words, seconds))
 
     def collect_delivery_result(self, patience_seconds: float) -> None:
         """Note what came of a message, if that is known by then."""
-        outcome = self.background.result("message", patience_seconds)
+        outcome = self.sender.result(patience_seconds)
         if outcome is None:
             return
         if outcome is True:

@@ -56,7 +56,7 @@ def is_release_check_stale(machine: EffectExecutor) -> bool:
 
 def has_undelivered_notifications(machine: EffectExecutor) -> bool:
     """Whether the web hook has not taken what people should know."""
-    news = read_json(machine.paths.runtime_dir / "news.json") or {}
+    news = read_json(machine.paths.notification_state) or {}
     return bool(machine.release and machine.release.encrypted_webhook_url and news.get("due"))
 
 

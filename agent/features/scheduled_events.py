@@ -11,8 +11,10 @@ from agent.config.identity import fetch_metadata
 from agent.config.nodes_info import find_node_by_vm_name
 from agent.protocol.context import LocalStatus
 from agent.protocol.rank import Tier
+from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.util.background import BackgroundWorker
 from agent.util.files import try_write_atomic, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.json_codec import from_json, read_json
@@ -72,7 +74,9 @@ class ScheduledEventsFeature(Feature):
 
     def start_run(self) -> None:
         """Read what Azure has announced, and ask it again."""
-        self.was_active = bool(self.executor.role)
+        self.fetcher: BackgroundWorker[list[ScheduledEvent]] = self.background.create_worker()
+        self.approver: BackgroundWorker[None] = self.background.create_worker()
+        self.was_active = self.executor.role != RolePhase.PASSIVE
         self.events: list[ScheduledEvent] = []
         self.state_path = (
             self.paths.runtime_dir / "announced.json"
@@ -80,12 +84,12 @@ class ScheduledEventsFeature(Feature):
         self.event_types = ""
         if self.settings.scheduled_events and self.run_deadline:
             self.event_types = str(read_json(self.state_path) or "")
-            self.background.submit("events", fetch_scheduled_events)
+            self.fetcher.submit(fetch_scheduled_events)
             self.collect_events(self.settings.timing.optional_wait_seconds)
 
     def collect_events(self, patience_seconds: float) -> None:
         """Take Azure's answer. A late one counts from the next look on."""
-        events, nodes = self.background.result("events", patience_seconds), self.executor.nodes
+        events, nodes = self.fetcher.result(patience_seconds), self.executor.nodes
         if isinstance(events, RequestError):
             logging.info("Scheduled events: %s", events)
         elif events is not None:
@@ -126,12 +130,12 @@ class ScheduledEventsFeature(Feature):
         if waiting and (served or not well):
             why = f"{active[0]} is active" if active else "no other node can be"
             self.events = []
-            self.background.submit(
-                "approval", lambda link: approve_scheduled_events(link, waiting, why, self.paths)
+            self.approver.submit(
+                lambda link: approve_scheduled_events(link, waiting, why, self.paths)
             )
         return {}
 
     def finish_run(self) -> bool:
         """Wait for Azure's answer in a run of one look."""
-        self.background.result("approval", self.settings.timing.optional_wait_seconds)
+        self.approver.result(self.settings.timing.optional_wait_seconds)
         return True

@@ -10,6 +10,7 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.service.records import find_unguarded_unit, known_units, linked_units
 from agent.service.status import ManagedUnit
+from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 from agent.util.reason import Reason
@@ -40,6 +41,10 @@ class ServiceReadinessFeature(Feature):
     # Why one could run without the role.
     unguarded_reason: str = Reason("units_unknown", "its units are not known yet")
 
+    def start_run(self) -> None:
+        """Create the worker that runs `systemctl daemon-reload`."""
+        self.reloader: BackgroundWorker[None] = self.executor.systemd_tasks.create_worker()
+
     def find_problem(self) -> str:
         """Why this node could not serve, or ""."""
         # If all was well once in a run, that is enough. Otherwise systemd may have reloaded units.
@@ -69,7 +74,7 @@ class ServiceReadinessFeature(Feature):
 
     def finish_run(self) -> bool:
         """Let systemd hear that it is to run generator.sh: this process may end with the run."""
-        self.executor.systemd_tasks.result("reload", self.settings.timing.optional_wait_seconds)
+        self.reloader.result(self.settings.timing.optional_wait_seconds)
         return True
 
     def save_managed_units(self, units: tuple[ManagedUnit, ...]) -> None:
@@ -82,7 +87,7 @@ class ServiceReadinessFeature(Feature):
             write_atomic(self.paths.managed_units, text, sync=True)
         if is_new or (self.unguarded_reason and not self.has_reloaded):
             self.has_reloaded = True
-            self.executor.systemd_tasks.submit("reload", lambda _: try_systemctl("daemon-reload"))
+            self.reloader.submit(lambda _: try_systemctl("daemon-reload"))
 
     def save_manually_stopped_units(self, names: list[str], outcome: CycleResult) -> None:
         """Keep what somebody has stopped, until they start it, or want this node to serve again."""

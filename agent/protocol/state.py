@@ -223,9 +223,14 @@ def parse_state(found: Any) -> ElectionState:
     return state
 
 
+def read_boot_id(paths: Paths) -> str:
+    """Return the kernel's random identifier of this boot, or "" if it cannot be read."""
+    return (read_optional_text(paths.boot_id) or "").strip()
+
+
 def load_state(paths: Paths, times: Timing) -> ElectionState:
     """The state of this boot. If there is none, a new one, with which the node waits."""
-    boot = (read_optional_text(paths.boot_id) or "").strip()
+    boot = read_boot_id(paths)
     with contextlib.suppress(TypeError, KeyError, ValueError):
         state = parse_state(read_json(paths.state))
         if state.boot_id == boot:

@@ -73,10 +73,16 @@ class RolloutContext(NamedTuple):
         new_attempt = new_attempt or not self.is_target_unchanged
         if (last.state, last.node, last.reason) == (state, node, reason) and not new_attempt:
             return last
-        said = self.target.version, self.target.publication, state, node, reason
-        number = last.number + 1 if last.term == term else 1
         return RolloutStep(
-            term, number, *said, last.attempt + new_attempt, prefer.until if prefer else 0
+            term=term,
+            number=last.number + 1 if last.term == term else 1,
+            version=self.target.version,
+            publication=self.target.publication,
+            state=state,
+            node=node,
+            reason=reason,
+            attempt=last.attempt + 1 if new_attempt else last.attempt,
+            switchover_until=prefer.until if prefer else 0,
         )
 
 

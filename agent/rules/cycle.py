@@ -23,6 +23,7 @@ from agent.rules.effects import (
     Demote,
     EffectSteps,
     ExtendLease,
+    OutgoingMarker,
     OutgoingMarkers,
     PollPeers,
     RenewLease,
@@ -64,7 +65,9 @@ def build_outgoing_markers(
         node_outage=state.node_outage
     )
     return {
-        name: (own._replace(receiver=name, acked_ms=dict(state.acked_ms[name])), besides)
+        name: OutgoingMarker(
+            own._replace(receiver=name, acked_ms=dict(state.acked_ms[name])), besides
+        )
         for name in members.peers
         if name in state.acked_ms
     }
@@ -78,7 +81,7 @@ def process_poll_responses(
     service = moment.service.with_start_timeout(members.local.start_timeout_seconds)
     moment = moment._replace(service=service)
     grants = dict(state.grants)
-    for name, answer in moment.effect_result.items():
+    for name, answer in moment.effect_result.responses.items():
         try:
             markers[name] = marker = parse_marker(members, name, answer)
         except ConfigError as absent:
@@ -100,7 +103,7 @@ def process_poll_responses(
         if began - state.get_acked_time(marker)
         <= compute_max_marker_age_seconds(times, marker.promise_seconds)
     }
-    answered = view.responding_peers | moment.effect_result.keys()
+    answered = view.responding_peers | moment.effect_result.responses.keys()
     slowest_seconds = max(view.max_poll_gap_seconds, now - view.observation.now_seconds)
     view = view._replace(markers=known, responding_peers=answered, marker_errors=notes)
     return state, view._replace(observation=moment, max_poll_gap_seconds=slowest_seconds)
@@ -141,7 +144,7 @@ def begin_cycle(
         members, state, view, handover=None
     )  # only a drop is done before it asks
     if decision.should_demote:
-        if not (yield Demote(decision.demotion_reason)).effect_result:
+        if not (yield Demote(decision.demotion_reason)).effect_result.succeeded:
             return state, False
         state = decision.state
     elif fault and not state.has_role and state.vote and state.vote.candidate == members.node_name:
@@ -177,7 +180,7 @@ def apply_decision(
                 state.role != RolePhase.SERVING and runs
             )  # else it renews, or starts the service
             moment = yield RenewLease(until_seconds, limit_seconds, commits)
-            if moment.effect_result and (commits or not state.has_role):
+            if moment.effect_result.succeeded and (commits or not state.has_role):
                 role = RolePhase.SERVING if commits else RolePhase.STARTING
                 outage = "" if commits else "its service was not there after 0 s"
                 active = replace(
@@ -195,7 +198,7 @@ def apply_decision(
     except OSError as error:  # if this node is active, its keeper ends the lease
         trouble = describe_effect_error(error)
         if not state.has_role:
-            gone = (yield Demote()).effect_result  # it may be there already, or half made
+            gone = (yield Demote()).effect_result.succeeded  # it may be there already, or half made
             if gone and until_seconds is not None:
                 state = record_failure(
                     relinquish_votes(state), trouble, view.observation.now_seconds
@@ -217,14 +220,17 @@ def run_cycle(
     while True:
         moment = yield poll
         poll = PollPeers(
-            frozenset(moment.effect_result), is_first_poll=False
+            frozenset(moment.effect_result.responses), is_first_poll=False
         )  # it waits for no peer that was slow
         state, view = process_poll_responses(members, state, view, moment)
         decision = decide_role(members, state, view)
         view = view._replace(had_quorum=view.had_quorum or decision.has_quorum)
         reason = explain_role(members, view, decision)
         # While the probe is there, this node gives up nothing.
-        if decision.should_demote and not (yield Demote(decision.demotion_reason)).effect_result:
+        if (
+            decision.should_demote
+            and not (yield Demote(decision.demotion_reason)).effect_result.succeeded
+        ):
             return CycleResult(
                 replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_MESSAGE
             )
@@ -247,7 +253,11 @@ def finish_cycle(
     """Note how the look went. A peer that never answered in it loses its marker."""
     well = not view.fault
     serves = state.role in STARTING_OR_SERVING
-    if members.local.is_leaving and serves and (yield Demote(LEAVING_MESSAGE)).effect_result:
+    if (
+        members.local.is_leaving
+        and serves
+        and (yield Demote(LEAVING_MESSAGE)).effect_result.succeeded
+    ):
         state = step_down(members, state, view.observation.now_seconds)
     is_current = view.had_quorum and not find_peer_with_newer_release(members, view.markers)
     last = replace(

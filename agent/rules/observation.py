@@ -1,10 +1,18 @@
 """The inputs of a decision: this node's clocks and service, and the markers of its peers."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from agent.protocol.marker import Marker
 from agent.service.status import ServiceStatus
+from agent.util.http_types import HttpResponse
+
+
+class EffectResult(NamedTuple):
+    """What came of an effect that raised no error."""
+
+    succeeded: bool = True  # Only `Demote` and `RenewLease` can report False.
+    responses: Mapping[str, HttpResponse] = {}  # By peer. Only `PollPeers` has any.
 
 
 class Observation(NamedTuple):
@@ -13,7 +21,7 @@ class Observation(NamedTuple):
     now_seconds: float
     wall_seconds: float
     probe_exists: bool
-    effect_result: Any = None  # what came of the effect
+    effect_result: EffectResult = EffectResult()
     service: ServiceStatus = ServiceStatus()  # what runs with the role, as of the last poll
     frozen_disk_term: str = ""  # the term that ended while the disk was frozen
 

@@ -21,7 +21,7 @@ from agent.protocol.state import ElectionState, create_initial_state
 from agent.rules.cycle import build_outgoing_markers, process_poll_responses
 from agent.rules.effects import CycleResult
 from agent.rules.explain import explain_role
-from agent.rules.observation import CycleView, Observation
+from agent.rules.observation import CycleView, EffectResult, Observation
 from agent.rules.role import decide_role
 from agent.runtime.executor import EffectExecutor, create_executor
 from agent.runtime.feature import Feature
@@ -70,7 +70,9 @@ def poll_and_evaluate(
         raise ConfigError(f"the instance metadata service gives {silence}") from silence
     machine, state = create_executor(identity, settings, release, paths)
     replies = machine.poll_peers(frozenset(machine.context.peers))
-    return machine, evaluate_responses(machine.build_context(), state, machine.observe(replies))
+    context = machine.build_context()
+    observation = machine.observe()._replace(effect_result=EffectResult(responses=replies))
+    return machine, evaluate_responses(context, state, observation)
 
 
 def dry_run(paths: Paths, settings: AgentSettings, release: Release | None) -> None:
@@ -204,7 +206,7 @@ def run_self_check(paths: Paths) -> None:
             200, format_marker(peer, *shown).encode(), {}, is_complete=True
         )
     if not evaluate_responses(
-        members, asks, now._replace(effect_result=replies)
+        members, asks, now._replace(effect_result=EffectResult(responses=replies))
     ).state.is_candidate:
         raise ConfigError("with every peer there this agent does not ask for votes")
     print(SELF_CHECK_PASSED_MESSAGE)

@@ -6,7 +6,6 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
 
 from agent import ConfigError
 from agent.config.identity import Identity
@@ -45,8 +44,8 @@ from agent.rules.effects import (
     Sleep,
     StartService,
 )
-from agent.rules.observation import Observation
-from agent.runtime.history import HistoryRecorder
+from agent.rules.observation import EffectResult, Observation
+from agent.runtime.history import HistoryRecorder, ProbeCreation, ProbeRemoval
 from agent.runtime.keeper import demote_node, ensure_keeper, is_lease_valid, write_lease_deadlines
 from agent.runtime.os_patching import apply_patch_progress, read_patch_progress
 from agent.runtime.peer_client import PeerClient, format_node_url
@@ -95,7 +94,9 @@ class EffectExecutor:
         self.highest_voted_term = load_highest_voted_term(paths)
         self.systemd_tasks = BackgroundTasks()
         units = members.local.service_units
-        self.service = ServiceController(paths, units, members.timing, self.systemd_tasks)
+        self.service = ServiceController(
+            paths, units, members.timing, self.systemd_tasks.create_worker()
+        )
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -152,14 +153,16 @@ class EffectExecutor:
             return not unsaved or since_seconds > most_seconds
         return False
 
-    def observe(self, value: Any = None) -> Observation:
+    def observe(self) -> Observation:
         """The time, and whether the probe is there, or may be created in this tenure."""
         # The wall clock first: if the machine pauses in between, Apache's limit is too early.
         wall_seconds, now = time.time(), read_raw_clock()
         has_role = self.role in STARTING_OR_SERVING
         has_probe = not self.has_term_ended() if has_role else self.paths.probe.exists()
         frozen = (read_optional_text(self.paths.frozen_disk_term) or "").strip()
-        return Observation(now, wall_seconds, has_probe, value, self.service.status, frozen)
+        return Observation(
+            now, wall_seconds, has_probe, service=self.service.status, frozen_disk_term=frozen
+        )
 
     def has_term_ended(self) -> bool:
         """Whether this tenure was ended. Then Apache refuses the probe, whether it exists or not.
@@ -175,24 +178,27 @@ class EffectExecutor:
         with contextlib.suppress(StopIteration):
             effect = next(steps)
             while True:
+                result = EffectResult()
                 try:
-                    value = (
-                        (yield effect) if isinstance(effect, CycleResult) else self.execute(effect)
-                    )
+                    if isinstance(effect, CycleResult):
+                        yield effect
+                    else:
+                        result = self.execute(effect)
                 except OSError as error:
                     effect = steps.throw(error)
                 else:
-                    effect = steps.send(self.observe(value))
+                    effect = steps.send(self.observe()._replace(effect_result=result))
 
-    def execute(self, effect: Effect) -> Any:
-        """Perform one effect and return its result, if it has one. Raises `OSError`."""
+    def execute(self, effect: Effect) -> EffectResult:
+        """Perform one effect and return its result. Raises `OSError`."""
         match effect:
             case PollPeers(wait_for, is_first):
-                return self.poll_peers(wait_for, is_first)
+                return EffectResult(responses=self.poll_peers(wait_for, is_first))
             case Demote(why):
-                return self.demote(why)
-            case RenewLease(until_seconds, limit_seconds, commit):
-                return self.renew_lease(until_seconds, limit_seconds, commit)
+                return EffectResult(succeeded=self.demote(why))
+            case RenewLease(fence_at, probe_expires_at, create_probe):
+                renew = self.promote if create_probe else self.renew_lease
+                return EffectResult(succeeded=renew(fence_at, probe_expires_at))
             case SaveState(state):
                 self.save_state(state)
             case Advertise(markers):
@@ -207,14 +213,14 @@ class EffectExecutor:
                 self.sleep(seconds)
             case _:
                 raise TypeError(f"unknown effect: {effect!r}")
-        return None
+        return EffectResult()
 
     def demote(self, why: str) -> bool:
         """Remove the probe. False if it is still there."""
         self.service.invalidate_status()
         if why:
-            removed_seconds = time.time() if self.paths.probe.exists() else 0.0
-            self.history.probe_changes.append((removed_seconds, self.term, why))
+            removed_at = time.time() if self.paths.probe.exists() else None
+            self.history.probe_changes.append(ProbeRemoval(removed_at, why))
         return demote_node(self.paths)
 
     def sleep(self, seconds: float) -> None:
@@ -234,7 +240,7 @@ class EffectExecutor:
         port = self.settings.cluster_port
         sites = {name: format_node_url(address, port) for name, address in self.addresses.items()}
         replies = self.peer_client.poll(sites, wait_for)
-        self.service.collect_status(has_role=bool(self.role))
+        self.service.collect_status(has_role=self.role != RolePhase.PASSIVE)
         is_unheard = (
             self.service.status.state == ServiceState.STOPPED
             and not self.paths.start_allowed_flag.exists()
@@ -279,20 +285,36 @@ class EffectExecutor:
         if trouble:
             raise trouble
 
-    def renew_lease(self, until_seconds: float, limit_seconds: float, create_probe: bool) -> bool:
-        """Renew the lease, and see to the probe. False if the tenure has ended.
+    def can_renew_lease(self, fence_at: float) -> bool:
+        """Return whether the new deadline is still ahead, and nothing has ended this term."""
+        if read_raw_clock() >= fence_at:
+            return False
+        return self.role == RolePhase.PASSIVE or not self.has_term_ended()
 
-        `commit`: the tenure begins. Otherwise only a probe that others deleted is created.
-        """
-        if read_raw_clock() >= until_seconds or (self.role and self.has_term_ended()):
+    def promote(self, fence_at: float, probe_expires_at: float) -> bool:
+        """Renew the lease and create this term's probe. Return False if the term has ended."""
+        if not self.can_renew_lease(fence_at):
+            self.service.pending_start_term = 0
+            return False
+        self.write_lease_files(fence_at, probe_expires_at)
+        if not self.create_probe(fence_at):
+            return False
+        self.service.inhibit_units(())  # from now on, somebody may start what they stopped
+        remove_path(self.paths.killed_units)
+        self.history.probe_changes.append(ProbeCreation(time.time(), self.term))
+        return True
+
+    def renew_lease(self, fence_at: float, probe_expires_at: float) -> bool:
+        """Renew the lease, and restore a deleted probe. Return False if the term has ended."""
+        if not self.can_renew_lease(fence_at):
             self.service.pending_start_term = 0
             return False
         is_deleted = self.role == RolePhase.SERVING and not self.paths.probe.exists()
-        self.write_lease_files(until_seconds, limit_seconds)
-        if create_probe or is_deleted:
-            return self.create_probe(until_seconds, is_promotion=create_probe)
+        self.write_lease_files(fence_at, probe_expires_at)
+        if is_deleted:
+            return self.create_probe(fence_at)
         if self.service.pending_start_term:
-            self.service.start_service(self.service.pending_start_term, until_seconds)
+            self.service.start_service(self.service.pending_start_term, fence_at)
         return self.paths.probe.exists() or self.paths.staged_probe.exists()
 
     def write_lease_files(self, until_seconds: float, limit_seconds: float) -> None:
@@ -307,16 +329,12 @@ class EffectExecutor:
         limit = time.strftime("%Y%m%d%H%M%S", time.gmtime(limit_seconds))
         write_atomic(self.paths.lease_until, limit)
 
-    def create_probe(self, until_seconds: float, *, is_promotion: bool) -> bool:
+    def create_probe(self, until_seconds: float) -> bool:
         """Create it, unless the lease is over: after a pause, its keeper may have acted already."""
         logging.info("Creating %s", self.paths.probe)
         if read_raw_clock() >= until_seconds:
             return False
         self.paths.staged_probe.replace(self.paths.probe)
-        if is_promotion:
-            self.service.inhibit_units(())  # from now on, somebody may start what they stopped
-            remove_path(self.paths.killed_units)
-            self.history.probe_changes.append((time.time(), self.term, ""))
         return True
 
     def extend_lease(self, until_seconds: float) -> None:

@@ -30,6 +30,20 @@ class HistoryContext(NamedTuple):
     unfit_reason: Annotated[str, "unfit"] = ""  # why it could not serve, "" if it could
 
 
+class ProbeCreation(NamedTuple):
+    """The moment at which this node began to serve the probe."""
+
+    created_at: float  # By the wall clock.
+    term: int
+
+
+class ProbeRemoval(NamedTuple):
+    """The moment at which this node gave up or lost the active role."""
+
+    removed_at: float | None  # By the wall clock; None if the probe was gone already.
+    reason: str
+
+
 def format_utc_ms(wall_seconds: float) -> str:
     """A time with its milliseconds."""
     return f"{format_utc(wall_seconds)[:-1]}.{int(wall_seconds % 1 * 1000):03}Z"
@@ -60,9 +74,7 @@ class HistoryRecorder:
     def __init__(self, paths: Paths, state: ElectionState) -> None:
         self._paths, self._last_state = paths, state
         self._context = parse_last_history_context(read_optional_text(paths.history) or "")
-        # How this look changed the probe: the time (0 if somebody else removed it), the term, and
-        # why a tenure ended, or "" if one began.
-        self.probe_changes: list[tuple[float, int, str]] = []
+        self.probe_changes: list[ProbeCreation | ProbeRemoval] = []  # In the current cycle.
 
     def record_cycle(self, status: dict[str, Any], outcome: CycleResult) -> None:
         """Write what is new after a look."""
@@ -101,13 +113,18 @@ class HistoryRecorder:
         """The tenures that have ended or begun."""
         known, me = self._context, now.node
         votes = {name: status[name] for name in ("reachable", "needed", "lease_seconds")}
-        for at_seconds, term, why in self.probe_changes:
-            if why or known.active_node != me:
-                yield from self._report_term_end(known, now, outcome, at_seconds, why)
-            known = now._replace(active_node="" if why else me, term=known.term if why else term)
-            if not why:
-                reason = Reason("active", f"{me} has a majority's votes")
-                yield format_history_line("role", at_seconds, known, {"reason": reason, **votes})
+        for change in self.probe_changes:
+            if isinstance(change, ProbeRemoval):
+                yield from self._report_term_end(
+                    known, now, outcome, change.removed_at, change.reason
+                )
+                known = now._replace(active_node="", term=known.term)
+                continue
+            if known.active_node != me:
+                yield from self._report_term_end(known, now, outcome, change.created_at)
+            known = now._replace(active_node=me, term=change.term)
+            reason = Reason("active", f"{me} has a majority's votes")
+            yield format_history_line("role", change.created_at, known, {"reason": reason, **votes})
         if (now.node, now.active_node, now.term) != (known.node, known.active_node, known.term):
             yield from self._report_term_end(known, now, outcome)
             if now.active_node:
@@ -122,7 +139,7 @@ class HistoryRecorder:
         known: HistoryContext,
         now: HistoryContext,
         outcome: CycleResult,
-        at_seconds: float = 0.0,
+        at_seconds: float | None = None,
         why: str = "",
     ) -> Iterator[str]:
         """The end of the tenure that was known, if there was one."""
@@ -133,7 +150,7 @@ class HistoryRecorder:
             yield self._format_peer_term_end(ended, outcome)
 
     def _format_own_term_end(
-        self, ended: HistoryContext, outcome: CycleResult, removed_seconds: float, why: str
+        self, ended: HistoryContext, outcome: CycleResult, removed_seconds: float | None, why: str
     ) -> str:
         """The end of this node's tenure: by the agent, by the keeper, or with the machine."""
         me, last, members = ended.node, self._last_state, outcome.context

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from agent.config.release import PATCH_WINDOW_SECONDS, Release
 from agent.config.timing import MIN_READY_CYCLES
 from agent.protocol.context import OS_PATCH_REASON, ClusterContext, PendingUpdate, UpdateKind
+from agent.protocol.state import read_boot_id
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import describe_update_blocker, find_update_due_reason
 from agent.util.files import read_optional_text, write_atomic
@@ -111,7 +112,7 @@ def read_patch_progress(paths: Paths) -> PatchProgress:
     """How far this node is."""
     now = parse_patch_progress(read_optional_text(paths.config_dir / "patched") or "")
     # Before that restart nothing is tried: it may be what a new systemd needs to work.
-    boot = (read_optional_text(paths.boot_id) or "").strip()
+    boot = read_boot_id(paths)
     has_restarted = now.step == PatchStep.REBOOTING and now.detail.split(" ")[0] != boot
     return now._replace(is_on_trial=has_restarted and now.is_within_deadline)
 

@@ -8,7 +8,7 @@ import requests
 
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import ElectionState
-from agent.util.background import BackgroundTasks
+from agent.util.background import BackgroundTasks, BackgroundWorker
 from agent.util.http_client import http_request
 from agent.util.http_types import ConnectionClosedError, HttpResponse, RequestError
 
@@ -28,6 +28,9 @@ class PeerClient:
             members.timing,
         )
         self.tasks = BackgroundTasks()
+        self.fetchers: dict[str, BackgroundWorker[HttpResponse]] = {
+            name: self.tasks.create_worker() for name in members.peers
+        }
         self.last_errors: dict[str, str] = {}  # peer -> why its last answer was missing
         self.round_trip_seconds: dict[
             str, float
@@ -44,17 +47,18 @@ class PeerClient:
         self.collect_responses(replies, frozenset())  # answers that were too late for the last poll
         for name in self.peer_names:
             refused = time.monotonic() < self.blocked_until.get(name, 0.0)
-            if name not in self.tasks.pending and not refused:
-                self.tasks.submit(name, functools.partial(self.fetch_marker, name, sites[name]))
+            if not self.fetchers[name].is_pending and not refused:
+                self.fetchers[name].submit(functools.partial(self.fetch_marker, name, sites[name]))
         self.collect_responses(replies, wait_for)
         return replies
 
     def collect_responses(self, replies: dict[str, HttpResponse], wait_for: frozenset[str]) -> None:
         """Collect the answers that have arrived, and wait for those of some peers."""
         deadline = time.monotonic() + self.timing.request_timeout_seconds
-        for name in (*wait_for, *self.tasks.pending.difference(wait_for)):
+        pending = {name for name, fetcher in self.fetchers.items() if fetcher.is_pending}
+        for name in (*wait_for, *(pending - wait_for)):
             patience_seconds = deadline - time.monotonic() if name in wait_for else 0.0
-            outcome = self.tasks.result(name, patience_seconds)
+            outcome = self.fetchers[name].result(patience_seconds)
             if outcome is None:
                 self.last_errors[name] = self.last_errors.get(name) or "no answer yet"
                 continue

@@ -15,7 +15,7 @@ from agent.runtime.executor import EffectExecutor
 from agent.runtime.os_patching import advance_patching, read_patch_progress
 from agent.runtime.status_page import find_unfit_reason
 from agent.update.install import start_installer
-from agent.update.release_client import RELEASE_DECIDED, RELEASE_UNCHANGED, sync_release
+from agent.update.release_client import ReleaseSyncResult, fetch_new_release, sync_release
 from agent.update.trial import (
     extend_trial,
     fail_trial_on_file_conflict,
@@ -24,7 +24,7 @@ from agent.update.trial import (
     record_good_trial_run,
     replace_agent,
 )
-from agent.util.background import BackgroundTasks
+from agent.util.background import BackgroundTasks, BackgroundWorker
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS
 from agent.util.files import hash_file, read_optional_text
@@ -48,26 +48,33 @@ class SelfUpdater:
         )
         paths.trial_good_run.unlink(missing_ok=True)
         self.initial_release = load_current_release(paths)
-        self.sync_release = partial(sync_release, url=url, paths=paths, run_deadline=until)
+        self.first_request: BackgroundWorker[ReleaseSyncResult] = background.create_worker()
+        self.later_requests: BackgroundWorker[ReleaseSyncResult] = background.create_worker()
+        self.fetch_new_release = partial(
+            fetch_new_release, url=url, paths=paths, run_deadline=until
+        )
         if url:
-            background.submit("release", self.sync_release)
+            self.first_request.submit(
+                partial(sync_release, url=url, paths=paths, run_deadline=until)
+            )
 
     def may_have_new_release(self) -> bool:
         """Whether there may be another release on this node since the last call."""
-        answers = [self.background.result(name, 0) for name in ("release", "order")]
-        self.can_poll = self.can_poll or RELEASE_UNCHANGED in answers or RELEASE_DECIDED in answers
-        return any(answer not in (None, RELEASE_UNCHANGED) for answer in answers)
+        results = [self.first_request.result(0), self.later_requests.result(0)]
+        if ReleaseSyncResult.NOT_MODIFIED in results or ReleaseSyncResult.DECIDED in results:
+            self.can_poll = True
+        return any(result not in (None, ReleaseSyncResult.NOT_MODIFIED) for result in results)
 
     def poll_release(self, look_seconds: float) -> None:
         """Ask for a newer release, unless the next run does so just as soon."""
         if self.can_poll and time.monotonic() + look_seconds < self.run_deadline:
             self.can_poll = False
-            self.background.submit("order", partial(self.sync_release, is_first=False))
+            self.later_requests.submit(self.fetch_new_release)
 
     def wait_for_release(self) -> None:
         """Give the check of a new agent time to end."""
-        self.background.result(
-            "release", min(COMMAND_TIMEOUT_SECONDS, self.run_deadline - time.monotonic())
+        self.first_request.result(
+            min(COMMAND_TIMEOUT_SECONDS, self.run_deadline - time.monotonic())
         )
 
     def recover_with_new_release(self) -> None:
@@ -91,7 +98,7 @@ class SelfUpdater:
         """
         self.wait_for_release()
         with contextlib.suppress(OSError):
-            if self.trial_id and not (saw_majority and "release" not in self.background.pending):
+            if self.trial_id and not (saw_majority and not self.first_request.is_pending):
                 extend_trial(self.trial_id, self.paths)
             elif self.trial_id and features_proven:
                 record_good_trial_run(self.trial_id, self.last_good_trial_id, self.paths)
@@ -104,7 +111,7 @@ def rehearse_lease_expiry(machine: EffectExecutor) -> None:
     elif not read_patch_progress(machine.paths).is_on_trial:
         return
     machine.paths.keeper.unlink(missing_ok=True)  # of the last time
-    machine.renew_lease(read_raw_clock() + 0.5, time.time() + 0.5, create_probe=False)
+    machine.renew_lease(read_raw_clock() + 0.5, time.time() + 0.5)
     deadline = time.monotonic() + 3
     while machine.paths.staged_probe.exists():
         if time.monotonic() > deadline:

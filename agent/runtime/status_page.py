@@ -8,7 +8,7 @@ import os
 import re
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from agent import ConfigError, __version__
 from agent.config.identity import UNKNOWN_IDENTITY_MESSAGE, Identity
@@ -34,6 +34,18 @@ from agent.util.json_codec import read_json
 from agent.util.log import log_role
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields
+
+
+class CycleSummary(NamedTuple):
+    """The facts about a cycle whose change is worth a new entry in the log."""
+
+    role: RolePhase | str
+    responding_peers: frozenset[str]
+    peer_votes: Mapping[str, str | None]  # The candidate of each peer.
+    own_vote: str | None
+    warning: str
+    unfit_reason: str
+    has_cluster_outage: bool
 
 
 def build_release_status(
@@ -144,17 +156,29 @@ def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str
 
 
 def report_cycle(
-    machine: EffectExecutor, outcome: CycleResult, more: Mapping[str, Any], last: Any
-) -> Any:
+    machine: EffectExecutor,
+    outcome: CycleResult,
+    more: Mapping[str, Any],
+    last: CycleSummary | None,
+) -> CycleSummary:
     """Write the pages. If roles, connections, votes or faults differ from `last`, log them, too.
 
     Returns these for the next look. `more`: what features say.
     """
     paths, state, seen, warning = machine.paths, outcome.state, outcome.view, more["warning"]
-    votes = {name: marker.vote and marker.vote.candidate for name, marker in seen.markers.items()}
-    own = state.vote and state.vote.candidate
-    failures = find_unfit_reason(outcome), bool(outcome.cluster_outage)
-    now = (state.role, seen.responding_peers, votes, own, warning, failures)
+    votes = {
+        name: marker.vote.candidate if marker.vote else None
+        for name, marker in seen.markers.items()
+    }
+    now = CycleSummary(
+        role=state.role,
+        responding_peers=seen.responding_peers,
+        peer_votes=votes,
+        own_vote=state.vote.candidate if state.vote else None,
+        warning=warning,
+        unfit_reason=find_unfit_reason(outcome),
+        has_cluster_outage=bool(outcome.cluster_outage),
+    )
     status = {**build_status_page(machine, outcome), **more}
     status["codes"] |= collect_reason_fields(status)
     try:

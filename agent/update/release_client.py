@@ -8,6 +8,8 @@ import os
 import re
 import sys
 import time
+from collections.abc import Iterator
+from enum import Enum
 from typing import Any, NamedTuple
 
 import requests
@@ -47,10 +49,23 @@ UNSIGNED_AGENT_WARNING = (
     "loader.py on the web site is not the one of the release, and has no effect: only a signed"
     " release counts, and `active-passive publish` makes one"
 )
-RELEASE_UNCHANGED, RELEASE_DECIDED = "unchanged", "judged"
-"""What came of a request for a release: it is known, or was taken or refused for good. Else ""."""
-
 MAX_CATCH_UP_RELEASES = 100  # releases that one run follows after the node was away
+
+
+class ReleaseSyncResult(Enum):
+    """The result of asking the web site for a newer release."""
+
+    NOT_MODIFIED = "not modified"  # The web site answered 304.
+    RESENT = "resent"  # It sent the known release again, so frequent polling would be costly.
+    DECIDED = "decided"  # The release was accepted, or refused for good.
+    FAILED = "failed"  # The next run tries again.
+
+
+class ReleaseRefusal(NamedTuple):
+    """Why this node has not accepted a release."""
+
+    reason: Reason
+    is_final: bool  # False if a request failed, so that the next run tries again.
 
 
 class VerifiedRelease(NamedTuple):
@@ -272,8 +287,8 @@ class ReleaseClient(NamedTuple):
         if release.generation < generation:
             raise RequestError(f"{release.generation} is held by now, of many that were missed")
 
-    def try_accept(self, newest: bytes) -> tuple[str, bool]:
-        """Keep a release, or say why not, and whether that is final. Raises `OSError`."""
+    def try_accept(self, newest: bytes) -> ReleaseRefusal | None:
+        """Store a release and return None, or return why it was refused. Raises `OSError`."""
         number = "?"
         try:
             number = str(parse_unverified_generation(newest))
@@ -289,8 +304,8 @@ class ReleaseClient(NamedTuple):
                 cause=error.args[0],
                 generation=number,
             )
-            return refused, isinstance(error, ConfigError)
-        return "", True
+            return ReleaseRefusal(refused, is_final=isinstance(error, ConfigError))
+        return None
 
 
 def fetch_latest_release(session: requests.Session, url: str, etag: str) -> HttpResponse:
@@ -305,13 +320,18 @@ def fetch_latest_release(session: requests.Session, url: str, etag: str) -> Http
     return answer
 
 
-def warn_about_unsigned_agent(
-    session: requests.Session, url: str, paths: Paths, last: dict[str, Any]
-) -> None:
+def read_last_release_check(paths: Paths) -> dict[str, Any]:
+    """Return the saved result of the last request for a release."""
+    # The file of an agent that knew no releases has less in it.
+    return {"refused": "", "at": 0} | (read_json(paths.last_release_check) or {})
+
+
+def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths) -> None:
     """Say so if the web site's loader.py is not the release's: somebody has put it there by hand.
 
     Raises `Unanswered`, `OSError`.
     """
+    last = read_last_release_check(paths)
     etag, digest = last.get("agent") or ("", "")
     if digest and not etag:  # a web server without them would send the whole file in each run
         return
@@ -334,37 +354,57 @@ def warn_about_unsigned_agent(
             log_to_journal(UNSIGNED_AGENT_WARNING, warning=True)
 
 
-def sync_release(
-    session: requests.Session, url: str, paths: Paths, run_deadline: float, is_first: bool = True
-) -> str:
-    """Keep a newer release if there is one. It runs in a thread: no decision waits for it.
-
-    `is_first`: of a run. Returns `UNCHANGED`, `JUDGED` or "".
-    """
-    # The file of an agent that knew no releases has less in it.
-    last, now = {"refused": "", "at": 0} | (read_json(paths.last_release_check) or {}), time.time()
-    known = last.get("etag", "") if 0 <= now - last["at"] < RELEASE_REFETCH_SECONDS else ""
+@contextlib.contextmanager
+def log_release_errors() -> Iterator[None]:
+    """Log and suppress a failed request or write, so that the run goes on."""
     try:
+        yield
+    except RequestError as error:
+        logging.warning("Releases: asking the web site failed (%s), the run goes on.", error)
+    except OSError as error:
+        logging.error("The release is not kept: %s", error)
+
+
+def fetch_new_release(
+    session: requests.Session, url: str, paths: Paths, run_deadline: float
+) -> ReleaseSyncResult:
+    """Ask the web site for a newer release, and store it if it passes all checks."""
+    last = read_last_release_check(paths)
+    now = time.time()
+    known = last.get("etag", "") if 0 <= now - last["at"] < RELEASE_REFETCH_SECONDS else ""
+    with log_release_errors():
         answer = request_with_proxy_fallback(
             session, url, lambda: fetch_latest_release(session, url, known)
         )
+        if answer.status == 304:
+            return ReleaseSyncResult.NOT_MODIFIED
         digest = hashlib.sha256(answer.body).hexdigest()
         etag = answer.headers.get("ETag", f'"{digest}"')  # not every web server has them
-        if answer.status == 304 or etag == known:
-            if is_first:
-                logging.info("File release.json on the web site is unchanged, no need to take it.")
-                warn_about_unsigned_agent(session, url, paths, last)
-            return RELEASE_UNCHANGED if answer.status == 304 else ""  # it has sent all of it again
-        refused, is_final = ReleaseClient(session, url, paths, run_deadline).try_accept(answer.body)
+        if etag == known:
+            return ReleaseSyncResult.RESENT
+        refusal = ReleaseClient(session, url, paths, run_deadline).try_accept(answer.body)
+        refused = refusal.reason if refusal else ""
+        is_final = refusal is None or refusal.is_final
         result = last | {"etag": etag if is_final else "", "refused": refused, "at": now}
         result["codes"] = collect_reason_fields({"refused": refused})
         write_atomic(paths.last_release_check, json.dumps(result))
         if refused and refused != last["refused"]:
             logging.error("Release not taken: %s", refused)
             log_to_journal(f"release not taken: {refused}", warning=True)
-        return RELEASE_DECIDED if is_final else ""
-    except RequestError as silence:
-        logging.warning("Releases: asking the web site failed (%s), the run goes on.", silence)
-    except OSError as error:
-        logging.error("The release is not kept: %s", error)
-    return ""
+        if is_final:
+            return ReleaseSyncResult.DECIDED
+    return ReleaseSyncResult.FAILED
+
+
+def sync_release(
+    session: requests.Session, url: str, paths: Paths, run_deadline: float
+) -> ReleaseSyncResult:
+    """Make a run's first request for a release. If there is no new one, check `loader.py` too."""
+    result = fetch_new_release(session, url, paths, run_deadline)
+    if result not in (ReleaseSyncResult.NOT_MODIFIED, ReleaseSyncResult.RESENT):
+        return result
+    logging.info("File release.json on the web site is unchanged, no need to take it.")
+    with log_release_errors():
+        warn_about_unsigned_agent(session, url, paths)
+        return result
+    return ReleaseSyncResult.FAILED

@@ -1,58 +1,79 @@
 """Run slow tasks in background threads, so that they cannot delay the election."""
 
-import contextlib
 import queue
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import requests
 
 from agent.util.http_client import create_session
 from agent.util.http_types import RequestError
 
-BackgroundTask = Callable[[requests.Session], Any]
+TaskResult = TypeVar("TaskResult")
+
+
+class BackgroundWorker(Generic[TaskResult]):
+    """A thread that runs one task at a time, with an HTTP session that stays open between them."""
+
+    def __init__(self) -> None:
+        self.is_pending = False  # A task was submitted, and its result has not been collected.
+        self._has_thread = False
+        self._tasks: queue.SimpleQueue[Callable[[requests.Session], TaskResult]] = (
+            queue.SimpleQueue()
+        )
+        self._results: queue.SimpleQueue[TaskResult | RequestError] = queue.SimpleQueue()
+
+    def submit(self, task: Callable[[requests.Session], TaskResult]) -> None:
+        """Start a task without waiting for its result."""
+        self.is_pending = True
+        if not self._has_thread:
+            self._has_thread = True
+            threading.Thread(target=self._run_tasks, daemon=True).start()
+        self._tasks.put(task)
+
+    def result(self, timeout_seconds: float) -> TaskResult | RequestError | None:
+        """Collect what the pending task returned, or the `RequestError` that it raised.
+
+        Returns None if no task is pending, or if it does not finish within the timeout.
+        """
+        if not self.is_pending:
+            return None
+        try:
+            result = self._results.get(timeout=max(0.0, timeout_seconds))
+        except queue.Empty:
+            return None
+        self.is_pending = False
+        return result
+
+    def shutdown(self) -> None:
+        """End the thread once it has finished the tasks that were submitted."""
+        self._tasks.put(lambda _: sys.exit())
+
+    def _run_tasks(self) -> None:
+        with create_session() as session:
+            while True:
+                task = self._tasks.get()
+                try:
+                    self._results.put(task(session))
+                except RequestError as error:
+                    self._results.put(error)
 
 
 class BackgroundTasks:
-    """Asks in threads: for each name one question at a time, over a connection that stays open."""
+    """A group of background workers that are shut down together."""
 
     def __init__(self) -> None:
-        self.pending: set[str] = set()  # names whose answer was not taken yet
-        self._task_queues: dict[str, queue.SimpleQueue[BackgroundTask]] = {}
-        self._result_queues: dict[str, queue.SimpleQueue[Any]] = {}
+        self._workers: list[BackgroundWorker[Any]] = []
 
-    def submit(self, name: str, question: BackgroundTask) -> None:
-        """Ask, without waiting for the answer."""
-        self.pending.add(name)
-        if name not in self._task_queues:
-            self._task_queues[name], self._result_queues[name] = (
-                queue.SimpleQueue(),
-                queue.SimpleQueue(),
-            )
-            threading.Thread(target=self._run_worker, args=(name,), daemon=True).start()
-        self._task_queues[name].put(question)
-
-    def _run_worker(self, name: str) -> None:
-        with create_session() as session:
-            while True:
-                question = self._task_queues[name].get()
-                try:
-                    self._result_queues[name].put(question(session))
-                except RequestError as silence:
-                    self._result_queues[name].put(silence)
+    def create_worker(self) -> BackgroundWorker[Any]:
+        """Add a worker to the group. Its thread starts with its first task."""
+        worker: BackgroundWorker[Any] = BackgroundWorker()
+        self._workers.append(worker)
+        return worker
 
     def shutdown(self) -> None:
-        """End its threads, each after the question that it is at."""
-        for questions in self._task_queues.values():
-            questions.put(lambda _: sys.exit())
-
-    def result(self, name: str, timeout_seconds: float) -> Any:
-        """The answer or the `Unanswered`, once. None if there is none by then."""
-        if name in self.pending:
-            with contextlib.suppress(queue.Empty):
-                outcome = self._result_queues[name].get(timeout=max(0.0, timeout_seconds))
-                self.pending.discard(name)
-                return outcome
-        return None
+        """End the threads of all workers once they have finished their tasks."""
+        for worker in self._workers:
+            worker.shutdown()

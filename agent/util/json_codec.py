@@ -76,21 +76,18 @@ def _declared_fields(record_class: Any) -> list[tuple[str, Any, Any]]:
 
 
 @functools.cache
-def json_fields(record_class: Any, *, by_name: bool = False) -> Mapping[str, JsonField]:
+def json_fields(record_class: Any) -> Mapping[str, JsonField]:
     """Return the fields of a record by their JSON keys.
 
-    With `by_name`, a field that declares no key uses its Python name. Otherwise it raises
-    `NotImplementedError`, which callers cannot mistake for malformed input.
+    A field that declares no key raises `NotImplementedError`, which callers cannot mistake for
+    malformed input.
     """
     by_key: dict[str, JsonField] = {}
     for attribute, declared, default in _declared_fields(record_class):
         label = f"{record_class.__name__}.{attribute}"
-        if get_origin(declared) is Annotated:
-            annotation, key = get_args(declared)
-        elif by_name:
-            annotation, key = declared, attribute
-        else:
+        if get_origin(declared) is not Annotated:
             raise NotImplementedError(f"{label} declares no JSON key")
+        annotation, key = get_args(declared)
         if key in by_key:
             raise NotImplementedError(f"{label} needs a JSON key of its own")
         by_key[key] = JsonField(key, attribute, annotation, default)
@@ -145,25 +142,23 @@ def _encode_record(record: Any, *, sparse: bool) -> Any:
     return dict(sorted(encoded.items())) if sparse else encoded
 
 
-def from_json(annotation: Any, value: Any, *, bounded: bool = True, by_name: bool = False) -> Any:
+def from_json(annotation: Any, value: Any, *, bounded: bool = True) -> Any:
     """Check a value from `json.loads` against a type, and convert it to that type.
 
     Records ignore undeclared keys unless they have a field for `UNKNOWN_KEYS`. A named tuple can
     also be read from an array. To accept enum values of newer agents, declare `SomeEnum | str`.
-    With `bounded`, numbers must be at least 0 and less than `MAX_JSON_NUMBER`. For `by_name`, see
-    `json_fields`.
+    With `bounded`, numbers must be at least 0 and less than `MAX_JSON_NUMBER`.
 
     Raises `KeyError` if a required key is missing, `TypeError` if a value is invalid, and
     `ValueError` if an array has the wrong length.
     """
-    return _JsonDecoder(bounded, by_name).decode(annotation, value, "it")
+    return _JsonDecoder(bounded).decode(annotation, value, "it")
 
 
 class _JsonDecoder(NamedTuple):
     """The options of one call to `from_json`, and its recursive steps."""
 
     bounded: bool
-    by_name: bool
 
     def decode(self, annotation: Any, value: Any, key: str) -> Any:
         """Convert one value. `key` identifies it in error messages."""
@@ -186,7 +181,7 @@ class _JsonDecoder(NamedTuple):
         """Build a named tuple, a tuple or a list from a JSON array."""
         origin, arguments = _split_annotation(annotation)
         if _is_record_class(origin) and issubclass(origin, tuple):
-            keys = list(json_fields(origin, by_name=self.by_name))[: len(items)]
+            keys = list(json_fields(origin))[: len(items)]
             return self.decode_record(origin, dict(zip(keys, items, strict=True)))
         if arguments and origin in (list, tuple):
             if origin is list or arguments[-1] is Ellipsis:
@@ -197,7 +192,7 @@ class _JsonDecoder(NamedTuple):
 
     def decode_record(self, record_class: Any, values: dict[str, Any]) -> Any:
         """Build a record from a JSON object."""
-        members = json_fields(record_class, by_name=self.by_name)
+        members = json_fields(record_class)
         arguments = {}
         for key, member in members.items():
             if key == UNKNOWN_KEYS:

@@ -126,3 +126,8 @@ class Paths:
         self.user_data = Path(root, "var/lib/cloud/instance/user-data.txt")  # of first boot
         self.boot_id = Path(root, "proc/sys/kernel/random/boot_id")
         self.agent_unit = Path(root, "etc/systemd/system/loader.service")
+
+    @property
+    def notification_state(self) -> Path:
+        """The state of the notifications. The check for overdue tasks reads its key `due`, too."""
+        return self.runtime_dir / "news.json"

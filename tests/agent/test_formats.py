@@ -284,15 +284,15 @@ def test_settings_of_a_release_are_written(paths):
 
 
 def test_identity_is_written(paths):
-    background = loader.BackgroundTasks()
-    background.submit("identity", lambda _: examples.IDENTITY)
-    loader.resolve_identity(background, paths, 1, time.monotonic() + 60)
+    fetcher = loader.BackgroundWorker()
+    fetcher.submit(lambda _: examples.IDENTITY)
+    loader.resolve_identity(fetcher, paths, 1, time.monotonic() + 60)
     assert_recorded("identity.json", paths.identity.read_bytes())
 
 
 def test_identity_is_read(paths):
     install_recording("identity.json", paths.identity)
-    assert loader.resolve_identity(loader.BackgroundTasks(), paths, 0, 0) == examples.IDENTITY
+    assert loader.resolve_identity(loader.BackgroundWorker(), paths, 0, 0) == examples.IDENTITY
 
 
 def test_application_state_is_written(machine, paths):

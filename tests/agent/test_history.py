@@ -138,9 +138,9 @@ def test_a_tenure_that_ends_in_the_look_in_which_it_began_is_noted_too(world):
     known = loader.parse_last_history_context(world.paths.history.read_text())
     history, now = loader.HistoryRecorder(world.paths, state), loader.time.time()
     history.probe_changes = [
-        (now, known.term, "node2 comes first"),
-        (now + 1, 99, ""),
-        (now + 2, 99, "it"),
+        loader.ProbeRemoval(now, "node2 comes first"),
+        loader.ProbeCreation(now + 1, 99),
+        loader.ProbeRemoval(now + 2, "it"),
     ]
     outcome = loader.CycleResult(state, world.cluster("node1"), loader.CycleView(None), "")
     history.record_cycle(world.status() | {"role": "passive", "active": ""}, outcome)

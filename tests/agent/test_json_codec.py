@@ -65,7 +65,6 @@ def test_a_field_without_a_key_is_an_error():
         to_json(Keyless(1))
     with pytest.raises(NotImplementedError, match="count declares no JSON key"):
         from_json(Keyless, {"count": 1})
-    assert from_json(Keyless, {"count": 1}, by_name=True) == Keyless(1)
 
 
 def test_two_fields_cannot_share_a_key():

@@ -795,9 +795,9 @@ LATE_NODE_BACKS_OFF = Mutation(
 )
 FORGETS_SERVICE_STATUS = Mutation(
     "ServiceController.collect_status",
-    'self.systemd_tasks.result("service", self.query_timeout_seconds) or self.last_query_result',
-    'self.systemd_tasks.result("service", self.query_timeout_seconds) or (self.change_count, '
-    "ServiceStatus(ServiceState.UNKNOWN))",
+    "self.collect_query_result(self.query_timeout_seconds)",
+    "self.last_query_result = self.query_worker.result(self.query_timeout_seconds) or "
+    "StatusQueryResult(self.change_count, ServiceStatus(ServiceState.UNKNOWN))",
     name="a slow answer of systemd erases the last known status",
 )
 PROBE_BEFORE_SERVICE = Mutation(

@@ -290,11 +290,17 @@ class Last:
             },
         )
 
-    def old_moment(self, moment):
-        """Convert a moment. The two clocks of the first release are one here."""
-        value = moment.effect_result
-        if type(value) is dict:
-            value = {name: self.old_answer(answer) for name, answer in value.items()}
+    def old_effect_result(self, effect, result):
+        """Convert the result of one of today's effects."""
+        if isinstance(effect, self.today.PollPeers):
+            return {name: self.old_answer(answer) for name, answer in result.responses.items()}
+        if isinstance(effect, (self.today.Demote, self.today.RenewLease)):
+            return result.succeeded
+        return None
+
+    def old_moment(self, moment, effect=None):
+        """Convert the moment after an effect. The two clocks of the first release are one here."""
+        value = self.old_effect_result(effect, moment.effect_result)
         fields = {
             "now_seconds": moment.now_seconds,
             "wall_seconds": moment.wall_seconds,
@@ -417,8 +423,9 @@ class Last:
         effect = next(steps)
         while True:
             try:
-                moment = yield self.todays_effect(effect, members, moment)
-                effect = steps.send(self.old_moment(moment))
+                converted = self.todays_effect(effect, members, moment)
+                moment = yield converted
+                effect = steps.send(self.old_moment(moment, converted))
             except OSError as error:
                 effect = steps.throw(error)
             except StopIteration:
