@@ -190,8 +190,8 @@ def parse_unverified_generation(data: bytes) -> int:
     return number
 
 
-def find_release_error(release: Release) -> str:
-    """The first rule that a release breaks, or ""."""
+def find_release_error(release: Release) -> str | None:
+    """The first rule that a release breaks, or None."""
     settings, nodes, drained = release.settings, set(release.nodes), set(release.drained)
     prefer = {release.preferred.node} if release.preferred else set()
     application = release.application or Application("0" * 8, "")
@@ -223,7 +223,7 @@ def find_release_error(release: Release) -> str:
             application.encrypted_checksums
         ),
     }
-    return next((sentence for sentence, kept in rules.items() if not kept), "")
+    return next((sentence for sentence, kept in rules.items() if not kept), None)
 
 
 def parse_release(data: bytes, source: str = "release.json") -> Release:

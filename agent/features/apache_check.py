@@ -21,7 +21,7 @@ from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
 from agent.util.paths import Paths
-from agent.util.reason import Reason
+from agent.util.reason import Reason, parse_reason
 
 LEASE_IGNORED_REASON = Reason(
     "lease_ignored",
@@ -92,9 +92,9 @@ class ApacheCheckFeature(Feature):
         if self.executor.role != self.checked_role and not self.checker.is_pending:
             self.checked_role = self.executor.role
             self.checker.submit(self.check_pages_and_index)
-        if self.confirmed_problem == LEASE_IGNORED_REASON:  # clients are served all the same
+        if self.confirmed_problem == LEASE_IGNORED_REASON.message:  # clients are still served
             return condition._replace(avoid_reason=condition.avoid_reason or LEASE_IGNORED_REASON)
-        why = self.confirmed_problem and Reason("pages_unserved", self.confirmed_problem)
+        why = Reason("pages_unserved", self.confirmed_problem) if self.confirmed_problem else None
         return condition._replace(unreachable_reason=condition.unreachable_reason or why)
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
@@ -108,7 +108,7 @@ class ApacheCheckFeature(Feature):
             try_write_atomic(self.state_path, self.confirmed_problem)
         if answer:
             self.checked_role = None
-        self.warning = LEASE_IGNORED_REASON if self.probe_expires is False else ""
+        self.warning = LEASE_IGNORED_REASON.message if self.probe_expires is False else ""
         return {"probe_expires": self.probe_expires}
 
     def finish_run(self) -> bool:
@@ -117,12 +117,12 @@ class ApacheCheckFeature(Feature):
             read_optional_text(self.paths.rollback_list) or ""
         )
 
-    def find_problem(self) -> str:
+    def find_problem(self) -> Reason | None:
         """Ask Apache now."""
         try:
-            return self.check_pages(create_session())
+            return parse_reason(self.check_pages(create_session()))
         except RequestError as silence:
-            return f"its Apache: {silence}"
+            return Reason(None, f"its Apache: {silence}")
 
     def check_pages_and_index(self, session: requests.Session) -> str:
         """As `why_not`. A web site without a front page gets ours."""
@@ -161,4 +161,4 @@ class ApacheCheckFeature(Feature):
             usual = LIKELY_CAUSE_BY_STATUS.get(status, "its error log has the cause")
             usual = (status == 403 and find_inaccessible_directory(paths.document_root)) or usual
             return f"its Apache answers {status}{other} for /{path.name} (usually: {usual})"
-        return "" if self.probe_expires else LEASE_IGNORED_REASON
+        return "" if self.probe_expires else LEASE_IGNORED_REASON.message

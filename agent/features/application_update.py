@@ -33,7 +33,7 @@ from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
-from agent.util.reason import Reason, get_reason_code, get_reason_fields
+from agent.util.reason import Reason
 from agent.util.string_enum import StringEnum
 from agent.util.systemctl import run_systemd_command, try_systemctl
 
@@ -160,11 +160,11 @@ def evaluate_application_trial(
     service, seconds = moment.service, moment.now_seconds
     if state.role not in STARTING_OR_SERVING:
         # If only its lease was lost in this look, that says nothing of the version.
-        is_its_fault = get_reason_code(state.last_fault) in APPLICATION_FAULT_CODES
-        if is_its_fault and state.last_failed_at >= state.cycle_started_at:
+        fault = state.last_fault
+        is_new = state.last_failed_at >= state.cycle_started_at
+        if fault and fault.code in APPLICATION_FAULT_CODES and is_new:
             now = now._replace(
-                failure_reason=state.last_fault,
-                failed_unit=get_reason_fields(state.last_fault).get("unit", ""),
+                failure_reason=fault.message, failed_unit=fault.fields.get("unit", "")
             )
         return now
     # What ends once the version is proven was perhaps stopped by somebody.
@@ -308,7 +308,7 @@ class ApplicationUpdateFeature(Feature):
             and (role or step.state == RolloutState.MOVING)
         ):
             # A check that asks the service fails on every passive node.
-            unhealthy = condition.unhealthy_reason if now.is_warmed_up else ""
+            unhealthy = condition.unhealthy_reason if now.is_warmed_up else None
             return condition._replace(
                 is_canary=True, pending_update=None, unhealthy_reason=unhealthy
             )
@@ -332,9 +332,9 @@ class ApplicationUpdateFeature(Feature):
         """Why this version can't be set up here, or has failed."""
         if self.state.stage == ApplicationStage.FAILED:
             return self.state.failure_reason
-        why = find_setup_problem(self.paths) if self.has_files else ""
+        why = find_setup_problem(self.paths) if self.has_files else None
         if why or self.state.stage != ApplicationStage.IN_PROGRESS:
-            return why if get_reason_code(why) == "setup_failed" else ""
+            return why.message if why and why.code == "setup_failed" else ""
         names = [line[66:] for line in self.state.checksums.splitlines()]
         unit = next((name for name in names if is_unit_missing_enablement(self.paths, name)), "")
         return unit and f"{unit} is not enabled, and nothing else starts it"
@@ -486,7 +486,7 @@ class ApplicationUpdateFeature(Feature):
             write_atomic(self.paths.setup_checksums, self.state.checksums, sync=True)
         run_systemd_command("systemctl", "start", "--no-block", "setup.service")
 
-    def describe_progress(self, wanted: Application, outcome: CycleResult) -> str:
+    def describe_progress(self, wanted: Application, outcome: CycleResult) -> Reason:
         """What this node does about a version that it lacks, or waits for."""
         version = wanted.version
         step = self.step if self.step.publication == wanted.publication else RolloutStep()
@@ -504,6 +504,6 @@ class ApplicationUpdateFeature(Feature):
             )
         if self.is_set_up:
             return Reason("application_on_trial", f"tries {version}{format_trial_suffix(outcome)}")
-        why = find_setup_problem(self.paths) if self.has_files else ""
-        failure = f": {why}" if get_reason_code(why) == "setup_failed" else ""
-        return Reason("application_set_up", f"sets {version} up{failure}", cause=why)
+        problem = find_setup_problem(self.paths) if self.has_files else None
+        failure = f": {problem}" if problem and problem.code == "setup_failed" else ""
+        return Reason("application_set_up", f"sets {version} up{failure}", cause=problem)

@@ -16,7 +16,7 @@ from agent.util.clocks import read_boot_clock
 from agent.util.commands import run_command
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
-from agent.util.reason import Reason
+from agent.util.reason import Reason, format_reason
 
 BACKUP_FILE_PATTERN = re.compile(
     r"~$|\.(bak|old|new|swp|(dpkg|ucf|rpm).*)$"
@@ -29,20 +29,20 @@ def list_health_checks(paths: Paths) -> list[Path]:
     return [path for path in files if path.is_file() and not BACKUP_FILE_PATTERN.search(path.name)]
 
 
-def find_non_executable_check(paths: Paths) -> str:
-    """Which check was copied without its mode, or "". Notes may lie there, too."""
+def find_non_executable_check(paths: Paths) -> Reason | None:
+    """Which check was copied without its mode, or None. Notes may lie there, too."""
     for path in list_health_checks(paths):
         if not os.access(path, os.X_OK) and (read_optional_text(path) or "").startswith("#!"):
             why = f"its health check {path.name} does not run: give it mode 755"
             return Reason("health_check_not_run", why, check=path.name)
-    return ""
+    return None
 
 
-def find_health_failure(paths: Paths, settings: AgentSettings) -> str:
-    """Which of the operator's health checks failed (health.sh), or ""."""
+def find_health_failure(paths: Paths, settings: AgentSettings) -> Reason | None:
+    """Which of the operator's health checks failed (health.sh), or None."""
     checks = sum(os.access(path, os.X_OK) for path in list_health_checks(paths))
     if not checks:
-        return ""
+        return None
     result = re.match(r"(\d+\.?\d*) \d+ \d+ ([01])\n(.*)", read_optional_text(paths.health) or "")
     if not result:
         return Reason("health_unknown", "its health is not known yet")
@@ -55,7 +55,7 @@ def find_health_failure(paths: Paths, settings: AgentSettings) -> str:
     # As above: an old health.sh has the check's output behind these words.
     name, output, _ = failure.partition(" says: ")
     why, check = f"its health check {name}{output and ' failed'}", name.partition(" failed (")[0]
-    return Reason("health_check_failed", why, check=check) if is_unhealthy == "1" else ""
+    return Reason("health_check_failed", why, check=check) if is_unhealthy == "1" else None
 
 
 class HealthCheckFeature(Feature):
@@ -63,11 +63,11 @@ class HealthCheckFeature(Feature):
 
     def before_cycle(self, condition: LocalStatus) -> LocalStatus:
         """Say which check fails."""
-        self.warning = find_non_executable_check(self.paths)
+        self.warning = format_reason(find_non_executable_check(self.paths))
         why = condition.unhealthy_reason or find_health_failure(self.paths, self.settings)
         return condition._replace(unhealthy_reason=why)
 
-    def find_problem(self) -> str:
+    def find_problem(self) -> Reason | None:
         """Run all checks once. Raises `Unanswered`."""
         with tempfile.TemporaryDirectory() as folder:
             health = Path(folder, "health")

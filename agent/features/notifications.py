@@ -127,8 +127,8 @@ def describe_overdue_tasks(
     members: ClusterContext, markers: Mapping[str, Marker]
 ) -> dict[str, str]:
     """What should have happened long ago, and on which nodes: a sentence for each."""
-    lacking = {members.node_name: members.local.overdue_tasks.split()}
-    lacking |= {name: marker.overdue_tasks.split() for name, marker in markers.items()}
+    lacking = {members.node_name: members.local.overdue_tasks}
+    lacking |= {name: marker.overdue_tasks for name, marker in markers.items()}
     sentences = {}
     for what in sorted({*chain(*lacking.values())} - {"messages"}):
         names = " and ".join(name for name in members.order if what in lacking.get(name, ()))
@@ -141,7 +141,8 @@ def build_notification_messages(
 ) -> dict[str, str]:
     """What is so at this moment, by a name for each; `last`: who was active before."""
     me, state, markers = members.node_name, outcome.state, outcome.view.markers
-    so = {OUTAGE_TOPIC: outcome.cluster_outage and f"{outcome.cluster_outage}."}
+    outage = outcome.cluster_outage
+    so = {OUTAGE_TOPIC: f"{outage}." if outage else ""}
     if state.role == RolePhase.SERVING:
         before = f", after {last}" if last not in ("", me) else ""
         weak = describe_lost_redundancy(members, markers)

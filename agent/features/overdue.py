@@ -151,7 +151,7 @@ class OverdueTasksFeature(Feature):
 
     def before_cycle(self, condition: LocalStatus) -> LocalStatus:
         """The active node sends the message for all."""
-        late = " ".join(name for name, sentence in self.messages.items() if sentence)
+        late = tuple(name for name, sentence in self.messages.items() if sentence)
         return condition._replace(overdue_tasks=late)
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:

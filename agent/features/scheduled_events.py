@@ -103,9 +103,11 @@ class ScheduledEventsFeature(Feature):
     def before_cycle(self, condition: LocalStatus) -> LocalStatus:
         """Others should serve."""
         self.collect_events(0)
+        if condition.avoid_reason or not self.event_types:
+            return condition
+        # The code is one of `URGENT_AVOID_CODES`, so the handover waits for no running job.
         why = Reason("azure_event", f"Azure announces {self.event_types}", event=self.event_types)
-        reason = condition.avoid_reason or (self.event_types and why)
-        return condition._replace(avoid_reason=reason)
+        return condition._replace(avoid_reason=why)
 
     def after_cycle(self, outcome: CycleResult) -> Mapping[str, Any]:
         """Approve once a run, if another node serves and stays, or if no other node can serve.

@@ -17,13 +17,13 @@ from agent.util.reason import Reason
 from agent.util.systemctl import try_systemctl
 
 
-def find_setup_problem(paths: Paths) -> str:
-    """Why the application is not set up (setup.sh), or ""."""
+def find_setup_problem(paths: Paths) -> Reason | None:
+    """Why the application is not set up (setup.sh), or None."""
     if (
         not (paths.config_dir / "setup.sha256").exists()
         or (paths.config_dir / "setup.done").exists()
     ):
-        return ""
+        return None
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
     # An old setup.sh may have written a program's output there, but this answer is public.
     ours = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
@@ -39,18 +39,18 @@ class ServiceReadinessFeature(Feature):
 
     has_reloaded = False  # in this run
     # Why one could run without the role.
-    unguarded_reason: str = Reason("units_unknown", "its units are not known yet")
+    unguarded_reason: Reason | None = Reason("units_unknown", "its units are not known yet")
 
     def start_run(self) -> None:
         """Create the worker that runs `systemctl daemon-reload`."""
         self.reloader: BackgroundWorker[None] = self.executor.systemd_tasks.create_worker()
 
-    def find_problem(self) -> str:
-        """Why this node could not serve, or ""."""
+    def find_problem(self) -> Reason | None:
+        """Why this node could not serve, or None."""
         # If all was well once in a run, that is enough. Otherwise systemd may have reloaded units.
         service = self.executor.context.local.service_units
         if self.unguarded_reason:
-            self.unguarded_reason = find_unguarded_unit(self.paths, service) or ""
+            self.unguarded_reason = find_unguarded_unit(self.paths, service)
         if why := find_setup_problem(self.paths):
             return Reason("not_set_up", f"its application is not set up: {why}", cause=why)
         joined = () if service else known_units(self.paths)  # only the next run would start them
@@ -70,7 +70,7 @@ class ServiceReadinessFeature(Feature):
             with contextlib.suppress(OSError):  # the next look tries again
                 self.save_managed_units(service.managed_units)
                 self.save_manually_stopped_units(list(service.manually_stopped_units), outcome)
-        return {"setup": find_setup_problem(self.paths)}
+        return {"setup": find_setup_problem(self.paths) or ""}
 
     def finish_run(self) -> bool:
         """Let systemd hear that it is to run generator.sh: this process may end with the run."""

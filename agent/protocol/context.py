@@ -37,8 +37,8 @@ class PendingUpdate(NamedTuple):
 
     kind: UpdateKind
     target: str | int
-    reason: str  # an active node hands its role over for that
-    skipped_node: str = ""  # a node that is off, and for which updates don't wait
+    reason: Reason  # an active node hands its role over for that
+    skipped_node: str | None = None  # a node that is off, and for which updates don't wait
 
 
 class RolloutStep(NamedTuple):
@@ -77,7 +77,7 @@ class LocalStatus(NamedTuple):
     patch_level: int = 0  # when the updates were due that it has
     is_patching: bool = False  # it has begun with others, and is to show that it is well
     patch_failed: bool = False  # its last updates failed, or came to no end
-    overdue_tasks: str = ""  # names of what should have happened here long ago
+    overdue_tasks: tuple[str, ...] = ()  # names of what should have happened here long ago
     proven_version: str | None = None  # its version, as a marker tells it
     installed_version: str = ""  # the version that is set up here, whether it has served or not
     application_error: str = ""  # why the release's version can't be set up here, or has failed
@@ -94,11 +94,13 @@ class LocalStatus(NamedTuple):
     )
     is_leaving: bool = False  # this node hands the role over, and stops
     outage_alert_sent: bool = False  # people were told that clients get nothing
-    # What its features hold against this node, in words; "" for nothing.
-    unfit_reason: str = ""  # it could not serve
-    unhealthy_reason: str = ""  # it has a fault, but while active it serves on if no other node can
-    avoid_reason: str = ""  # it could serve, but others should
-    unreachable_reason: str = ""  # clients would get nothing from it
+    # What its features hold against this node.
+    unfit_reason: Reason | None = None  # it could not serve
+    unhealthy_reason: Reason | None = (
+        None  # it has a fault, but while active it serves on if no other node can
+    )
+    avoid_reason: Reason | None = None  # it could serve, but others should
+    unreachable_reason: Reason | None = None  # clients would get nothing from it
 
     @property
     def start_timeout_seconds(self) -> float:

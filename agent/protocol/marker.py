@@ -15,7 +15,8 @@ from agent.protocol.context import ClusterContext, RolloutStep
 from agent.protocol.rank import Rank
 from agent.util.files import open_regular_file, remove_path
 from agent.util.http_types import HttpResponse
-from agent.util.json_codec import from_json, json_array, to_json
+from agent.util.json_codec import OPTIONAL_REASON, SPACE_SEPARATED, from_json, json_array, to_json
+from agent.util.reason import Reason
 
 MARKER_OPEN_TAG, MARKER_CLOSE_TAG = '<script type="application/json" id="marker">', "</script>"
 
@@ -68,18 +69,17 @@ class Marker(NamedTuple):
     outage_alert_sent: Annotated[bool, "alerted"] = False  # people know that clients get nothing
     is_serving: Annotated[bool, "serving"] = True  # the service of an active sender runs
     # why clients get nothing from the sender, or would not if it were active
-    node_outage: Annotated[str, "outage"] = ""
+    node_outage: Annotated[Reason | None, "outage", OPTIONAL_REASON] = None
     # the sender has the updates that were due then; seconds of the wall clock
     patch_level: Annotated[int, "patched"] = 0
     # the sender has begun with others, and is to show that it is well
     is_patching: Annotated[bool, "updating"] = False
     # the sender's last updates failed, or came to no end
     patch_failed: Annotated[bool, "unpatched"] = False
-    # the units that run with the role on the sender; "": none, or it is old
-    enabled_units: Annotated[str, "enabled"] = ""
-    overdue_tasks: Annotated[str, "overdue"] = (
-        ""  # names of what should have happened there long ago
-    )
+    # the units that run with the role on the sender; old agents name none
+    enabled_units: Annotated[tuple[str, ...], "enabled", SPACE_SEPARATED] = ()
+    # names of what should have happened there long ago
+    overdue_tasks: Annotated[tuple[str, ...], "overdue", SPACE_SEPARATED] = ()
     # The version of the application that serves from the sender. "": it is being set up there, or
     # on trial, or has failed. None: nobody knows whether the sender could serve with it.
     proven_version: Annotated[str | None, "application"] = None

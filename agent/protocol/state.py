@@ -12,8 +12,16 @@ from agent.protocol.marker import Grant, Marker, Term
 from agent.protocol.rank import Rank, Tier
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text, write_atomic
-from agent.util.json_codec import from_json, json_array, json_fields, read_json
+from agent.util.json_codec import (
+    OPTIONAL_REASON,
+    OPTIONAL_TEXT,
+    from_json,
+    json_array,
+    json_fields,
+    read_json,
+)
 from agent.util.paths import Paths
+from agent.util.reason import Reason
 from agent.util.string_enum import StringEnum
 
 
@@ -92,7 +100,7 @@ class SafetyState:
     @property
     def has_role(self) -> bool:
         """Whether this node holds the active role, even if its service is starting or stopping."""
-        return self.role != RolePhase.PASSIVE
+        return bool(self.role)  # `PASSIVE` is the empty string.
 
     def is_in_vote_holdoff(self, now: float) -> bool:
         """Whether this node may not vote yet."""
@@ -116,18 +124,17 @@ class ElectionState(SafetyState):
     # when its service began to start or stop, or last ran
     phase_since: Annotated[float, "since_seconds"] = 0.0
     # why clients get nothing from it, or would not if it had the role
-    node_outage: Annotated[str, "outage"] = ""
+    node_outage: Annotated[Reason | None, "outage", OPTIONAL_REASON] = None
     # False while a look is under way, and after one that was killed
     cycle_finished: Annotated[bool, "finished"] = True
     good_cycles: Annotated[int, "good_looks"] = 0  # in a row: they saw a majority, and ended well
-    previous_preferred_candidate: Annotated[str, "first"] = (
-        ""  # who comes before it, and asked in the last look
-    )
+    # who comes before it, and asked in the last look
+    previous_preferred_candidate: Annotated[str | None, "first", OPTIONAL_TEXT] = None
     # since it held the newest release; it may have missed one while off
     outdated_cycles: Annotated[int, "behind_looks"] = 1000
     failures: Annotated[int, "failures"] = 0  # how often it has failed with the role lately
     last_failed_at: Annotated[float, "failed_seconds"] = 0.0  # when it last did,
-    last_fault: Annotated[str, "trouble"] = ""  # and why
+    last_fault: Annotated[Reason | None, "trouble", OPTIONAL_REASON] = None  # and why
     last_active_term: Annotated[int, "turn"] = 0  # the term of its last tenure
     # in a row: its service did not get ready in time, and no unit failed
     late_starts: Annotated[int, "late_starts"] = 0
@@ -166,7 +173,7 @@ def build_local_marker(members: ClusterContext, state: SafetyState, now: float) 
         patch_failed=members.local.patch_failed,
         overdue_tasks=members.local.overdue_tasks,
         outage_alert_sent=members.local.outage_alert_sent,
-        enabled_units=" ".join(members.local.enabled_units),
+        enabled_units=members.local.enabled_units,
         proven_version=members.local.proven_version,
         installed_version=members.local.installed_version,
         application_error=members.local.application_error,

@@ -46,9 +46,12 @@ from agent.rules.update_order import find_peer_with_newer_release
 from agent.rules.votes import relinquish_votes
 from agent.service.status import ServiceState
 from agent.util.clocks import format_utc
+from agent.util.reason import Reason, parse_reason
 
-LEAVING_MESSAGE = "it is leaving"
-PROBE_NOT_REMOVED_MESSAGE = "probe.html can't be removed: Apache refuses it"
+# These reasons have no public code.
+PLANNED_STOP_REASON = Reason(None, "it is leaving")
+PROBE_NOT_REMOVED_REASON = Reason(None, "probe.html can't be removed: Apache refuses it")
+UNFINISHED_CYCLE_REASON = Reason(None, "its last look did not end")
 
 
 def build_outgoing_markers(
@@ -138,7 +141,7 @@ def begin_cycle(
     """Ask with a new stamp, unless there is a probe that should not be, and can't be removed."""
     now, state = moment.now_seconds, record_vm_pauses(members, state, moment)
     # It was killed with votes, or asking for them: this node's fault, not the network's.
-    fault = "its last look did not end" if state.is_candidate and not state.cycle_finished else ""
+    fault = UNFINISHED_CYCLE_REASON if state.is_candidate and not state.cycle_finished else None
     view = CycleView(moment, fault=fault)
     decision = decide_role_transition(
         members, state, view, handover=None
@@ -163,7 +166,7 @@ def begin_cycle(
 
 def apply_decision(
     members: ClusterContext, view: CycleView, decision: Decision
-) -> EffectSteps[tuple[ElectionState, str]]:
+) -> EffectSteps[tuple[ElectionState, Reason | None]]:
     """Save, serve, and only then show it to the peers. Returns the state, and what failed."""
     state, until_seconds = decision.state, decision.serve_until
     try:
@@ -182,7 +185,7 @@ def apply_decision(
             moment = yield RenewLease(until_seconds, limit_seconds, commits)
             if moment.effect_result.succeeded and (commits or not state.has_role):
                 role = RolePhase.SERVING if commits else RolePhase.STARTING
-                outage = "" if commits else "its service was not there after 0 s"
+                outage = None if commits else Reason(None, "its service was not there after 0 s")
                 active = replace(
                     state, role=role, phase_since=moment.now_seconds, node_outage=outage
                 )
@@ -196,7 +199,7 @@ def apply_decision(
             moment = yield ExtendLease(decision.stop_deadline)
         yield Advertise(build_outgoing_markers(members, state, moment, view.markers))
     except OSError as error:  # if this node is active, its keeper ends the lease
-        trouble = describe_effect_error(error)
+        trouble = parse_reason(describe_effect_error(error))
         if not state.has_role:
             gone = (yield Demote()).effect_result.succeeded  # it may be there already, or half made
             if gone and until_seconds is not None:
@@ -204,7 +207,7 @@ def apply_decision(
                     relinquish_votes(state), trouble, view.observation.now_seconds
                 )
         return state, trouble
-    return state, ""
+    return state, None
 
 
 def run_cycle(
@@ -215,7 +218,7 @@ def run_cycle(
     state, has_begun = yield from begin_cycle(members, state, moment)
     if not has_begun:
         return CycleResult(
-            replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_MESSAGE
+            replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_REASON
         )
     while True:
         moment = yield poll
@@ -232,12 +235,13 @@ def run_cycle(
             and not (yield Demote(decision.demotion_reason)).effect_result.succeeded
         ):
             return CycleResult(
-                replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_MESSAGE
+                replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_REASON
             )
         state, trouble = yield from apply_decision(members, view, decision)
         view = view._replace(fault=trouble)
         if trouble:
-            reason = reason if trouble in reason else f"{reason}; {trouble}"
+            if trouble.message not in reason.message:
+                reason = Reason(None, f"{reason}; {trouble}")
             if not state.has_role and decision.serve_until is not None:  # others may be able
                 members = members.with_local_status(unfit_reason=trouble)
         if moment.now_seconds >= until_seconds or (decision.is_settled and not trouble):
@@ -248,7 +252,7 @@ def run_cycle(
 
 
 def finish_cycle(
-    members: ClusterContext, state: ElectionState, view: CycleView, rival: str
+    members: ClusterContext, state: ElectionState, view: CycleView, rival: str | None
 ) -> EffectSteps[ElectionState]:
     """Note how the look went. A peer that never answered in it loses its marker."""
     well = not view.fault
@@ -256,7 +260,7 @@ def finish_cycle(
     if (
         members.local.is_leaving
         and serves
-        and (yield Demote(LEAVING_MESSAGE)).effect_result.succeeded
+        and (yield Demote(PLANNED_STOP_REASON)).effect_result.succeeded
     ):
         state = step_down(members, state, view.observation.now_seconds)
     is_current = view.had_quorum and not find_peer_with_newer_release(members, view.markers)

@@ -1,20 +1,29 @@
 """The reason that `status` shows for a node."""
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from agent.protocol.context import ClusterContext
 from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, RolePhase
 from agent.rules.observation import CycleView
 from agent.rules.role import Decision
-from agent.util.reason import Reason
+from agent.util.reason import Reason, format_reason
 
 
-def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+class ActiveNode(NamedTuple):
+    """A node that holds the active role. One that serves sorts after one that does not."""
+
+    is_serving: bool
+    name: str
+    outage: Reason | None
+
+
+def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -> Reason:
     """Why this node is active or passive, in one sentence."""
     me, state, ended = members.node_name, decision.state, decision.demotion_reason
     if state.role == RolePhase.STOPPING:
-        why = f"{me} is stopping its service{ended and f': {ended}'}"
+        why = f"{me} is stopping its service{f': {ended}' if ended else ''}"
         return Reason("stopping", why, cause=ended)
     if state.role == RolePhase.STARTING:
         seconds, service = (
@@ -31,11 +40,11 @@ def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -
         if state.node_outage:
             why += f", but {state.node_outage}"
         elif defers:
-            why += f", and serves until another node can: {decision.penalty_reason}"
+            why += f", and serves until another node can: {format_reason(decision.penalty_reason)}"
         if decision.preferred_candidate and (job := view.observation.service.running_job):
             why += f"; it hands over to {decision.preferred_candidate} once {job} has ended"
         return Reason(
-            "active", why, cause=state.node_outage or (decision.penalty_reason if defers else "")
+            "active", why, cause=state.node_outage or (decision.penalty_reason if defers else None)
         )
     if ended:
         return Reason("gave_up", f"{me} gave the role up: {ended}", cause=ended)
@@ -45,38 +54,43 @@ def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -
 
 
 def find_cluster_outage_reason(
-    members: ClusterContext, state: ElectionState, view: CycleView, reason: str
-) -> str:
-    """Why clients get nothing, "" if they get what they want, as far as this node knows.
+    members: ClusterContext, state: ElectionState, view: CycleView, reason: Reason
+) -> Reason | None:
+    """Why clients get nothing, None if they get what they want, as far as this node knows.
 
     All that people are told about the cluster asks this: pages, metrics and messages.
     """
-    known = [
-        (one.is_serving, name, one.node_outage)
-        for name, one in view.markers.items()
-        if one.is_active
+    active_nodes = [
+        ActiveNode(marker.is_serving, name, marker.node_outage)
+        for name, marker in view.markers.items()
+        if marker.is_active
     ]
-    known += (
-        [(state.role == RolePhase.SERVING, members.node_name, state.node_outage)]
-        if state.has_role
-        else []
-    )
-    serving, name, outage = max(known, default=(False, "", ""))
-    if serving:
-        why = f"{name} is active, but {outage}"
-        return outage and Reason("unserved", why, cause=outage, node=name)
+    if state.has_role:
+        is_serving = state.role == RolePhase.SERVING
+        active_nodes.append(ActiveNode(is_serving, members.node_name, state.node_outage))
+    # Names differ, so the comparison never reaches the outages.
+    active = max(active_nodes, default=None)
+    if active and active.is_serving:
+        if not active.outage:
+            return None
+        message = f"{active.name} is active, but {active.outage}"
+        return Reason("unserved", message, cause=active.outage, node=active.name)
     own = state.vote and state.vote.to_grant(view.observation.now_seconds)
     votes = {vote.candidate for vote in (own, *(m.vote for m in view.markers.values())) if vote}
     if votes - {
         members.node_name,
         *view.markers,
     }:  # out of sight, but there: votes expire in seconds
-        return ""
+        return None
     failed = {name: one.node_outage for name, one in view.markers.items() if not one.is_active}
-    cause = outage or reason
-    if outage:
-        reason = f"{name} tries, but {outage}"
-    elif state.node_outage not in reason:
+    cause = reason
+    node = None
+    summary = reason.message
+    if active and active.outage:
+        cause = active.outage
+        node = active.name
+        summary = f"{node} tries, but {cause}"
+    elif format_reason(state.node_outage) not in summary:  # People need not read it twice.
         failed[members.node_name] = state.node_outage
     seen = (
         ""
@@ -84,23 +98,23 @@ def find_cluster_outage_reason(
         else f", as far as {members.node_name} can see"
     )
     why = "; ".join(
-        filter(None, [f"Nobody is active{seen}: {reason}", format_node_outages(failed)])
+        filter(None, [f"Nobody is active{seen}: {summary}", format_node_outages(failed)])
     )
-    return Reason("nobody_active", why, cause=cause, node=outage and name)
+    return Reason("nobody_active", why, cause=cause, node=node)
 
 
-def format_node_outages(outages: Mapping[str, str]) -> str:
+def format_node_outages(outages: Mapping[str, Reason | None]) -> str:
     """What has failed, and on which nodes."""
     names = {outage: [n for n in outages if outages[n] == outage] for outage in outages.values()}
     return "; ".join(f"on {' and '.join(names[one])} {one}" for one in names if one)
 
 
-def explain_passive_role(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+def explain_passive_role(members: ClusterContext, view: CycleView, decision: Decision) -> Reason:
     """What a passive node waits for, or leaves the role to, if it sees a majority."""
     me = members.node_name
-    active = next((name for name, marker in view.markers.items() if marker.is_active), "")
+    active = next((name for name, marker in view.markers.items() if marker.is_active), None)
     if decision.penalty_reason:
-        serves = active and f"; {active} is active"
+        serves = f"; {active} is active" if active else ""
         why = f"{me} leaves the role to others: {decision.penalty_reason}{serves}"
         return Reason("leaves_role", why, cause=decision.penalty_reason, node=active)
     waits = describe_competing_votes(members, view, decision)
@@ -117,7 +131,7 @@ def explain_passive_role(members: ClusterContext, view: CycleView, decision: Dec
     )
 
 
-def explain_missing_quorum(members: ClusterContext, view: CycleView, decision: Decision) -> str:
+def explain_missing_quorum(members: ClusterContext, view: CycleView, decision: Decision) -> Reason:
     """Which nodes it lacks for a majority."""
     holding = [name for name, marker in view.markers.items() if marker.in_vote_holdoff]
     holding += (

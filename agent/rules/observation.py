@@ -6,6 +6,7 @@ from typing import NamedTuple
 from agent.protocol.marker import Marker
 from agent.service.status import ServiceStatus
 from agent.util.http_types import HttpResponse
+from agent.util.reason import Reason
 
 
 class EffectResult(NamedTuple):
@@ -34,5 +35,5 @@ class CycleView(NamedTuple):
     responding_peers: frozenset[str] = frozenset()  # peers whose Apache answered
     marker_errors: Mapping[str, str] = {}  # peer -> why its marker does not count
     had_quorum: bool = False
-    fault: str = ""  # what it could not do in the last poll
+    fault: Reason | None = None  # what it could not do in the last poll
     max_poll_gap_seconds: float = 0.0  # from one poll of this look to the next

@@ -1,31 +1,40 @@
 """Which nodes hold a release, and who is next to get what is new (docs/protocol.md section 9)."""
 
-from agent.protocol.context import ClusterContext, PendingUpdate, RolloutState, UpdateKind
+from agent.protocol.context import (
+    AGENT_UPDATE_REASON,
+    ClusterContext,
+    PendingUpdate,
+    RolloutState,
+    UpdateKind,
+)
 from agent.protocol.marker import Marker, Markers
 from agent.protocol.rank import Tier
+from agent.util.reason import Reason
 
 
-def find_peer_with_newer_release(members: ClusterContext, markers: Markers) -> str:
-    """A peer that holds a newer release than this node, or ""."""
-    return next((name for name, m in markers.items() if m.generation > members.generation), "")
+def find_peer_with_newer_release(members: ClusterContext, markers: Markers) -> str | None:
+    """A peer that holds a newer release than this node, or None."""
+    return next((name for name, m in markers.items() if m.generation > members.generation), None)
 
 
-def find_update_due_reason(members: ClusterContext, markers: Markers, *, is_active: bool) -> str:
-    """Why this node is the next to get what is new, "" if there is nothing or others come first."""
+def find_update_due_reason(
+    members: ClusterContext, markers: Markers, *, is_active: bool
+) -> Reason | None:
+    """Why this node is the next to get what is new, None if there is nothing or others come first."""
     pending = members.local.pending_update
     if (
         not pending
         or members.local.on_trial
         or find_nodes_updating_first(members, markers, is_active=is_active)
     ):
-        return ""
+        return None
     if pending.kind == UpdateKind.OS_PATCH and find_peer_with_newer_release(
         members, markers
     ):  # with another order, perhaps
-        return ""
+        return None
     # This takes the node away. An operator may accept that nobody is active then.
-    is_spared = pending.skipped_node not in ("", *markers)
-    return pending.reason if len(markers) + is_spared >= members.majority else ""
+    is_spared = pending.skipped_node not in (None, *markers)
+    return pending.reason if len(markers) + is_spared >= members.majority else None
 
 
 def find_nodes_updating_first(
@@ -37,7 +46,7 @@ def find_nodes_updating_first(
     waits for none of them. So no two of these ever wait for each other.
     """
     kind, value, _, without = members.local.pending_update or PendingUpdate(
-        UpdateKind.AGENT, "", ""
+        UpdateKind.AGENT, "", AGENT_UPDATE_REASON
     )
     later = members.order[members.order.index(members.node_name) :]
 

@@ -41,6 +41,7 @@ from agent.util.http_client import create_session
 from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
+from agent.util.reason import Reason
 
 READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")  # the verbs that change nothing
 DOCKER_RESTART_POLICY_PATTERN = re.compile(
@@ -94,7 +95,7 @@ def check_node(
     """Say whether this node is well. Raises `BadInput` with a line for each fault."""
     run_self_check(paths)
     machine, outcome = poll_and_evaluate(paths, settings, release)
-    faults = [
+    faults: list[Reason | str | None] = [
         diagnose_missing_quorum(machine, outcome),
         find_unfit_reason(outcome),
         *(feature(machine, BackgroundTasks(), 0.0).find_problem() for feature in features),
@@ -112,15 +113,15 @@ def check_node(
         if by:
             print(f"{unit} runs on the active node alone, because of {by[0]}.")
     if any(faults):
-        raise ConfigError("\nloader.py: ".join(filter(None, faults)))
+        raise ConfigError("\nloader.py: ".join(str(fault) for fault in faults if fault))
     print(f"{outcome.reason}. Nothing is wrong here.")
 
 
-def diagnose_missing_quorum(machine: EffectExecutor, outcome: CycleResult) -> str:
+def diagnose_missing_quorum(machine: EffectExecutor, outcome: CycleResult) -> str | None:
     """What is wrong with each node that it does not see, if that leaves no majority."""
     seen, members = outcome.view, machine.context
     if len(seen.markers) + 1 >= members.majority:
-        return ""
+        return None
     whys = {
         n: machine.peer_client.last_errors.get(n) or seen.marker_errors.get(n)
         for n in members.peers

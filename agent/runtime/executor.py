@@ -86,8 +86,8 @@ class EffectExecutor:
         self.history = HistoryRecorder(paths, state)
         self.release: Release | None = None
         self.outdated_files: Mapping[Path, str] = {}  # files that the release has otherwise
-        self.edited_file_warning = ""  # which of them somebody has changed in vain
-        self.build_rejection = ""  # why this node does not try the release any more
+        self.edited_file_warning: str | None = None  # which of them somebody has changed in vain
+        self.build_rejection: str | None = None  # why this node does not try the release any more
         self.peer_client = PeerClient(members, state)
         self.prefetch: Callable[[], None] = lambda: None  # asks for what the next one goes by
         self.term, self.role, self.voted_for = 0, state.role, ""  # of the last saved state
@@ -215,7 +215,7 @@ class EffectExecutor:
                 raise TypeError(f"unknown effect: {effect!r}")
         return EffectResult()
 
-    def demote(self, why: str) -> bool:
+    def demote(self, why: Reason | None) -> bool:
         """Remove the probe. False if it is still there."""
         self.service.invalidate_status()
         if why:

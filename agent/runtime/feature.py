@@ -7,6 +7,7 @@ from agent.protocol.context import LocalStatus
 from agent.rules.effects import CycleResult
 from agent.runtime.executor import EffectExecutor
 from agent.util.background import BackgroundTasks
+from agent.util.reason import Reason
 
 
 class Feature:
@@ -34,6 +35,6 @@ class Feature:
         """Finish at the end of the run. False while something on trial has not worked yet."""
         return True
 
-    def find_problem(self) -> str:
-        """What `loader.py check` finds wrong, or "". It changes nothing."""
-        return ""
+    def find_problem(self) -> Reason | None:
+        """What `loader.py check` finds wrong, or None. It changes nothing."""
+        return None

@@ -12,9 +12,9 @@ from agent.rules.effects import CycleResult
 from agent.rules.votes import compute_lease_expiry
 from agent.util.clocks import format_utc
 from agent.util.files import read_optional_text, write_atomic
-from agent.util.json_codec import from_json, to_json
+from agent.util.json_codec import OPTIONAL_REASON, from_json, to_json, values_by_key
 from agent.util.paths import Paths
-from agent.util.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason, collect_reason_fields, format_reason
 
 HISTORY_RETENTION_SECONDS, MAX_HISTORY_BYTES = 90 * 86_400, 500_000
 
@@ -26,8 +26,10 @@ class HistoryContext(NamedTuple):
     active_node: Annotated[str, "active"] = ""  # the active node as that node sees it, "" for none
     term: Annotated[int, "term"] = 0  # of its tenure, or of the last one
     generation: Annotated[int, "release"] = 0  # in effect on the node
-    refusal_reason: Annotated[str, "refused"] = ""  # the release that it refuses, and why
-    unfit_reason: Annotated[str, "unfit"] = ""  # why it could not serve, "" if it could
+    # the release that it refuses, and why
+    refusal_reason: Annotated[Reason | None, "refused", OPTIONAL_REASON] = None
+    # why it could not serve
+    unfit_reason: Annotated[Reason | None, "unfit", OPTIONAL_REASON] = None
 
 
 class ProbeCreation(NamedTuple):
@@ -41,7 +43,7 @@ class ProbeRemoval(NamedTuple):
     """The moment at which this node gave up or lost the active role."""
 
     removed_at: float | None  # By the wall clock; None if the probe was gone already.
-    reason: str
+    reason: Reason
 
 
 def format_utc_ms(wall_seconds: float) -> str:
@@ -96,7 +98,12 @@ class HistoryRecorder:
         if active in outcome.view.markers:
             term = outcome.view.markers[active].term or 0
         return HistoryContext(
-            me, active, term, release["effective"], release["refused"], status["unfit"]
+            me,
+            active,
+            term,
+            release["effective"],
+            release["refused"] or None,
+            status["unfit"] or None,
         )
 
     def _report_clock_step(self, now: HistoryContext, state: ElectionState) -> Iterator[str]:
@@ -140,7 +147,7 @@ class HistoryRecorder:
         now: HistoryContext,
         outcome: CycleResult,
         at_seconds: float | None = None,
-        why: str = "",
+        why: Reason | None = None,
     ) -> Iterator[str]:
         """The end of the tenure that was known, if there was one."""
         ended = now._replace(active_node="", term=known.term)
@@ -150,7 +157,11 @@ class HistoryRecorder:
             yield self._format_peer_term_end(ended, outcome)
 
     def _format_own_term_end(
-        self, ended: HistoryContext, outcome: CycleResult, removed_seconds: float | None, why: str
+        self,
+        ended: HistoryContext,
+        outcome: CycleResult,
+        removed_seconds: float | None,
+        why: Reason | None,
     ) -> str:
         """The end of this node's tenure: by the agent, by the keeper, or with the machine."""
         me, last, members = ended.node, self._last_state, outcome.context
@@ -159,10 +170,10 @@ class HistoryRecorder:
         # If this agent did not remove the probe, the keeper did, at the end of the lease.
         is_over = lease_end <= outcome.state.cycle_started_at or (why and not removed_seconds)
         if ended.term == last.term and is_over and 0 < at_seconds <= time.time():
-            reason = Reason("lost_role", f"{me} lost the role: {why}", cause=why)
+            reason = Reason("lost_role", f"{me} lost the role: {format_reason(why)}", cause=why)
             return format_history_line("fence", at_seconds, ended, {"reason": reason})
         if removed_seconds:
-            reason = Reason("gave_up", f"{me} gave the role up: {why}", cause=why)
+            reason = Reason("gave_up", f"{me} gave the role up: {format_reason(why)}", cause=why)
             return format_history_line("role", removed_seconds, ended, {"reason": reason})
         lost = f"{me} lost the role: {why or 'it was switched off or restarted'}"
         reason = Reason("lost_role", lost, cause=why)
@@ -201,9 +212,17 @@ def format_history_line(
     event: str, at_seconds: float, known: HistoryContext, more: dict[str, Any] | None = None
 ) -> str:
     """A line of the history."""
-    fields = {"at": format_utc_ms(at_seconds), "event": event, **to_json(known), **(more or {})}
+    fields = {
+        "at": format_utc_ms(at_seconds),
+        "event": event,
+        **values_by_key(known),
+        **(more or {}),
+    }
     codes = collect_reason_fields(fields)
-    return json.dumps(fields | ({"codes": codes} if codes else {})) + "\n"
+    fields |= to_json(known)
+    if codes:
+        fields["codes"] = codes
+    return json.dumps(to_json(fields)) + "\n"
 
 
 def append_history(paths: Paths, lines: list[str]) -> None:

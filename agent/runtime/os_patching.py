@@ -125,9 +125,9 @@ def apply_patch_progress(
     is_due = now.step == PatchStep.WAITING and now.due_at == release.find_patch_due_time(
         time.time()
     )
-    without = release.patch_skipped_node if now.due_at == release.patch_requested_at else ""
+    without = release.patch_skipped_node if now.due_at == release.patch_requested_at else None
     kind = UpdateKind.OS_PATCH_IN_PROGRESS if now.is_in_progress else UpdateKind.OS_PATCH
-    pending = PendingUpdate(kind, now.due_at, OS_PATCH_REASON, without)
+    pending = PendingUpdate(kind, now.due_at, OS_PATCH_REASON, without or None)
     return members.with_local_status(
         pending_update=pending if now.is_in_progress or (is_due and not drained) else None,
         patch_level=last.due_at if last.step == PatchStep.DONE else 0,
@@ -136,7 +136,9 @@ def apply_patch_progress(
     )
 
 
-def advance_patching(paths: Paths, release: Release, outcome: CycleResult, unable: str) -> None:
+def advance_patching(
+    paths: Paths, release: Release, outcome: CycleResult, unable: Reason | None
+) -> None:
     """Begin the step that is next, if this node may now. Raises `OSError`.
 
     Each node lists its updates at once: where there are none, nobody has to hand over for them.
@@ -164,7 +166,7 @@ def advance_patching(paths: Paths, release: Release, outcome: CycleResult, unabl
         unable == one.node_outage for one in seen.values() if unable and not one.is_active
     )
     if is_usual or (release.application and not members.local.proven_version):
-        unable = ""  # of a version that has not served yet, or has failed: not for the updates
+        unable = None  # of a version that has not served yet, or has failed: not for the updates
     is_well = not unable and outcome.state.good_cycles >= MIN_READY_CYCLES
     if now.is_on_trial and is_well:
         save_patch_progress(
@@ -199,8 +201,8 @@ def start_patch_service(paths: Paths, step: PatchProgress) -> None:
     run_systemd_command("systemctl", "start", "--no-block", "patch.service")
 
 
-def describe_patch_status(paths: Paths, outcome: CycleResult) -> str:
-    """What is to be said of this node's updates, "" for nothing."""
+def describe_patch_status(paths: Paths, outcome: CycleResult) -> Reason | None:
+    """What is to be said of this node's updates, None for nothing."""
     now, members, seen = read_patch_progress(paths), outcome.context, outcome.view.markers
     drained = members.node_name in members.drained
     away = [name for name in members.peers if name not in seen]
@@ -218,7 +220,7 @@ def describe_patch_status(paths: Paths, outcome: CycleResult) -> str:
         first = describe_update_blocker(members, seen, is_active=outcome.state.has_role)
         return Reason("updates_wait", f"updates wait for {first or 'their turn'}")
     return (
-        Reason("updating", PATCH_STEP_DESCRIPTIONS[now.step], step=now.step)
+        Reason("updating", PATCH_STEP_DESCRIPTIONS[now.step], step=str(now.step))
         if now.step in PATCH_STEP_DESCRIPTIONS
-        else ""
+        else None
     )

@@ -30,10 +30,10 @@ from agent.runtime.trace_log import list_reachable_nodes, log_cycle_trace
 from agent.util.clocks import format_utc, read_boot_clock
 from agent.util.disk_usage import measure_disk_usage_percent
 from agent.util.files import read_optional_text, try_write_atomic, write_atomic
-from agent.util.json_codec import read_json
+from agent.util.json_codec import read_json, to_json
 from agent.util.log import log_role
 from agent.util.paths import Paths
-from agent.util.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason, collect_reason_fields, parse_reason
 
 
 class CycleSummary(NamedTuple):
@@ -44,7 +44,7 @@ class CycleSummary(NamedTuple):
     peer_votes: Mapping[str, str | None]  # The candidate of each peer.
     own_vote: str | None
     warning: str
-    unfit_reason: str
+    unfit_reason: Reason | None
     has_cluster_outage: bool
 
 
@@ -54,12 +54,13 @@ def build_release_status(
     """The part of `status.json` about releases and what they ask for now."""
     members, release = outcome.context, machine.release
     answer = read_json(machine.paths.last_release_check) or {}
-    refused, codes = answer.get("refused", ""), answer.get("codes", {})
+    refused = parse_reason(answer.get("refused"))
+    codes = answer.get("codes", {})
     is_done = release and release.build == members.local.build and members.local.is_proven
     if release and not (refused or is_done):
         why = machine.build_rejection or read_optional_text(machine.paths.install_blocker)
         number, sentence = str(release.generation), f"generation {release.generation}: {why}"
-        refused = Reason("release_refused", sentence, generation=number) if why else ""
+        refused = Reason("release_refused", sentence, generation=number) if why else None
         codes = collect_reason_fields({"refused": refused})
     maintained = release and release.is_in_maintenance(wall_seconds)
     generation, markers = members.generation, outcome.view.markers
@@ -71,8 +72,8 @@ def build_release_status(
             "effective": generation,
             "runs": members.local.build,
             "proven": members.local.is_proven,
-            "refused": refused,
-            "ignored": answer.get("ignored") or machine.edited_file_warning,
+            "refused": refused or "",
+            "ignored": answer.get("ignored") or machine.edited_file_warning or "",
             "waits_for": waits_for,
             "pending": bool(refused or waits_for or (release and not (is_done or maintained))),
             "asked": request.get("asked", ""),
@@ -87,8 +88,8 @@ def build_release_status(
     }
 
 
-def find_unfit_reason(outcome: CycleResult) -> str:
-    """Why this node could not serve, or ""."""
+def find_unfit_reason(outcome: CycleResult) -> Reason | None:
+    """Why this node could not serve, or None."""
     members, service = outcome.context, outcome.view.observation.service
     return members.local.unfit_reason or find_local_fault(members, service)
 
@@ -120,8 +121,8 @@ def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str
         "host_clock": False,  # for readers of earlier versions
         "version": __version__,
         "generation": members.local.build,  # programs read the build by this name
-        "unfit": find_unfit_reason(outcome),
-        "outage": outcome.cluster_outage,
+        "unfit": find_unfit_reason(outcome) or "",
+        "outage": outcome.cluster_outage or "",
         "disk_used_percent": measure_disk_usage_percent(disk)
         if state.has_role and os.path.ismount(disk)
         else None,
@@ -182,7 +183,7 @@ def report_cycle(
     status = {**build_status_page(machine, outcome), **more}
     status["codes"] |= collect_reason_fields(status)
     try:
-        write_atomic(paths.status, json.dumps(status))
+        write_atomic(paths.status, json.dumps(to_json(status)))
         write_metrics(paths.metrics, status)
     except OSError as error:
         logging.error("Can't write %s: %s", error.filename, error.strerror)
@@ -191,8 +192,8 @@ def report_cycle(
         log_cycle_trace(machine, outcome)
         if warning:
             logging.warning(warning)
-        is_new = warning not in outcome.reason
-        reason = f"{outcome.reason}. {warning}" if is_new else outcome.reason
+        is_new = warning not in outcome.reason.message
+        reason = f"{outcome.reason}. {warning}" if is_new else outcome.reason.message
         log_role(paths, status["role"], reason, warning=bool(warning))
     return now
 
@@ -238,6 +239,6 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
         "fresh_seconds": 0.1,  # the rest is out of date
     }
     status["codes"] = collect_reason_fields(status)
-    try_write_atomic(paths.status, json.dumps(status))
+    try_write_atomic(paths.status, json.dumps(to_json(status)))
     with contextlib.suppress(Exception):  # the old page may have been anybody's
         write_metrics(paths.metrics, status)

@@ -134,8 +134,8 @@ def get_apache_instance(settings: AgentSettings) -> tuple[str, str]:
     return "apache2@bootstrap.service", DEDICATED_APACHE_DIR
 
 
-def find_apache_config_error(settings: AgentSettings, trial: str = "") -> str:
-    """Why Apache would not restart, or not with the configuration in `trial`; or ""."""
+def find_apache_config_error(settings: AgentSettings, trial: str = "") -> str | None:
+    """Why Apache would not restart, or not with the configuration in `trial`; or None."""
     _, folder = get_apache_instance(settings)
     test = "APACHE_CONFDIR={} apache2ctl configtest"
     try:
@@ -143,11 +143,13 @@ def find_apache_config_error(settings: AgentSettings, trial: str = "") -> str:
     except RequestError as silence:
         return f"its Apache can't be tested: {silence}"
     remedy = f"`sudo {test.format(folder)}` says why"
-    return f"its Apache would not start anew: {remedy}" if code else ""
+    return f"its Apache would not start anew: {remedy}" if code else None
 
 
-def find_staged_apache_error(paths: Paths, settings: AgentSettings, changed: FileContents) -> str:
-    """Why Apache would not restart with these files among its own, or ""."""
+def find_staged_apache_error(
+    paths: Paths, settings: AgentSettings, changed: FileContents
+) -> str | None:
+    """Why Apache would not restart with these files among its own, or None."""
     own = Path(paths.root, get_apache_instance(settings)[1][1:])
     with tempfile.TemporaryDirectory() as name:
         trial = Path(name, own.name)
@@ -171,9 +173,9 @@ def try_begin_file_trial(
     # status.json says why it waits, so the journal has it once.
     apache, _ = get_apache_instance(settings)
     why = find_file_conflict(paths, changed)
-    why = why or (find_staged_apache_error(paths, settings, changed) if apache in units else "")
-    is_known = why == read_optional_text(paths.install_blocker)
-    write_atomic(paths.install_blocker, why)
+    why = why or (find_staged_apache_error(paths, settings, changed) if apache in units else None)
+    is_known = (why or "") == read_optional_text(paths.install_blocker)
+    write_atomic(paths.install_blocker, why or "")
     if why and not is_known:
         raise BusyError(f"no other files now: {why}")
     if not why:

@@ -85,8 +85,8 @@ def read_owned_files(paths: Paths) -> FileDigests:
     return made | {Path(paths.root, name[1:]): set() for name in names}
 
 
-def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> str:
-    """Which of these files somebody else has made, or ""; they come with their texts."""
+def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> str | None:
+    """Which of these files somebody else has made, or None; they come with their texts."""
     made = {
         *read_owned_files(paths),
         paths.loader_conf,
@@ -94,7 +94,7 @@ def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> str:
     others = [path for path in files if path not in made and os.path.lexists(path)]
     # With the right text it is ours, and an older manifest came back from a backup.
     others = [path for path in others if read_optional_text(path) != files[path]]
-    return f"{others[0]} is there and is not the cluster's: rename it" if others else ""
+    return f"{others[0]} is there and is not the cluster's: rename it" if others else None
 
 
 def is_file_unmodified(path: Path, digests: set[str]) -> bool:
@@ -127,10 +127,10 @@ def get_backup_path(path: Path) -> Path:
     return path.with_name(f"{path.name}~")
 
 
-def find_edited_file_warning(paths: Paths) -> str:
-    """Which file of the cluster somebody has changed in vain, or ""."""
+def find_edited_file_warning(paths: Paths) -> str | None:
+    """Which file of the cluster somebody has changed in vain, or None."""
     kept = [path for path in map(get_backup_path, read_owned_files(paths)) if path.exists()]
-    return f"{kept[0]} has what somebody wrote into that file: {EDITED_FILE_HINT}" if kept else ""
+    return f"{kept[0]} has what somebody wrote into that file: {EDITED_FILE_HINT}" if kept else None
 
 
 def list_state_files(paths: Paths) -> list[Path]:

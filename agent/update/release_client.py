@@ -41,7 +41,7 @@ from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
 from agent.util.log import log_to_journal
 from agent.util.paths import Paths
-from agent.util.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason, collect_reason_fields, format_reason
 
 SELF_CHECK_PASSED_MESSAGE = "self-check passed"
 RELEASE_REFETCH_SECONDS = 600.0  # whatever the answer was: it may not be the web site's
@@ -301,7 +301,7 @@ class ReleaseClient(NamedTuple):
             refused = Reason(
                 "release_refused",
                 f"generation {number}: {why}",
-                cause=error.args[0],
+                cause=error.args[0] if isinstance(error.args[0], Reason) else None,
                 generation=number,
             )
             return ReleaseRefusal(refused, is_final=isinstance(error, ConfigError))
@@ -383,12 +383,16 @@ def fetch_new_release(
         if etag == known:
             return ReleaseSyncResult.RESENT
         refusal = ReleaseClient(session, url, paths, run_deadline).try_accept(answer.body)
-        refused = refusal.reason if refusal else ""
+        refused = refusal.reason if refusal else None
         is_final = refusal is None or refusal.is_final
-        result = last | {"etag": etag if is_final else "", "refused": refused, "at": now}
+        result = last | {
+            "etag": etag if is_final else "",
+            "refused": format_reason(refused),
+            "at": now,
+        }
         result["codes"] = collect_reason_fields({"refused": refused})
         write_atomic(paths.last_release_check, json.dumps(result))
-        if refused and refused != last["refused"]:
+        if refused and refused.message != last["refused"]:
             logging.error("Release not taken: %s", refused)
             log_to_journal(f"release not taken: {refused}", warning=True)
         if is_final:

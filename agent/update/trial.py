@@ -22,8 +22,8 @@ MAX_TRIAL_ATTEMPTS = 3  # of a build on a node
 PEER_CONTACT_TIMEOUT_SECONDS = 600  # how long a trial waits until it hears of others
 
 
-def find_build_rejection(paths: Paths, build: str) -> str:
-    """Why this node does not try this build again, or ""."""
+def find_build_rejection(paths: Paths, build: str) -> str | None:
+    """Why this node does not try this build again, or None."""
     tries = [
         line.partition(" ")
         for line in (read_optional_text(paths.rolled_back_builds) or "").splitlines()
@@ -32,7 +32,7 @@ def find_build_rejection(paths: Paths, build: str) -> str:
     # It begins with the path of somebody else's file, which may be gone by now.
     in_the_way = (reason for reason in reasons if os.path.lexists(reason.partition(" ")[0]))
     often = reasons.count("") >= MAX_TRIAL_ATTEMPTS
-    return next(in_the_way, "it failed on this node: publish another one" if often else "")
+    return next(in_the_way, "it failed on this node: publish another one" if often else None)
 
 
 def fail_trial_on_file_conflict(paths: Paths, files: Mapping[Path, str]) -> None:

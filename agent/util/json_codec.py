@@ -6,14 +6,15 @@ field does not change a stored or wire format:
     class Heartbeat(NamedTuple):
         is_candidate: Annotated[bool, "asks"]
 
-A field without a key is an error. Keys are written in the order of the fields.
+A field without a key is an error. Keys are written in the order of the fields. If the JSON
+value has another type than the field, a `JsonConversion` follows the key.
 """
 
 import contextlib
 import dataclasses
 import functools
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from pathlib import Path
 from types import UnionType
@@ -21,6 +22,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin
 
 from agent import ConfigError
 from agent.util.files import read_optional_text
+from agent.util.reason import Reason, format_reason, parse_reason
 
 RecordClass = TypeVar("RecordClass", bound=type)
 
@@ -32,6 +34,21 @@ MAX_JSON_NUMBER = 1e12  # No clock reading or counter is this large.
 _ARRAY_RECORDS: set[type] = set()
 
 
+class JsonConversion(NamedTuple):
+    """How to translate between the value of a field and a JSON string."""
+
+    encode: Callable[[Any], str]
+    decode: Callable[[str], Any]
+
+
+OPTIONAL_REASON = JsonConversion(format_reason, parse_reason)
+"""Write a `Reason | None` as its message, or as an empty string."""
+OPTIONAL_TEXT = JsonConversion(lambda text: text or "", lambda text: text or None)
+"""Write None as an empty string."""
+SPACE_SEPARATED = JsonConversion(" ".join, lambda text: tuple(text.split()))
+"""Write a tuple of names as one string."""
+
+
 class JsonField(NamedTuple):
     """A field of a record and its representation in JSON."""
 
@@ -39,6 +56,7 @@ class JsonField(NamedTuple):
     attribute: str
     annotation: Any
     default: Any  # `dataclasses.MISSING` if the field is required.
+    conversion: JsonConversion | None
 
 
 def json_array(record_class: RecordClass) -> RecordClass:
@@ -87,10 +105,11 @@ def json_fields(record_class: Any) -> Mapping[str, JsonField]:
         label = f"{record_class.__name__}.{attribute}"
         if get_origin(declared) is not Annotated:
             raise NotImplementedError(f"{label} declares no JSON key")
-        annotation, key = get_args(declared)
+        annotation, key, *conversions = get_args(declared)
         if key in by_key:
             raise NotImplementedError(f"{label} needs a JSON key of its own")
-        by_key[key] = JsonField(key, attribute, annotation, default)
+        conversion = conversions[0] if conversions else None
+        by_key[key] = JsonField(key, attribute, annotation, default, conversion)
     return by_key
 
 
@@ -116,6 +135,8 @@ def to_json(value: Any, *, sparse: bool = False) -> Any:
     """
     if value is None or isinstance(value, (str, int, float)):
         return value.value if isinstance(value, Enum) else value
+    if isinstance(value, Reason):
+        return value.message
     if _is_record_class(value.__class__):
         return _encode_record(value, sparse=sparse)
     if isinstance(value, (list, tuple)):
@@ -134,7 +155,9 @@ def _encode_record(record: Any, *, sparse: bool) -> Any:
         if key == UNKNOWN_KEYS:
             encoded.update(value)
         elif is_array or not sparse or value != member.default:
-            if member.annotation in _ARRAY_RECORDS:
+            if member.conversion:
+                value = member.conversion.encode(value)
+            elif member.annotation in _ARRAY_RECORDS:
                 value = tuple(value)  # Only the order matters, so any tuple will do.
             encoded[key] = to_json(value, sparse=sparse)
     if is_array:
@@ -198,7 +221,12 @@ class _JsonDecoder(NamedTuple):
             if key == UNKNOWN_KEYS:
                 unknown = {name: item for name, item in values.items() if name not in members}
                 arguments[member.attribute] = unknown
-            elif key in values or member.default is dataclasses.MISSING:
+            elif key not in values and member.default is not dataclasses.MISSING:
+                continue
+            elif member.conversion:
+                text = self.decode(str, values[key], key)
+                arguments[member.attribute] = member.conversion.decode(text)
+            else:
                 arguments[member.attribute] = self.decode(member.annotation, values[key], key)
         return record_class(**arguments)
 

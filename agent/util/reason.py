@@ -1,42 +1,60 @@
-"""Why something is so: a sentence for people, with a code and its parts for programs."""
+"""Explain a state or a decision with a message for people and a code for programs."""
 
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Optional
 
 
-class Reason(str):
-    """A sentence that also has a code, such as `service_failed`, and parts, such as `unit`.
+@dataclass(frozen=True, init=False)
+class Reason:
+    """A message with a code, such as `service_failed`, and fields, such as `unit`.
 
-    It passes for any string. In a file or a larger sentence only its words are left, so the larger
-    one has a code of its own, and this one as its `cause`. docs/monitoring.md lists all codes.
+    Markers and state files hold only the message. A reason that was read from one therefore has no
+    code, and two reasons are equal if their messages are. docs/monitoring.md lists all codes.
     """
 
-    fields: dict[str, Any]
+    code: str | None = field(compare=False)
+    message: str
+    cause: Optional["Reason"] = field(compare=False)  # The reason that this message quotes.
+    fields: Mapping[str, str] = field(compare=False)
 
-    def __new__(cls, code: str, sentence: str, cause: str = "", **parts: str) -> "Reason":
-        """Parts that are empty are left out."""
-        reason = super().__new__(cls, sentence)
-        facts = {"code": code, **parts, "cause": get_reason_fields(cause)}
-        reason.fields = {name: fact for name, fact in facts.items() if fact}
-        return reason
+    def __init__(
+        self, code: str | None, message: str, cause: "Reason | None" = None, **fields: str | None
+    ) -> None:
+        """Create a reason. Fields that are None or empty are left out."""
+        present = {name: value for name, value in fields.items() if value}
+        # A frozen dataclass forbids ordinary assignments, even here.
+        vars(self).update(code=code, message=message, cause=cause, fields=present)
 
-    def __add__(self, more: str, /) -> "Reason":
-        """The same reason, with more words at its end."""
-        longer = Reason("", f"{self}{more}")
-        longer.fields = self.fields
-        return longer
+    def __str__(self) -> str:
+        return self.message
+
+    def with_suffix(self, suffix: str) -> "Reason":
+        """Return the same reason with more text at the end of its message."""
+        return Reason(self.code, self.message + suffix, self.cause, **self.fields)
+
+    def describe_code(self) -> dict[str, Any]:
+        """Return the code, the fields and the cause, as they appear under `codes` in JSON."""
+        description: dict[str, Any] = {"code": self.code, **self.fields}
+        if self.cause and self.cause.code:
+            description["cause"] = self.cause.describe_code()
+        return description
 
 
-def get_reason_fields(why: str) -> dict[str, Any]:
-    """The code and the parts of a reason, as JSON has them. A mere string has none."""
-    return why.fields if isinstance(why, Reason) else {}
+def parse_reason(message: str | None) -> Reason | None:
+    """Return a reason without a code for a plain message, or None if there is no message."""
+    return Reason(None, message) if message else None
 
 
-def collect_reason_fields(said: Mapping[str, Any]) -> dict[str, Any]:
-    """The codes and parts of all reasons in what this node says, by their names there."""
-    return {name: why.fields for name, why in said.items() if isinstance(why, Reason)}
+def format_reason(reason: Reason | None) -> str:
+    """Return the message of a reason, or "" if there is no reason."""
+    return str(reason) if reason else ""
 
 
-def get_reason_code(why: str) -> str:
-    """The code of a reason, or ""."""
-    return str(get_reason_fields(why).get("code", ""))
+def collect_reason_fields(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `codes` object for a status page or a history line, given its other entries."""
+    return {
+        key: value.describe_code()
+        for key, value in entries.items()
+        if isinstance(value, Reason) and value.code
+    }

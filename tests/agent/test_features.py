@@ -10,6 +10,7 @@ AWAY = '''"""An administrator works on this machine."""
 
 from agent.runtime.feature import Feature
 from agent.protocol.context import LocalStatus
+from agent.util.reason import Reason
 
 
 class Away(Feature):
@@ -17,7 +18,8 @@ class Away(Feature):
 
     def before_cycle(self, condition: LocalStatus) -> LocalStatus:
         """Others should serve."""
-        why = "somebody works on it" if (self.paths.config_dir / "away").exists() else ""
+        is_away = (self.paths.config_dir / "away").exists()
+        why = Reason(None, "somebody works on it") if is_away else None
         return condition._replace(avoid_reason=condition.avoid_reason or why)
 '''
 

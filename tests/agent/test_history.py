@@ -114,7 +114,7 @@ def test_a_clock_step_a_refused_release_and_a_check_that_fails_are_noted(world):
 def test_a_check_that_fails_all_night_makes_no_large_file_and_pushes_no_move_out(world):
     world.run()
     known = loader.parse_last_history_context(world.paths.history.read_text())._replace(
-        unfit_reason="x" * 300
+        unfit_reason=loader.parse_reason("x" * 300)
     )
     now = loader.time.time()
     lines = [loader.format_history_line("check", now, known) for _ in range(4000)]
@@ -138,11 +138,13 @@ def test_a_tenure_that_ends_in_the_look_in_which_it_began_is_noted_too(world):
     known = loader.parse_last_history_context(world.paths.history.read_text())
     history, now = loader.HistoryRecorder(world.paths, state), loader.time.time()
     history.probe_changes = [
-        loader.ProbeRemoval(now, "node2 comes first"),
+        loader.ProbeRemoval(now, loader.parse_reason("node2 comes first")),
         loader.ProbeCreation(now + 1, 99),
-        loader.ProbeRemoval(now + 2, "it"),
+        loader.ProbeRemoval(now + 2, loader.parse_reason("it")),
     ]
-    outcome = loader.CycleResult(state, world.cluster("node1"), loader.CycleView(None), "")
+    outcome = loader.CycleResult(
+        state, world.cluster("node1"), loader.CycleView(None), loader.parse_reason("it is passive")
+    )
     history.record_cycle(world.status() | {"role": "passive", "active": ""}, outcome)
     assert [(line["active"], line["term"]) for line in past(world)[1:]] == [
         *(("", known.term), ("node1", 99), ("", 99)),

@@ -118,7 +118,7 @@ def test_what_has_not_happened_for_too_long_is_told_with_the_remedy_while_it_is_
     assert remedy in world.status()["overdue"][name]
     assert remedy in in_status(world)
     assert shown(world)[f"overdue {name}"] == 1
-    assert world.shown_to("node2").overdue_tasks == name
+    assert world.shown_to("node2").overdue_tasks == (name,)
     ends(world)
     runs(world, 2)
     assert not world.status()["overdue"][name]
@@ -153,7 +153,7 @@ def test_the_active_node_sends_one_message_for_all(world):
     has_a_hook(world)
     runs(world, 2)
     for peer in world.peers:
-        world.votes(peer, overdue_tasks="messages updates" if peer == "node3" else "")
+        world.votes(peer, overdue_tasks=("messages", "updates") if peer == "node3" else ())
     runs(world, 3)
     assert messages(world)[1:] == ["lab: Overdue on node3: updates. `status` says what to do."]
 

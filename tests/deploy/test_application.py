@@ -53,7 +53,12 @@ class Application:
             sentence = f"{application.version} {self.failure}"
             due = Reason("application_failed", sentence, version=application.version)
         status = {"application": "" if due else runs, "application_due": due}
-        return {"version": __version__, **status, "codes": collect_reason_fields(status)}
+        return {
+            "version": __version__,
+            **status,
+            "application_due": str(due),
+            "codes": collect_reason_fields(status),
+        }
 
     def write_files(self, files, *settings):
         for name, text in files.items():

@@ -112,12 +112,12 @@ def test_directive_is_attributed_by_reason_code_not_wording(cluster):
             reason = (
                 why if "gave the role up" in output.get("reason", "") else Reason("active", "x")
             )
-            output |= {"reason": reason, "codes": collect_reason_fields({"reason": reason})}
+            output |= {"reason": str(reason), "codes": collect_reason_fields({"reason": reason})}
             history.lines[number] = json.dumps(output) + "\n"
     serve_histories(cluster, histories)
     found = fetch_role_changes(cluster)
     assert [move["asked"] for move in found] == ["", "", "", "drain node1"]
-    assert found[-1]["codes"] == {"why": why.fields}
+    assert found[-1]["codes"] == {"why": why.describe_code()}
 
 
 def test_history_table_shows_signer_gap_and_missing_node(cluster):

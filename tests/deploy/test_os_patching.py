@@ -61,7 +61,7 @@ def test_patch_off_blocks_updates_until_next_window(window, minutes, extra):
 def test_history_sums_outage_caused_by_os_updates():
     def make_role_change(before, after, reason, nobody_seconds):
         codes = collect_reason_fields({"why": reason})
-        return RoleChange(NOW, before, after, reason, "", "", nobody_seconds, 0.0, codes)
+        return RoleChange(NOW, before, after, str(reason), "", "", nobody_seconds, 0.0, codes)
 
     moves = (
         make_role_change("", "node1", "a majority's votes", 9),

@@ -66,10 +66,10 @@ def look(role):
     marks = loader.read_service_record(paths)
     service = loader.evaluate_service(units, marks)
     set_up = loader.ServiceReadinessFeature(here, loader.BackgroundTasks(), 0.0)
-    set_up.unguarded_reason = ""
+    set_up.unguarded_reason = None
     set_up.save_managed_units(service.managed_units)
-    here.systemd_tasks.result("reload", 20)
-    outcome = SimpleNamespace(context=here.context, state=SimpleNamespace(role=role))
+    set_up.reloader.result(20)
+    outcome = SimpleNamespace(context=here.context, state=SimpleNamespace(has_role=bool(role)))
     set_up.save_manually_stopped_units(list(service.manually_stopped_units), outcome)
     own = [name for name in loader.find_managed_units(units) if name in units]
     states = {name: loader.classify_unit(units[name], units, marks).name for name in own}

@@ -21,15 +21,15 @@ CONTROL = Mutation(
 # Each of these changes a row of the decision tables (test_decide.py).
 DECISIONS = by_name(
     Mutation(
-        "iter_penalties",
-        'DRAINED_REASON if members.node_name in members.drained else ""',
-        '""',
+        "iter_disqualifications",
+        "members.node_name in members.drained",
+        "False",
         name="who is drained stands",
     ),
     Mutation(
-        "iter_penalties",
-        'own.unhealthy_reason if own.stop_when_unfit else ""',
-        "own.unhealthy_reason",
+        "iter_disqualifications",
+        "own.stop_when_unfit",
+        "True",
         name="who is unhealthy serves nobody",
     ),
     Mutation(
@@ -52,8 +52,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "iter_penalties",
-        '"" if active else find_missing_unit_reason(members, view)',
-        '"" if False else find_missing_unit_reason(members, view)',
+        "None if active else find_missing_unit_reason(members, view)",
+        "find_missing_unit_reason(members, view)",
         name="the role follows each new unit",
     ),
     Mutation(
@@ -64,8 +64,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "iter_penalties",
-        'late if state.late_starts else ""',
-        '""',
+        "state.late_starts",
+        "False",
         name="a late start holds the role",
     ),
     Mutation(
@@ -100,14 +100,14 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_handover",
-        "Demotion(handicap.reason or first, handicap.is_fault)",
-        "Demotion(handicap.reason or first)",
+        "Demotion(reason, handicap.is_fault)",
+        "Demotion(reason)",
         name="who handed over as unhealthy takes the role back at once",
     ),
     Mutation(
         "decide_handover",
-        "Demotion(handicap.reason or first, handicap.is_fault)",
-        "Demotion(handicap.reason or first, bool(handicap.reason))",
+        "Demotion(reason, handicap.is_fault)",
+        "Demotion(reason, bool(handicap.reason))",
         name="who was drained has failed",
     ),
     Mutation(
@@ -123,9 +123,9 @@ DECISIONS = by_name(
         name="an older release costs nothing",
     ),
     Mutation(
-        "iter_penalties",
-        '"" if own.is_proven and (not own.is_patching) else AGENT_ON_TRIAL_REASON',
-        '"" if own.is_proven and True else ""',
+        "iter_passive_penalties",
+        "not members.local.is_proven or members.local.is_patching",
+        "False",
         name="an agent on trial costs nothing",
     ),
     Mutation(
@@ -202,7 +202,7 @@ DECISIONS = by_name(
     ),
     Mutation(
         "compute_rank",
-        "state.last_active_term if handicap.tier == Tier.LAST_RESORT else 0",
+        "state.last_active_term if penalty.tier == Tier.LAST_RESORT else 0",
         "0",
         name="failures do not count among the last",
     ),
@@ -430,14 +430,14 @@ DECISIONS = by_name(
     ),
     Mutation(
         "iter_penalties",
-        "Penalty(Tier.LAST_RESORT if active else Tier.UNFIT, find_timing_mismatch_reason(members, view))",
-        'Penalty(Tier.UNFIT, "" if active else find_timing_mismatch_reason(members, view))',
+        "find_timing_mismatch_reason(members, view)",
+        "None if active else find_timing_mismatch_reason(members, view)",
         name="an active node serves until its votes are too brief",
     ),
     Mutation(
         "find_local_fault",
-        "own.unhealthy_reason or (failed and failure) or own.unreachable_reason",
-        "own.unhealthy_reason or (failed and failure)",
+        "members.local.unreachable_reason",
+        "None",
         name="who is not served comes first",
     ),
     Mutation(
@@ -756,7 +756,7 @@ AVAILABILITY = by_name(
     ),
     Mutation(
         "compute_rank",
-        "state.last_active_term if handicap.tier == Tier.LAST_RESORT else 0",
+        "state.last_active_term if penalty.tier == Tier.LAST_RESORT else 0",
         "0",
         name="the same node tries each time",
     ),

@@ -119,7 +119,7 @@ class Last:
             "patched": condition.patch_level,
             "updating": condition.is_patching,
             "unpatched": condition.patch_failed,
-            "overdue": condition.overdue_tasks,
+            "overdue": " ".join(condition.overdue_tasks),
             "application": condition.proven_version,
             "ready": condition.installed_version,
             "lacks": condition.application_error,
@@ -141,7 +141,7 @@ class Last:
                 "kind": pending.kind,
                 "value": pending.target,
                 "why": str(pending.reason),
-                "without": pending.skipped_node,
+                "without": pending.skipped_node or "",
             },
             "step": {
                 "term": step.term,
@@ -174,6 +174,10 @@ class Last:
                 fields[name] = self.make_old(record, fields[name])
         return make_record(kind, fields)
 
+    def todays_reason(self, message):
+        """Convert a reason, which is a string in all of these releases."""
+        return self.today.parse_reason(str(message))
+
     def todays_step(self, fields):
         """Convert the fields of a rollout step."""
         return self.today.RolloutStep(
@@ -199,8 +203,8 @@ class Last:
             and self.today.PendingUpdate(
                 kind=pending["kind"],
                 target=pending["value"],
-                reason=pending["why"],
-                skipped_node=pending["without"],
+                reason=self.todays_reason(pending["why"]),
+                skipped_node=pending["without"] or None,
             ),
             rollout_step=self.todays_step(step),
             build=fields["build"],
@@ -209,7 +213,7 @@ class Last:
             patch_level=fields["patched"],
             is_patching=fields["updating"],
             patch_failed=fields["unpatched"],
-            overdue_tasks=fields["overdue"],
+            overdue_tasks=tuple(fields["overdue"].split()),
             proven_version=fields["application"],
             installed_version=fields["ready"],
             application_error=fields["lacks"],
@@ -222,10 +226,10 @@ class Last:
             has_unflushed_data=fields["unsaved"],
             is_leaving=fields["leaving"],
             outage_alert_sent=fields["alerted"],
-            unfit_reason=fields["unfit"],
-            unhealthy_reason=fields["unhealthy"],
-            avoid_reason=fields["better_elsewhere"],
-            unreachable_reason=fields["unreachable"],
+            unfit_reason=self.todays_reason(fields["unfit"]),
+            unhealthy_reason=self.todays_reason(fields["unhealthy"]),
+            avoid_reason=self.todays_reason(fields["better_elsewhere"]),
+            unreachable_reason=self.todays_reason(fields["unreachable"]),
         )
 
     def member_fields(self, members):
@@ -364,7 +368,7 @@ class Last:
             case "Show":  # The simulator only hands the pages back to `format_marker`.
                 converted = today.Advertise(markers=fields["markers"])
             case "Drop":
-                converted = today.Demote(reason=fields["why"])
+                converted = today.Demote(reason=self.todays_reason(fields["why"]))
             case "Serve":
                 converted = today.RenewLease(
                     fence_at=fields["until_seconds"],
@@ -395,7 +399,7 @@ class Last:
             state=self.todays_state(get(outcome, "state")),
             context=members,
             view=self.today.CycleView(observation=moment, markers=None, had_quorum=had_quorum),
-            reason=get(outcome, "reason"),
+            reason=self.todays_reason(get(outcome, "reason")),
         )
 
     def create_initial_state(self, epoch, start, times, promised_seconds):
