@@ -28,7 +28,8 @@ LEASE_IGNORED_REASON = Reason(
     "Apache would serve probe.html after its lease: apache.conf is overridden or missing, or its"
     " time zone is not UTC",
 )
-LIKELY_CAUSE_BY_STATUS = {  # the cause of a wrong answer, by its status; docs/operate.md has the remedies
+# the cause of a wrong answer, by its status; docs/operate.md has the remedies
+LIKELY_CAUSE_BY_STATUS = {
     200: "a cache or an application answers for it",
     301: "a redirect of all paths",
     302: "a redirect of all paths",

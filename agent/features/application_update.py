@@ -1,7 +1,8 @@
 """The application (the setting `setup`) as releases bring it: to one node after the other.
 
-The active node decides who gets it, and who tries it (agent/rules/application_rollout.py). The others obey. Each
-node says for itself what it has, and what has failed here. `setup.sh` installs a version.
+The active node decides who gets it, and who tries it (agent/rules/application_rollout.py).
+The others obey. Each node says for itself what it has, and what has failed here. `setup.sh`
+installs a version.
 """
 
 import contextlib

@@ -42,7 +42,7 @@ class PendingUpdate(NamedTuple):
 
 
 class RolloutStep(NamedTuple):
-    """What the active node has decided about a version of the application (agent/rules/application_rollout.py).
+    """A decision of the active node about an application version (rules/application_rollout.py).
 
     All nodes copy the newest one, by term and number. So it outlives the node that made it.
     """

@@ -303,7 +303,8 @@ def choose_next_rollout_node(lead: RolloutContext) -> RolloutStep:
     if is_spreading and last.node in able:
         if lead.blocked_seconds < ROLLOUT_SETUP_TIMEOUT_SECONDS:
             return last
-        late = f"{late or ROLLOUT_SETUP_HUNG_PREFIX} {last.node}"  # what else was ordered does not wait for it
+        # what else was ordered does not wait for it
+        late = f"{late or ROLLOUT_SETUP_HUNG_PREFIX} {last.node}"
     able = [name for name in able if others[name].is_proven and name not in late.split()]
     if lead.release.is_in_maintenance(lead.cycle_result.view.observation.wall_seconds):
         able = []

@@ -20,7 +20,7 @@ def find_peer_with_newer_release(members: ClusterContext, markers: Markers) -> s
 def find_update_due_reason(
     members: ClusterContext, markers: Markers, *, is_active: bool
 ) -> Reason | None:
-    """Why this node is the next to get what is new, None if there is nothing or others come first."""
+    """Return why this node updates next, or None if it has no update or others come first."""
     pending = members.local.pending_update
     if (
         not pending

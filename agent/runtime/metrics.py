@@ -69,7 +69,8 @@ def write_metrics(path: Path, status: Mapping[str, Any]) -> None:
     for name, value in compute_metrics(status, last_page).items():
         samples = value if isinstance(value, dict) else {"": value}
         kind = "counter" if "_total" in samples else "gauge"
-        page += f"# TYPE active_passive_{name} {kind}\n# HELP active_passive_{name} {METRIC_HELP[name]}.\n"
+        page += f"# TYPE active_passive_{name} {kind}\n"
+        page += f"# HELP active_passive_{name} {METRIC_HELP[name]}.\n"
         for label, number in samples.items():
             page += f"active_passive_{name}{label} {int(number)}\n"
     if (page := f"{page}# EOF\n") != last_page:

@@ -88,7 +88,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_handover",
-        "handicap.tier == Tier.UNFIT and (members.local.unfit_reason or members.local.unhealthy_reason)",
+        "handicap.tier == Tier.UNFIT and (members.local.unfit_reason or "
+        "members.local.unhealthy_reason)",
         "members.local.unfit_reason or members.local.unhealthy_reason",
         name="an unhealthy node stops what somebody works on",
     ),
@@ -148,7 +149,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_role",
-        "is_preferred_node(members, view.markers) and state.backoff_reset_generation != members.generation",
+        "is_preferred_node(members, view.markers) and state.backoff_reset_generation != "
+        "members.generation",
         "is_preferred_node(members, view.markers)",
         name="whom the operator prefers never rests",
     ),
@@ -256,13 +258,15 @@ DECISIONS = by_name(
     ),
     Mutation(
         "is_relinquished",
-        "marker is not None and marker.incarnation_id == vote.incarnation_id and (marker.relinquished_ms >= vote.request_ms)",
+        "marker is not None and marker.incarnation_id == vote.incarnation_id and "
+        "(marker.relinquished_ms >= vote.request_ms)",
         "marker is not None and marker.relinquished_ms >= vote.request_ms",
         name="what another boot gave up ends a promise",
     ),
     Mutation(
         "choose_vote_request",
-        "request and request.incarnation_id == bound.incarnation_id and (request.is_active or request == best)",
+        "request and request.incarnation_id == bound.incarnation_id and (request.is_active or "
+        "request == best)",
         "request and (request.is_active or request == best)",
         name="a boot gets the vote of the one before",
     ),
@@ -328,7 +332,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "count_votes",
-        "not vote or (vote.candidate, vote.incarnation_id) != own or vote.request_ms <= state.relinquished_ms",
+        "not vote or (vote.candidate, vote.incarnation_id) != own or vote.request_ms <= "
+        "state.relinquished_ms",
         "not vote or (vote.candidate, vote.incarnation_id) != own",
         name="what I gave up is counted again",
     ),
@@ -376,7 +381,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_handover",
-        "rival == state.previous_preferred_candidate or members.local.is_leaving or (handicap.reason and has_waited)",
+        "rival == state.previous_preferred_candidate or members.local.is_leaving or "
+        "(handicap.reason and has_waited)",
         "rival == state.previous_preferred_candidate or members.local.is_leaving",
         name="who should go waits for a whole look",
     ),
@@ -401,7 +407,8 @@ DECISIONS = by_name(
     Mutation(
         "detect_lease_loss",
         'Demotion(Reason("too_few_votes", "too few other nodes saw it, or voted for it"))',
-        'Demotion(Reason("too_few_votes", "too few other nodes saw it, or voted for it"), is_failure=True)',
+        'Demotion(Reason("too_few_votes", "too few other nodes saw it, or voted for it"), '
+        "is_failure=True)",
         name="who was not heard has failed",
     ),
     Mutation(
@@ -472,13 +479,15 @@ DECISIONS = by_name(
     ),
     Mutation(
         "is_cycle_settled",
-        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, m) for m in others))",
+        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, m) for "
+        "m in others))",
         "best_is_active and (not state.is_candidate)",
         name="settled before all have answered",
     ),
     Mutation(
         "is_cycle_settled",
-        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, m) for m in others))",
+        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, m) for "
+        "m in others))",
         "not state.is_candidate and all((has_acked_this_cycle(state, m) for m in others))",
         name="settled while another one asks",
     ),
@@ -595,14 +604,16 @@ ONE_ACTIVE_NODE = by_name(
     Mutation(
         "run_cycle",
         "yield Demote(decision.demotion_reason)",
-        "((yield Advertise(build_outgoing_markers(members, decision.state, moment, view.markers))), (yield "
+        "((yield Advertise(build_outgoing_markers(members, decision.state, moment, "
+        "view.markers))), (yield "
         "Sleep(1.0)), (yield Demote(decision.demotion_reason)))[-1]",
         name="given up before the probe is gone",
     ),
     Mutation(
         "count_votes",
         "marker.vote",
-        "Grant(members.node_name, state.incarnation_id, state.request_ms, members.timing.promise_seconds, 0.0, "
+        "Grant(members.node_name, state.incarnation_id, state.request_ms, "
+        "members.timing.promise_seconds, 0.0, "
         "state.term) if state.is_candidate and voter == members.node_name else marker.vote",
         name="the own vote not bound",
     ),
@@ -695,7 +706,8 @@ ONE_RUNNING_SERVICE = by_name(
     Mutation(
         "decide_while_stopping",
         "view.observation.service.state in INACTIVE_STATES",
-        "view.observation.service.state in INACTIVE_STATES or view.observation.now_seconds >= until + 4",
+        "view.observation.service.state in INACTIVE_STATES or view.observation.now_seconds >= "
+        "until + 4",
         name="a lease that is over proves a stop",
     ),
     Mutation(
@@ -808,7 +820,8 @@ PROBE_BEFORE_SERVICE = Mutation(
 )
 BELIEVES_OLD_MARKERS = Mutation(
     "process_poll_responses",
-    "began - state.get_acked_time(marker) <= compute_max_marker_age_seconds(times, marker.promise_seconds)",
+    "began - state.get_acked_time(marker) <= compute_max_marker_age_seconds(times, "
+    "marker.promise_seconds)",
     "True",
     name="a replayed marker counts",
 )

@@ -39,9 +39,9 @@ def released(commit):
         files.extractall(folder, filter="data")
         checkout = Path(folder)
         join = checkout / "deploy/release/join.py"
-        bundler = checkout / "deploy/release/bundle.py"
+        bundler = checkout / "deploy/release/one_file.py"
         if bundler.exists():
-            code = runpy.run_path(str(bundler))["bundle_modules"](checkout)
+            code = runpy.run_path(str(bundler))["one_file"](checkout)
         elif join.exists():
             code = runpy.run_path(str(join))["joined"](checkout)
         else:  # it was one file
