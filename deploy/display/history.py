@@ -1,4 +1,4 @@
-"""How the past of a cluster is shown."""
+"""Render a cluster's role changes as a table, or save them as a timeline plot."""
 
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
@@ -16,45 +16,56 @@ from deploy.status.history import RoleChange, RoleHistory
 from deploy.util.environment import format_install_hint
 from deploy.util.files import write_atomically
 
+MAX_SECONDS_SHOWN = 600
+"""Outages of this length or more are shown in minutes."""
+MIN_UNCERTAINTY_SHOWN_SECONDS = 0.1
+
 
 def render_history_table(history: RoleHistory) -> RenderableType:
-    """Each role change, and of whom nothing could be heard."""
+    """Return a table of the role changes, with notes on unreachable nodes and on patching."""
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
-    for name in ("when", "before", "after", "nobody active", "why"):
-        table.add_column(name, overflow="fold")
-    for move in history.role_changes:
-        why = Text(move.reason)
-        if move.directive:
-            by = f", signed by {move.signed_by}" if move.signed_by else ""
-            why.append(f"\n{move.directive}{by}", "bold")
-        after = Text(move.new_active or "nobody", "" if move.new_active else "bold red")
+    for heading in ("when", "before", "after", "nobody active", "why"):
+        table.add_column(heading, overflow="fold")
+    for change in history.role_changes:
+        reason = Text(change.reason)
+        if change.directive:
+            signer = f", signed by {change.signed_by}" if change.signed_by else ""
+            reason.append(f"\n{change.directive}{signer}", "bold")
+        new_active = Text(change.new_active) if change.new_active else Text("nobody", "bold red")
         table.add_row(
-            format_utc(move.at), move.old_active or "-", after, format_outage_duration(move), why
+            format_utc(change.at),
+            change.old_active or "-",
+            new_active,
+            format_outage_duration(change),
+            reason,
         )
-    lines = [
-        Text(f"{name}: {why}: what the others saw of it is here.", "yellow")
-        for name, why in history.fetch_errors.items()
+    notes = [
+        Text(f"{name}: {error}: what the others saw of it is here.", "yellow")
+        for name, error in history.fetch_errors.items()
     ]
-    lines += [Text(line) for line in describe_patch_outages(history.role_changes)]
-    return Group(table if history.role_changes else Text("No role change is known."), *lines)
+    notes += [Text(line) for line in describe_patch_outages(history.role_changes)]
+    return Group(table if history.role_changes else Text("No role change is known."), *notes)
 
 
-def describe_patch_outages(moves: Sequence[RoleChange]) -> Iterator[str]:
-    """What each patch day has cost: the move away from the node that was last, and the one back."""
-    for move, back in zip_longest(moves, moves[1:]):
-        if "new_updates" in collect_reason_codes(move.codes.get("why", {})):
-            both = [move, back] if back and back.new_active == move.old_active else [move]
-            nobody_seconds = sum(each.no_active_seconds or 0 for each in both)
-            count = "two moves" if both[1:] else "one move"
-            yield f"Updates, {format_utc(move.at)}: {count}, {nobody_seconds:.1f} s."
+def describe_patch_outages(changes: Sequence[RoleChange]) -> Iterator[str]:
+    """Yield the total outage of each round of system updates: the failover and any failback."""
+    for change, next_change in zip_longest(changes, changes[1:]):
+        if "new_updates" not in collect_reason_codes(change.codes.get("why", {})):
+            continue
+        outage_seconds = change.no_active_seconds or 0
+        count = "one move"
+        if next_change and next_change.new_active == change.old_active:
+            outage_seconds += next_change.no_active_seconds or 0
+            count = "two moves"
+        yield f"Updates, {format_utc(change.at)}: {count}, {outage_seconds:.1f} s."
 
 
 def save_history_plot(
     history: RoleHistory, nodes: list[str], since: float, now: float, file: Path
 ) -> None:
-    """Write the timeline as the kind of picture that the file's name says."""
-    kind = file.suffix.lower().removeprefix(".")
-    if kind not in ("svg", "png"):
+    """Save a timeline of the active node as SVG or PNG, depending on the file's extension."""
+    image_format = file.suffix.lower().removeprefix(".")
+    if image_format not in ("svg", "png"):
         raise CommandError(f"--picture {file}: use a name that ends in .svg or .png.")
     try:
         from deploy.display.history_plot import render_timeline  # noqa: PLC0415 - needs matplotlib
@@ -62,14 +73,16 @@ def save_history_plot(
         raise CommandError(
             f"{error.name} is not installed: {format_install_hint('picture')}."
         ) from error
-    write_atomically(file, render_timeline(history.role_changes, nodes, since, now, kind))
+    write_atomically(file, render_timeline(history.role_changes, nodes, since, now, image_format))
 
 
-def format_outage_duration(move: RoleChange) -> str:
-    """How long nobody was active, as exactly as that is known."""
-    if move.no_active_seconds is None:
-        return "-" if not move.old_active else "not known"
-    gap_seconds, within_seconds = move.no_active_seconds, move.uncertainty_seconds
-    if gap_seconds >= 600:
-        return f"{gap_seconds / 60:.0f} min"
-    return f"{gap_seconds:.1f} s" + (f" ± {within_seconds:.1f}" if within_seconds >= 0.1 else "")
+def format_outage_duration(change: RoleChange) -> str:
+    """Format how long no node was active during a role change, with its margin of error."""
+    seconds = change.no_active_seconds
+    if seconds is None:
+        return "not known" if change.old_active else "-"
+    if seconds >= MAX_SECONDS_SHOWN:
+        return f"{seconds / 60:.0f} min"
+    if change.uncertainty_seconds >= MIN_UNCERTAINTY_SHOWN_SECONDS:
+        return f"{seconds:.1f} s ± {change.uncertainty_seconds:.1f}"
+    return f"{seconds:.1f} s"

@@ -1,6 +1,6 @@
-"""The plan of a cluster, as people read it before they spend money."""
+"""Print the plan of a cluster, so that the operator can review it before creating anything."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from rich import box
 from rich.console import Console
@@ -21,55 +21,85 @@ from deploy.cluster.plan import (
 
 
 def print_plan(plan: Plan, console: Console) -> None:
-    """Print what the cluster consists of, who may reach it, and how fast it is."""
-    to_make = () if uses_existing_vms(plan) else ("zone", "size")
-    kind = "public" if plan.settings.frontend == "dns" else "private"
-    nodes = Table("node", f"{kind} address", *to_make, title=f"Plan of {plan.settings.name}")
+    """Print the planned nodes, other resources, worst-case failover times and firewall rules."""
+    console.print(render_nodes_table(plan))
+    console.print(render_summary_table("Besides", describe_resources(plan)))
+    console.print(render_summary_table("At worst", describe_worst_case_times(plan)))
+    console.print(render_firewall_table(plan))
+
+
+def render_nodes_table(plan: Plan) -> Table:
+    """Return a table of the nodes' addresses, with zone and size for VMs that are to be created."""
+    is_public = plan.settings.frontend == "dns"
+    headings = ["node", "public address" if is_public else "private address"]
+    if not uses_existing_vms(plan):
+        headings += ["zone", "size"]
+    table = Table(*headings, title=f"Plan of {plan.settings.name}")
     for node in plan.nodes:
-        values = (str(node.zone), node.size) if to_make else ()
-        address = node.public_ip if kind == "public" else node.private_ip
-        nodes.add_row(node.name, address or "as Azure gives", *values)
-    console.print(nodes)
-    for title, rows in {
-        "Besides": describe_resources(plan),
-        "At worst": describe_worst_case_times(plan),
-    }.items():
-        table = Table(title=title, box=box.SIMPLE, show_header=False)
-        for row in rows:
-            table.add_row(*row)
-        console.print(table)
-    rules = Table("inbound rule", "priority", "protocol", "port", "from", title="On every node")
-    peers = build_peer_rules(assign_placeholder_addresses(plan))  # one rule for each address
-    for rule in sorted((*plan.firewall, *peers[:1]), key=lambda rule: rule.priority):
+        address = node.public_ip if is_public else node.private_ip
+        cells = [node.name, address or "as Azure gives"]
+        if not uses_existing_vms(plan):
+            cells += [str(node.zone), node.size]
+        table.add_row(*cells)
+    return table
+
+
+def render_summary_table(title: str, rows: Iterable[tuple[str, str]]) -> Table:
+    """Return a titled table of labels and values, without column headings."""
+    table = Table(title=title, box=box.SIMPLE, show_header=False)
+    for label, value in rows:
+        table.add_row(label, value)
+    return table
+
+
+def render_firewall_table(plan: Plan) -> Table:
+    """Return a table of the inbound firewall rules that apply to every node."""
+    table = Table("inbound rule", "priority", "protocol", "port", "from", title="On every node")
+    # There is one rule per peer address. The first one is shown in place of them all.
+    peer_rules = build_peer_rules(assign_placeholder_addresses(plan))
+    for rule in sorted((*plan.firewall, *peer_rules[:1]), key=lambda rule: rule.priority):
         port = "any" if rule.port is None else str(rule.port)
-        source = "your own address" if is_url(rule.source) else rule.source
-        source = "the nodes" if rule in peers else source
-        rules.add_row(rule.name, str(rule.priority), rule.protocol, port, source)
-    console.print(rules)
+        source = rule.source
+        if rule in peer_rules:
+            source = "the nodes"
+        elif is_url(rule.source):
+            source = "your own address"
+        table.add_row(rule.name, str(rule.priority), rule.protocol, port, source)
+    return table
 
 
 def uses_existing_vms(plan: Plan) -> bool:
-    """Whether it is of machines that run already, whose zones and sizes nobody has told."""
+    """Return whether the plan is for VMs that already exist, whose zones and sizes are unknown."""
     return not plan.network and not plan.settings.subnet
 
 
 def describe_resources(plan: Plan) -> Iterator[tuple[str, str]]:
-    """What there is besides the machines. Azure charges for most of it, also while they are off."""
-    settings, probe = plan.settings, plan.probe
-    ports = ", ".join(map(str, plan.ports))
-    checks = f"asks for {probe.path} at port {probe.port} every {probe.interval_seconds} s"
+    """Yield a label and a description for each planned resource other than the VMs.
+
+    Azure charges for most of these resources even while the VMs are off.
+    """
+    settings = plan.settings
+    probe = plan.probe
+    probe_text = f"asks for {probe.path} at port {probe.port} every {probe.interval_seconds} s"
     if settings.frontend == "dns":
-        yield "name of the active node", f"by Azure Traffic Manager, for example; {checks}"
+        yield "name of the active node", f"by Azure Traffic Manager, for example; {probe_text}"
     else:
-        yield f"{settings.frontend} load balancer", f"forwards {ports}; {checks}"
+        ports = ", ".join(map(str, plan.ports))
+        yield f"{settings.frontend} load balancer", f"forwards {ports}; {probe_text}"
     if uses_existing_vms(plan):
         return
-    public = [f"{len(plan.nodes)} for the nodes"] * settings.public_ips
-    public += ["1 for the load balancer"] * (settings.frontend == "public")
-    public += ["1 for the NAT gateway"] * (not settings.public_ips and not settings.subnet)
-    if public:
-        yield "public addresses", ", ".join(public)
-    if not settings.public_ips and not settings.subnet:
+
+    needs_nat_gateway = not settings.public_ips and not settings.subnet
+    public_addresses = []
+    if settings.public_ips:
+        public_addresses.append(f"{len(plan.nodes)} for the nodes")
+    if settings.frontend == "public":
+        public_addresses.append("1 for the load balancer")
+    if needs_nat_gateway:
+        public_addresses.append("1 for the NAT gateway")
+    if public_addresses:
+        yield "public addresses", ", ".join(public_addresses)
+    if needs_nat_gateway:
         yield "NAT gateway", "the nodes' way out"
     yield "network", settings.subnet or plan.network
     yield "web site", plan.web_server_url or f"{settings.web_site}, in a storage account"
@@ -79,15 +109,21 @@ def describe_resources(plan: Plan) -> Iterator[tuple[str, str]]:
 
 
 def describe_worst_case_times(plan: Plan) -> Iterator[tuple[str, str]]:
-    """How long clients may have to wait, at worst."""
+    """Yield a label and the longest outage for clients in each failure scenario."""
     settings = plan.settings
-    lengths = settings.period_seconds, settings.look_seconds, settings.pause_seconds
-    bare, service = derive_timing(*lengths), derive_timing(*lengths, settings.stop_seconds)
-    outage_seconds = compute_max_outage_seconds(service, len(plan.nodes), settings.start_seconds)
-    yield "after a crash, another node is active", f"{compute_max_failover_seconds(bare):.1f} s"
-    yield "or begins to start your service", f"{compute_max_failover_seconds(service):.1f} s"
+    base_timing = (settings.period_seconds, settings.look_seconds, settings.pause_seconds)
+    timing_without_service = derive_timing(*base_timing)
+    timing_with_service = derive_timing(*base_timing, settings.stop_seconds)
+
+    failover_seconds = compute_max_failover_seconds(timing_without_service)
+    yield "after a crash, another node is active", f"{failover_seconds:.1f} s"
+    service_failover_seconds = compute_max_failover_seconds(timing_with_service)
+    yield "or begins to start your service", f"{service_failover_seconds:.1f} s"
     if settings.frontend == "dns":
-        later_seconds = plan.probe.interval_seconds + DNS_TTL_SECONDS
-        yield "its name leads there", f"up to {later_seconds} s later"
-    again = f"{outage_seconds:.0f} s after one could run it again; longer after late starts"
-    yield "if that fails on every node", again
+        dns_delay_seconds = plan.probe.interval_seconds + DNS_TTL_SECONDS
+        yield "its name leads there", f"up to {dns_delay_seconds} s later"
+    outage_seconds = compute_max_outage_seconds(
+        timing_with_service, len(plan.nodes), settings.start_seconds
+    )
+    recovery = f"{outage_seconds:.0f} s after one could run it again; longer after late starts"
+    yield "if that fails on every node", recovery

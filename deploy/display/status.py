@@ -1,4 +1,4 @@
-"""What the operator sees: a cluster, and what changes in it."""
+"""Render a cluster's status for the `status` and `watch` commands, and show progress spinners."""
 
 import statistics
 from collections import deque
@@ -17,6 +17,7 @@ from rich.text import Text
 from deploy.status.cluster_view import (
     ClusterView,
     DemoWrites,
+    Verdict,
     describe_view_changes,
     find_check_failing_on_passives,
     find_lagging_nodes,
@@ -26,8 +27,6 @@ from deploy.status.cluster_view import (
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS
 from deploy.status.hints import APPLICATION_FAILURE_CODES, collect_reason_codes, format_hint
 from deploy.status.node_view import NodeView
-
-# ---- A cluster
 
 MAX_RECENT_CHANGES = 5
 STATUS_COLUMNS = (
@@ -39,192 +38,242 @@ STATUS_COLUMNS = (
     "load balancer",
 )
 ROLE_STYLES = {"active": "bold green", "passive": "", "unknown": "bold yellow"}
+DISK_WARNING_PERCENT = 90
+MAX_SECONDS_SHOWN = 600
+"""Ages of this length or more are shown in minutes."""
+
+StyledLines = Iterator[tuple[str, str]]
+"""The notes below the status table, each as its text and its rich style."""
 
 
 def render_status(view: ClusterView) -> RenderableType:
-    """The table of the nodes, their reasons, and the one sentence; for 80 columns and more."""
+    """Return the output of `status`: a table of nodes, a summary and notes. It fits 80 columns."""
     table = Table(*STATUS_COLUMNS, box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
     reasons = Table.grid(padding=(0, 2))
     for node in view.nodes:
-        table.add_row(*_render_node_cells(node, served=node.node == view.served_node))
+        table.add_row(*_render_node_cells(node, is_served=node.node == view.served_node))
         reasons.add_row(Text(node.node, ROLE_STYLES[node.role]), Text(node.reason))
-    sentence = _render_copyable_text(
-        view.summary, "bold green" if view.verdict == "served" else "bold red"
+    notes = chain(
+        _describe_demo_writes(view.demo_writes),
+        _describe_clock_skew(view),
+        _describe_node_faults(view),
+        _describe_updates_and_overdue_tasks(view),
+        _describe_disk_usage(view),
+        _describe_releases(view),
+        _describe_application(view),
+        _describe_directives(view),
     )
-    terms = [node.term for node in view.nodes if node.node == view.active and node.term]
-    sentence.append("".join(f" Term {term}." for term in terms), "not bold default")
-    failover = [node.worst_case_failover_seconds or 0 for node in view.nodes]
-    if any(failover) and view.active:
-        sentence.append(f" Worst-case failover {max(failover):g} s.", "not bold default")
-    parts = (
-        _describe_clock_skew,
-        _describe_node_conditions,
-        _describe_releases,
-        _describe_application,
-        _describe_directives,
-    )
-    notes = chain(_describe_demo_writes(view.demo_writes), *(part(view) for part in parts))
-    return Group(
-        table, reasons, "", sentence, *(_render_copyable_text(text, style) for text, style in notes)
-    )
+    rendered_notes = [_render_copyable_text(text, style) for text, style in notes]
+    return Group(table, reasons, "", _render_summary(view), *rendered_notes)
+
+
+def _render_summary(view: ClusterView) -> Text:
+    """Return the cluster's summary in green or red, with the term and worst-case failover time."""
+    style = "bold green" if view.verdict == Verdict.SERVED else "bold red"
+    summary = _render_copyable_text(view.summary, style)
+    for node in view.nodes:
+        if node.node == view.active and node.term:
+            summary.append(f" Term {node.term}.", "not bold default")
+    failover_seconds = [node.worst_case_failover_seconds or 0 for node in view.nodes]
+    if view.active and any(failover_seconds):
+        summary.append(f" Worst-case failover {max(failover_seconds):g} s.", "not bold default")
+    return summary
 
 
 def _render_copyable_text(text: str, style: str) -> Text:
-    """Put the command on a line of its own. If a terminal wraps it, people copy half of it."""
+    """Start each `sudo` command on a new line, so that wrapping does not split it for copying."""
     return Text(text.replace(": `sudo ", ":\n  `sudo "), style)
 
 
-StyledLines = Iterator[tuple[str, str]]
-"""Lines under the table, each with its style."""
-
-
 def _describe_demo_writes(writes: DemoWrites | None) -> StyledLines:
-    """Whose writes arrive in the lab's demonstration."""
-    if writes and writes.error:
+    """Yield notes on which node is writing to the lab's demo collector, if there is one."""
+    if writes is None:
+        return
+    if writes.error:
         yield f"Demonstration: its collector: {writes.error}.", "bold yellow"
-    elif writes and not writes.node:
+        return
+    if not writes.node:
         yield "Demonstration: nobody has written yet.", "bold yellow"
-    elif writes:
-        since = f"since {datetime.fromtimestamp(writes.since, timezone.utc):%H:%M:%SZ}"
-        writer = f"Demonstration: {writes.node} writes {since}, term {writes.term}"
-        last = f"the last line {writes.age_seconds:.1f} s ago"
-        yield f"{writer}, {last}.", "" if writes.age_seconds < 1 else "bold yellow"
-        if writes.refused:
-            yield f"Refused: {writes.refused}.", "yellow"
+        return
+    since = datetime.fromtimestamp(writes.since, timezone.utc)
+    message = (
+        f"Demonstration: {writes.node} writes since {since:%H:%M:%SZ}, term {writes.term},"
+        f" the last line {writes.age_seconds:.1f} s ago."
+    )
+    yield message, "" if writes.age_seconds < 1 else "bold yellow"
+    if writes.refused:
+        yield f"Refused: {writes.refused}.", "yellow"
 
 
 def _describe_clock_skew(view: ClusterView) -> StyledLines:
-    """Whose clock is wrong: such a node gets no updates, or the others wait for it."""
+    """Yield a warning for each node whose clock is far from the median of all nodes.
+
+    Such a node gets no updates, or makes the other nodes wait for it.
+    """
     clocks = {node.node: node.clock_seconds for node in view.nodes if node.clock_seconds}
-    usual = statistics.median_low(clocks.values()) if clocks else 0.0
-    for name, seconds in clocks.items():
-        if abs(ahead_seconds := seconds - usual) > CLOCK_SKEW_WARNING_SECONDS:
-            way = "ahead of" if ahead_seconds > 0 else "behind"
-            off = f"{abs(ahead_seconds):.0f} s {way} the others'"
-            yield f"{name}: its clock is {off}: `timedatectl` there says more.", "bold yellow"
+    if not clocks:
+        return
+    median = statistics.median_low(clocks.values())
+    for name, clock in clocks.items():
+        skew_seconds = clock - median
+        if abs(skew_seconds) > CLOCK_SKEW_WARNING_SECONDS:
+            direction = "ahead of" if skew_seconds > 0 else "behind"
+            skew = f"{abs(skew_seconds):.0f} s {direction} the others'"
+            yield f"{name}: its clock is {skew}: `timedatectl` there says more.", "bold yellow"
 
 
-def _describe_node_conditions(view: ClusterView) -> StyledLines:
-    """Which nodes could not serve, and why; their updates, and the disk."""
+def _describe_node_faults(view: ClusterView) -> StyledLines:
+    """Yield each node's warnings, and the reason if it cannot become active."""
     for node in view.nodes:
-        if why := f"setup: {node.setup}" if node.setup else node.unfit:
-            step = format_hint(node.get_reason_fields("setup" if node.setup else "unfit"))
-            yield f"{node.node}: {why}{step * (step not in view.summary)}", "bold yellow"
+        fault = f"setup: {node.setup}" if node.setup else node.unfit
+        if fault:
+            hint = format_hint(node.get_reason_fields("setup" if node.setup else "unfit"))
+            if hint in view.summary:
+                hint = ""
+            yield f"{node.node}: {fault}{hint}", "bold yellow"
         if node.warning:
             yield f"{node.node}: {node.warning}.", "yellow"
     if check := find_check_failing_on_passives(view):
-        sentence = f"{check} fails on all passive nodes: does it ask the service?"
-        yield f"{sentence} Then the role does not go back to the preferred node.", "yellow"
-    said = {node.node: [node.updates, *node.overdue.values()] for node in view.nodes}
-    for sentence in dict.fromkeys(filter(None, chain(*said.values()))):
-        names = ", ".join(name for name, sentences in said.items() if sentence in sentences)
-        yield f"{names}: {sentence}.", "yellow"
+        question = f"{check} fails on all passive nodes: does it ask the service?"
+        yield f"{question} Then the role does not go back to the preferred node.", "yellow"
+
+
+def _describe_updates_and_overdue_tasks(view: ClusterView) -> StyledLines:
+    """Yield each message about system updates or overdue tasks, with the nodes that report it."""
+    nodes_by_message: dict[str, list[str]] = {}
     for node in view.nodes:
-        if (percent := node.disk_used_percent) is not None:  # also while its service starts
-            style = "bold yellow" if percent > 90 else ""
+        for message in dict.fromkeys([node.updates, *node.overdue.values()]):
+            if message:
+                nodes_by_message.setdefault(message, []).append(node.node)
+    for message, names in nodes_by_message.items():
+        yield f"{', '.join(names)}: {message}.", "yellow"
+
+
+def _describe_disk_usage(view: ClusterView) -> StyledLines:
+    """Yield which node has mounted the shared disk, and how full it is."""
+    # Check every node, because one that is still starting its service is not active yet.
+    for node in view.nodes:
+        percent = node.disk_used_percent
+        if percent is not None:
+            style = "bold yellow" if percent > DISK_WARNING_PERCENT else ""
             yield f"The disk is on {node.node}, {percent:.0f} % full.", style
 
 
 def _describe_releases(view: ClusterView) -> StyledLines:
-    """Which release is in force, who is behind, and why."""
-    known = {node.node: node.release for node in view.nodes if node.release}
-    if not known:
+    """Yield the newest release, and notes on the nodes that have not applied it or reject it."""
+    releases = [node.release for node in view.nodes if node.release]
+    if not releases:
         return
-    newest = max(release.current_generation for release in known.values())
-    request = max(
-        release.directive_suffix
-        for release in known.values()
-        if release.current_generation == newest
-    )
-    yield f"Release {newest}{request}." if newest else "No release is held.", "dim"
-    behind = find_lagging_nodes(view, newest) if newest else {}
-    for name, why in behind.items():
-        yield f"{name}: release {newest}: {why}.", "yellow"
-    for ignored in {release.ignored for release in known.values()} - {""}:
+    newest = max(release.current_generation for release in releases)
+    lagging_nodes = {}
+    if newest:
+        suffixes = [
+            release.directive_suffix for release in releases if release.current_generation == newest
+        ]
+        yield f"Release {newest}{max(suffixes)}.", "dim"
+        lagging_nodes = find_lagging_nodes(view, newest)
+    else:
+        yield "No release is held.", "dim"
+    for name, reason in lagging_nodes.items():
+        yield f"{name}: release {newest}: {reason}.", "yellow"
+    for ignored in {release.ignored for release in releases if release.ignored}:
         yield f"{ignored}.", "bold yellow"
-    updating = {
-        node.node
-        for node in view.nodes
-        if node.get_reason_fields("updates").get("code") == "updating"
-    }
     for node in view.nodes:
-        if (why := format_release_refusal(node)) and why != behind.get(node.node):
-            yield f"{node.node} refuses {why}", "bold yellow"
-        if node.release and not node.release.proven and node.node not in updating:
+        refusal = format_release_refusal(node)
+        if refusal and refusal != lagging_nodes.get(node.node):
+            yield f"{node.node} refuses {refusal}", "bold yellow"
+        is_patching = node.get_reason_fields("updates").get("code") == "updating"
+        if node.release and not node.release.proven and not is_patching:
             yield f"{node.node}: its new agent is on trial.", "yellow"
 
 
 def _describe_application(view: ClusterView) -> StyledLines:
-    """Which version of the application each node has, and what becomes of a new one."""
-    versions: dict[str, list[str]] = {}
+    """Yield the application version on each node, and the progress of any rollout."""
+    nodes_by_version: dict[str, list[str]] = {}
     for node in view.nodes:
         if node.application:
-            versions.setdefault(node.application, []).append(node.node)
-    if versions:
-        places = ", ".join(
-            f"{version} on {format_name_list(names)}" for version, names in versions.items()
-        )
-        yield f"Application: {places}.", "dim" if len(versions) == 1 else ""
+            nodes_by_version.setdefault(node.application, []).append(node.node)
+    if nodes_by_version:
+        versions = [
+            f"{version} on {format_name_list(names)}" for version, names in nodes_by_version.items()
+        ]
+        yield f"Application: {', '.join(versions)}.", "dim" if len(versions) == 1 else ""
     for node in view.nodes:
-        if due := node.application_due:
-            has_failed = (
-                collect_reason_codes(node.get_reason_fields("application_due"))
-                & APPLICATION_FAILURE_CODES
-            )
-            yield f"{node.node}: {due}.", "bold yellow" if has_failed else "yellow"
+        if node.application_due:
+            codes = collect_reason_codes(node.get_reason_fields("application_due"))
+            style = "bold yellow" if codes & APPLICATION_FAILURE_CODES else "yellow"
+            yield f"{node.node}: {node.application_due}.", style
 
 
 def _describe_directives(view: ClusterView) -> StyledLines:
-    """What operators have asked for and is not usual, as the nodes say it."""
+    """Yield the operator's overrides in effect: drains, switchovers, maintenance and failback."""
     if drained := [node.node for node in view.nodes if node.drained]:
         yield f"Drained: {', '.join(drained)}.", ""
     for name in sorted({node.prefer for node in view.nodes if node.prefer}):
         yield f"Preferred for now: {name}.", ""
-    for why in sorted({node.role_pin_reason for node in view.nodes if node.role_pin_reason}):
-        yield f"The role stays: {why}.", ""
-    for rule in sorted({str(node.failback) for node in view.nodes} - {"auto", "never", "None"}):
+    for reason in sorted({node.role_pin_reason for node in view.nodes if node.role_pin_reason}):
+        yield f"The role stays: {reason}.", ""
+    # "auto" is the default, and "never" is already part of `role_pin_reason`.
+    rules = {node.failback for node in view.nodes} - {"auto", "never", None}
+    for rule in sorted(map(str, rules)):
         yield f"Failback: {rule}.", ""
 
 
-def _render_node_cells(node: NodeView, *, served: bool) -> list[Text]:
+def _render_node_cells(node: NodeView, *, is_served: bool) -> list[Text]:
+    """Return the cells of a node's row in the status table, matching `STATUS_COLUMNS`."""
     style = ROLE_STYLES[node.role]
-    role = node.role.upper() if node.role == "active" else node.role
-    # Agents from before there were versions sent their build as one.
-    version = (node.build and node.version) or "-"
-    build = node.build or node.version or "-"
-    refuses = node.role == "passive" and node.health_check == "down (403)"  # as it should
-    checks = "standby" if refuses else node.health_check or ("" if served else "-")
+    role = "ACTIVE" if node.role == "active" else node.role
+    if node.build:
+        version = node.version or "-"
+        build = node.build
+    else:
+        # The oldest agents have no version, and send their build hash in its place.
+        version = "-"
+        build = node.version or "-"
     return [
         Text.assemble((node.node, style), f"\nzone {node.zone}"),
         Text(f"{node.public_ip}\n{node.private_ip}"),
         Text.assemble((role, style), f"\n{version[:8]}"),
-        Text("\n".join(_format_vote_and_lease(node)) or "-"),
+        Text(_format_vote_and_lease(node)),
         Text(f"{_format_age(node.age_seconds)}\n{build[:8]}"),
-        Text("\n".join(filter(None, [checks, "serves it" if served else ""]))),
+        Text(_format_balancer_state(node, is_served=is_served)),
     ]
 
 
-def _format_vote_and_lease(node: NodeView) -> list[str]:
-    candidate, vote_seconds = node.vote or ("", None)
-    promises = {
-        "no vote": node.vote_holdoff_seconds,  # it has just booted
-        f"vote {candidate}": vote_seconds,
-        "lease": node.lease_seconds,
-    }
-    return [f"{what} {seconds:.0f} s" for what, seconds in promises.items() if seconds]
+def _format_balancer_state(node: NodeView, *, is_served: bool) -> str:
+    """Return the table cell with a node's load balancer health, and whether it gets traffic."""
+    lines = []
+    if node.role == "passive" and node.health_check == "down (403)":
+        lines.append("standby")  # A passive node is supposed to fail the health probe.
+    elif node.health_check:
+        lines.append(node.health_check)
+    if is_served:
+        lines.append("serves it")
+    return "\n".join(lines) or "-"
+
+
+def _format_vote_and_lease(node: NodeView) -> str:
+    """Return the table cell with the time that remains of a node's vote and lease."""
+    lines = []
+    if node.vote_holdoff_seconds:
+        lines.append(f"no vote {node.vote_holdoff_seconds:.0f} s")
+    if node.vote and node.vote.remaining_seconds:
+        lines.append(f"vote {node.vote.candidate} {node.vote.remaining_seconds:.0f} s")
+    if node.lease_seconds:
+        lines.append(f"lease {node.lease_seconds:.0f} s")
+    return "\n".join(lines) or "-"
 
 
 def _format_age(seconds: float | None) -> str:
     if seconds is None:
         return "-"
-    return f"{seconds:.0f} s ago" if seconds < 600 else f"{seconds / 60:.0f} min ago"
-
-
-# ---- What goes on
+    if seconds < MAX_SECONDS_SHOWN:
+        return f"{seconds:.0f} s ago"
+    return f"{seconds / 60:.0f} min ago"
 
 
 def create_progress_display(console: Console) -> Progress:
-    """On a terminal, a line with a clock for each step that runs."""
+    """Return a display with a spinner and a timer for each running step, on terminals only."""
     return Progress(
         SpinnerColumn(),
         TextColumn("{task.description}"),
@@ -235,37 +284,36 @@ def create_progress_display(console: Console) -> Progress:
     )
 
 
-# ---- What changes
-
-
 def show_live_status(console: Console, views: Iterator[ClusterView]) -> None:
-    """The table, anew with every view, and the last changes under it."""
+    """Redraw the status table and the recent changes for each new snapshot of the cluster."""
     with Live(console=console, auto_refresh=False) as live:
         for frame in render_watch_frames(views):
             live.update(frame, refresh=True)
 
 
 def render_watch_frames(views: Iterator[ClusterView]) -> Iterator[RenderableType]:
-    """What `watch` shows at each view."""
-    seen: deque[str] = deque([f"{_format_current_time()} watching"], maxlen=MAX_RECENT_CHANGES)
-    before = None
+    """Yield one screen of `watch` per snapshot: the status, followed by the recent changes."""
+    recent_changes = deque([f"{_format_current_time()} watching"], maxlen=MAX_RECENT_CHANGES)
+    previous_view = None
     for view in views:
-        if before:
-            seen.extend(
-                f"{_format_current_time()} {line}" for line in describe_view_changes(before, view)
-            )
-        before = view
-        last = [Text(line, no_wrap=True, overflow="ellipsis", style="dim") for line in seen]
-        yield Group(render_status(view), "", *last)
+        if previous_view:
+            for change in describe_view_changes(previous_view, view):
+                recent_changes.append(f"{_format_current_time()} {change}")
+        previous_view = view
+        lines = [
+            Text(change, no_wrap=True, overflow="ellipsis", style="dim")
+            for change in recent_changes
+        ]
+        yield Group(render_status(view), "", *lines)
 
 
 def print_status_changes(views: Iterator[ClusterView]) -> None:
-    """One line for every change."""
-    before = None
+    """Print a timestamped line for each change between consecutive snapshots of the cluster."""
+    previous_view = None
     for view in views:
-        for line in describe_view_changes(before, view):
+        for line in describe_view_changes(previous_view, view):
             click.echo(f"{datetime.now(timezone.utc):%Y-%m-%d} {_format_current_time()} {line}")
-        before = view
+        previous_view = view
 
 
 def _format_current_time() -> str:

@@ -46,6 +46,7 @@ from deploy.release.signing import find_signing_key
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import (
     ClusterView,
+    Verdict,
     fetch_cluster_view,
     find_lagging_nodes,
     poll_cluster_views,
@@ -60,210 +61,223 @@ from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import RootRequiredError
 
 EXIT_NOT_APPLIED = 1
-"""Exit code if a node answers, but does not apply the release in time."""
+"""The exit code if a reachable node does not apply the release in time."""
 
-APPLY_TIMEOUT_PERIODS, APPLY_SLACK_SECONDS = 4, 20.0
-"""Nodes ask for releases once a run, and learn at the next look what the others have. If an agent
-knows no releases yet, the new one runs from the run after next."""
+# A node checks for a release once per period, and learns in its next election cycle what its peers
+# have. An agent that predates releases needs two more periods until its replacement runs.
+APPLY_TIMEOUT_PERIODS = 4
+APPLY_SLACK_SECONDS = 20.0
 
 BALANCER_WAIT_SECONDS = 12.0
-"""The load balancer finds the new active node within two probes."""
+"""The load balancer detects a new active node within two health probes."""
 
 MAX_UNREACHABLE_POLLS = 3
+"""From this poll on, stop waiting if no node is reachable."""
 
 
 @dataclass(frozen=True)
 class OperatorSession:
-    """Whose key signs a release, and whether people or programs read what became of it."""
+    """The options of one command that publishes releases: its signing key and its output format."""
 
     signing_key: str
     as_json: bool
 
     def echo(self, line: str) -> None:
-        """Print a line for people: on standard error if standard output is JSON."""
+        """Print a message for the operator, on stderr if stdout is reserved for JSON."""
         click.echo(line, err=self.as_json)
 
     def now(self) -> float:
-        """The wall clock by which a release goes."""
+        """Return the Unix time to use for timestamps in a release."""
         return time.time()
 
 
 @dataclass(frozen=True)
 class ClusterSession(OperatorSession):
-    """Who gives an order to a cluster that runs."""
+    """The options of one command that changes a running cluster."""
 
-    state_dir: Path  # its state folder
+    state_dir: Path
 
     @functools.cached_property
     def clock_offset_seconds(self) -> float:
-        """How far the cluster's clocks are ahead of this computer's, which may be hours off."""
+        """The number of seconds by which the cluster's clocks are ahead of this computer's.
+
+        It is measured on first use, and a large offset is reported to the operator.
+        """
         seconds = 0.0
         with suppress(CommandError):
             seconds = measure_clock_offset_seconds(load_cluster_endpoints(self.state_dir))
         if abs(seconds) > CLOCK_SKEW_WARNING_SECONDS:
-            way = "behind" if seconds > 0 else "ahead of"
-            self.echo(f"this computer's clock is {abs(seconds):.0f} s {way} the cluster's")
+            direction = "behind" if seconds > 0 else "ahead of"
+            self.echo(f"this computer's clock is {abs(seconds):.0f} s {direction} the cluster's")
         return seconds
 
     def now(self) -> float:
-        """The wall clock by which the cluster goes."""
+        """Return the current Unix time on the cluster's clocks, since the local one may be off."""
         return time.time() + self.clock_offset_seconds
 
     def compute_expiry(self, seconds: int) -> int:
-        """When that time is over, in whole seconds, as a release has them: rounded up."""
+        """Return the cluster's Unix time `seconds` from now, rounded up to a whole second."""
         return math.ceil(self.now()) + seconds
 
 
-# ---- Options
-
-
-def resolve_signing_key(given: str, folder: Path | None) -> Path:
-    """The operator's key: from `--key`, else from `cluster.toml`, else a usual one."""
-    of_file = read_cluster_toml(SETTINGS_FILE) if not given and SETTINGS_FILE.exists() else {}
-    is_of_another = folder and of_file.get("name", folder.name) != folder.name
-    of_file = {} if folder == LAB_STATE or is_of_another else of_file
-    return find_signing_key(given or str(of_file.get("signing_key", "")), folder)
-
-
-# ---- What all of them do
+def resolve_signing_key(key_option: str, state_dir: Path | None) -> Path:
+    """Return the SSH key that signs releases: from `--key`, from `cluster.toml`, or a default."""
+    if key_option or not SETTINGS_FILE.exists():
+        return find_signing_key(key_option, state_dir)
+    config = read_cluster_toml(SETTINGS_FILE)
+    is_for_other_cluster = state_dir and config.get("name", state_dir.name) != state_dir.name
+    if state_dir == LAB_STATE or is_for_other_cluster:
+        return find_signing_key("", state_dir)
+    return find_signing_key(str(config.get("signing_key", "")), state_dir)
 
 
 @contextmanager
-def open_release_site(folder: Path) -> Iterator[ReleaseSite]:
-    """The web site of the cluster whose state folder this is: a folder in it, or on Azure."""
-    if (folder / SITE_DIR_NAME).is_dir():
-        yield DirectorySite(folder / SITE_DIR_NAME)
-    else:
-        endpoints = StateDir(
-            folder
-        ).read_azure_endpoints()  # a wrong name is refused without packages
-        with import_azure_operations().open_blob_site(endpoints) as site:
-            yield site
+def open_release_site(state_dir: Path) -> Iterator[ReleaseSite]:
+    """Open the site from which a cluster fetches releases: a local directory or Azure storage."""
+    site_dir = state_dir / SITE_DIR_NAME
+    if site_dir.is_dir():
+        yield DirectorySite(site_dir)
+        return
+    # Read these first, so that a wrong cluster is reported even without the Azure packages.
+    endpoints = StateDir(state_dir).read_azure_endpoints()
+    with import_azure_operations().open_blob_site(endpoints) as site:
+        yield site
 
 
-def require_root_for_lab(folder: Path) -> None:
-    """Raise `Refusal` unless root changes the lab. Other clusters need no root."""
-    if folder == LAB_STATE and folder.is_dir() and os.geteuid() != 0:
-        words = "--cluster", str(folder)  # root may know other clusters
-        raise RootRequiredError("the lab and its key are root's: run it with sudo.", *words)
+def require_root_for_lab(state_dir: Path) -> None:
+    """Raise `RootRequiredError` if the cluster is the local lab and the user is not root."""
+    if state_dir == LAB_STATE and state_dir.is_dir() and os.geteuid() != 0:
+        # Name the cluster for the rerun under sudo, because root may have another default.
+        extra_args = ("--cluster", str(state_dir))
+        raise RootRequiredError("the lab and its key are root's: run it with sudo.", *extra_args)
 
 
 @dataclass(frozen=True)
 class ChangeRequest:
-    """What a verb changes, what has to be true in the end, and what to say if it is not."""
+    """A change to a cluster's release, and the outcome to wait for after it is published."""
 
     edit: ReleaseEdit = lambda release: release
+    # Whether the change has had its intended effect, and what to print if it never does.
     is_fulfilled: Callable[[ClusterView, Release], bool] = lambda _view, _release: True
     unfulfilled_message: str = ""
-    # Said at once:
+    # The messages to print once, at the start of the wait.
     list_notices: Callable[[ClusterView, Release], Iterable[str]] = lambda _view, _release: ()
-    extra_timeout_seconds: float = 0.0  # how much longer it may take than a release
+    extra_timeout_seconds: float = 0.0  # This is added to the usual timeout for a release.
+    # Whether further waiting is pointless.
     should_stop_waiting: Callable[[ClusterView, Release], bool] = lambda _view, _release: False
 
 
-def execute_request(caller: ClusterSession, request: ChangeRequest) -> None:
-    """Publish what was asked for, wait until the nodes have applied it, say so, and exit."""
-    load_cluster_endpoints(caller.state_dir)
-    require_root_for_lab(caller.state_dir)
-    wait_and_report(caller, publish_change(caller, request.edit), request)
+def execute_request(session: ClusterSession, request: ChangeRequest) -> None:
+    """Publish a change, wait until the nodes have applied it, print the result, and exit."""
+    load_cluster_endpoints(session.state_dir)  # Reject an invalid cluster before publishing.
+    require_root_for_lab(session.state_dir)
+    publication = publish_change(session, request.edit)
+    wait_and_report(session, publication, request)
 
 
-def publish_change(caller: ClusterSession, change: ReleaseEdit) -> Publication:
-    """Publish the newest release with a change."""
-    key, key_file = (
-        resolve_signing_key(caller.signing_key, caller.state_dir),
-        StateDir(caller.state_dir).key_file,
-    )
-    with open_release_site(caller.state_dir) as site:
-        before = require_latest_release(site, caller.state_dir, key)
-        wanted = change(drop_expired_directives(before.release, caller.now()))
-        application = wanted.cluster_key and before.release.application
-        setup = download_application_files(site, application, key_file) if application else {}
-        published = announce_and_publish(
-            caller, site, before, wanted, key=key, folder=caller.state_dir
+def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
+    """Apply `edit` to the cluster's latest release, and sign and publish the result."""
+    key = resolve_signing_key(session.signing_key, session.state_dir)
+    cluster_key_file = StateDir(session.state_dir).key_file
+    with open_release_site(session.state_dir) as site:
+        previous = require_latest_release(site, session.state_dir, key)
+        release = edit(drop_expired_directives(previous.release, session.now()))
+        application = previous.release.application
+        if not release.cluster_key or not application:
+            return announce_and_publish(
+                session, site, previous, release, key=key, folder=session.state_dir
+            )
+
+        # The release rotates the cluster key, so the application's files must be encrypted again.
+        # Nodes keep the old key until all of them have the new one.
+        files = download_application_files(site, application, cluster_key_file)
+        publication = announce_and_publish(
+            session, site, previous, release, key=key, folder=session.state_dir
         )
-        if application:  # nodes keep the old key until all have the new one
-            for name in upload_changed_files(
-                site, encrypt_application_files(setup, application, key_file)
-            ):
-                caller.echo(f"published {site.location}/{name}")
-            if not setup:
-                caller.echo("Your application's files have another key: `publish --config` helps.")
-        return published
+        encrypted_files = encrypt_application_files(files, application, cluster_key_file)
+        for path in upload_changed_files(site, encrypted_files):
+            session.echo(f"published {site.location}/{path}")
+        if not files:
+            session.echo("Your application's files have another key: `publish --config` helps.")
+        return publication
 
 
-def require_latest_release(site: ReleaseSite, folder: Path, key: Path) -> SignedRelease:
-    """The newest release. Raises `Refusal` if there is none."""
-    if found := fetch_and_cache_release(site, folder, key):
-        return found
+def require_latest_release(site: ReleaseSite, state_dir: Path, key: Path) -> SignedRelease:
+    """Fetch the latest release from the site, or raise `CommandError` if it has none."""
+    if release := fetch_and_cache_release(site, state_dir, key):
+        return release
     raise CommandError(f"{site.location}: has no release yet: `publish` makes the first one.")
 
 
 def announce_and_publish(
-    signer: OperatorSession,
+    session: OperatorSession,
     site: ReleaseSite,
-    before: SignedRelease | None,
-    wanted: Release,
+    previous: SignedRelease | None,
+    release: Release,
     *,
     key: Path,
     folder: Path | None,
     code: bytes | None = None,
     files: Mapping[str, bytes] = {},
 ) -> Publication:
-    """Say what the next release brings, publish and remember it, and say what was done.
+    """Print how a release differs from the previous one, then sign, upload and cache it.
 
-    See `publish` for `folder`, `code` and `files`.
+    `folder` is the cluster's state directory, `code` is a new agent, and `files` are further files
+    to upload. See `publish_release`.
     """
-    now = signer.now()
-    if lines := describe_release_changes(
-        drop_expired_directives(before.release, now) if before else None, wanted
-    ):
-        lines += list_release_warnings(site, before.release if before else None, wanted)
+    now = session.now()
+    old_release = previous.release if previous else None
+    in_effect = drop_expired_directives(old_release, now) if old_release else None
+    if lines := describe_release_changes(in_effect, release):
+        lines += list_release_warnings(site, old_release, release)
         lines.append(f"signing with {key}: it may ask for a passphrase or a touch")
     for line in lines:
-        signer.echo(line)
-    if code is not None and is_agent_downgrade(site, before, code):
+        session.echo(line)
+    if code is not None and is_agent_downgrade(site, previous, code):
         click.echo(AGENT_DOWNGRADE_WARNING, err=True)
-    published = publish_release(
-        site, before, wanted, key=key, now=now, code=code, files=files, folder=folder
+
+    publication = publish_release(
+        site, previous, release, key=key, now=now, code=code, files=files, folder=folder
     )
-    cache_release(folder, published.after)
-    release = published.after.release
-    for name in (
-        published.written_paths if code is not None else ()
-    ):  # an order always writes the same four
-        signer.echo(f"published {site.location}/{name}")
-    if published.after is before:
-        signer.echo(f"Release {release.generation} of {release.cluster} says so already.")
-        if code is not None and not (CHECKOUT_DIR / "pyproject.toml").is_file():
+    cache_release(folder, publication.after)
+
+    if code is not None:  # Without a new agent, the same four files are written every time.
+        for path in publication.written_paths:
+            session.echo(f"published {site.location}/{path}")
+    current = publication.after.release
+    if publication.after is previous:
+        session.echo(f"Release {current.generation} of {current.cluster} says so already.")
+        is_installed_package = not (CHECKOUT_DIR / "pyproject.toml").is_file()
+        if code is not None and is_installed_package:
             click.echo(UPDATE_TOOL_HINT, err=True)
     else:
-        signer.echo(f"Release {release.generation} of {release.cluster} is published.")
-    return published
+        session.echo(f"Release {current.generation} of {current.cluster} is published.")
+    return publication
 
 
 def list_release_warnings(
-    site: ReleaseSite, before: Release | None, wanted: Release
+    site: ReleaseSite, previous: Release | None, release: Release
 ) -> Iterator[str]:
-    """What an operator may have overlooked."""
-    able = [name for name in wanted.nodes if name not in wanted.drained]
-    if len(able) == 1 and not (before and before.drained == wanted.drained):
-        yield f"only {able[0]} may become active now: if it is lost, nobody is"
-    period, look, _ = wanted.settings.base_timing
+    """Yield warnings if a release leaves no standby node, or may not work with older versions."""
+    undrained_nodes = [name for name in release.nodes if name not in release.drained]
+    has_drain_changed = previous is None or previous.drained != release.drained
+    if len(undrained_nodes) == 1 and has_drain_changed:
+        yield f"only {undrained_nodes[0]} may become active now: if it is lost, nobody is"
+    period_seconds, look_seconds, _ = release.settings.base_timing
     if (
-        before is None
-        and look != period
+        previous is None
+        and look_seconds != period_seconds
         and f"bootstrap/{AGENT_FILE_NAME}" in site.list_checksums()
     ):
         yield (
-            f"warning: {site.location} has a {AGENT_FILE_NAME} and no release. Nodes from before releases refuse"
-            " one with other times than theirs, and those from before look_seconds look once a"
-            f" period: if that is so, write look_seconds = {period:g} into"
+            f"warning: {site.location} has a {AGENT_FILE_NAME} and no release. Nodes from before"
+            " releases refuse one with other times than theirs, and those from before look_seconds"
+            f" look once a period: if that is so, write look_seconds = {period_seconds:g} into"
             f" {SETTINGS_FILE} and publish again"
         )
-    if warning := format_old_tool_warning(before, wanted):
+    if warning := format_old_tool_warning(previous, release):
         yield warning
-    if before and before.settings.base_timing != wanted.settings.base_timing:
+    if previous and previous.settings.base_timing != release.settings.base_timing:
         yield (
             "warning: nodes whose agent is older than 0.4.0 refuse other times: where"
             " there are any, publish without them first"
@@ -271,120 +285,131 @@ def list_release_warnings(
 
 
 def wait_and_report(
-    caller: ClusterSession,
-    published: Publication,
+    session: ClusterSession,
+    publication: Publication,
     request: ChangeRequest,
     *,
     unreachable_exit_code: int = 1,
 ) -> None:
-    """Wait for the nodes, say what became of a release, and exit with a code.
+    """Wait for the nodes to apply a published release, print the result, and exit.
 
-    `unreached`: the exit code where no node is reached from here.
+    If no node is reachable from this computer, the exit code is `unreachable_exit_code`.
     """
-    release = published.after.release
-    state = StateDir(caller.state_dir)
+    release = publication.after.release
+    state = StateDir(session.state_dir)
     if release.cluster_key and state.is_on_azure:
         import_azure_operations().update_key_tag(state.read_azure_endpoints(), state.read_key())
     try:
-        view = wait_until_applied(caller, release, request)
+        view = wait_until_applied(session, release, request)
     except KeyboardInterrupt:
-        caller.echo(f"Release {release.generation} stays, and the nodes go on: see `status`.")
+        session.echo(f"Release {release.generation} stays, and the nodes go on: see `status`.")
         raise
     for line in describe_result(view, release, request):
-        caller.echo(line)
-    done = is_request_complete(view, release, request)
-    if caller.as_json:
-        click.echo(json.dumps(build_json_result(published, view, done=done), indent=2))
-    code = EXIT_NOT_APPLIED if view.is_reachable else unreachable_exit_code
-    click.get_current_context().exit(0 if done else code)
+        session.echo(line)
+    is_complete = is_request_complete(view, release, request)
+    if session.as_json:
+        click.echo(json.dumps(build_json_result(publication, view, done=is_complete), indent=2))
+    failure_exit_code = EXIT_NOT_APPLIED if view.is_reachable else unreachable_exit_code
+    click.get_current_context().exit(0 if is_complete else failure_exit_code)
 
 
 def is_request_complete(view: ClusterView, release: Release, request: ChangeRequest) -> bool:
-    """Whether every node that answers has applied a release, and the request is fulfilled."""
-    behind = find_lagging_nodes(view, release.generation)
-    return view.is_reachable and not behind and request.is_fulfilled(view, release)
+    """Return whether all reachable nodes have applied the release and it has had its effect."""
+    lagging_nodes = find_lagging_nodes(view, release.generation)
+    return view.is_reachable and not lagging_nodes and request.is_fulfilled(view, release)
 
 
 def wait_until_applied(
-    caller: ClusterSession, release: Release, request: ChangeRequest
+    session: ClusterSession, release: Release, request: ChangeRequest
 ) -> ClusterView:
-    """Wait until every node that answers has applied a release, or time is up; gives the last view.
+    """Poll the cluster until a release has taken effect or time is up, and return its last status.
 
-    It also waits for the load balancer to follow, but not for long.
+    Once the request is complete, wait briefly for the load balancer to follow the active node.
     """
-    began, named, console = time.monotonic(), set[str](), Console(stderr=True)
-    done_seconds = 0.0
-    cluster = load_cluster_endpoints(caller.state_dir)
-    seconds = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
-    # The next active node may need that long to start the service.
-    seconds += max(node.start_seconds or 0 for node in fetch_cluster_view(cluster).nodes)
-    seconds += request.extra_timeout_seconds
-    waiting = f"waiting for the nodes, {seconds:.0f} s at most"
-    with console.status(waiting) if console.is_terminal else nullcontext():
-        for number, view in enumerate(poll_cluster_views(cluster, seconds), 1):
-            behind = find_lagging_nodes(view, release.generation)
-            for line in request.list_notices(view, release) if number == 1 else ():
-                caller.echo(line)
-            for node in (node.node for node in view.nodes if node.is_reachable):
-                if node not in behind and node not in named:
-                    caller.echo(f"{time.monotonic() - began:6.1f} s  {node} has applied it")
-                    named.add(node)
-            nobody = number >= MAX_UNREACHABLE_POLLS and not view.is_reachable
+    started_at = time.monotonic()
+    console = Console(stderr=True)
+    cluster = load_cluster_endpoints(session.state_dir)
+    timeout = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
+    # A new active node also needs time to start the service.
+    timeout += max(node.start_seconds or 0 for node in fetch_cluster_view(cluster).nodes)
+    timeout += request.extra_timeout_seconds
+
+    announced_nodes: set[str] = set()
+    completed_at = None
+    spinner_text = f"waiting for the nodes, {timeout:.0f} s at most"
+    with console.status(spinner_text) if console.is_terminal else nullcontext():
+        for poll_count, view in enumerate(poll_cluster_views(cluster, timeout), start=1):
+            lagging_nodes = find_lagging_nodes(view, release.generation)
+            if poll_count == 1:
+                for notice in request.list_notices(view, release):
+                    session.echo(notice)
+            for node in view.nodes:
+                has_applied = node.is_reachable and node.node not in lagging_nodes
+                if has_applied and node.node not in announced_nodes:
+                    elapsed = time.monotonic() - started_at
+                    session.echo(f"{elapsed:6.1f} s  {node.node} has applied it")
+                    announced_nodes.add(node.node)
+
+            is_unreachable = poll_count >= MAX_UNREACHABLE_POLLS and not view.is_reachable
             if (
-                nobody
-                or is_release_refused(view, behind, release)
+                is_unreachable
+                or is_release_refused(view, lagging_nodes, release)
                 or request.should_stop_waiting(view, release)
             ):
                 break
-            if is_request_complete(view, release, request):
-                done_seconds = done_seconds or time.monotonic()
-                if (
-                    view.verdict == "served"
-                    or time.monotonic() - done_seconds > BALANCER_WAIT_SECONDS
-                ):
-                    break
+            if not is_request_complete(view, release, request):
+                continue
+            if completed_at is None:
+                completed_at = time.monotonic()
+            has_waited_enough = time.monotonic() - completed_at > BALANCER_WAIT_SECONDS
+            if view.verdict == Verdict.SERVED or has_waited_enough:
+                break
     return view
 
 
-def is_release_refused(view: ClusterView, behind: dict[str, str], release: Release) -> bool:
-    """Whether all nodes that lack a release refuse it."""
-    number = str(release.generation)
-    refuse = {
-        n.node for n in view.nodes if n.get_reason_fields("refused").get("generation") == number
+def is_release_refused(view: ClusterView, lagging_nodes: dict[str, str], release: Release) -> bool:
+    """Return whether some nodes have not applied a release, and all of those have rejected it."""
+    refusing_nodes = {
+        node.node
+        for node in view.nodes
+        if node.get_reason_fields("refused").get("generation") == str(release.generation)
     }
-    return bool(behind) and behind.keys() <= refuse
+    return bool(lagging_nodes) and refusing_nodes.issuperset(lagging_nodes)
 
 
 def describe_result(view: ClusterView, release: Release, request: ChangeRequest) -> Iterator[str]:
-    """What became of a release, for people."""
-    behind = find_lagging_nodes(view, release.generation)
+    """Yield the lines that tell the operator how the nodes have handled a published release."""
+    lagging_nodes = find_lagging_nodes(view, release.generation)
     for node in view.nodes:
         if not node.is_reachable:
             yield f"{node.node} is not reached ({node.reason}): it takes it when it returns."
-        elif node.node in behind:
-            yield f"{node.node} has not applied release {release.generation}: {behind[node.node]}."
-        elif node.release and node.release.running_build != (build := release.build):
-            yield f"{node.node} runs {node.release.running_build} and changes to {build} in its turn."
+        elif node.node in lagging_nodes:
+            reason = lagging_nodes[node.node]
+            yield f"{node.node} has not applied release {release.generation}: {reason}."
+        elif node.release and node.release.running_build != release.build:
+            running_build = node.release.running_build
+            yield f"{node.node} runs {running_build} and changes to {release.build} in its turn."
         elif node.is_declining_role and node.node not in release.drained:
             yield f"{node.reason.rstrip('.')}{format_hint(node.get_reason_fields('reason'))}."
     if not view.is_reachable:
         yield "No node is reached from here: whether any has taken it, is not known."
-    elif not behind and not request.is_fulfilled(view, release):
+    elif not lagging_nodes and not request.is_fulfilled(view, release):
         yield f"All nodes that are reached have applied it, but {request.unfulfilled_message}."
     yield view.summary
 
 
-def build_json_result(published: Publication, view: ClusterView, *, done: bool) -> dict[str, Any]:
-    """What became of a release, for programs."""
-    release, before = published.after.release, published.before
-    behind = find_lagging_nodes(view, release.generation)
+def build_json_result(publication: Publication, view: ClusterView, *, done: bool) -> dict[str, Any]:
+    """Return the `--json` output of a command that has published a release."""
+    release = publication.after.release
+    previous = publication.before.release if publication.before else None
+    lagging_nodes = find_lagging_nodes(view, release.generation)
     return {
         "cluster": release.cluster,
         "generation": release.generation,
-        "changes": describe_release_changes(before.release if before else None, release),
+        "changes": describe_release_changes(previous, release),
         "done": done,
         "nodes": {
-            node.node: {"reached": node.is_reachable, "why_not": behind.get(node.node, "")}
+            node.node: {"reached": node.is_reachable, "why_not": lagging_nodes.get(node.node, "")}
             for node in view.nodes
         },
         "active": view.active,

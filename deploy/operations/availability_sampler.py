@@ -1,8 +1,8 @@
-"""Asks a cluster ten times a second, and says what its clients would have noticed.
+"""Probe a cluster ten times per second, and compute the outages that its clients would see.
 
-An answer was made somewhere between its question and its arrival. So what counts is certain: a node
-answered from its first to its last answer in a row, and another node's answer within that is one
-too many.
+A response was produced at some unknown time between its request and its arrival. The analysis
+therefore counts only what is certain: a node was serving from the arrival of the first response in
+a successful series until the last request of that series was sent.
 """
 
 import threading
@@ -20,12 +20,13 @@ from deploy.status.fetch import ClusterEndpoints, fetch_url
 SAMPLE_INTERVAL_SECONDS = 0.1
 REQUEST_TIMEOUT_SECONDS = 1.0
 GAP_SEPARATION_SECONDS = 2.0
-"""A failure after so long without one belongs to another gap."""
+"""Failures count as separate outages if requests succeeded for longer than this between them."""
+MAX_PROBE_BYTES = 1000
 BALANCER_TARGET = "load balancer"
 
 
 class Sample(NamedTuple):
-    """One question, and whether it was answered as by the active node; in wall clock seconds."""
+    """One probe request: its start and end as Unix times, and whether it succeeded."""
 
     started_at: float
     ended_at: float
@@ -34,7 +35,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True, order=True)
 class AvailabilityGap:
-    """A time from an answer to a later one, and how many of the questions in it failed."""
+    """An outage between two successful responses, and how many requests failed during it."""
 
     seconds: Annotated[float, "seconds"]
     last_response_at: Annotated[str, "last_answer"]
@@ -43,58 +44,71 @@ class AvailabilityGap:
     total_requests: Annotated[int, "asked"]
 
 
-def build_gap(since: float, until: float, questions: Iterable[Sample]) -> AvailabilityGap:
-    """The gap from one moment to the other."""
-    served = [sample.is_served for sample in questions]
-    length = round(until - since, 2)
+def build_gap(start: float, end: float, samples: Iterable[Sample]) -> AvailabilityGap:
+    """Return the outage between two Unix times, counting the failed requests among `samples`."""
+    outcomes = [sample.is_served for sample in samples]
     return AvailabilityGap(
-        length, format_utc_ms(since), format_utc_ms(until), served.count(False), len(served)
+        seconds=round(end - start, 2),
+        last_response_at=format_utc_ms(start),
+        next_response_at=format_utc_ms(end),
+        failed_requests=outcomes.count(False),
+        total_requests=len(outcomes),
     )
 
 
 def build_probe_urls(cluster: ClusterEndpoints) -> dict[str, str]:
-    """Where to ask the load balancer, if that is possible, and each node."""
-    balancer = cluster.load_balancer.rstrip("/")
-    sites = {} if balancer.startswith("udp:") else {BALANCER_TARGET: balancer}
-    return {target: f"{site}/probe.html" for target, site in (sites | cluster.node_urls).items()}
+    """Return the probe URL of each node, and of the load balancer unless it forwards only UDP."""
+    base_urls = {}
+    if not cluster.load_balancer.startswith("udp:"):
+        base_urls[BALANCER_TARGET] = cluster.load_balancer.rstrip("/")
+    base_urls |= cluster.node_urls
+    return {target: f"{base_url}/probe.html" for target, base_url in base_urls.items()}
 
 
 class AvailabilitySampler:
-    """Asks everybody from the beginning to the end of a `with`; nobody waits for a silent one."""
+    """A context manager that keeps probing the load balancer and all nodes in the background.
+
+    Requests overlap, so that an unresponsive target does not lower the sampling rate.
+    """
 
     def __init__(self, cluster: ClusterEndpoints) -> None:
-        self._cluster, self._urls = cluster, build_probe_urls(cluster)
-        self.is_http_frontend = cluster.load_balancer.startswith("http:")  # else a port may be open
-        # For a moment the load balancer may use two nodes in turn. A client that is in step with
-        # others would always get the wrong one: so there are two clients.
-        self._targets = [*self._urls, *({BALANCER_TARGET} & self._urls.keys())]
-        self._offset_seconds = time.time() - time.monotonic()  # it stays if the clock is set
+        self._cluster = cluster
+        self._urls = build_probe_urls(cluster)
+        # Without HTTP, a probe only shows that the port is open.
+        self.is_http_frontend = cluster.load_balancer.startswith("http:")
+        self._targets = list(self._urls)
+        if BALANCER_TARGET in self._urls:
+            # During a failover, the load balancer may alternate between two nodes. One client in
+            # step with other traffic could always get the wrong node, so send two requests.
+            self._targets.append(BALANCER_TARGET)
+        self._offset_seconds = time.time() - time.monotonic()
         self._samples: dict[str, list[Sample]] = {target: [] for target in self._urls}
         self._stop_event = threading.Event()
-        workers = len(self._targets) * round(2 + REQUEST_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)
-        self._pool = ThreadPoolExecutor(max_workers=workers)
+        workers_per_target = round(2 + REQUEST_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)
+        self._pool = ThreadPoolExecutor(max_workers=len(self._targets) * workers_per_target)
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> "AvailabilitySampler":
-        """Begin to ask."""
+        """Start probing in a background thread."""
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Ask no more; the last answers arrive."""
+        """Stop probing, and wait for the requests that are in flight."""
         self._stop_event.set()
         self._thread.join()
         self._pool.shutdown()
 
     def now(self) -> float:
-        """The time of the samples."""
+        """Return the current Unix time, unaffected by clock steps since the sampler was created."""
         return time.monotonic() + self._offset_seconds
 
     def get_samples(self) -> dict[str, list[Sample]]:
-        """Those of each target until now, in the order of the questions."""
-        return {target: sorted(own) for target, own in self._samples.items()}
+        """Return the samples so far for each node and the load balancer, sorted by start time."""
+        return {target: sorted(samples) for target, samples in self._samples.items()}
 
     def _run(self) -> None:
+        """Submit one request per target at every sampling interval, until stopped."""
         next_tick = time.monotonic()
         while not self._stop_event.wait(max(0.0, next_tick - time.monotonic())):
             for target in self._targets:
@@ -102,85 +116,118 @@ class AvailabilitySampler:
             next_tick = max(next_tick + SAMPLE_INTERVAL_SECONDS, time.monotonic())
 
     def _take_sample(self, target: str) -> None:
-        began = self.now()
+        """Probe a node or the load balancer once, and record the result."""
+        started_at = self.now()
         if target == BALANCER_TARGET and self._cluster.is_dns_frontend:
-            answer = probe_dns_frontend(self._cluster, REQUEST_TIMEOUT_SECONDS)
+            response = probe_dns_frontend(self._cluster, REQUEST_TIMEOUT_SECONDS)
         else:
-            url = self._urls[target]
-            answer = fetch_url(url, timeout_seconds=REQUEST_TIMEOUT_SECONDS, limit_bytes=1000)
-        is_served = not answer.error and answer.status_code in (None, 200)  # a port has no codes
-        self._samples[target].append(Sample(began, self.now(), is_served))
+            response = fetch_url(
+                self._urls[target],
+                timeout_seconds=REQUEST_TIMEOUT_SECONDS,
+                limit_bytes=MAX_PROBE_BYTES,
+            )
+        self._samples[target].append(Sample(started_at, self.now(), response.is_success))
 
 
 def find_longest_outage(samples: Iterable[Sample], since: float, until: float) -> AvailabilityGap:
-    """The longest time without an answer in that span."""
-    answered = sorted(sample.ended_at for sample in samples if sample.is_served)
-    moments = [since, *(moment for moment in answered if since < moment < until), until]
-    return build_gap(*max(pairwise(moments), key=lambda pair: pair[1] - pair[0]), ())
+    """Return the longest interval without a successful response between `since` and `until`."""
+    response_times = sorted(
+        sample.ended_at
+        for sample in samples
+        if sample.is_served and since < sample.ended_at < until
+    )
+    intervals = pairwise([since, *response_times, until])
+    start, end = max(intervals, key=lambda interval: interval[1] - interval[0])
+    return build_gap(start, end, samples=())
 
 
 def find_gaps(samples: Iterable[Sample], since: float, until: float) -> Iterator[AvailabilityGap]:
-    """The times in which questions failed, each from the first of them to the last."""
-    asked = [sample for sample in samples if since < sample.started_at < until]
-    answered = [sample for sample in asked if sample.is_served]
-    times: list[list[float]] = [[]]  # of the questions that failed
-    for is_served, row in groupby(asked, key=lambda sample: sample.is_served):
-        moments = [sample.started_at for sample in row]
+    """Yield one outage for each burst of failed requests between `since` and `until`.
+
+    An outage lasts from the last success before the burst to the first success after it.
+    """
+    in_range = [sample for sample in samples if since < sample.started_at < until]
+    successes = [sample for sample in in_range if sample.is_served]
+    for failures in group_failures(in_range):
+        first_failure_at = failures[0].started_at
+        last_failure_at = failures[-1].started_at
+        earlier = [sample.ended_at for sample in successes if sample.ended_at < first_failure_at]
+        later = [sample.ended_at for sample in successes if sample.started_at > last_failure_at]
+        burst = [
+            sample
+            for sample in in_range
+            if first_failure_at <= sample.started_at <= last_failure_at
+        ]
+        yield build_gap(max(earlier, default=since), min(later, default=until), burst)
+
+
+def group_failures(samples: list[Sample]) -> Iterator[list[Sample]]:
+    """Yield the failed samples in bursts that are separated by a long series of successes."""
+    failures: list[Sample] = []
+    for is_served, group in groupby(samples, key=lambda sample: sample.is_served):
+        series = list(group)
         if not is_served:
-            times[-1] += moments
-        elif moments[-1] - moments[0] > GAP_SEPARATION_SECONDS:
-            times.append([])
-    for failed in filter(None, times):
-        first, last = failed[0], failed[-1]
-        before = max(
-            (sample.ended_at for sample in answered if sample.ended_at < first), default=since
-        )
-        after = min(
-            (sample.ended_at for sample in answered if sample.started_at > last), default=until
-        )
-        yield build_gap(
-            before, after, (sample for sample in asked if first <= sample.started_at <= last)
-        )
+            failures += series
+        elif failures and series[-1].started_at - series[0].started_at > GAP_SEPARATION_SECONDS:
+            yield failures
+            failures = []
+    if failures:
+        yield failures
+
+
+class NodeResponse(NamedTuple):
+    """A successful probe of one node. Responses sort by their time of arrival."""
+
+    ended_at: float
+    started_at: float
+    node: str
 
 
 def list_active_nodes(
-    nodes: Mapping[str, list[Sample]], since: float, until: float
+    samples_by_node: Mapping[str, list[Sample]], since: float, until: float
 ) -> list[tuple[str, str]]:
-    """Who was active, one after the other, and since when at the latest."""
-    found: list[tuple[str, str]] = []
-    answers = sorted(
-        (s.ended_at, s.started_at, name)
-        for name, own in nodes.items()
-        for s in own
-        if s.is_served and s.ended_at < until
+    """Return the nodes that were active in turn, each with the time of its first response."""
+    responses = sorted(
+        NodeResponse(sample.ended_at, sample.started_at, node)
+        for node, samples in samples_by_node.items()
+        for sample in samples
+        if sample.is_served and sample.ended_at < until
     )
-    before = [answer for answer in answers if answer[1] <= since]
-    last = since
-    # The role may move before the old node is asked again.
-    for ended, began, name in [*before[-1:], *(one for one in answers if one[1] > since)]:
-        # An answer that took long may have been made before another node's.
-        if not found or (name != found[-1][0] and began > last):
-            found.append((name, format_utc_ms(ended)))
-        last = ended if name == found[-1][0] else last
-    return found
+    earlier = [response for response in responses if response.started_at <= since]
+    later = [response for response in responses if response.started_at > since]
+
+    active_nodes = []
+    current_node = None
+    current_node_seen_at = since
+    # Include the last earlier response, because the old node may step down before its next probe.
+    for response in earlier[-1:] + later:
+        if response.node != current_node:
+            if current_node is not None and response.started_at <= current_node_seen_at:
+                continue  # This slow response may have been produced before the current node's.
+            current_node = response.node
+            active_nodes.append((response.node, format_utc_ms(response.ended_at)))
+        current_node_seen_at = response.ended_at
+    return active_nodes
 
 
 def find_served_intervals(samples: Iterable[Sample]) -> Iterator[tuple[float, float]]:
-    """From when to when one target certainly answered each time."""
-    for is_served, row in groupby(samples, key=lambda sample: sample.is_served):
-        answers = list(row)
+    """Yield the start and end of each interval in which the probed target was certainly serving."""
+    for is_served, group in groupby(samples, key=lambda sample: sample.is_served):
+        series = list(group)
         if is_served:
-            yield answers[0].ended_at, answers[-1].started_at
+            yield series[0].ended_at, series[-1].started_at
 
 
-def count_dual_active_responses(nodes: Mapping[str, list[Sample]]) -> int:
-    """How many answers of nodes came while another node certainly answered, too."""
-    known = {name: [*find_served_intervals(own)] for name, own in nodes.items()}
-    return sum(
-        start < sample.started_at and sample.ended_at < end
-        for name, own in nodes.items()
-        for sample in own
-        if sample.is_served
-        for other in nodes.keys() - {name}
-        for start, end in known[other]
-    )
+def count_dual_active_responses(samples_by_node: Mapping[str, list[Sample]]) -> int:
+    """Count the successful probes of a node during which another node was certainly serving too."""
+    count = 0
+    for node, samples in samples_by_node.items():
+        other_intervals: list[tuple[float, float]] = []
+        for other_node, other_samples in samples_by_node.items():
+            if other_node != node:
+                other_intervals += find_served_intervals(other_samples)
+        for sample in samples:
+            for start, end in other_intervals:
+                if sample.is_served and start < sample.started_at and sample.ended_at < end:
+                    count += 1
+    return count

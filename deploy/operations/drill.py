@@ -1,4 +1,4 @@
-"""The verb `drill`: moves the role and back while it measures, and writes a page about that."""
+"""Run a failover drill: make another node active, switch back, and measure both outages."""
 
 import signal
 import time
@@ -38,77 +38,81 @@ from deploy.operations.lab import handle_termination_signals, set_node_power
 from deploy.release.edit import ReleaseEdit, format_key_label, set_preferred_node
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import ClusterView, poll_cluster_views
+from deploy.status.cluster_view import ClusterView, Verdict, poll_cluster_views
 from deploy.status.fetch import load_cluster_endpoints
 
 PREFERENCE_TTL_SECONDS = 600
-"""If this computer is lost during the drill, the nodes forget its preference after this time."""
+"""The drill's switchover expires after this time, in case this computer dies during the drill."""
 
 FAILOVER_TIMEOUT_SECONDS = 120.0
-REJOIN_TIMEOUT_SECONDS = 900.0  # Azure starts a machine, and the node's turn comes
+REJOIN_TIMEOUT_SECONDS = 900.0  # Azure must start the VM, and the node must become eligible again.
 SETTLE_SECONDS = 3.0
-"""Between two moves clients are served for so long: each has a gap of its own."""
+"""Clients are served for this long between two failovers, so that the outages stay separate."""
 
 
 @dataclass(frozen=True)
 class Drill:
-    """A cluster, who was active when it began, and how the role is moved."""
+    """The steps of a failover drill, which start and end with `original_node` active."""
 
     session: ClusterSession
-    release: Release  # order, drained nodes and failback stay
+    release: Release  # The drill does not edit its order, drained nodes or failback rule.
     original_node: str
-    is_crash_drill: bool
+    is_crash_drill: bool  # Power the node off instead of doing a planned switchover.
 
-    def wait_until(self, is_so: Callable[[ClusterView], bool], seconds: float) -> ClusterView:
-        """Watch until the condition holds, or time is up; gives the last view."""
+    def wait_until(self, condition: Callable[[ClusterView], bool], seconds: float) -> ClusterView:
+        """Poll the cluster until `condition` holds or time is up, and return its last status."""
         for view in poll_cluster_views(load_cluster_endpoints(self.session.state_dir), seconds):
-            if is_so(view):
+            if condition(view):
                 break
         return view
 
-    def apply_edit(self, change: ReleaseEdit, name: str = "") -> ClusterView:
-        """Publish a change, and wait until the nodes have applied it and that node is active."""
-        release = publish_change(self.session, change).after.release
-        request = ChangeRequest(change, lambda view, _: not name or view.active == name)
+    def apply_edit(self, edit: ReleaseEdit, expected_active: str | None = None) -> ClusterView:
+        """Publish a release change, wait for the nodes to apply it, and return the cluster status.
+
+        If `expected_active` names a node, also wait for that node to be active.
+        """
+        release = publish_change(self.session, edit).after.release
+        request = ChangeRequest(
+            edit, is_fulfilled=lambda view, _: expected_active in (None, view.active)
+        )
         return wait_until_applied(self.session, release, request)
 
     def switch_over_to(self, name: str) -> ClusterView:
-        """Have this node active, for a while."""
+        """Make the named node active with a temporary switchover, and return the cluster status."""
         until = self.session.compute_expiry(PREFERENCE_TTL_SECONDS)
         return self.apply_edit(lambda release: set_preferred_node(release, name, until), name)
 
     def set_power(self, *, is_on: bool) -> None:
-        """Switch the first active machine on or off, as its owner."""
-        folder, name = self.session.state_dir, self.original_node
-        if StateDir(folder).is_on_azure:
-            import_azure_operations().set_node_power(
-                StateDir(folder).read_azure_endpoints(), name, is_on=is_on
-            )
+        """Power the originally active VM on or off, on Azure or in the local lab."""
+        state = StateDir(self.session.state_dir)
+        if state.is_on_azure:
+            azure = import_azure_operations()
+            azure.set_node_power(state.read_azure_endpoints(), self.original_node, is_on=is_on)
         else:
-            set_node_power(name, is_on=is_on)
+            set_node_power(self.original_node, is_on=is_on)
 
     def validate_power_control(self) -> None:
-        """Refuse to switch a machine off that could not be switched on again."""
+        """Raise `CommandError` unless the active VM could be powered on again after a crash."""
         if StateDir(self.session.state_dir).is_on_azure:
-            self.set_power(is_on=True)  # it is on already: this only checks the permission
+            self.set_power(is_on=True)  # The VM is already on, so this only tests the permission.
         elif self.session.state_dir != LAB_STATE:
             raise CommandError(
                 f"--crash: {self.session.state_dir} is neither on Azure nor the lab's."
             )
 
     def move_role_away(self, successor: str) -> ClusterView:
-        """Take the role from the node that has it."""
+        """Cause a failover, by a switchover or by powering off, and return the cluster status."""
         if not self.is_crash_drill:
             return self.switch_over_to(successor)
         self.session.echo(f"switching {self.original_node} off")
         self.set_power(is_on=False)
         return self.wait_until(
-            lambda view: get_serving_node(view) not in ("", self.original_node),
+            lambda view: get_serving_node(view) not in (None, self.original_node),
             FAILOVER_TIMEOUT_SECONDS,
         )
 
     def restore_cluster(self) -> ClusterView:
-        """Restore the cluster: power, preference, and the active node."""
+        """Make the original node active again, with no switchover left, and return the status."""
         name = self.original_node
         if self.is_crash_drill:
             self.session.echo(f"switching {name} on")
@@ -117,8 +121,8 @@ class Drill:
                 lambda view: name in list_eligible_nodes(view, self.release), REJOIN_TIMEOUT_SECONDS
             )
         view = self.apply_edit(lambda release: release._replace(preferred=None))
-        is_first = list_eligible_nodes(view, self.release)[:1] == [name]
-        if is_first and is_failback_immediate(self.release):
+        is_most_preferred = list_eligible_nodes(view, self.release)[:1] == [name]
+        if is_most_preferred and is_failback_immediate(self.release):
             view = self.wait_until(
                 lambda view: get_serving_node(view) == name, FAILOVER_TIMEOUT_SECONDS
             )
@@ -128,49 +132,58 @@ class Drill:
         return view
 
 
-def get_serving_node(view: ClusterView) -> str:
-    """The node that clients get to, "" for none."""
-    return view.active or "" if view.verdict == "served" else ""
+def get_serving_node(view: ClusterView) -> str | None:
+    """Return the name of the active node if clients reach it, otherwise None."""
+    return view.active if view.verdict == Verdict.SERVED else None
 
 
 def choose_drill_target(view: ClusterView, release: Release, *, crash: bool) -> str:
-    """Who takes over; raises `Refusal` where a drill would leave clients without a service."""
-    if view.verdict != "served" or view.active is None:
+    """Return the node that should take over in a drill, or raise `CommandError` if it is unsafe."""
+    if get_serving_node(view) is None:
         raise CommandError(f"drill: begins with a cluster that serves: {view.summary}")
     if any(node.prefer or node.maintenance_until for node in view.nodes):
         raise CommandError(
             "drill: a switchover or maintenance is on: `switchover off` or `maintenance off` ends"
             " it."
         )
-    others = [name for name in list_eligible_nodes(view, release) if name != view.active]
-    answering = sum(node.role != "unknown" for node in view.nodes)
-    if not others or (crash and answering - 1 <= len(view.nodes) // 2):
+    successors = [name for name in list_eligible_nodes(view, release) if name != view.active]
+    reporting_count = sum(node.role != "unknown" for node in view.nodes)
+    quorum = len(view.nodes) // 2 + 1
+    would_lose_quorum = crash and reporting_count - 1 < quorum
+    if not successors or would_lose_quorum:
         raise CommandError("drill: no other node could take over now: `status` says why.")
-    return others[0]
+    return successors[0]
 
 
 def measure_move(
-    sampler: AvailabilitySampler, what: str, act: Callable[[], ClusterView]
+    sampler: AvailabilitySampler, description: str, fail_over: Callable[[], ClusterView]
 ) -> tuple[DrillMove, ClusterView]:
-    """Move the role, and say what that cost."""
+    """Call `fail_over`, and return the outage that it caused and the resulting cluster status."""
     since = sampler.now()
-    view = act()
+    view = fail_over()
     time.sleep(SETTLE_SECONDS)
-    nodes, until = sampler.get_samples(), sampler.now()
-    clients = nodes.pop(BALANCER_TARGET, None)
-    noticed = [*find_gaps(clients or [], since, until)]
-    silence = find_longest_outage(chain(*nodes.values()), since, until)
-    longest = max(noticed, default=silence)
-    unnoticed_seconds = 0.0 if sampler.is_http_frontend else None
+    node_samples = sampler.get_samples()
+    until = sampler.now()
+    client_samples = node_samples.pop(BALANCER_TARGET, [])
+
+    client_gaps = list(find_gaps(client_samples, since, until))
+    no_active_gap = find_longest_outage(chain(*node_samples.values()), since, until)
+    longest_gap = max(client_gaps, default=no_active_gap)
+    if client_gaps:
+        client_outage_seconds = longest_gap.seconds
+    elif sampler.is_http_frontend:
+        client_outage_seconds = 0.0
+    else:
+        client_outage_seconds = None  # An open port does not prove that clients were served.
     move = DrillMove(
-        description=what,
+        description=description,
         active_node=view.active or "nobody",
-        last_response_at=longest.last_response_at,
-        next_response_at=longest.next_response_at,
-        client_outage_seconds=max((gap.seconds for gap in noticed), default=unnoticed_seconds),
-        client_gaps=noticed,
-        no_active_seconds=silence.seconds,
-        active_nodes=list_active_nodes(nodes, since, until),
+        last_response_at=longest_gap.last_response_at,
+        next_response_at=longest_gap.next_response_at,
+        client_outage_seconds=client_outage_seconds,
+        client_gaps=client_gaps,
+        no_active_seconds=no_active_gap.seconds,
+        active_nodes=list_active_nodes(node_samples, since, until),
     )
     return move, view
 
@@ -178,58 +191,65 @@ def measure_move(
 def measure_round_trip(
     drill: Drill, sampler: AvailabilitySampler, successor: str
 ) -> tuple[list[DrillMove], bool]:
-    """Move the role and back, and whether all is as before. Whatever happens, it is put back."""
-    away, origin = "switched off" if drill.is_crash_drill else "hands over", drill.original_node
+    """Fail over and back. Return both measurements, and whether the original node serves again.
+
+    The cluster is restored even after an error or a signal, and further signals are ignored then.
+    """
+    node = drill.original_node
+    action = "switched off" if drill.is_crash_drill else "hands over"
     with handle_termination_signals(signal.default_int_handler):
         time.sleep(SETTLE_SECONDS)
         try:
-            first, _ = measure_move(
-                sampler, f"{origin} {away}", lambda: drill.move_role_away(successor)
+            failover, _ = measure_move(
+                sampler, f"{node} {action}", lambda: drill.move_role_away(successor)
             )
         finally:
             with handle_termination_signals(signal.SIG_IGN):
-                drill.session.echo(f"putting the cluster back: {origin} is to be active")
-                last, view = measure_move(sampler, f"{origin} back", drill.restore_cluster)
-    return [first, last], get_serving_node(view) == origin
+                drill.session.echo(f"putting the cluster back: {node} is to be active")
+                failback, view = measure_move(sampler, f"{node} back", drill.restore_cluster)
+    return [failover, failback], get_serving_node(view) == node
+
+
+def compute_outage_limit_seconds(release: Release, view: ClusterView) -> float:
+    """Return the longest time for which a failover may leave the cluster without an active node."""
+    limit = compute_max_failover_seconds(derive_timing(*release.settings.base_timing))
+    for node in view.nodes:
+        # The service only begins to start within the failover time, and clients wait for it too.
+        limit = max(limit, (node.worst_case_failover_seconds or 0.0) + (node.start_seconds or 0))
+    return limit
 
 
 def execute_drill(drill: Drill, successor: str, view: ClusterView) -> DrillReport:
-    """The drill, and what came of it."""
-    folder = drill.session.state_dir
-    cluster = load_cluster_endpoints(folder)
+    """Fail over to `successor` and back while probing the cluster, and return the report."""
+    state_dir = drill.session.state_dir
+    cluster = load_cluster_endpoints(state_dir)
     with AvailabilitySampler(cluster) as sampler:
-        began = sampler.now()
-        moves, is_as_before = measure_round_trip(drill, sampler, successor)
-        ended = sampler.now()
-    samples, release = sampler.get_samples(), drill.release
-    times = derive_timing(*release.settings.base_timing)
-    # What runs with the role begins to start within that time, and clients wait for it, too.
-    told_seconds = [
-        (node.worst_case_failover_seconds or 0.0) + (node.start_seconds or 0) for node in view.nodes
-    ]
-    worst_seconds = max(compute_max_failover_seconds(times), *told_seconds)
+        started_at = sampler.now()
+        moves, is_restored = measure_round_trip(drill, sampler, successor)
+        ended_at = sampler.now()
+
+    samples = sampler.get_samples()
+    node_samples = {name: samples[name] for name in drill.release.nodes}
+    served_intervals = {}
+    for target, target_samples in samples.items():
+        served_intervals[target] = [
+            (round(start - started_at, 2), round(end - started_at, 2))
+            for start, end in find_served_intervals(target_samples)
+        ]
+    limit_seconds = compute_outage_limit_seconds(drill.release, view)
+    public_key = read_public_key(resolve_signing_key(drill.session.signing_key, state_dir))
     return DrillReport(
-        cluster=release.cluster,
-        started_at=format_utc_ms(began),
-        ended_at=format_utc_ms(ended),
-        signed_by=format_key_label(
-            read_public_key(resolve_signing_key(drill.session.signing_key, folder))
-        ),
+        cluster=drill.release.cluster,
+        started_at=format_utc_ms(started_at),
+        ended_at=format_utc_ms(ended_at),
+        signed_by=format_key_label(public_key),
         version=__version__,
         moves=moves,
-        client_outage_limit_seconds=round(worst_seconds + cluster.frontend_delay_seconds, 1),
-        no_active_limit_seconds=round(worst_seconds, 1),
-        dual_active_responses=count_dual_active_responses(
-            {name: samples[name] for name in release.nodes}
-        ),
+        client_outage_limit_seconds=round(limit_seconds + cluster.frontend_delay_seconds, 1),
+        no_active_limit_seconds=round(limit_seconds, 1),
+        dual_active_responses=count_dual_active_responses(node_samples),
         load_balancer=cluster.load_balancer,
         request_count=sum(map(len, samples.values())),
-        is_restored=is_as_before,
-        served_intervals={
-            target: [
-                (round(start - began, 2), round(end - began, 2))
-                for start, end in find_served_intervals(own)
-            ]
-            for target, own in samples.items()
-        },
+        is_restored=is_restored,
+        served_intervals=served_intervals,
     )

@@ -1,4 +1,4 @@
-"""What a drill found, in lines for a terminal and as a page for the records."""
+"""Hold the results of a failover drill, and format them for the terminal or as an HTML page."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -11,35 +11,36 @@ from deploy.operations.availability_sampler import AvailabilityGap
 
 @dataclass(frozen=True)
 class DrillMove:
-    """What one move of the role cost. `clients_seconds` is None if nobody knows."""
+    """The measurements of one failover in a drill."""
 
     description: Annotated[str, "what"]
-    active_node: Annotated[str, "active"]  # who was active after it
+    active_node: Annotated[str, "active"]  # The active node after the failover.
     last_response_at: Annotated[str, "last_answer"]
     next_response_at: Annotated[str, "next_answer"]
-    client_outage_seconds: Annotated[float | None, "clients_seconds"]  # the longest of `clients`
-    # each time in which questions to the load balancer failed
+    # The longest of `client_gaps`, or None if it could not be measured.
+    client_outage_seconds: Annotated[float | None, "clients_seconds"]
+    # The intervals in which requests to the load balancer failed.
     client_gaps: Annotated[list[AvailabilityGap], "clients"]
-    no_active_seconds: Annotated[float, "nodes_seconds"]  # no node was active for so long
-    active_nodes: Annotated[
-        list[tuple[str, str]], "holders"
-    ]  # who was active in turn, and since when
+    no_active_seconds: Annotated[float, "nodes_seconds"]  # How long no node was active.
+    # The nodes that were active in turn, each with the time of its first response.
+    active_nodes: Annotated[list[tuple[str, str]], "holders"]
 
     @property
     def anomaly(self) -> str:
-        """What the role did, if that was not one move."""
-        path = " to ".join(name for name, _ in self.active_nodes) or "nobody"
-        if len(self.active_nodes) == 2:
+        """A message if the active node changed more than once or not at all, otherwise ""."""
+        change_count = len(self.active_nodes) - 1
+        if change_count == 1:
             return ""
-        if len(self.active_nodes) < 2:
+        path = " to ".join(name for name, _ in self.active_nodes) or "nobody"
+        if change_count < 1:
             return f"{self.description}: the role did not move from {path}."
-        times = ", ".join(at[11:-1] for _, at in self.active_nodes[1:])
+        times = ", ".join(format_time_of_day(at) for _, at in self.active_nodes[1:])
         return f"{self.description}: the role moved from {path} (at {times}), and not once."
 
 
 @dataclass(frozen=True)
 class DrillReport:
-    """A drill, with the promised limits."""
+    """The results of a failover drill, with the outage limits that they are judged by."""
 
     cluster: Annotated[str, "cluster"]
     started_at: Annotated[str, "began"]
@@ -50,15 +51,15 @@ class DrillReport:
     client_outage_limit_seconds: Annotated[float, "clients_limit_seconds"]
     no_active_limit_seconds: Annotated[float, "nodes_limit_seconds"]
     dual_active_responses: Annotated[int, "answers_of_two"]
-    load_balancer: Annotated[str, "load_balancer"]  # where clients were asked for
+    load_balancer: Annotated[str, "load_balancer"]  # The URL probed as a client would.
     request_count: Annotated[int, "questions"]
     is_restored: Annotated[bool, "is_as_before"]
-    # who was there, in seconds since it began
+    # When each node and the load balancer were serving, in seconds since the drill began.
     served_intervals: Annotated[dict[str, list[tuple[float, float]]], "answered"]
 
     @property
     def measurement_caveat(self) -> str:
-        """What nobody knows of clients, "" if they get the cluster's own pages."""
+        """A note on what could not be measured for a TCP or UDP service, or "" for HTTP."""
         if self.load_balancer.startswith("http:"):
             return ""
         port = self.load_balancer.rpartition(":")[2]
@@ -68,14 +69,14 @@ class DrillReport:
 
     @property
     def has_passed(self) -> bool:
-        """Whether it was as promised."""
-        are_kept = all(
+        """Whether both failovers were clean and within the limits, and the cluster is restored."""
+        are_moves_within_limits = all(
             (move.client_outage_seconds or 0.0) <= self.client_outage_limit_seconds
             and move.no_active_seconds <= self.no_active_limit_seconds
             and not move.anomaly
             for move in self.moves
         )
-        return self.is_restored and not self.dual_active_responses and are_kept
+        return self.is_restored and not self.dual_active_responses and are_moves_within_limits
 
     def as_json(self) -> dict[str, Any]:
         """Return what `drill --json` prints."""
@@ -83,13 +84,15 @@ class DrillReport:
 
 
 def format_report_lines(report: DrillReport) -> Iterator[str]:
-    """The same for a terminal."""
+    """Yield the results of a failover drill as lines for the terminal."""
+    client_limit = f"(promised: {report.client_outage_limit_seconds:g} s)"
+    no_active_limit = f"(promised: {report.no_active_limit_seconds:g} s)"
     for move in report.moves:
-        limit = f"(promised: {report.client_outage_limit_seconds:g} s)"
-        clients = "".join(f"clients: {format_gap(gap)} {limit}, " for gap in move.client_gaps)
-        clients = clients or "clients noticed nothing, " * (move.client_outage_seconds is not None)
-        nodes = f"no node answered for {move.no_active_seconds:.1f} s"
-        yield f"{move.description}: {clients}{nodes} (promised: {report.no_active_limit_seconds:g} s)."
+        findings = [f"clients: {format_gap(gap)} {client_limit}" for gap in move.client_gaps]
+        if not findings and move.client_outage_seconds is not None:
+            findings.append("clients noticed nothing")
+        findings.append(f"no node answered for {move.no_active_seconds:.1f} s {no_active_limit}")
+        yield f"{move.description}: {', '.join(findings)}."
     yield from list_anomalies(report)
     if report.measurement_caveat:
         yield report.measurement_caveat
@@ -97,24 +100,29 @@ def format_report_lines(report: DrillReport) -> Iterator[str]:
     yield format_final_state(report)
 
 
+def format_time_of_day(timestamp: str) -> str:
+    """Return the time part of an ISO 8601 timestamp in UTC, without the date and the "Z"."""
+    return timestamp.partition("T")[2].removesuffix("Z")
+
+
 def format_gap(gap: AvailabilityGap) -> str:
-    """What clients noticed once."""
+    """Describe an outage by its number of failed requests and its duration."""
     return f"{gap.failed_requests} of {gap.total_requests} tries failed within {gap.seconds:.1f} s"
 
 
 def list_anomalies(report: DrillReport) -> list[str]:
-    """A sentence for each move after which the role did not stay."""
+    """Return a message for each failover in which the active node did not change exactly once."""
     return [move.anomaly for move in report.moves if move.anomaly]
 
 
 def format_dual_active_result(report: DrillReport) -> str:
-    """Whether two nodes were active."""
+    """Return a sentence that says whether two nodes were ever active at once during the drill."""
     count = report.dual_active_responses
     return f"Two nodes answered at once, {count} times." if count else "Two nodes never answered."
 
 
 def format_final_state(report: DrillReport) -> str:
-    """How the cluster was left."""
+    """Return a sentence that says whether the cluster was restored after the drill."""
     state = "as it was" if report.is_restored else "NOT as it was: see `status`"
     return f"The cluster is {state}."
 
@@ -136,10 +144,12 @@ rect { print-color-adjust: exact; -webkit-print-color-adjust: exact }
 
 
 def render_report_html(report: DrillReport) -> str:
-    """The page."""
-    verdict, style = ("As promised", "kept") if report.has_passed else ("Not as promised", "broken")
-    verdict += report.measurement_caveat and f". {report.measurement_caveat}"
-    facts = {
+    """Return the results of a failover drill as a self-contained HTML page."""
+    verdict = "As promised" if report.has_passed else "Not as promised"
+    css_class = "kept" if report.has_passed else "broken"
+    if report.measurement_caveat:
+        verdict += f". {report.measurement_caveat}"
+    details = {
         "Cluster": report.cluster,
         "Time": f"{report.started_at} to {report.ended_at}",
         "Ordered with the key of": report.signed_by,
@@ -150,51 +160,72 @@ def render_report_html(report: DrillReport) -> str:
         f" {report.load_balancer} and to each node; active-passive {report.version}",
     }
     title = f"Failover drill of {escape(report.cluster)}"
-    rows = "".join(f"<tr><th>{name}<td>{escape(text)}" for name, text in facts.items())
+    rows = "".join(f"<tr><th>{name}<td>{escape(text)}" for name, text in details.items())
     return (
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>'
         f"<style>{REPORT_CSS}</style><h1>{title}</h1>"
-        f'<p class="verdict {style}">{verdict}</p>{render_moves_table(report)}{render_timeline_svg(report)}'
+        f'<p class="verdict {css_class}">{verdict}</p>'
+        f"{render_moves_table(report)}{render_timeline_svg(report)}"
         f"<table>{rows}</table></html>\n"
     )
 
 
 def render_moves_table(report: DrillReport) -> str:
-    """What each move cost, and the limit beside it."""
-    heads = ("move", "then active", "what clients noticed", "promised", "no node active")
-    text = "<table><tr>" + "".join(f"<th>{h}" for h in (*heads, "promised"))
+    """Return an HTML table with the outage of each failover next to its limit."""
+    headings = (
+        "move",
+        "then active",
+        "what clients noticed",
+        "promised",
+        "no node active",
+        "promised",
+    )
+    html = "<table><tr>" + "".join(f"<th>{heading}" for heading in headings)
     for move in report.moves:
-        times = (f"{gap.last_response_at[11:-1]}: {format_gap(gap)}" for gap in move.client_gaps)
-        unnoticed = "not measured" if move.client_outage_seconds is None else "nothing"
-        clients = "<br>".join(times) or unnoticed
-        text += f"<tr><td>{escape(move.description)}<td>{escape(move.active_node)}<td>{clients}"
-        limits = (
+        if move.client_gaps:
+            client_cell = "<br>".join(
+                f"{format_time_of_day(gap.last_response_at)}: {format_gap(gap)}"
+                for gap in move.client_gaps
+            )
+        elif move.client_outage_seconds is None:
+            client_cell = "not measured"
+        else:
+            client_cell = "nothing"
+        html += f"<tr><td>{escape(move.description)}<td>{escape(move.active_node)}<td>{client_cell}"
+        durations = (
             report.client_outage_limit_seconds,
             move.no_active_seconds,
             report.no_active_limit_seconds,
         )
-        text += "".join(f'<td class="number">{seconds:.1f} s' for seconds in limits)
-    return f"{text}</table>"
+        html += "".join(f'<td class="number">{seconds:.1f} s' for seconds in durations)
+    return f"{html}</table>"
 
 
 def render_timeline_svg(report: DrillReport) -> str:
-    """Who answered when: a row for the load balancer, and for each node."""
-    left, width, row = 95, 600, 22
-    spans = [span for own in report.served_intervals.values() for span in own]
-    scale = width / max((end for _, end in spans), default=1.0)
-    height = row * (len(report.served_intervals) + 1)
-    text = f'<svg viewBox="0 0 {left + width + 5} {height}" role="img" aria-label="Who answered">'
-    for number, (target, own) in enumerate(report.served_intervals.items()):
-        top = number * row
-        text += f'<text x="0" y="{top + 15}">{escape(target)}</text>'
-        text += f'<rect x="{left}" y="{top + 3}" width="{width}" height="16" fill="#eee"/>'
-        text += "".join(
-            f'<rect x="{left + start * scale:.1f}" y="{top + 3}" height="16"'
-            f' width="{max(0.5, (end - start) * scale):.1f}" fill="#2e7d4f"/>'
-            for start, end in own
+    """Return an SVG timeline that shows when the load balancer and each node were serving."""
+    label_width = 95
+    bar_width = 600
+    row_height = 22
+    height = row_height * (len(report.served_intervals) + 1)
+    end_times = [end for intervals in report.served_intervals.values() for _, end in intervals]
+    duration = max(end_times, default=1.0)
+    pixels_per_second = bar_width / duration
+
+    right_edge = label_width + bar_width
+    svg = f'<svg viewBox="0 0 {right_edge + 5} {height}" role="img" aria-label="Who answered">'
+    for row, (target, intervals) in enumerate(report.served_intervals.items()):
+        top = row * row_height
+        svg += f'<text x="0" y="{top + 15}">{escape(target)}</text>'
+        svg += (
+            f'<rect x="{label_width}" y="{top + 3}" width="{bar_width}" height="16" fill="#eee"/>'
         )
-    seconds = width / scale
-    return (
-        f'{text}<text x="{left}" y="{height - 6}">0 s</text><text x="{left + width}"'
-        f' y="{height - 6}" text-anchor="end">{seconds:.0f} s</text></svg>'
-    )
+        for start, end in intervals:
+            left = label_width + start * pixels_per_second
+            width = max(0.5, (end - start) * pixels_per_second)
+            svg += (
+                f'<rect x="{left:.1f}" y="{top + 3}" height="16"'
+                f' width="{width:.1f}" fill="#2e7d4f"/>'
+            )
+    svg += f'<text x="{label_width}" y="{height - 6}">0 s</text>'
+    svg += f'<text x="{right_edge}" y="{height - 6}" text-anchor="end">{duration:.0f} s</text>'
+    return f"{svg}</svg>"

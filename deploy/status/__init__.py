@@ -1,1 +1,1 @@
-"""What a cluster answers, and how that is shown."""
+"""Fetch the status and history of a running cluster over HTTP, and interpret them."""

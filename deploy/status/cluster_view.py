@@ -1,7 +1,7 @@
-"""A cluster as seen from outside: asking, and what the answers mean.
+"""Combine the status of all nodes and of the load balancer into one view of the cluster.
 
-Each node is asked for `/probe.html` and `/status.json`, the load balancer for whom it serves.
-Unknown counts against: nobody is called active on old or half news.
+Each node is asked for `/probe.html` and `/status.json`, and the load balancer for the node behind
+it. A node counts as active only if its status is fresh and its probe agrees.
 """
 
 import csv
@@ -10,10 +10,11 @@ import re
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from enum import Enum
-from typing import Annotated, Any, NamedTuple
+from http import HTTPStatus
+from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
 from agent.config.timing import BASE_TIMING_SETTINGS
@@ -34,10 +35,11 @@ from deploy.status.latency import format_latency_warning
 from deploy.status.node_view import NodeView, build_node_view
 
 AZURE_PROBE_SOURCE_IP = "168.63.129.16"
-"""Where Azure's load balancers ask from. The nodes are asked from elsewhere, and can't notice."""
-MIN_VERSION_FOR_TIMING, MIN_VERSION_FOR_APPLICATION = (0, 4), (0, 6)
-"""The first versions whose nodes take other times from a release, and install updates; and that get
-their application by a release."""
+"""The source of Azure's health probes. A firewall that drops it does not affect our requests."""
+MIN_VERSION_FOR_TIMING = (0, 4)
+"""The first agent version that accepts new timing settings and installs system updates."""
+MIN_VERSION_FOR_APPLICATION = (0, 6)
+"""The first agent version that installs the operator's application from a release."""
 
 
 class Verdict(str, Enum):
@@ -50,61 +52,105 @@ class Verdict(str, Enum):
 
 
 class DemoWrites(NamedTuple):
-    """Whose lines arrive at the collector of the lab's demonstration.
+    """The state of the lab's demo, in which the active node keeps writing lines to a collector."""
 
-    `since` is the wall clock, in seconds, of the first line of this term; `refused` the newest of
-    an older one, in words. `problem` is why it does not say.
-    """
-
-    node: Annotated[str, "node"] = ""  # "" for nobody so far
+    node: Annotated[str, "node"] = ""  # The current writer, or "" if no node has written yet.
     term: Annotated[int, "term"] = 0
-    since: Annotated[float, "since"] = 0.0
-    age_seconds: Annotated[float, "age_seconds"] = 0.0  # of the last line
-    refused: Annotated[str, "refused"] = ""
-    error: Annotated[str, "problem"] = ""
+    since: Annotated[float, "since"] = 0.0  # The Unix time of the first write in this term.
+    age_seconds: Annotated[float, "age_seconds"] = 0.0  # The time since the last write.
+    refused: Annotated[str, "refused"] = ""  # Describes the last rejected write of an older term.
+    error: Annotated[str, "problem"] = ""  # Why the collector could not be queried.
 
 
 class ClusterView(NamedTuple):
-    """The whole cluster at one moment.
+    """A snapshot of the whole cluster, as `status` shows it."""
 
-    `verdict`: "served" (exactly one node is active and the load balancer serves it), "unserved"
-    (one is active, but is not served), "nobody", or "disagreement" (several answer 200).
-    """
-
-    verdict: Annotated[str, "verdict"]
-    summary: Annotated[str, "sentence"]
-    active: Annotated[str | None, "active"]
+    verdict: Annotated[Verdict, "verdict"]
+    summary: Annotated[str, "sentence"]  # Explains the verdict to the operator.
+    active: Annotated[str | None, "active"]  # None unless exactly one node is active.
     nodes_passing_probe: Annotated[tuple[str, ...], "answering_200"]
-    served_node: Annotated[str | None, "served"]  # the node that answers behind the load balancer
+    served_node: Annotated[str | None, "served"]  # The node that answers behind the load balancer.
     load_balancer: Annotated[str, "load_balancer"]
     nodes: Annotated[tuple[NodeView, ...], "nodes"]
-    demo_writes: Annotated[DemoWrites | None, "writes"] = (
-        None  # None where there is no demonstration
-    )
+    demo_writes: Annotated[DemoWrites | None, "writes"] = None  # None without the lab's demo.
 
     @property
     def is_reachable(self) -> bool:
-        """Whether any node has told anything of itself."""
+        """Whether at least one node returned its status."""
         return any(node.is_reachable for node in self.nodes)
 
 
-def parse_demo_writes(answer: FetchResult) -> DemoWrites:
-    """What the collector says of who writes."""
-    if answer.status_code != 200:
-        return DemoWrites(error=answer.description)
+def fetch_cluster_view(cluster: ClusterEndpoints) -> ClusterView:
+    """Query all nodes and the load balancer in parallel, and return the state of the cluster.
+
+    This takes little more than `FETCH_TIMEOUT_SECONDS`, even if nothing responds.
+    """
+    node_urls = cluster.node_urls.values()
+    with ThreadPoolExecutor(max_workers=2 * len(cluster.nodes) + 3) as pool:
+        probes = pool.map(fetch_url, [f"{url}/probe.html" for url in node_urls])
+        statuses = pool.map(fetch_url, [f"{url}/status.json" for url in node_urls])
+        if cluster.is_dns_frontend:
+            frontend = pool.submit(probe_dns_frontend, cluster)
+        else:
+            frontend = pool.submit(fetch_url, f"{cluster.load_balancer.rstrip('/')}/status.json")
+        collector = pool.submit(fetch_url, cluster.collector) if cluster.collector else None
+        backend_health = {}
+        if cluster.load_balancer_stats:
+            backend_health = parse_haproxy_stats(fetch_url(cluster.load_balancer_stats))
+    nodes = tuple(
+        build_node_view(node, probe, status)._replace(health_check=backend_health.get(node.name))
+        for node, probe, status in zip(cluster.nodes, probes, statuses, strict=True)
+    )
+    view = build_cluster_view(cluster, nodes, frontend.result())
+    return view._replace(
+        nodes=tuple(
+            node._replace(reason=node.reason + describe_peer_reports(node, nodes)) for node in nodes
+        ),
+        demo_writes=parse_demo_writes(collector.result()) if collector else None,
+    )
+
+
+def poll_cluster_views(cluster: ClusterEndpoints, seconds: float | None) -> Iterator[ClusterView]:
+    """Yield a snapshot of the cluster every second, for `seconds` or forever if that is None.
+
+    Fetches overlap, so that an unresponsive node does not lower the rate.
+    """
+    started_at = time.monotonic()
+    pending: deque[Future[ClusterView]] = deque()
+    with ThreadPoolExecutor(max_workers=int(FETCH_TIMEOUT_SECONDS) + 2) as pool:
+        for poll_count in itertools.count(1):
+            pending.append(pool.submit(fetch_cluster_view, cluster))
+            next_poll_at = started_at + poll_count
+            while pending and wait([pending[0]], timeout=_seconds_until(next_poll_at)).done:
+                yield pending.popleft().result()
+            time.sleep(_seconds_until(next_poll_at))
+            if seconds is not None and poll_count >= seconds:
+                break
+    for future in pending:
+        yield future.result()
+
+
+def _seconds_until(deadline: float) -> float:
+    return max(0.0, deadline - time.monotonic())
+
+
+def parse_demo_writes(response: FetchResult) -> DemoWrites:
+    """Parse the response of the lab's demo collector. On failure, only `error` is set."""
+    if response.status_code != HTTPStatus.OK:
+        return DemoWrites(error=response.description)
     try:
-        writes: DemoWrites = from_json(DemoWrites, parse_json_object(answer.body), bounded=False)
+        writes: DemoWrites = from_json(DemoWrites, parse_json_object(response.body), bounded=False)
     except PARSE_ERRORS:
         return DemoWrites(error="no answer that can be read")
     return writes
 
 
 def parse_haproxy_stats(stats: FetchResult) -> dict[str, str]:
-    """Server name -> "up" or "down (why)", from HAProxy's statistics in CSV.
+    """Return "up" or "down (reason)" for each server in HAProxy's CSV statistics.
 
-    Columns: https://docs.haproxy.org/2.6/management.html#9.1
+    The columns are described at https://docs.haproxy.org/2.6/management.html#9.1.
     """
-    if stats.status_code != 200:
+    if stats.status_code != HTTPStatus.OK:
         return {}
     lines = stats.body.decode("utf-8", "replace").removeprefix("# ").splitlines()
     return {
@@ -115,323 +161,336 @@ def parse_haproxy_stats(stats: FetchResult) -> dict[str, str]:
 
 
 def _format_backend_health(row: Mapping[str, str | None]) -> str:
+    """Return "up" or "down (reason)" for one row of HAProxy's statistics."""
     status = row.get("status") or "-"
     if status.startswith("UP"):
         return "up"
-    why = row.get("check_code") or row.get("check_status") or status
-    return f"down ({sanitize_text(why.removeprefix('* '))})"  # HAProxy's star: a check is under way
+    reason = row.get("check_code") or row.get("check_status") or status
+    # HAProxy prefixes the result with a star while another check is in progress.
+    return f"down ({sanitize_text(reason.removeprefix('* '))})"
+
+
+def describe_peer_reports(target: NodeView, nodes: Iterable[NodeView]) -> str:
+    """Return a message suffix that says whether other nodes can reach a node that we cannot.
+
+    Return "" if `target` is reachable from this computer.
+    """
+    if target.is_reachable:
+        return ""
+    peers_by_response: dict[str, list[str]] = {}
+    for peer in nodes:
+        if target.node in peer.peer_responses:
+            peers_by_response.setdefault(peer.peer_responses[target.node], []).append(peer.node)
+    return "".join(
+        f"; to {' and '.join(names)}: {response}" for response, names in peers_by_response.items()
+    )
 
 
 def build_cluster_view(
     cluster: ClusterEndpoints, nodes: tuple[NodeView, ...], balancer: FetchResult
 ) -> ClusterView:
-    """The nodes and the load balancer taken together, with the one sentence that matters."""
-    served = None
-    if balancer.status_code == 200:
+    """Combine the nodes' status and the load balancer's response into a view with a verdict."""
+    served_node = None
+    if balancer.status_code == HTTPStatus.OK:
         with suppress(*PARSE_ERRORS):
-            served = parse_json_object(balancer.body).get("node")
-    active = [view.node for view in nodes if view.role == "active"]
+            served_node = parse_json_object(balancer.body).get("node")
+    if served_node not in [node.node for node in nodes]:
+        served_node = None
+    active_nodes = [node.node for node in nodes if node.role == "active"]
     view = ClusterView(
-        verdict="nobody",
+        verdict=Verdict.NO_ACTIVE_NODE,
         summary="",
-        active=active[0] if len(active) == 1 else None,
-        nodes_passing_probe=tuple(view.node for view in nodes if view.probe_code == 200),
-        served_node=served if served in [view.node for view in nodes] else None,
+        active=active_nodes[0] if len(active_nodes) == 1 else None,
+        nodes_passing_probe=tuple(node.node for node in nodes if node.probe_code == HTTPStatus.OK),
+        served_node=served_node,
         load_balancer=cluster.load_balancer,
         nodes=nodes,
     )
-    verdict, sentence = _compute_verdict(view, balancer, cluster)
-    if verdict == "unserved" and cluster.is_internal:  # its address may be another machine's here
-        sentence += " An internal one answers in its network alone: ask from there."
-    if not view.is_reachable and all(n.public_ip == n.private_ip for n in cluster.nodes):
-        sentence += " The nodes have private addresses alone: ask from inside their network."
-    is_azures = not (cluster.load_balancer_stats or cluster.is_dns_frontend)
-    if verdict == "unserved" and not view.served_node and is_azures:
-        sentence += f" First check that no firewall on {view.active} drops the load balancer's"
-        sentence += f" probes, which come from {AZURE_PROBE_SOURCE_IP}."
-    return view._replace(verdict=verdict, summary=sentence + format_latency_warning(nodes))
+    verdict, summary = _compute_verdict(view, balancer, cluster)
+    if verdict == Verdict.UNSERVED and cluster.is_internal:
+        # Outside the virtual network, its private address may belong to another machine.
+        summary += " An internal one answers in its network alone: ask from there."
+    if not view.is_reachable and all(node.public_ip == node.private_ip for node in cluster.nodes):
+        summary += " The nodes have private addresses alone: ask from inside their network."
+    is_azure_balancer = not cluster.load_balancer_stats and not cluster.is_dns_frontend
+    if verdict == Verdict.UNSERVED and not served_node and is_azure_balancer:
+        summary += (
+            f" First check that no firewall on {view.active} drops the load balancer's"
+            f" probes, which come from {AZURE_PROBE_SOURCE_IP}."
+        )
+    return view._replace(verdict=verdict, summary=summary + format_latency_warning(nodes))
 
 
 def _compute_verdict(
     view: ClusterView, balancer: FetchResult, cluster: ClusterEndpoints
-) -> tuple[str, str]:
-    answering = view.nodes_passing_probe
-    if len(answering) > 1:
-        count = {2: "TWO", 3: "THREE"}.get(len(answering), str(len(answering)))
-        return "disagreement", f"{count} NODES ANSWER 200: {', '.join(answering)}."
+) -> tuple[Verdict, str]:
+    """Return whether the cluster serves clients, and a sentence that explains it."""
+    passing = view.nodes_passing_probe
+    if len(passing) > 1:
+        count = {2: "TWO", 3: "THREE"}.get(len(passing), str(len(passing)))
+        return Verdict.MULTIPLE_ACTIVE, f"{count} NODES ANSWER 200: {', '.join(passing)}."
     if view.active is None:
-        return "nobody", f"{_explain_no_active_node(view)}."
+        return Verdict.NO_ACTIVE_NODE, f"{_explain_no_active_node(view)}."
     active = next(node for node in view.nodes if node.node == view.active)
     if active.outage:
-        return "unserved", f"{active.outage}{format_hint(active.get_reason_fields('outage'))}."
-    if cluster.is_dns_frontend or not view.load_balancer.startswith("http:"):
-        verdict_of = _compute_dns_verdict if cluster.is_dns_frontend else _compute_port_verdict
-        return verdict_of(view, balancer)
+        hint = format_hint(active.get_reason_fields("outage"))
+        return Verdict.UNSERVED, f"{active.outage}{hint}."
+    if cluster.is_dns_frontend:
+        return _compute_dns_verdict(view, balancer)
+    if not view.load_balancer.startswith("http:"):
+        return _compute_port_verdict(view, active, balancer)
+    return _compute_http_verdict(view, balancer)
+
+
+def _compute_http_verdict(view: ClusterView, balancer: FetchResult) -> tuple[Verdict, str]:
+    """Return the verdict and summary based on which node answers behind the load balancer."""
     if view.served_node == view.active:
-        return "served", f"{view.active} is active and the load balancer serves it."
-    instead = (
-        f"serves {view.served_node}"
-        if view.served_node
-        else f"serves nobody ({balancer.description})"
-    )
-    return "unserved", f"{view.active} is active, but the load balancer {instead}."
+        return Verdict.SERVED, f"{view.active} is active and the load balancer serves it."
+    served = view.served_node or f"nobody ({balancer.description})"
+    return Verdict.UNSERVED, f"{view.active} is active, but the load balancer serves {served}."
 
 
-def _compute_dns_verdict(view: ClusterView, found: FetchResult) -> tuple[str, str]:
-    """Whether clients that ask for the name get to the active node."""
-    name = urlsplit(view.load_balancer).hostname
+def _compute_dns_verdict(view: ClusterView, response: FetchResult) -> tuple[Verdict, str]:
+    """Return the verdict and summary based on whether the DNS name points to the active node."""
+    hostname = urlsplit(view.load_balancer).hostname
     if view.served_node == view.active:
-        return "served", f"{view.active} is active, and {name} leads clients there."
-    leads = f"leads to {view.served_node}" if view.served_node else found.description
-    return "unserved", f"{view.active} is active, but {name} {leads}."
+        return Verdict.SERVED, f"{view.active} is active, and {hostname} leads clients there."
+    problem = f"leads to {view.served_node}" if view.served_node else response.description
+    return Verdict.UNSERVED, f"{view.active} is active, but {hostname} {problem}."
 
 
-def _compute_port_verdict(view: ClusterView, balancer: FetchResult) -> tuple[str, str]:
-    """What an open port and the load balancer's checks tell, if an application answers there."""
-    parts = urlsplit(view.load_balancer)
-    active = next(node for node in view.nodes if node.node == view.active)
-    health = active.health_check or "up"
-    why = balancer.error or (f"its check says {health}" if health != "up" else "")
-    if why:
-        return "unserved", f"{view.active} is active, but port {parts.port}: {why}."
-    if parts.scheme == "udp":
-        return "served", f"{view.active} is active; whom UDP is forwarded to, nobody can ask."
-    what = f"port {parts.port} accepts connections: answers are not measured"
-    return "served", f"{view.active} is active, and {what}."
+def _compute_port_verdict(
+    view: ClusterView, active: NodeView, balancer: FetchResult
+) -> tuple[Verdict, str]:
+    """Return the verdict and summary for a load balancer that forwards a plain TCP or UDP port.
+
+    The application's responses do not name a node, so only the connection attempt and the load
+    balancer's health check count.
+    """
+    url = urlsplit(view.load_balancer)
+    problem = balancer.error
+    if not problem and active.health_check and active.health_check != "up":
+        problem = f"its check says {active.health_check}"
+    if problem:
+        return Verdict.UNSERVED, f"{view.active} is active, but port {url.port}: {problem}."
+    if url.scheme == "udp":
+        return Verdict.SERVED, f"{view.active} is active; whom UDP is forwarded to, nobody can ask."
+    result = f"port {url.port} accepts connections: answers are not measured"
+    return Verdict.SERVED, f"{view.active} is active, and {result}."
 
 
 def _explain_no_active_node(view: ClusterView) -> str:
-    """Why nobody is active, from the node that tries to be, if there is one."""
-    known = [node for node in view.nodes if node.role != "unknown"]
-    why = _explain_missing_quorum(view, known) or _explain_service_failures(known)
-    if not why and (trying := _explain_stalled_promotion(known)):
-        return trying
-    return f"Nobody is active: {why or _explain_pending_election(view, known)}"
+    """Return the most specific explanation of why no node is active."""
+    reporting_nodes = [node for node in view.nodes if node.role != "unknown"]
+    if reason := _explain_missing_quorum(view, reporting_nodes):
+        return f"Nobody is active: {reason}"
+    if reason := _explain_service_failures(reporting_nodes):
+        return f"Nobody is active: {reason}"
+    if message := _explain_stalled_promotion(reporting_nodes):
+        return message
+    return f"Nobody is active: {_explain_pending_election(view, reporting_nodes)}"
 
 
-def _explain_missing_quorum(view: ClusterView, known: list[NodeView]) -> str:
-    """Which nodes don't say who they are, or don't see each other; "" if enough do."""
+def _explain_missing_quorum(view: ClusterView, reporting_nodes: list[NodeView]) -> str | None:
+    """Explain that too few nodes report a role or reach each other, or return None if enough do."""
     for node in view.nodes:
-        if node.probe_code == 200:
+        if node.probe_code == HTTPStatus.OK:
+            # The node passes its probe, but its status does not confirm that it is active.
             return f"{node.node}: {node.reason.rstrip('.')}"
-    needed = len(view.nodes) // 2 + 1
-    blind = [
+    quorum = len(view.nodes) // 2 + 1
+    broken_links = [
         f"{node.node} can't see {' and '.join(node.unreachable_peers)}"
-        for node in known
+        for node in reporting_nodes
         if node.unreachable_peers
     ]
-    if len(known) < needed:
-        count = f"{len(known)} of {len(view.nodes)} nodes report their role, {needed} are needed"
-        return "; ".join([count, *blind])
-    if blind and all(
-        node.get_reason_fields("reason").get("code") == "no_majority" for node in known
-    ):
-        return f"no majority sees each other: {'; '.join(blind)}"
-    return ""
+    if len(reporting_nodes) < quorum:
+        count = f"{len(reporting_nodes)} of {len(view.nodes)}"
+        return "; ".join([f"{count} nodes report their role, {quorum} are needed", *broken_links])
+    codes = {node.get_reason_fields("reason").get("code") for node in reporting_nodes}
+    if broken_links and codes == {"no_majority"}:
+        return f"no majority sees each other: {'; '.join(broken_links)}"
+    return None
 
 
-def _explain_service_failures(known: list[NodeView]) -> str:
-    """Which service fails on every node that could be active, and what to do; "" if one is well."""
-    units: dict[str, list[str]] = {}
-    for node in known:
-        if unit := find_failed_unit(node.get_reason_fields("unfit")) or find_failed_unit(
-            node.get_reason_fields("reason")
-        ):
-            units.setdefault(unit, []).append(node.node)
-        elif not (node.unfit or node.drained):
-            return ""
-    failures = (f"{unit} fails on {format_name_list(names)}" for unit, names in units.items())
-    unit = next(iter(units), "")
-    return unit and f"{'; '.join(failures)}{format_repair_hint(unit)}"
-
-
-def _explain_stalled_promotion(known: list[NodeView]) -> str:
-    """What keeps the node from being active that has the votes, or ""."""
-    outages = [(node, node.get_reason_fields("outage")) for node in known]
-    trying = [
-        (why["node"] != node.node, f"{node.outage}{format_hint(why)}")  # a node's own words first
-        for node, why in outages
-        if why.get("code") == "nobody_active" and "node" in why
+def _explain_service_failures(reporting_nodes: list[NodeView]) -> str | None:
+    """Name the systemd units that failed, if no healthy node is left. Otherwise return None."""
+    nodes_by_unit: dict[str, list[str]] = {}
+    for node in reporting_nodes:
+        unit = find_failed_unit(node.get_reason_fields("unfit"))
+        if not unit:
+            unit = find_failed_unit(node.get_reason_fields("reason"))
+        if unit:
+            nodes_by_unit.setdefault(unit, []).append(node.node)
+        elif not node.unfit and not node.drained:
+            return None
+    if not nodes_by_unit:
+        return None
+    failures = [
+        f"{unit} fails on {format_name_list(names)}" for unit, names in nodes_by_unit.items()
     ]
-    return min(trying, default=(True, ""))[1]
+    first_unit = next(iter(nodes_by_unit))
+    return "; ".join(failures) + format_repair_hint(first_unit)
 
 
-def _explain_pending_election(view: ClusterView, known: list[NodeView]) -> str:
-    """What the node says that waits for votes, or that the others wait for a lost one."""
-    reasons = {node.node: node.get_reason_fields("reason") for node in known}
-    waits = (node for node in known if reasons[node.node].get("code") == "waits_for_votes")
-    first = next(waits, known[0])
-    why = reasons[first.node]
-    active = why.get("node") if why.get("code") in ("passive", "leaves_role") else None
-    if any(node.role == "unknown" and node.node == active for node in view.nodes):
-        return f"{active} was, and is lost; the others wait for its lease to end"
-    return f"{first.node} says: {first.reason.rstrip('.')}"
+def _explain_stalled_promotion(reporting_nodes: list[NodeView]) -> str | None:
+    """Explain why the election winner is not active yet, or return None if no node reports that.
+
+    The winner's own report is preferred to those of its peers.
+    """
+    own_reports: list[str] = []
+    peer_reports: list[str] = []
+    for node in reporting_nodes:
+        outage = node.get_reason_fields("outage")
+        if outage.get("code") != "nobody_active" or "node" not in outage:
+            continue
+        reports = own_reports if outage["node"] == node.node else peer_reports
+        reports.append(f"{node.outage}{format_hint(outage)}")
+    return min(own_reports or peer_reports, default=None)
+
+
+def _explain_pending_election(view: ClusterView, reporting_nodes: list[NodeView]) -> str:
+    """Explain what the election is waiting for: votes, or the expiry of a lost node's lease."""
+    candidates = [
+        node
+        for node in reporting_nodes
+        if node.get_reason_fields("reason").get("code") == "waits_for_votes"
+    ]
+    reporter = candidates[0] if candidates else reporting_nodes[0]
+    reason = reporter.get_reason_fields("reason")
+    if reason.get("code") in ("passive", "leaves_role"):
+        last_active = reason.get("node")
+        if any(node.node == last_active and node.role == "unknown" for node in view.nodes):
+            return f"{last_active} was, and is lost; the others wait for its lease to end"
+    return f"{reporter.node} says: {reporter.reason.rstrip('.')}"
 
 
 def find_check_failing_on_passives(view: ClusterView) -> str:
-    """The health check that fails on all passive nodes, while the active one is well, or ""."""
-    unfit = {node.node: node.get_reason_fields("unfit") for node in view.nodes}
-    if not view.active or unfit.pop(view.active):
+    """Return the health check that fails on every passive node but not the active one, or ""."""
+    unfit_reasons = {node.node: node.get_reason_fields("unfit") for node in view.nodes}
+    if not view.active or unfit_reasons[view.active]:
         return ""
-    checks = {why.get("check", "") for why in unfit.values()}
+    del unfit_reasons[view.active]
+    checks = {reason.get("check", "") for reason in unfit_reasons.values()}
     return checks.pop() if len(checks) == 1 else ""
 
 
 def format_name_list(names: list[str]) -> str:
-    """A, B and C."""
-    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
-
-
-def fetch_cluster_view(cluster: ClusterEndpoints) -> ClusterView:
-    """Ask everybody at the same time; takes a little over TIMEOUT_SECONDS at the most."""
-    nodes, sites = cluster.nodes, cluster.node_urls.values()
-    with ThreadPoolExecutor(max_workers=2 * len(nodes) + 3) as pool:
-        probes = pool.map(fetch_url, [f"{site}/probe.html" for site in sites])
-        statuses = pool.map(fetch_url, [f"{site}/status.json" for site in sites])
-        balancer = f"{cluster.load_balancer.rstrip('/')}/status.json"
-        served = pool.submit(
-            *((probe_dns_frontend, cluster) if cluster.is_dns_frontend else (fetch_url, balancer))
-        )
-        writes = pool.submit(fetch_url, cluster.collector) if cluster.collector else None
-        stats = (
-            fetch_url(cluster.load_balancer_stats) if cluster.load_balancer_stats else FetchResult()
-        )
-    health = parse_haproxy_stats(stats)
-    views = tuple(
-        build_node_view(node, probe, status)._replace(health_check=health.get(node.name))
-        for node, probe, status in zip(nodes, probes, statuses, strict=True)
-    )
-    view = build_cluster_view(cluster, views, served.result())
-    return view._replace(
-        nodes=tuple(
-            node._replace(reason=node.reason + describe_peer_reports(node, views)) for node in views
-        ),
-        demo_writes=parse_demo_writes(writes.result()) if writes else None,
-    )
-
-
-def describe_peer_reports(silent: NodeView, nodes: Iterable[NodeView]) -> str:
-    """What the other nodes hear from a node that does not answer us, or ""."""
-    words: dict[str, list[str]] = {}
-    for node in nodes if not silent.is_reachable else ():
-        if silent.node in node.peer_responses:
-            words.setdefault(node.peer_responses[silent.node], []).append(node.node)
-    return "".join(f"; to {' and '.join(names)}: {word}" for word, names in words.items())
-
-
-def poll_cluster_views(cluster: ClusterEndpoints, seconds: float | None) -> Iterator[ClusterView]:
-    """A view every second, in order; waiting for a silent node holds up none of them."""
-    started = time.monotonic()
-    pending: deque[Any] = deque()
-    with ThreadPoolExecutor(max_workers=int(FETCH_TIMEOUT_SECONDS) + 2) as pool:
-        for tick in itertools.count(1):
-            pending.append(pool.submit(fetch_cluster_view, cluster))
-            while pending and not wait([pending[0]], _seconds_until(started + tick)).not_done:
-                yield pending.popleft().result()
-            time.sleep(_seconds_until(started + tick))
-            if seconds is not None and tick >= seconds:
-                break
-    yield from (late.result() for late in pending)
-
-
-def _seconds_until(moment: float) -> float:
-    return max(0.0, moment - time.monotonic())
+    """Join one or more names in the form "a, b and c"."""
+    if len(names) == 1:
+        return names[0]
+    return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
 def find_lagging_nodes(view: ClusterView, generation: int) -> dict[str, str]:
-    """The nodes that answer, but have not applied a release yet, each with the reason."""
-    whys = {
-        node.node: _explain_release_lag(node, generation)
-        for node in view.nodes
-        if node.is_reachable
-    }
-    return {name: why for name, why in whys.items() if why}
+    """Map each reachable node that has not applied release number `generation` to the reason."""
+    reasons = {}
+    for node in view.nodes:
+        if node.is_reachable and (reason := _explain_release_lag(node, generation)):
+            reasons[node.node] = reason
+    return reasons
 
 
-def _explain_release_lag(node: NodeView, generation: int) -> str:
-    """Why a node has not applied a release yet, or ""."""
+def _explain_release_lag(node: NodeView, generation: int) -> str | None:
+    """Return why a node has not applied release number `generation`, or None if it has."""
     release = node.release
     if release is None:
         return "its agent knows of no releases yet"
     if release.effective_generation >= generation:
-        return ""
+        return None
     if release.current_generation >= generation:
-        others = ", ".join(release.awaited_nodes) or "its next look"
-        return f"it holds release {release.current_generation}, and waits for {others}"
+        awaited = ", ".join(release.awaited_nodes) or "its next look"
+        return f"it holds release {release.current_generation}, and waits for {awaited}"
     if not release.current_generation:
         return "it holds no release"
     return format_release_refusal(node) or f"it holds release {release.current_generation}"
 
 
 def format_release_refusal(node: NodeView) -> str:
-    """Why a node refuses a release, "" if it does not."""
-    return (
-        node.release.refused + format_hint(node.get_reason_fields("refused"))
-        if node.release
-        else ""
-    )
+    """Return why a node rejected a release, with a hint, or "" if it has rejected none."""
+    if node.release is None:
+        return ""
+    return node.release.refused + format_hint(node.get_reason_fields("refused"))
 
 
 def find_nodes_with_older_agent(
     view: ClusterView, min_version: tuple[int, int] = MIN_VERSION_FOR_TIMING
 ) -> list[str]:
-    """The nodes that are reached, and whose agent is older than a version."""
+    """Return the names of the reachable nodes whose agent is older than `min_version`."""
     return [
-        n.node for n in view.nodes if n.is_reachable and is_version_older(n.version, min_version)
+        node.node
+        for node in view.nodes
+        if node.is_reachable and is_version_older(node.version, min_version)
     ]
 
 
 def list_unsupported_settings(view: ClusterView) -> tuple[str, ...]:
-    """The settings that the agent of a node would refuse or ignore."""
-    times = BASE_TIMING_SETTINGS if find_nodes_with_older_agent(view) else ()
-    return (
-        (*times, *APPLICATION_SETTINGS)
-        if find_nodes_with_older_agent(view, MIN_VERSION_FOR_APPLICATION)
-        else times
-    )
+    """Return the names of the settings that the oldest running agent would reject or ignore."""
+    names: list[str] = []
+    if find_nodes_with_older_agent(view, MIN_VERSION_FOR_TIMING):
+        names.extend(BASE_TIMING_SETTINGS)
+    if find_nodes_with_older_agent(view, MIN_VERSION_FOR_APPLICATION):
+        names.extend(APPLICATION_SETTINGS)
+    return tuple(names)
 
 
-def is_version_older(version: str | None, than: tuple[int, int]) -> bool:
-    """Whether an agent is older than a version. The first ones told none."""
-    known = re.fullmatch(r"(\d+)\.(\d+)\.\d+", version or "")
-    return known is None or (int(known[1]), int(known[2])) < than
+def is_version_older(version: str | None, min_version: tuple[int, int]) -> bool:
+    """Return whether an agent version is below `min_version`. A missing version counts as older."""
+    match = re.fullmatch(r"(\d+)\.(\d+)\.\d+", version or "")
+    return match is None or (int(match[1]), int(match[2])) < min_version
 
 
 def describe_view_changes(before: ClusterView | None, after: ClusterView) -> list[str]:
-    """One line for each change of a node or of who writes, and the sentence if that is new."""
-    old = {node.node: node for node in before.nodes} if before else {}
-    lines = [
-        line for node in after.nodes for line in _describe_node_changes(old.get(node.node), node)
-    ]
+    """Return one line for each change between two snapshots of the cluster.
+
+    If `before` is None, the lines describe the initial state.
+    """
+    old_nodes = {node.node: node for node in before.nodes} if before else {}
+    lines: list[str] = []
+    for node in after.nodes:
+        lines += _describe_node_changes(old_nodes.get(node.node), node)
     if before:
         lines += _describe_writer_changes(
             before.demo_writes or DemoWrites(), after.demo_writes or DemoWrites()
         )
-
-    # Reasons count seconds; only another verdict is news.
-    def news(view: ClusterView | None) -> object:
-        return view and (view.verdict, view.active, view.served_node, view.nodes_passing_probe)
-
-    return lines if news(before) == news(after) else [*lines, after.summary]
+    if before is None or _has_outcome_changed(before, after):
+        lines.append(after.summary)
+    return lines
 
 
-def _describe_node_changes(was: NodeView | None, now: NodeView) -> Iterator[str]:
-    """A line when its role, its release or its application is another one, or it refuses one."""
-    if was is None or now.role != was.role:
-        yield f"{now.node}: {f'{was.role} -> ' if was else ''}{now.role}: {now.reason}"
-    if was and now.application and now.application != was.application:
-        yield f"{now.node}: has version {now.application} of the application"
-    if was and now.release:
-        before = was.release
-        if not before or now.release.effective_generation != before.effective_generation:
-            yield f"{now.node}: applied release {now.release.effective_generation}{now.release.directive_suffix}"
-        if now.release.refused and (not before or now.release.refused != before.refused):
-            yield f"{now.node}: refuses {now.release.refused}"
+def _has_outcome_changed(before: ClusterView, after: ClusterView) -> bool:
+    """Return whether the verdict, or the nodes that are active or serving, have changed.
+
+    Comparing the summaries would not work, because they can contain a countdown.
+    """
+    return (
+        before.verdict != after.verdict
+        or before.active != after.active
+        or before.served_node != after.served_node
+        or before.nodes_passing_probe != after.nodes_passing_probe
+    )
 
 
-def _describe_writer_changes(was: DemoWrites, now: DemoWrites) -> Iterator[str]:
-    """A line when another node's writes arrive, or others are refused."""
-    if now.node and (now.node, now.term) != (was.node, was.term):
-        yield f"{now.node}: its writes arrive, term {now.term}"
-    if now.refused and not was.refused:
-        yield f"writes are refused: {now.refused}"
+def _describe_node_changes(old: NodeView | None, new: NodeView) -> Iterator[str]:
+    """Yield a line for each change in a node's role, application version or release."""
+    if old is None:
+        yield f"{new.node}: {new.role}: {new.reason}"
+        return
+    if new.role != old.role:
+        yield f"{new.node}: {old.role} -> {new.role}: {new.reason}"
+    if new.application and new.application != old.application:
+        yield f"{new.node}: has version {new.application} of the application"
+    if new.release is None:
+        return
+    generation = new.release.effective_generation
+    if old.release is None or generation != old.release.effective_generation:
+        yield f"{new.node}: applied release {generation}{new.release.directive_suffix}"
+    if new.release.refused and (old.release is None or new.release.refused != old.release.refused):
+        yield f"{new.node}: refuses {new.release.refused}"
+
+
+def _describe_writer_changes(old: DemoWrites, new: DemoWrites) -> Iterator[str]:
+    """Yield a line if the lab's demo has a new writer, or has begun to reject stale writes."""
+    if new.node and (new.node, new.term) != (old.node, old.term):
+        yield f"{new.node}: its writes arrive, term {new.term}"
+    if new.refused and not old.refused:
+        yield f"writes are refused: {new.refused}"

@@ -1,7 +1,7 @@
-"""Codes for the sentences of nodes that send none: their agent is of 0.6.0 or older.
+"""Infer reason codes from the messages of agents up to 0.6.0, which do not send codes.
 
-Only this file looks for words in what a node says. It can go once upgrades from 0.6.0 are no longer
-promised, and its nodes' histories, which last 90 days, are over.
+No other module should match the text of a node's messages. This one can be removed once upgrades
+from 0.6.0 are no longer supported and the 90 days of history of such nodes have expired.
 """
 
 import re
@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from typing import Any
 
 UNIT_PATTERN = r"(?P<unit>[^\s;,)]+)"
+
+# Both tables map a reason code to a pattern, and in each the first match wins. A message can match
+# in both, and then has a reason and a cause.
 CAUSE_PATTERNS = {
     "application_failed": rf"its new application failed(: its service [^:;]+: {UNIT_PATTERN})?",
     "service_failed": rf"its service (failed|did not start|was stopped): {UNIT_PATTERN}",
@@ -30,37 +33,41 @@ MESSAGE_PATTERNS = {
     "release_refused": r"^generation (?P<generation>\d+): ",
     "updates_wait": "^updates wait ",
     "updating": "^(looks for updates|(?P<step>installs|restarts) (after )?updates)$",
-    # Behind the digits at the end of a version: its name may have any words.
+    # A version's name can contain any text, so match after the hex digits at its end.
     "application_failed": r"[0-9a-f]{8}( failed|( up)?: (it failed on |.* failed \())",
 }
-"""Of each kind, the first that fits counts. A sentence may also have a cause."""
+
+MESSAGE_KEYS = ("reason", "outage", "unfit", "setup", "updates", "application_due", "refused")
 
 
-def match_reason(sentence: str, patterns: Mapping[str, str]) -> dict[str, Any]:
-    """The code and the parts of the first pattern that fits."""
+def match_reason(message: str, patterns: Mapping[str, str]) -> dict[str, Any]:
+    """Return the code and named groups of the first pattern that matches, or {} if none does."""
     for code, pattern in patterns.items():
-        if fits := re.search(pattern, sentence):
-            parts = {name: part for name, part in fits.groupdict().items() if part}
-            return {"code": code, **parts}
+        if match := re.search(pattern, message):
+            fields = {name: value for name, value in match.groupdict().items() if value}
+            return {"code": code, **fields}
     return {}
 
 
-def infer_reason_codes(said: Mapping[str, Any]) -> dict[str, Any]:
-    """The codes of what a node says, by the names of its sentences."""
+def infer_reason_codes(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the reason code and fields for each recognized message in an old agent's status."""
     codes = {}
-    for name in ("reason", "outage", "unfit", "setup", "updates", "application_due", "refused"):
-        sentence = said.get(name) or ""
-        outer, cause = (
-            match_reason(sentence, MESSAGE_PATTERNS),
-            match_reason(sentence, CAUSE_PATTERNS),
-        )
-        if outer or cause:
-            codes[name] = {**outer, "cause": cause} if outer and cause else outer or cause
+    for key in MESSAGE_KEYS:
+        message = status.get(key) or ""
+        reason = match_reason(message, MESSAGE_PATTERNS)
+        cause = match_reason(message, CAUSE_PATTERNS)
+        if reason and cause:
+            codes[key] = {**reason, "cause": cause}
+        elif reason:
+            codes[key] = reason
+        elif cause:
+            codes[key] = cause
     return codes
 
 
-def infer_legacy_outage(said: Mapping[str, Any]) -> str | None:
-    """Why clients get nothing from an active node whose agent does not say it."""
-    has_failed = said["codes"].get("unfit", {}).get("code") == "service_failed"
-    is_active = has_failed and said["role"] == "active"
-    return f"{said['node']} is active, but {said['unfit']}" if is_active else None
+def infer_legacy_outage(status: Mapping[str, Any]) -> str | None:
+    """Return an outage message if an old agent is active with a failed service, otherwise None."""
+    has_service_failed = status["codes"].get("unfit", {}).get("code") == "service_failed"
+    if has_service_failed and status["role"] == "active":
+        return f"{status['node']} is active, but {status['unfit']}"
+    return None

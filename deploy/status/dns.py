@@ -1,4 +1,4 @@
-"""Where a name leads the clients of a cluster: `frontend = "dns"`."""
+"""Find out which node the cluster's DNS name points to, for `frontend = "dns"`."""
 
 import json
 import socket
@@ -13,45 +13,51 @@ from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, FetchRe
 
 
 def resolve_hostname(name: str, timeout_seconds: float) -> list[str]:
-    """The IPv4 addresses that a name has now; none if no answer comes in time."""
-    answers: SimpleQueue[list[str]] = SimpleQueue()
+    """Return the IPv4 addresses of a host name, or an empty list on failure or timeout."""
+    results: SimpleQueue[list[str]] = SimpleQueue()
 
-    def ask() -> None:
-        found = []
+    def resolve() -> None:
+        records = []
         with suppress(OSError, UnicodeError):
-            found = socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)
-        answers.put([str(address[0]) for *_, address in found])
+            records = socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)
+        results.put([str(socket_address[0]) for *_, socket_address in records])
 
-    Thread(target=ask, daemon=True).start()  # `getaddrinfo` has no timeout
-    with suppress(Empty):
-        return answers.get(timeout=timeout_seconds)
-    return []
+    # `getaddrinfo` has no timeout, so it runs in a thread that can be abandoned.
+    Thread(target=resolve, daemon=True).start()
+    try:
+        return results.get(timeout=timeout_seconds)
+    except Empty:
+        return []
 
 
 def probe_dns_frontend(
     cluster: ClusterEndpoints, timeout_seconds: float = FETCH_TIMEOUT_SECONDS
 ) -> FetchResult:
-    """Ask all nodes to which the name leads, as clients do that try one address after the other.
+    """Resolve the cluster's DNS name, and probe each node that it points to, as a client would.
 
-    The answer names the first node that serves there, as `status.json` does behind a load balancer.
+    On success, the body names the first node that serves, in the format of `status.json`, so that
+    callers can treat it like a response from a load balancer.
     """
-    parts = urlsplit(cluster.load_balancer)
-    addresses = resolve_hostname(parts.hostname or "", timeout_seconds)
-    names = {node.public_ip: node.name for node in cluster.nodes}
+    frontend = urlsplit(cluster.load_balancer)
+    addresses = resolve_hostname(frontend.hostname or "", timeout_seconds)
     if not addresses:
         return FetchResult(error="can't be found: DNS knows no address of it")
-    if not names.keys() & {*addresses}:
+    name_by_address = {node.public_ip: node.name for node in cluster.nodes}
+    node_addresses = [address for address in addresses if address in name_by_address]
+    if not node_addresses:
         return FetchResult(error=f"leads to {', '.join(addresses)}, and no node is there")
-    reached = [address for address in addresses if address in names]
-    port = parts.port or HTTP_PORT
-    urls = [f"{parts.scheme}://{address}:{port}/probe.html" for address in reached]
+
+    port = frontend.port or HTTP_PORT
+    urls = [f"{frontend.scheme}://{address}:{port}/probe.html" for address in node_addresses]
     with ThreadPoolExecutor(len(urls)) as pool:
-        answers = [*pool.map(lambda url: fetch_url(url, timeout_seconds=timeout_seconds), urls)]
-    for address, answer in zip(reached, answers, strict=True):
-        if not answer.error and answer.status_code in (None, 200):
-            return FetchResult(200, body=json.dumps({"node": names[address]}).encode())
-    leads = " and ".join(names[address] for address in reached)
-    late = f"after a failover, that may take {cluster.frontend_delay_seconds} s"
+        responses = list(
+            pool.map(lambda url: fetch_url(url, timeout_seconds=timeout_seconds), urls)
+        )
+    names = [name_by_address[address] for address in node_addresses]
+    for name, response in zip(names, responses, strict=True):
+        if response.is_success:
+            return FetchResult(200, body=json.dumps({"node": name}).encode())
     return FetchResult(
-        error=f"leads to {leads}: port {port} there: {answers[0].description}; {late}"
+        error=f"leads to {' and '.join(names)}: port {port} there: {responses[0].description};"
+        f" after a failover, that may take {cluster.frontend_delay_seconds} s"
     )

@@ -1,4 +1,4 @@
-"""Where a cluster is asked, and how: never longer than a moment, nor for more than a page."""
+"""Load a cluster's addresses, and fetch pages from them with strict limits on time and size."""
 
 import contextlib
 import json
@@ -24,96 +24,110 @@ from deploy.util.files import read_json_object
 
 FETCH_TIMEOUT_SECONDS = 2.0
 PARSE_ERRORS = (KeyError, OverflowError, RecursionError, TypeError, ValueError)
-"""What is raised if an answer is not what it should be."""
+"""The exceptions that parsing a malformed response can raise."""
 DISCONNECT_WAIT_SECONDS = 0.7
-"""A load balancer with nothing behind a port hangs up sooner."""
+"""A load balancer with no backend for a port closes the connection within this time."""
 CLOCK_SKEW_WARNING_SECONDS = 60.0
-"""If a clock is further off, we tell people."""
-MAX_RESPONSE_BYTES = 65_536  # the status of a node with a hundred peers is about 10 KB
+"""The operator is warned about clocks that differ by more than this."""
+MAX_RESPONSE_BYTES = 65_536  # The status of a node with a hundred peers is about 10 KB.
+MAX_TEXT_CHARS = 300
+MAX_PLAUSIBLE_NUMBER = 1e11  # As a Unix time, this is thousands of years away.
+MAX_PORT = 65_535
 
 
 @dataclass(frozen=True)
 class ClusterEndpoints:
-    """The nodes, and the URLs of the load balancer and (where it has one) of its statistics.
-
-    The load balancer's is one of http: where a node's own web server answers behind it, of tcp:
-    where an application does, or of udp: where nothing can be asked (`ports.url_of`).
-    """
+    """The addresses at which a cluster's nodes and its load balancer can be reached."""
 
     nodes: tuple[Node, ...]
+    # The scheme is http if the nodes' own web server is behind the load balancer, tcp if an
+    # application is, and udp if the forwarded port cannot be tested.
     load_balancer: str
-    load_balancer_stats: str | None
+    load_balancer_stats: str | None  # The URL of HAProxy's statistics, in the lab.
     cluster_port: int
-    is_internal: bool
-    collector: str | None = None  # of the lab's demonstration: says who writes
-    web_site: str = ""  # with the releases
-    is_dns_frontend: bool = False  # a name leads clients to the active node: no load balancer does
+    is_internal: bool  # The load balancer has only a private address.
+    collector: str | None = None  # The URL that reports which node writes in the lab's demo.
+    web_site: str = ""  # The URL from which the nodes fetch releases.
+    is_dns_frontend: bool = False  # Clients use a DNS name instead of a load balancer.
 
     @property
     def frontend_delay_seconds(self) -> int:
-        """How long after a failover clients may still be led to the previous node."""
-        return (
-            DNS_PROBE_INTERVAL_SECONDS + DNS_TTL_SECONDS
-            if self.is_dns_frontend
-            else Probe.interval_seconds
-        )
+        """The longest time after a failover in which clients may still be sent to the old node."""
+        if self.is_dns_frontend:
+            return DNS_PROBE_INTERVAL_SECONDS + DNS_TTL_SECONDS
+        return Probe.interval_seconds
 
     @property
     def node_urls(self) -> dict[str, str]:
-        """Where each node is asked."""
+        """The base URL of each node's status pages, by node name."""
         return {node.name: f"http://{node.public_ip}:{self.cluster_port}" for node in self.nodes}
 
 
-def load_cluster_endpoints(state: Path) -> ClusterEndpoints:
-    """The cluster whose state folder holds `nodes_info.json` and `endpoints.json`.
+def load_cluster_endpoints(state_dir: Path) -> ClusterEndpoints:
+    """Read a cluster's addresses from `endpoints.json` and `nodes_info.json` in `state_dir`.
 
-    Raises `Refusal` where there is none, or a file is not what it should be.
+    Raise `CommandError` if a file is missing or invalid.
     """
-    file = state / "endpoints.json"
-    endpoints, nodes = read_json_object(file), read_nodes(state / "nodes_info.json")
-    balancer, port = endpoints.get("load_balancer"), str(endpoints.get("cluster_port", HTTP_PORT))
-    stats, collector = endpoints.get("load_balancer_stats"), endpoints.get("collector")
-    if not _is_url(balancer, "http", "tcp", "udp"):
+    file = state_dir / "endpoints.json"
+    endpoints = read_json_object(file)
+    nodes = read_nodes(state_dir / "nodes_info.json")
+    if not _is_url(endpoints.get("load_balancer"), "http", "tcp", "udp"):
         raise CommandError(
             f"{file}: load_balancer must be a URL that begins with http://, or with tcp:// or"
             " udp:// and has a port."
         )
-    if not port.isdecimal() or not 0 < int(port) < 1 << 16:
-        raise CommandError(f"{file}: cluster_port {port!r} must be a port, from 1 to 65535.")
-    for name, url in {"load_balancer_stats": stats, "collector": collector}.items():
-        if not (url is None or _is_url(url, "http")):
-            raise CommandError(f"{file}: {name} must be a URL of http://.")
-    frontend, web_site = endpoints.get("frontend"), str(endpoints.get("web_site") or "")
-    ways = frontend == "internal", collector, web_site, frontend == "dns"
-    return ClusterEndpoints(nodes, str(balancer), stats, int(port), *ways)
+    port = str(endpoints.get("cluster_port", HTTP_PORT))
+    if not port.isdecimal() or not 1 <= int(port) <= MAX_PORT:
+        raise CommandError(f"{file}: cluster_port {port!r} must be a port, from 1 to {MAX_PORT}.")
+    for key in ("load_balancer_stats", "collector"):
+        url = endpoints.get(key)
+        if url is not None and not _is_url(url, "http"):
+            raise CommandError(f"{file}: {key} must be a URL of http://.")
+    return ClusterEndpoints(
+        nodes=nodes,
+        load_balancer=str(endpoints["load_balancer"]),
+        load_balancer_stats=endpoints.get("load_balancer_stats"),
+        cluster_port=int(port),
+        is_internal=endpoints.get("frontend") == "internal",
+        collector=endpoints.get("collector"),
+        web_site=str(endpoints.get("web_site") or ""),
+        is_dns_frontend=endpoints.get("frontend") == "dns",
+    )
 
 
 def _is_url(value: object, *schemes: str) -> bool:
+    """Return whether `value` is a URL with one of `schemes`. Only http may omit the port."""
     try:
-        parts = urlsplit(str(value))
-        named = bool(parts.port) if parts.scheme != "http" else parts.port != 0
-        return parts.scheme in schemes and bool(parts.hostname) and named
+        url = urlsplit(str(value))
+        port = url.port
     except ValueError:
         return False
+    if port == 0 or (port is None and url.scheme != "http"):
+        return False
+    return url.scheme in schemes and bool(url.hostname)
 
 
 def measure_clock_offset_seconds(cluster: ClusterEndpoints) -> float:
-    """How far the cluster's clocks are ahead of this computer's, 0 if nobody answers."""
-    answers = fetch_from_all_nodes(cluster, "status.json").values()
-    dates = [answer.date for answer in answers if answer.date] or [
-        fetch_date_header(cluster.web_site)
-    ]
-    with contextlib.suppress(*PARSE_ERRORS):
-        seconds = [parsedate_to_datetime(date).timestamp() - time.time() for date in dates]
-        ahead_seconds = statistics.median_low(seconds)
-        # A date has whole seconds, and the answers took up to two.
-        return ahead_seconds if abs(ahead_seconds) > FETCH_TIMEOUT_SECONDS + 1 else 0.0
-    return 0.0
+    """Return how far the cluster's clocks are ahead of this computer's, from HTTP Date headers.
+
+    Return 0 if nothing responds or the offset is too small to measure.
+    """
+    responses = fetch_from_all_nodes(cluster, "status.json").values()
+    dates = [response.date for response in responses if response.date]
+    if not dates:
+        dates = [fetch_date_header(cluster.web_site)]
+    try:
+        offsets = [parsedate_to_datetime(date).timestamp() - time.time() for date in dates]
+    except PARSE_ERRORS:
+        return 0.0
+    offset = statistics.median_low(offsets)
+    # A Date header has whole seconds, and may be as old as the request timeout.
+    return offset if abs(offset) > FETCH_TIMEOUT_SECONDS + 1 else 0.0
 
 
 def fetch_date_header(web_site: str) -> str:
-    """The time that a web site answers with, or "" if it is silent."""
-    import requests  # noqa: PLC0415 - if no node is reached
+    """Return the Date header of a web site, or "" if the request fails."""
+    import requests  # noqa: PLC0415 - it is slow to import and rarely needed
 
     with contextlib.suppress(requests.RequestException):
         return requests.head(web_site, timeout=FETCH_TIMEOUT_SECONDS).headers.get("Date", "")
@@ -122,7 +136,7 @@ def fetch_date_header(web_site: str) -> str:
 
 @dataclass(frozen=True)
 class FetchResult:
-    """The answer to a GET: code, date and body, or what went wrong."""
+    """The response to an HTTP GET, or the error that prevented one."""
 
     status_code: int | None = None
     date: str = ""
@@ -131,8 +145,13 @@ class FetchResult:
 
     @property
     def description(self) -> str:
-        """The answer, for a sentence."""
+        """The error or the status code, for use in a message."""
         return self.error or f"answer {self.status_code}"
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the status is 200, or a TCP or UDP probe, which has no status, had no error."""
+        return not self.error and self.status_code in (None, 200)
 
 
 def fetch_url(
@@ -141,14 +160,12 @@ def fetch_url(
     limit_bytes: int = MAX_RESPONSE_BYTES,
     timeout_seconds: float = FETCH_TIMEOUT_SECONDS,
 ) -> FetchResult:
-    """One GET, straight to the server: never longer than that, nor for more.
+    """Fetch a URL without a proxy, within a size limit and a total timeout. Errors are returned.
 
-    At a tcp: URL it connects, sends nothing, and sees whether the other side hangs up: the service
-    there may log or ban whatever it does not know. At a udp: one nothing can be asked. The timeout
-    of an HTTP library is one of each read, and a server that sends a byte a second outlives it; so
-    a timer hangs up, which also bounds the headers.
+    For a tcp: URL, only check that the connection stays open. Nothing is sent, because the service
+    may log or ban unknown requests. A udp: URL cannot be tested, and gives an empty result.
     """
-    started = time.monotonic()
+    deadline = time.monotonic() + timeout_seconds
     parts = urlsplit(url)
     if parts.scheme == "udp":
         return FetchResult()
@@ -156,36 +173,38 @@ def fetch_url(
     try:
         connection.connect()
         if parts.scheme == "tcp":
-            return FetchResult(
-                error="hangs up at once" if _is_closed_immediately(connection.sock) else ""
-            )
-        with _shut_down_socket_after(connection.sock, started + timeout_seconds - time.monotonic()):
+            if _is_closed_immediately(connection.sock):
+                return FetchResult(error="hangs up at once")
+            return FetchResult()
+        # The socket's timeout applies to each read, so a server that sends one byte per second
+        # would never trigger it. A timer limits the whole response, including its headers.
+        with _shut_down_socket_after(connection.sock, deadline - time.monotonic()):
             path = parts._replace(scheme="", netloc="").geturl() or "/"
-            answer = _request_page(connection, path, limit_bytes)
+            result = _request_page(connection, path, limit_bytes)
     except ConnectionRefusedError:
         return FetchResult(error="refuses connections")
     except (OSError, HTTPException, UnicodeError) as error:
-        words = getattr(error, "strerror", None) or str(error) or repr(error)
-        answer = FetchResult(error=f"no proper answer ({sanitize_text(words)})")
+        message = getattr(error, "strerror", None) or str(error) or repr(error)
+        result = FetchResult(error=f"no proper answer ({sanitize_text(message)})")
     finally:
         connection.close()
-    if time.monotonic() - started >= timeout_seconds:
+    if time.monotonic() >= deadline:
         return FetchResult(error=f"no answer within {timeout_seconds:.0f} s")
-    return answer
+    return result
 
 
 def fetch_from_all_nodes(
     cluster: ClusterEndpoints, page: str, **limits: Any
 ) -> dict[str, FetchResult]:
-    """That page of each node, all at the same time."""
+    """Fetch the same page from all nodes in parallel, and return the results by node name."""
+    urls = [f"{base_url}/{page}" for base_url in cluster.node_urls.values()]
     with ThreadPoolExecutor(len(cluster.nodes)) as pool:
-        answers = pool.map(
-            lambda site: fetch_url(f"{site}/{page}", **limits), cluster.node_urls.values()
-        )
-        return dict(zip(cluster.node_urls, answers, strict=True))
+        responses = pool.map(lambda url: fetch_url(url, **limits), urls)
+        return dict(zip(cluster.node_urls, responses, strict=True))
 
 
 def _request_page(connection: HTTPConnection, path: str, limit_bytes: int) -> FetchResult:
+    """Send a GET on an open connection, and return an error if the body exceeds the limit."""
     connection.request("GET", path, headers={"Connection": "close"})
     response = connection.getresponse()
     body = response.read(limit_bytes + 1)
@@ -195,7 +214,7 @@ def _request_page(connection: HTTPConnection, path: str, limit_bytes: int) -> Fe
 
 
 def _is_closed_immediately(sock: socket.socket) -> bool:
-    """Whether the other side closes the connection at once, without waiting for a request."""
+    """Return whether the peer closes a new connection without waiting for a request."""
     sock.settimeout(DISCONNECT_WAIT_SECONDS)
     try:
         return not sock.recv(1)
@@ -207,12 +226,14 @@ def _is_closed_immediately(sock: socket.socket) -> bool:
 
 @contextlib.contextmanager
 def _shut_down_socket_after(sock: socket.socket, seconds: float) -> Iterator[None]:
-    def hang_up() -> None:
-        with contextlib.suppress(OSError):  # already closed: it was in time
+    """Shut the socket down if the `with` block takes longer than `seconds`."""
+
+    def shut_down() -> None:
+        with contextlib.suppress(OSError):  # The request may have just finished and closed it.
             sock.shutdown(socket.SHUT_RDWR)
 
-    timer = Timer(max(0.0, seconds), hang_up)
-    timer.daemon = True  # after Ctrl-C nobody may be left to cancel it
+    timer = Timer(max(0.0, seconds), shut_down)
+    timer.daemon = True  # After Ctrl-C, the timer must not keep the process alive.
     timer.start()
     try:
         yield
@@ -221,22 +242,31 @@ def _shut_down_socket_after(sock: socket.socket, seconds: float) -> Iterator[Non
 
 
 def parse_json_object(text: str | bytes) -> dict[str, Any]:
-    """The JSON object in an answer, without empty fields. Raises one of `UNREADABLE`."""
-    found: dict[str, Any] = from_json(dict[str, Any], sanitize_json(json.loads(text)))
-    return found
+    """Parse and sanitize a JSON object from the network. Raise one of `PARSE_ERRORS` if invalid."""
+    document: dict[str, Any] = from_json(dict[str, Any], sanitize_json(json.loads(text)))
+    return document
 
 
 def sanitize_json(value: Any) -> Any:
-    """A value of JSON with printable texts, and None for a number that no clock can show."""
+    """Return a copy of an untrusted JSON value that is safe to print.
+
+    Null and empty-string fields are dropped, and huge or non-finite numbers become None.
+    """
     if isinstance(value, dict):
-        return {sanitize_text(k): sanitize_json(v) for k, v in value.items() if v not in (None, "")}
+        return {
+            sanitize_text(key): sanitize_json(item)
+            for key, item in value.items()
+            if item not in (None, "")
+        }
     if isinstance(value, list):
-        return [sanitize_json(each) for each in value]
-    if isinstance(value, int | float) and not abs(value) < 1e11:
-        return None
-    return sanitize_text(value) if isinstance(value, str) else value
+        return [sanitize_json(item) for item in value]
+    if isinstance(value, int | float):
+        return value if abs(value) < MAX_PLAUSIBLE_NUMBER else None
+    if isinstance(value, str):
+        return sanitize_text(value)
+    return value
 
 
 def sanitize_text(text: str) -> str:
-    """`text` without anything that could move a terminal's cursor, and not endless."""
-    return "".join(c if c.isprintable() else "?" for c in text[:300])
+    """Truncate untrusted text, and replace control characters so that it is safe in a terminal."""
+    return "".join(char if char.isprintable() else "?" for char in text[:MAX_TEXT_CHARS])

@@ -1,13 +1,14 @@
-"""What has happened in a cluster: each node's own lines, made into one list of role changes.
+"""Merge the event logs of all nodes into one list of role changes.
 
-A node knows exactly when its own tenures began and ended, unless it lost its power. The others know
-it to within a look; they stand in for a node that can't be asked.
+A term is the time for which one node is active. That node logs exactly when its term began and
+ended, unless it lost power. Its peers log the same to within one election cycle, and their logs
+fill in for a node that is unreachable.
 """
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from http import HTTPStatus
 from itertools import groupby, pairwise, zip_longest
 from typing import Annotated, Any, NamedTuple
 
@@ -23,258 +24,288 @@ from deploy.status.fetch import (
 from deploy.status.hints import ReasonFields, collect_reason_codes, is_valid_reason
 
 SAME_TERM_TOLERANCE_SECONDS = 30.0
-"""Tenures without a term are the same one if two nodes saw them begin so close together."""
+"""Observations without a term number belong to the same term if they began this close together."""
 PLANNED_HANDOVER_CODES = {"other_first", "drained"}
-"""The causes of a handover for which an operator may have asked."""
+"""The reason codes of a handover that an operator's command may have caused."""
+MAX_HISTORY_BYTES = 1_000_000
+HISTORY_TIMEOUT_SECONDS = 10.0
 
 
 class HistoryEntry(NamedTuple):
-    """A line of a node's history (agent/runtime/history.py)."""
+    """One line of a node's event log, as written by agent/runtime/history.py."""
 
     at: Annotated[str, "at"]
-    # "role", "fence" (the keeper ended it), "release", "refused", "check", "clock"
+    # One of "role", "fence" (the lease expired), "release", "refused", "check" and "clock".
     event: Annotated[str, "event"]
-    node: Annotated[str, "node"]  # who says so
+    node: Annotated[str, "node"]  # The node that logged the entry.
     active: Annotated[str, "active"] = ""
     term: Annotated[int, "term"] = 0
     release: Annotated[int, "release"] = 0
     refused: Annotated[str, "refused"] = ""
     unfit: Annotated[str, "unfit"] = ""
     reason: Annotated[str, "reason"] = ""
-    seen_at: Annotated[str, "seen_at"] = ""  # when a lost node last answered
-    is_late: Annotated[bool, "is_late"] = False  # noted afterwards, as after a reboot
-    directive: Annotated[str, "asked"] = ""  # what the operator wanted with a release,
-    signed_by: Annotated[str, "signed_by"] = ""  # and whose key signed it
-    step_seconds: Annotated[float, "step_seconds"] = 0.0
-    codes: Annotated[Mapping[str, Any], "codes"] = {}  # of its sentences, by their names
+    seen_at: Annotated[str, "seen_at"] = ""  # When a lost node last responded.
+    is_late: Annotated[bool, "is_late"] = False  # It was logged later, such as after a reboot.
+    directive: Annotated[str, "asked"] = ""  # The operator's command that created the release.
+    signed_by: Annotated[str, "signed_by"] = ""  # The key that signed the release.
+    step_seconds: Annotated[float, "step_seconds"] = 0.0  # The size of a clock step.
+    codes: Annotated[Mapping[str, Any], "codes"] = {}  # The reason code of each message field.
 
     @property
     def timestamp(self) -> float:
-        """When it happened, by the wall clock."""
+        """The Unix time of the event."""
         return parse_timestamp(self.at)
 
 
 def parse_timestamp(at: str) -> float:
-    """The time of a line, in seconds of the wall clock. Raises `ValueError`."""
+    """Convert an ISO 8601 timestamp to Unix time. Raise `ValueError` if it is malformed."""
     return datetime.fromisoformat(at.replace("Z", "+00:00")).timestamp()
 
 
 class ObservedTerm(NamedTuple):
-    """A tenure, as one node saw it."""
+    """The log entries with which one node recorded the start and the end of an active term."""
 
     start_entry: HistoryEntry
-    end_entry: HistoryEntry | None  # None while it lasts
+    end_entry: HistoryEntry | None  # None if the node has not seen the term end.
 
     @property
     def is_self_reported(self) -> bool:
-        """Whether that node had the role itself."""
+        """Whether the node that logged this term was itself the active node."""
         return self.start_entry.node == self.start_entry.active
 
 
-@dataclass(frozen=True)
-class RoleChange:
-    """A role change: who had the role before and after, "" for nobody."""
-
-    at: Annotated[float, "at"]  # seconds of the wall clock
-    old_active: Annotated[str, "before"]
-    new_active: Annotated[str, "after"]
-    reason: Annotated[str, "why"]
-    directive: Annotated[str, "asked"] = ""  # the verb with which an operator asked for it
-    signed_by: Annotated[str, "signed_by"] = ""
-    # how long nobody was active; None where nobody knows
-    no_active_seconds: Annotated[float | None, "nobody_seconds"] = None
-    uncertainty_seconds: Annotated[float, "within_seconds"] = 0.0  # how exact `nobody_seconds` is
-    # {"why": the code and parts of `why`}
-    codes: Annotated[Mapping[str, Any], "codes"] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class RoleHistory:
-    """The role changes of a cluster, its other events, and who could not be asked."""
-
-    role_changes: Annotated[tuple[RoleChange, ...], "moves"]
-    events: Annotated[tuple[dict[str, Any], ...], "events"]
-    fetch_errors: Annotated[dict[str, str], "unasked"]  # node -> why
-
-    def filter_since(self, seconds: float) -> "RoleHistory":
-        """The newer part of it."""
-        moves = tuple(move for move in self.role_changes if move.at >= seconds)
-        events = tuple(event for event in self.events if parse_timestamp(event["at"]) >= seconds)
-        return replace(self, role_changes=moves, events=events)
-
-
-def fetch_history(cluster: ClusterEndpoints, now: float) -> RoleHistory:
-    """Ask every node for what it has noted, and merge that. Raises `Refusal` where none answers."""
-    found = fetch_from_all_nodes(
-        cluster, "history.jsonl", limit_bytes=1_000_000, timeout_seconds=10.0
-    )
-    unasked = {
-        name: answer.description for name, answer in found.items() if answer.status_code != 200
-    }
-    unasked |= {
-        name: "its agent notes nothing yet" for name, a in found.items() if a.status_code == 404
-    }
-    books = [
-        [*parse_history_entries(answer.body)]
-        for answer in found.values()
-        if answer.status_code == 200
-    ]
-    if not books:
-        whys = "; ".join(f"{name}: {why}" for name, why in unasked.items())
-        raise CommandError(f"no node tells its history ({whys}): `status` says more.")
-    others = (line for book in books for line in book if line.event != "role")
-    events = tuple(
-        {key: value for key, value in values_by_key(line).items() if value}
-        for line in sorted(others, key=lambda line: line.timestamp)
-    )
-    return RoleHistory(tuple(derive_role_changes(books, now)), events, unasked)
-
-
-def parse_history_entries(body: bytes) -> Iterator[HistoryEntry]:
-    """The lines of a node's history; what can't be read is left out."""
-    for text in body.decode("utf-8", "replace").splitlines():
-        try:
-            line: HistoryEntry = from_json(HistoryEntry, parse_json_object(text))
-            if line.timestamp:
-                codes = line.codes or infer_reason_codes(values_by_key(line))
-                whole = {name: reason for name, reason in codes.items() if is_valid_reason(reason)}
-                yield line._replace(codes=whole)
-        except PARSE_ERRORS:
-            continue
-
-
-# ---- Tenures
-
-
-def extract_observed_terms(book: Iterable[HistoryEntry]) -> Iterator[ObservedTerm]:
-    """The tenures that one node saw, in order."""
-    roles = (line for line in book if line.event in ("role", "fence"))
-    firsts = [next(same) for _, same in groupby(roles, key=lambda line: (line.active, line.term))]
-    for began, ended in zip_longest(firsts, firsts[1:]):
-        if began.active:
-            yield ObservedTerm(began, ended)
-
-
-def group_observed_terms(books: Iterable[list[HistoryEntry]]) -> list[list[ObservedTerm]]:
-    """All sightings of each tenure, in order: by its term, or by the clock where it has none."""
-    found: dict[tuple[str, int, float], list[ObservedTerm]] = defaultdict(list)
-    seen = (sighting for book in books for sighting in extract_observed_terms(book))
-    for sighting in sorted(seen, key=lambda each: each.start_entry.timestamp):
-        active, term, at = (
-            sighting.start_entry.active,
-            sighting.start_entry.term,
-            sighting.start_entry.timestamp,
-        )
-        near = (
-            key
-            for key in found
-            if key[:2] == (active, 0) and at - key[2] < SAME_TERM_TOLERANCE_SECONDS
-        )
-        found[(active, term, 0.0) if term else next(near, (active, 0, at))].append(sighting)
-    return sorted(found.values(), key=estimate_term_start)
-
-
-def estimate_term_start(seen: list[ObservedTerm]) -> float:
-    """When a tenure began: by its own node's word, else by who saw it first."""
-    own = [
-        each.start_entry.timestamp
-        for each in seen
-        if each.is_self_reported and not each.start_entry.is_late
-    ]
-    return min(own or [each.start_entry.timestamp for each in seen])
-
-
 class TermEnd(NamedTuple):
-    """When a tenure ended, and how exact that is."""
+    """The estimated time at which a node stopped being active, and the entry that says why."""
 
     at: float
     uncertainty_seconds: float
     entry: HistoryEntry
 
 
-def estimate_term_end(seen: list[ObservedTerm]) -> TermEnd | None:
-    """The end that its own node noted, else what the last witness saw, or None."""
-    lines = [each.end_entry for each in seen if each.end_entry]
-    own = [each.end_entry for each in seen if each.end_entry and each.is_self_reported]
-    exact = [line for line in own if not line.is_late]
-    if exact:
-        return TermEnd(exact[-1].timestamp, 0.0, exact[-1])
-    others = [line for line in lines if line not in own]
-    if not others:
+@dataclass(frozen=True)
+class RoleChange:
+    """A change of the active node. An empty node name means that no node was active."""
+
+    at: Annotated[float, "at"]  # A Unix time.
+    old_active: Annotated[str, "before"]
+    new_active: Annotated[str, "after"]
+    reason: Annotated[str, "why"]
+    directive: Annotated[str, "asked"] = ""  # The operator's command that caused it, if any.
+    signed_by: Annotated[str, "signed_by"] = ""
+    # How long no node was active, or None if that is unknown.
+    no_active_seconds: Annotated[float | None, "nobody_seconds"] = None
+    # The margin of error of `no_active_seconds`.
+    uncertainty_seconds: Annotated[float, "within_seconds"] = 0.0
+    # The code and fields of `reason`, under the key "why".
+    codes: Annotated[Mapping[str, Any], "codes"] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class RoleHistory:
+    """The role changes and other events of a cluster, merged from the logs of its nodes."""
+
+    role_changes: Annotated[tuple[RoleChange, ...], "moves"]
+    events: Annotated[tuple[dict[str, Any], ...], "events"]
+    fetch_errors: Annotated[dict[str, str], "unasked"]  # Why a node's log is missing, by node.
+
+    def filter_since(self, since: float) -> "RoleHistory":
+        """Return a copy without the role changes and events before the Unix time `since`."""
+        changes = tuple(change for change in self.role_changes if change.at >= since)
+        events = tuple(event for event in self.events if parse_timestamp(event["at"]) >= since)
+        return replace(self, role_changes=changes, events=events)
+
+
+def fetch_history(cluster: ClusterEndpoints, now: float) -> RoleHistory:
+    """Fetch and merge the event logs of all nodes. Raise `CommandError` if no node returns one."""
+    responses = fetch_from_all_nodes(
+        cluster,
+        "history.jsonl",
+        limit_bytes=MAX_HISTORY_BYTES,
+        timeout_seconds=HISTORY_TIMEOUT_SECONDS,
+    )
+    logs = []
+    errors = {}
+    for name, response in responses.items():
+        if response.status_code == HTTPStatus.OK:
+            logs.append(list(parse_history_entries(response.body)))
+        elif response.status_code == HTTPStatus.NOT_FOUND:
+            errors[name] = "its agent notes nothing yet"
+        else:
+            errors[name] = response.description
+    if not logs:
+        details = "; ".join(f"{name}: {error}" for name, error in errors.items())
+        raise CommandError(f"no node tells its history ({details}): `status` says more.")
+
+    other_entries = [entry for log in logs for entry in log if entry.event != "role"]
+    events = []
+    for entry in sorted(other_entries, key=lambda entry: entry.timestamp):
+        events.append({key: value for key, value in values_by_key(entry).items() if value})
+    return RoleHistory(tuple(derive_role_changes(logs, now)), tuple(events), errors)
+
+
+def parse_history_entries(body: bytes) -> Iterator[HistoryEntry]:
+    """Yield the entries in a node's `history.jsonl`, skipping malformed lines."""
+    for line in body.decode("utf-8", "replace").splitlines():
+        try:
+            entry: HistoryEntry = from_json(HistoryEntry, parse_json_object(line))
+            if not entry.timestamp:  # Reading the property also validates the timestamp.
+                continue
+            codes = entry.codes or infer_reason_codes(values_by_key(entry))
+            valid_codes = {key: reason for key, reason in codes.items() if is_valid_reason(reason)}
+        except PARSE_ERRORS:
+            continue
+        yield entry._replace(codes=valid_codes)
+
+
+def extract_observed_terms(log: Iterable[HistoryEntry]) -> Iterator[ObservedTerm]:
+    """Yield the start and end of each period in which one node's log shows some node as active."""
+    role_entries = (entry for entry in log if entry.event in ("role", "fence"))
+    # Of consecutive entries with the same active node and term, only the first is a change.
+    groups = groupby(role_entries, key=lambda entry: (entry.active, entry.term))
+    changes = [next(entries) for _, entries in groups]
+    for start_entry, end_entry in zip_longest(changes, changes[1:]):
+        if start_entry.active:
+            yield ObservedTerm(start_entry, end_entry)
+
+
+def group_observed_terms(logs: Iterable[list[HistoryEntry]]) -> list[list[ObservedTerm]]:
+    """Group the nodes' observations of the same active term, and return the groups oldest first."""
+    observations = [term for log in logs for term in extract_observed_terms(log)]
+    groups: list[list[ObservedTerm]] = []
+    # A term is identified by its node and number. Without a number, its start time must match too.
+    groups_by_term: dict[tuple[str, int], list[ObservedTerm]] = {}
+    for observation in sorted(observations, key=lambda term: term.start_entry.timestamp):
+        entry = observation.start_entry
+        group = groups_by_term.get((entry.active, entry.term))
+        if group and not entry.term:
+            seconds_apart = entry.timestamp - group[0].start_entry.timestamp
+            if seconds_apart >= SAME_TERM_TOLERANCE_SECONDS:
+                group = None
+        if group is None:
+            group = []
+            groups.append(group)
+            groups_by_term[entry.active, entry.term] = group
+        group.append(observation)
+    return sorted(groups, key=estimate_term_start)
+
+
+def estimate_term_start(observations: list[ObservedTerm]) -> float:
+    """Return when a node became active, from its own log or else from the earliest observer."""
+    exact = [
+        term for term in observations if term.is_self_reported and not term.start_entry.is_late
+    ]
+    return min(term.start_entry.timestamp for term in exact or observations)
+
+
+def estimate_term_end(observations: list[ObservedTerm]) -> TermEnd | None:
+    """Estimate when a node stopped being active, or return None if no log shows the time.
+
+    The node's own log is exact, unless the entry was written late. Otherwise, take the midpoint
+    between the node's last response to a peer and the moment at which that peer noticed the loss.
+    """
+    end_entries = [term.end_entry for term in observations if term.end_entry]
+    own_entries = [
+        term.end_entry for term in observations if term.end_entry and term.is_self_reported
+    ]
+    exact_entries = [entry for entry in own_entries if not entry.is_late]
+    if exact_entries:
+        return TermEnd(exact_entries[-1].timestamp, 0.0, exact_entries[-1])
+    peer_entries = [entry for entry in end_entries if entry not in own_entries]
+    if not peer_entries:
         return None
-    last = max(others, key=lambda line: line.seen_at or line.at)
-    lost = parse_timestamp(last.seen_at) if last.seen_at else last.timestamp
-    half_seconds = max(0.0, last.timestamp - lost) / 2
-    return TermEnd(lost + half_seconds, half_seconds, (own or [last])[-1])
+    latest = max(peer_entries, key=lambda entry: entry.seen_at or entry.at)
+    last_seen_at = parse_timestamp(latest.seen_at or latest.at)
+    uncertainty_seconds = max(0.0, latest.timestamp - last_seen_at) / 2
+    explaining_entry = own_entries[-1] if own_entries else latest
+    return TermEnd(last_seen_at + uncertainty_seconds, uncertainty_seconds, explaining_entry)
 
 
-# ---- Moves
+def derive_role_changes(logs: list[list[HistoryEntry]], now: float) -> Iterator[RoleChange]:
+    """Yield each change of the active node in the nodes' logs once, oldest first."""
+    terms = group_observed_terms(logs)
+    if not terms:
+        return
+    directives = {entry.release: entry for log in logs for entry in log if entry.directive}
 
+    first_entry = terms[0][0].start_entry
+    yield RoleChange(
+        at=estimate_term_start(terms[0]),
+        old_active="",
+        new_active=first_entry.active,
+        reason=first_entry.reason,
+        codes=extract_reason_codes(first_entry),
+    )
+    for old_term, new_term in pairwise(terms):
+        yield build_role_change(old_term, new_term, directives)
 
-def derive_role_changes(books: list[list[HistoryEntry]], now: float) -> Iterator[RoleChange]:
-    """Every role change, each once."""
-    found = group_observed_terms(books)
-    requests = {line.release: line for book in books for line in book if line.directive}
-    if found:
-        first = found[0][0].start_entry
-        began = estimate_term_start(found[0])
-        yield RoleChange(began, "", first.active, first.reason, codes=extract_reason_codes(first))
-    for before, after in pairwise(found):
-        yield build_role_change(before, after, estimate_term_start(after), requests)
-    if (
-        found
-        and (end := estimate_term_end(found[-1]))
-        and all(each.end_entry for each in found[-1])
-    ):
-        rest = end.entry.reason, "", "", now - end.at, end.uncertainty_seconds
-        codes = extract_reason_codes(end.entry)
-        yield RoleChange(end.at, found[-1][0].start_entry.active, "", *rest, codes=codes)
+    # If every observer saw the last term end, no node is active at present.
+    last_term = terms[-1]
+    end = estimate_term_end(last_term)
+    if end and all(observation.end_entry for observation in last_term):
+        yield RoleChange(
+            at=end.at,
+            old_active=last_term[0].start_entry.active,
+            new_active="",
+            reason=end.entry.reason,
+            no_active_seconds=now - end.at,
+            uncertainty_seconds=end.uncertainty_seconds,
+            codes=extract_reason_codes(end.entry),
+        )
 
 
 def build_role_change(
-    before: list[ObservedTerm],
-    after: list[ObservedTerm],
-    at: float,
-    requests: dict[int, HistoryEntry],
+    old_term: list[ObservedTerm], new_term: list[ObservedTerm], directives: dict[int, HistoryEntry]
 ) -> RoleChange:
-    """From one tenure to the next."""
-    names, end = (
-        (before[0].start_entry.active, after[0].start_entry.active),
-        estimate_term_end(before),
+    """Return the failover between two consecutive active terms, with its cause and its outage.
+
+    `directives` maps a release number to the entry with the operator's command that created it.
+    """
+    old_start = old_term[0].start_entry
+    new_start = new_term[0].start_entry
+    end = estimate_term_end(old_term)
+    explaining_entry = end.entry if end else new_start
+    change = RoleChange(
+        at=estimate_term_start(new_term),
+        old_active=old_start.active,
+        new_active=new_start.active,
+        reason=explaining_entry.reason,
+        codes=extract_reason_codes(explaining_entry),
     )
-    said = end.entry if end else after[0].start_entry
-    nobody_seconds = max(0.0, at - end.at) if end else None
-    request = None
-    if end and is_planned_handover(said.codes.get("reason", {})):
-        asked = range(end.entry.release, before[0].start_entry.release, -1)
-        led = (
-            requests[n]
-            for n in asked
-            if n in requests and could_cause_role_change(requests[n], *names)
-        )
-        request = next(led, None)
-    order = (request.directive, request.signed_by) if request else ("", "")
-    within_seconds = end.uncertainty_seconds if end else 0.0
-    codes = extract_reason_codes(said)
-    return RoleChange(at, *names, said.reason, *order, nobody_seconds, within_seconds, codes)
+    if end is None:
+        return change
+    change = replace(
+        change,
+        no_active_seconds=max(0.0, change.at - end.at),
+        uncertainty_seconds=end.uncertainty_seconds,
+    )
+    if is_planned_handover(end.entry.codes.get("reason", {})):
+        # Search the releases that arrived during the old term, newest first.
+        for generation in range(end.entry.release, old_start.release, -1):
+            entry = directives.get(generation)
+            if entry and could_cause_role_change(entry, change.old_active, change.new_active):
+                return replace(change, directive=entry.directive, signed_by=entry.signed_by)
+    return change
 
 
-def extract_reason_codes(line: HistoryEntry) -> dict[str, Any]:
-    """The codes of the reason of a line, which is the `why` of a move."""
-    return {"why": line.codes["reason"]} if "reason" in line.codes else {}
+def extract_reason_codes(entry: HistoryEntry) -> dict[str, Any]:
+    """Return a log entry's reason code in the format of `RoleChange.codes`, or {} without one."""
+    return {"why": entry.codes["reason"]} if "reason" in entry.codes else {}
 
 
 def is_planned_handover(reason: ReasonFields) -> bool:
-    """Whether an operator may have asked for the end of a tenure. Other nodes see no cause."""
-    seen_by_others = reason.get("code") == "gave_up" and "node" in reason
-    return seen_by_others or bool(collect_reason_codes(reason) & PLANNED_HANDOVER_CODES)
+    """Return whether the reason for which a node stepped down could be an operator's command."""
+    # Peers only log that the node stepped down voluntarily, without the cause.
+    is_logged_by_peer = reason.get("code") == "gave_up" and "node" in reason
+    return is_logged_by_peer or bool(collect_reason_codes(reason) & PLANNED_HANDOVER_CODES)
 
 
-def could_cause_role_change(request: HistoryEntry, before: str, after: str) -> bool:
-    """Whether what an operator asked for moves the role from one of these nodes to the other."""
-    for part in request.directive.split(", "):
-        verb, *words = part.split(" ")
-        moves_any = verb in ("order", "publish") or words == ["off"]
-        if moves_any or (before if verb == "drain" else after) in words:
+def could_cause_role_change(entry: HistoryEntry, old_active: str, new_active: str) -> bool:
+    """Return whether the operator's command in a log entry could explain the given failover."""
+    for directive in entry.directive.split(", "):
+        command, *arguments = directive.split(" ")
+        if command in ("order", "publish") or arguments == ["off"]:
+            return True  # These commands can make any node active.
+        affected_node = old_active if command == "drain" else new_active
+        if affected_node in arguments:
             return True
     return False

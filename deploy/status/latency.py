@@ -1,43 +1,55 @@
-"""How far apart nodes may be: the role moves about if their answers are often too late."""
+"""Warn about network latency between nodes that is high enough to cause spurious failovers."""
 
 from collections.abc import Iterable
-from contextlib import suppress
 
 from agent import ConfigError
 from agent.config.timing import derive_timing
 from deploy.status.node_view import NodeView
 
 MAX_ROUND_TRIP_FRACTION = 0.75
-"""A round trip may take this share of the time that a node waits: longer ones are often late."""
+"""Requests often time out if a round trip takes more than this fraction of their timeout."""
 
 KEEP_ALIVE_SECONDS = 5
-"""Apache closes a connection that has rested for so long. A new one takes a round trip, too."""
+"""Apache closes a connection that has been idle for this long."""
 
 
 def format_latency_warning(nodes: Iterable[NodeView]) -> str:
-    """Which nodes are too far apart for their times, with the setting that helps; or ""."""
-    pairs = [(seconds, node, peer) for node in nodes for peer, seconds in node.round_trips.items()]
-    seconds, node, peer = max(pairs, key=lambda pair: pair[0], default=(0.0, None, ""))
-    if (
-        not node
-        or not node.look_seconds
-        or seconds <= compute_max_round_trip_seconds(node, node.look_seconds)
-    ):
+    """Return a warning if the slowest link between nodes is too slow for their timing, or ""."""
+    links = [(seconds, node, peer) for node in nodes for peer, seconds in node.round_trips.items()]
+    if not links:
         return ""
-    slower = (n for n in range(2, int(node.period_seconds) + 1) if node.period_seconds % n == 0)
-    enough = next((n for n in slower if seconds <= compute_max_round_trip_seconds(node, n)), 0)
-    remedy = f"set look_seconds = {enough}" if enough else "use regions that are closer"
-    far = f"{node.node} and {peer} are {seconds * 1000:.0f} ms apart"
-    return f" {far}, so the role may move without a reason: {remedy}."
+    round_trip_seconds, node, peer = max(links, key=lambda link: link[0])
+    if not node.look_seconds:
+        return ""
+    if round_trip_seconds <= compute_max_round_trip_seconds(node, node.look_seconds):
+        return ""
+    look_seconds = find_sufficient_look_seconds(node, round_trip_seconds)
+    hint = f"set look_seconds = {look_seconds}" if look_seconds else "use regions that are closer"
+    return (
+        f" {node.node} and {peer} are {round_trip_seconds * 1000:.0f} ms apart,"
+        f" so the role may move without a reason: {hint}."
+    )
+
+
+def find_sufficient_look_seconds(node: NodeView, round_trip_seconds: float) -> int | None:
+    """Return the shortest election cycle that tolerates a round-trip time, or None if none does."""
+    for look_seconds in range(2, int(node.period_seconds) + 1):
+        if node.period_seconds % look_seconds != 0:
+            continue
+        if round_trip_seconds <= compute_max_round_trip_seconds(node, look_seconds):
+            return look_seconds
+    return None
 
 
 def compute_max_round_trip_seconds(node: NodeView, look_seconds: float) -> float:
-    """The longest round trip with which nodes keep their roles (docs/regions.md)."""
-    with suppress(ConfigError):
-        times = derive_timing(node.period_seconds, look_seconds, node.pause_seconds or 0)
-        return (
-            MAX_ROUND_TRIP_FRACTION
-            * times.request_timeout_seconds
-            / (2 if look_seconds >= KEEP_ALIVE_SECONDS else 1)
-        )
-    return float("inf")  # the node reports impossible times
+    """Return the longest round trip that is safe with an election cycle of `look_seconds`.
+
+    Return infinity if the timing settings are invalid. See docs/regions.md.
+    """
+    try:
+        timing = derive_timing(node.period_seconds, look_seconds, node.pause_seconds or 0)
+    except ConfigError:
+        return float("inf")
+    # Reopening a connection that Apache has closed costs a second round trip.
+    round_trips = 2 if look_seconds >= KEEP_ALIVE_SECONDS else 1
+    return MAX_ROUND_TRIP_FRACTION * timing.request_timeout_seconds / round_trips

@@ -1,9 +1,10 @@
-"""What one node says of itself: its `status.json`, and the answer of its probe."""
+"""Interpret one node's `status.json` together with the response to its health probe."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from typing import Annotated, Any, NamedTuple
 
 from agent.util.clocks import format_utc
@@ -20,244 +21,278 @@ from deploy.status.hints import (
 )
 
 COUNTDOWN_FIELDS = ("lease_seconds", "holding_seconds", "resting_seconds")
+"""The keys in `status.json` whose values count down from the time at which it was written."""
+MIN_STATUS_AGE_SECONDS = -2
+"""A Date header has whole seconds, so a slightly negative age is normal."""
+LEGACY_FRESH_PERIODS = 1.45
+"""A status without `fresh_seconds` is stale after this many periods."""
 
 
 class VoteView(NamedTuple):
-    """To whom a node's vote is promised, and for how many seconds more."""
+    """The candidate that a node has voted for, and how much longer that vote is binding."""
 
     candidate: Annotated[str, "candidate"]
     remaining_seconds: Annotated[float, "seconds"]
 
 
 class ReleaseStatus(NamedTuple):
-    """Which releases a node has and applies. `held` and `effective` are generations, or 0."""
+    """The releases that a node has stored and applied. A generation of 0 means none."""
 
-    current_generation: Annotated[int, "held"]
-    effective_generation: Annotated[int, "effective"]
-    awaited_nodes: Annotated[list[str], "waits_for"]  # the nodes that must have this release first
-    running_build: Annotated[str, "runs"] = ""  # the build of its agent
-    proven: Annotated[bool, "proven"] = False  # its agent has passed its trial
-    refused: Annotated[str, "refused"] = ""
-    ignored: Annotated[str, "ignored"] = ""  # why the file on the web site is no release
-    # the verb with which an operator made it, where that may move the role
+    current_generation: Annotated[int, "held"]  # The newest release stored on the node.
+    effective_generation: Annotated[int, "effective"]  # The release that the node has applied.
+    awaited_nodes: Annotated[list[str], "waits_for"]  # These must receive the release first.
+    running_build: Annotated[str, "runs"] = ""  # The hash of the running agent.
+    proven: Annotated[bool, "proven"] = False  # The agent has passed its trial period.
+    refused: Annotated[str, "refused"] = ""  # Why the node rejected a release.
+    ignored: Annotated[str, "ignored"] = ""  # Why the file on the web site is not a valid release.
+    # The operator's command that created the release, if it can change the active node.
     directive: Annotated[str, "asked"] = ""
     signed_by: Annotated[str, "signed_by"] = ""
 
     @property
     def directive_suffix(self) -> str:
-        """Who wanted what with this release, to be printed behind its generation."""
-        by = f", signed by {self.signed_by}" if self.signed_by else ""
-        return f": {self.directive}{by}" if self.directive else ""
+        """The command that created the release and its signer, as a message suffix, or ""."""
+        if not self.directive:
+            return ""
+        signer = f", signed by {self.signed_by}" if self.signed_by else ""
+        return f": {self.directive}{signer}"
 
 
 class NodeView(NamedTuple):
-    """One node as seen from here; None where it did not say.
+    """The status of one node as seen from this computer. Unreported fields are None.
 
-    `role` is "active", "passive" or "unknown", and `reason` the node's own words, or why its role
-    is not known. Seconds are what remains now; `age_seconds` is the time since its last look.
-    What `status.json` has under the same key is taken from there.
+    A field is copied from the node's `status.json` if that has the same key. Countdowns are reduced
+    by the age of the status.
     """
 
     node: Annotated[str, "node"]
     zone: Annotated[str, "zone"]
     public_ip: Annotated[str, "public_ip"]
     private_ip: Annotated[str, "private_ip"]
-    role: Annotated[str, "role"]
-    reason: Annotated[str, "reason"]
+    role: Annotated[str, "role"]  # One of "active", "passive" and "unknown".
+    reason: Annotated[str, "reason"]  # Why the node has that role, or why the role is unknown.
     probe_code: Annotated[int | None, "probe_code"] = None
-    age_seconds: Annotated[float | None, "age_seconds"] = None
-    clock_seconds: Annotated[float | None, "clock_seconds"] = None  # its wall clock
+    age_seconds: Annotated[float | None, "age_seconds"] = None  # The age of the status.
+    clock_seconds: Annotated[float | None, "clock_seconds"] = None  # The node's Unix time.
     period_seconds: Annotated[float, "period_seconds"] = Settings.period_seconds
     look_seconds: Annotated[float | None, "look_seconds"] = None
     pause_seconds: Annotated[float | None, "pause_seconds"] = None
-    # it has a clock that goes on while the host pauses it
+    # Whether the node has a clock that keeps running while the hypervisor pauses the VM.
     host_clock: Annotated[bool | None, "host_clock"] = None
-    version: Annotated[str | None, "version"] = None  # of its agent; old ones send their build here
-    # its build, under the name that `status.json` has for it
-    build: Annotated[str | None, "generation"] = None
+    # The agent's version. The oldest agents send their build hash here.
+    version: Annotated[str | None, "version"] = None
+    build: Annotated[str | None, "generation"] = None  # The agent's hash.
     reachable: Annotated[list[str] | None, "reachable"] = None
-    unreachable_peers: Annotated[Sequence[str], "unseen"] = ()  # who does not answer it
-    peer_responses: Annotated[
-        Mapping[str, str], "answers"
-    ] = {}  # what it gets from each of the others
-    # how long each of them takes to answer, in seconds
-    round_trips: Annotated[Mapping[str, float], "round_trips"] = {}
+    unreachable_peers: Annotated[Sequence[str], "unseen"] = ()
+    # The outcome of the node's requests to each peer, as text.
+    peer_responses: Annotated[Mapping[str, str], "answers"] = {}
+    round_trips: Annotated[Mapping[str, float], "round_trips"] = {}  # In seconds, by peer.
     vote: Annotated[VoteView | None, "vote"] = None
     lease_seconds: Annotated[float | None, "lease_seconds"] = None
+    # How much longer the node may not vote, because it has just booted.
     vote_holdoff_seconds: Annotated[float | None, "holding_seconds"] = None
-    # it lost the role, and leaves it to others for so long
+    # How much longer the node ranks last, because it failed while it was active.
     backoff_seconds: Annotated[float | None, "resting_seconds"] = None
     worst_case_failover_seconds: Annotated[float | None, "worst_case_failover_seconds"] = None
-    # then its service may take so long to start
+    # How long the service may take to start after a failover.
     start_seconds: Annotated[float | None, "start_seconds"] = None
-    # what the load balancer's checks say: "up", "down (404)"
+    # The result of the load balancer's health check, such as "up" or "down (404)".
     health_check: Annotated[str | None, "health_check"] = None
-    setup: Annotated[str | None, "setup"] = None  # why the application is not set up yet
-    # why it could not serve, for that reason or another
-    unfit: Annotated[str | None, "unfit"] = None
-    warning: Annotated[str | None, "warning"] = None  # what is wrong there, and costs no role yet
-    outage: Annotated[str | None, "outage"] = None  # why clients get nothing, as far as it knows
-    # of the tenure of an active node; the greatest a passive one voted for
+    setup: Annotated[str | None, "setup"] = None  # Why the application is not installed yet.
+    unfit: Annotated[str | None, "unfit"] = None  # Why the node cannot become active.
+    warning: Annotated[str | None, "warning"] = None  # A problem that does not affect the role yet.
+    outage: Annotated[str | None, "outage"] = None  # Why clients are not served, if the node knows.
+    # The term of an active node, or the highest term that a passive node has voted for.
     term: Annotated[int | None, "term"] = None
-    # None of an agent that knows of no releases
-    release: Annotated[ReleaseStatus | None, "release"] = None
+    release: Annotated[ReleaseStatus | None, "release"] = (
+        None  # None if the agent predates releases.
+    )
     drained: Annotated[bool | None, "drained"] = None
-    prefer: Annotated[str | None, "prefer"] = None
-    # seconds of the wall clock
-    maintenance_until: Annotated[float | None, "maintenance_until"] = None
-    failback: Annotated[int | str | None, "failback"] = None  # "auto", "never", or "after 600 s"
-    # why a healthy active node keeps it, whatever the order
+    prefer: Annotated[str | None, "prefer"] = None  # The target of a switchover.
+    maintenance_until: Annotated[float | None, "maintenance_until"] = None  # A Unix time.
+    failback: Annotated[int | str | None, "failback"] = None  # "auto", "never" or "after 600 s".
+    # Why a healthy active node stays active regardless of the order of preference.
     role_pin_reason: Annotated[str | None, "role_stays"] = None
-    # of the disk that goes with the role, if it is there
+    # The usage of the shared disk, if this node has mounted it.
     disk_used_percent: Annotated[float | None, "disk_used_percent"] = None
-    # what should have happened long ago, "" where it has
+    # A message for each recurring task that has failed for too long, and "" for the others.
     overdue: Annotated[Mapping[str, str], "overdue"] = {}
-    updates: Annotated[str | None, "updates"] = None  # progress of the operating system's updates
-    # its version, if releases name one and it has served here
+    updates: Annotated[str | None, "updates"] = None  # The progress of operating system updates.
+    # The application's version, if a release names one and it has served on this node.
     application: Annotated[str | None, "application"] = None
-    # what happens to a new version here
+    # The progress of a new application version on this node.
     application_due: Annotated[str | None, "application_due"] = None
-    # of the sentences above, by their names (docs/monitoring.md)
+    # The reason code and fields of each message above, by JSON key. See docs/monitoring.md.
     codes: Annotated[Mapping[str, Any], "codes"] = {}
 
-    def get_reason_fields(self, name: str) -> ReasonFields:
-        """The code and the parts of a sentence, empty if there is none."""
-        facts: ReasonFields = self.codes.get(name, {})
-        return facts
+    def get_reason_fields(self, key: str) -> ReasonFields:
+        """Return the reason code and fields of a status message such as "unfit", or {} if none."""
+        fields: ReasonFields = self.codes.get(key, {})
+        return fields
 
     @property
     def is_declining_role(self) -> bool:
-        """Whether nobody should wait until it takes the role."""
-        return self.role == "passive" and bool(
-            collect_reason_codes(self.get_reason_fields("reason")) & LONG_TERM_PASSIVE_CODES
-        )
+        """Whether the node is passive for a lasting reason, such as a failed service."""
+        if self.role != "passive":
+            return False
+        codes = collect_reason_codes(self.get_reason_fields("reason"))
+        return not codes.isdisjoint(LONG_TERM_PASSIVE_CODES)
 
     @property
     def is_reachable(self) -> bool:
-        """Whether it has told anything of itself."""
+        """Whether the node returned a valid status, even a stale one."""
         return self.age_seconds is not None
 
 
 class PeerStatus(NamedTuple):
-    """What a node gets from another one."""
+    """A node's report on its connection to one peer."""
 
     is_reachable: Annotated[bool | None, "sees"] = None
-    error: Annotated[str, "silent"] = "no answer"  # why; an agent from before does not say
-    # of its fastest answer lately, 0 if that is not known
+    error: Annotated[str, "silent"] = "no answer"  # Older agents do not report the error.
+    # The fastest recent round trip, or 0 if it is unknown.
     round_trip_seconds: Annotated[float, "round_trip_seconds"] = 0.0
 
 
 class CycleStatus(NamedTuple):
-    """What `status.json` says of the look that wrote it."""
+    """The fields of `status.json` that describe the election cycle in which it was written."""
 
     node: Annotated[str, "node"]
     role: Annotated[str, "role"]
     reason: Annotated[str, "reason"]
     at: Annotated[str, "at"]
     period_seconds: Annotated[float, "period_seconds"] = Settings.period_seconds
-    # 0: of an agent from before there were looks
+    # How long the status is valid. Agents with only one cycle per period do not report this.
     fresh_seconds: Annotated[float, "fresh_seconds"] = 0.0
     peers: Annotated[Mapping[str, PeerStatus], "peers"] = {}
 
 
 def build_node_view(node: Node, probe: FetchResult, status: FetchResult) -> NodeView:
-    """What we know of a node from the answers to these two requests."""
-    view = {
+    """Combine a node's probe and `status.json`. Its role is "unknown" if the two disagree."""
+    fields: dict[str, Any] = {
         "zone": str(node.zone),
         "role": "unknown",
-        "reason": status.description if status.error else f"status.json: {status.description}",
-        **(parse_node_status(node.name, status) if status.status_code == 200 else {}),
+        "reason": status.error or f"status.json: {status.description}",
+    }
+    if status.status_code == HTTPStatus.OK:
+        fields |= parse_node_status(node.name, status)
+    fields |= {
         "node": node.name,
         "public_ip": node.public_ip or "-",
         "private_ip": node.private_ip,
         "probe_code": probe.status_code,
     }
-    if view["role"] == "active" and probe.status_code != 200:
-        view |= {"role": "unknown", "reason": f"it says active, its probe: {probe.description}"}
-    elif view["role"] != "active" and probe.status_code == 200:
-        claim = "it says passive" if view["role"] == "passive" else view["reason"]
-        view |= {"role": "unknown", "reason": f"its probe answers 200, but {claim}"}
-    if view["role"] == "unknown":  # that reason is ours, not the node's
-        view["codes"] = {
-            name: why for name, why in view.get("codes", {}).items() if name != "reason"
-        }
-    return NodeView(**keys_to_attributes(NodeView, view))
+
+    passes_probe = probe.status_code == HTTPStatus.OK
+    if fields["role"] == "active" and not passes_probe:
+        fields |= {"role": "unknown", "reason": f"it says active, its probe: {probe.description}"}
+    elif fields["role"] != "active" and passes_probe:
+        claim = "it says passive" if fields["role"] == "passive" else fields["reason"]
+        fields |= {"role": "unknown", "reason": f"its probe answers 200, but {claim}"}
+    if fields["role"] == "unknown":
+        # The node's own reason has been replaced, so its code no longer applies.
+        fields.setdefault("codes", {}).pop("reason", None)
+    return NodeView(**keys_to_attributes(NodeView, fields))
 
 
-def parse_node_status(name: str, status: FetchResult) -> dict[str, Any]:
-    """What a node's `status.json` says for its `NodeView`, as far as it is its own and fresh."""
+def parse_node_status(name: str, response: FetchResult) -> dict[str, Any]:
+    """Parse a node's `status.json` into the fields of a `NodeView`, by JSON key.
+
+    Return only a "reason" if the document is malformed or belongs to another node. If it is stale,
+    the role is "unknown".
+    """
     try:
-        said = parse_json_object(status.body)
-        look = CycleStatus(
-            **keys_to_attributes(CycleStatus, extract_typed_fields(CycleStatus, said))
-        )
-        at = datetime.fromisoformat(look.at.replace("Z", "+00:00"))
-        # Both times are the node's own: its clock may be wrong against ours.
-        now = parsedate_to_datetime(status.date)
-        age_seconds = (now - at).total_seconds()
+        document = parse_json_object(response.body)
+        cycle_fields = extract_typed_fields(CycleStatus, document)
+        cycle = CycleStatus(**keys_to_attributes(CycleStatus, cycle_fields))
+        # Both times come from the node's clock, which may differ from this computer's.
+        written_at = datetime.fromisoformat(cycle.at.replace("Z", "+00:00"))
+        served_at = parsedate_to_datetime(response.date)
+        age_seconds = (served_at - written_at).total_seconds()
     except PARSE_ERRORS:
         return {"reason": "its status.json (or the date it came with) cannot be read"}
-    if look.role not in ("active", "passive"):
+    if cycle.role not in ("active", "passive"):
         return {"reason": "its status.json names no role"}
-    if look.node != name:
-        return {"reason": f"{look.node} answers at its address"}
-    view = extract_typed_fields(NodeView, said) | {"clock_seconds": now.timestamp()}
-    view["age_seconds"] = max(0.0, age_seconds)
-    view.setdefault("role_stays", infer_legacy_pin_reason(view))
-    if "codes" not in view:
-        refused = view["release"].refused if "release" in view else ""
-        view["codes"] = infer_reason_codes(view | {"refused": refused})
-        view.setdefault("outage", infer_legacy_outage(view))
-    view["codes"] = {
-        key: reason for key, reason in view["codes"].items() if is_valid_reason(reason)
+    if cycle.node != name:
+        return {"reason": f"{cycle.node} answers at its address"}
+
+    fields = extract_typed_fields(NodeView, document)
+    fields["clock_seconds"] = served_at.timestamp()
+    fields["age_seconds"] = max(0.0, age_seconds)
+    add_fields_missing_from_old_agents(fields)
+    fields["codes"] = {
+        key: reason for key, reason in fields["codes"].items() if is_valid_reason(reason)
     }
-    if isinstance(view.get("failback"), int):
-        view["failback"] = f"after {view['failback']} s"
-    if why := find_staleness_reason(look, age_seconds):
-        view |= dict.fromkeys(("reachable", "vote", *COUNTDOWN_FIELDS))
-        return view | {"role": "unknown", "reason": why}
-    peers = look.peers.items()
-    view["unseen"] = [name for name, peer in peers if peer.is_reachable is False]
-    view["answers"] = {name: "it answers" if p.is_reachable else p.error for name, p in peers}
-    view["round_trips"] = {name: peer.round_trip_seconds for name, peer in peers}
-    return view | compute_remaining_times(view)
+    if isinstance(fields.get("failback"), int):
+        fields["failback"] = f"after {fields['failback']} s"
+
+    if staleness := find_staleness_reason(cycle, age_seconds):
+        fields |= dict.fromkeys(("reachable", "vote", *COUNTDOWN_FIELDS), None)
+        return fields | {"role": "unknown", "reason": staleness}
+    return fields | summarize_peers(cycle.peers) | compute_remaining_times(fields)
 
 
-def infer_legacy_pin_reason(view: dict[str, Any]) -> str:
-    """Why the role stays, of a node whose agent does not say it in words: 0.4.0, or older."""
-    until = view.get("maintenance_until")
-    reasons = [f"maintenance until {format_utc(until)}"] if until else []
-    reasons += ["failback never"] if view.get("failback") == "never" else []
+def summarize_peers(peers: Mapping[str, PeerStatus]) -> dict[str, Any]:
+    """Return the `NodeView` fields that describe a node's connections to its peers, by JSON key."""
+    return {
+        "unseen": [name for name, peer in peers.items() if peer.is_reachable is False],
+        "answers": {
+            name: "it answers" if peer.is_reachable else peer.error for name, peer in peers.items()
+        },
+        "round_trips": {name: peer.round_trip_seconds for name, peer in peers.items()},
+    }
+
+
+def add_fields_missing_from_old_agents(fields: dict[str, Any]) -> None:
+    """Infer the status fields that older agents do not report, and add them to `fields`."""
+    fields.setdefault("role_stays", infer_legacy_pin_reason(fields))
+    if "codes" not in fields:
+        refused = fields["release"].refused if "release" in fields else ""
+        fields["codes"] = infer_reason_codes(fields | {"refused": refused})
+        fields.setdefault("outage", infer_legacy_outage(fields))
+
+
+def infer_legacy_pin_reason(fields: dict[str, Any]) -> str:
+    """Return why failback is disabled, or "", for agents up to 0.4.0, which do not report it."""
+    reasons = []
+    if maintenance_until := fields.get("maintenance_until"):
+        reasons.append(f"maintenance until {format_utc(maintenance_until)}")
+    if fields.get("failback") == "never":
+        reasons.append("failback never")
     return " and ".join(reasons)
 
 
-def extract_typed_fields(kind: Any, said: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields that an object has, by JSON key. One of the wrong type is left out."""
-    found = {}
-    for key, field in json_fields(kind).items():
+def extract_typed_fields(record_class: Any, document: dict[str, Any]) -> dict[str, Any]:
+    """Decode the fields of `record_class` from a JSON object, skipping missing or invalid ones."""
+    fields = {}
+    for key, field in json_fields(record_class).items():
         with suppress(KeyError, TypeError, ValueError):
-            found[key] = from_json(field.annotation, said[key])
-    return found
+            fields[key] = from_json(field.annotation, document[key])
+    return fields
 
 
-def find_staleness_reason(look: CycleStatus, age_seconds: float) -> str:
-    """Why a node's status is too old to count, or ""."""
-    if age_seconds < -2:  # Date counts whole seconds, so a little less than nothing is normal
+def find_staleness_reason(cycle: CycleStatus, age_seconds: float) -> str | None:
+    """Return why a node's status is too old or too new to trust, or None if it is fresh."""
+    if age_seconds < MIN_STATUS_AGE_SECONDS:
         return "its last look lies in the future: its clock was set back"
-    if age_seconds <= (look.fresh_seconds or 1.45 * look.period_seconds):
-        return ""
-    last = f"its last look was {age_seconds:.0f} s ago: see `journalctl -u 'loader.*'` there"
-    return f"{last}; it then said {look.role}: {look.reason}"
+    max_age_seconds = cycle.fresh_seconds or LEGACY_FRESH_PERIODS * cycle.period_seconds
+    if age_seconds <= max_age_seconds:
+        return None
+    return (
+        f"its last look was {age_seconds:.0f} s ago: see `journalctl -u 'loader.*'` there;"
+        f" it then said {cycle.role}: {cycle.reason}"
+    )
 
 
-def compute_remaining_times(view: dict[str, Any]) -> dict[str, Any]:
-    """What is left of the vote and of each countdown since the node wrote them."""
+def compute_remaining_times(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return a node's vote and countdowns reduced by the age of its status, or None if expired."""
 
-    def left(seconds: float | None) -> float | None:
-        rest = round((seconds or 0.0) - view["age_seconds"], 1)
-        return rest if rest > 0 else None
+    def subtract_age(seconds: float | None) -> float | None:
+        remaining = round((seconds or 0.0) - fields["age_seconds"], 1)
+        return remaining if remaining > 0 else None
 
-    candidate, seconds = view.get("vote") or ("", None)
-    vote_seconds = left(seconds)
-    vote = VoteView(candidate, vote_seconds) if vote_seconds else None
-    return {"vote": vote, **{name: left(view.get(name)) for name in COUNTDOWN_FIELDS}}
+    times: dict[str, Any] = {key: subtract_age(fields.get(key)) for key in COUNTDOWN_FIELDS}
+    times["vote"] = None
+    vote = fields.get("vote")
+    if vote and (vote_seconds := subtract_age(vote.remaining_seconds)):
+        times["vote"] = VoteView(vote.candidate, vote_seconds)
+    return times
