@@ -1,11 +1,11 @@
-"""Measure a lab of three real nodes: failover, failback, planned moves, and what it costs.
+"""Measure failover, failback, planned moves and CPU use in a lab of three nodes.
 
     python -m tests.lab.measure --crashes 20 --busy 300 --cost
     python -m tests.lab.measure --service --crashes 20 --cuts 10 --hangs 10
 
-Needs root. Every figure comes from the sampler's answers, about ten a second, from `drill`, or from
-systemd's own accounting in the nodes. Each is a line of CSV, at once: `tests.docs.figures` collects
-those of the documents.
+Needs root. The figures come from the sampler (about ten samples a second), from `drill`, or from
+systemd's accounting. Each is printed at once as a line of CSV, which `tests.docs.figures` collects
+for the manual.
 """
 
 import argparse
@@ -13,7 +13,6 @@ import json
 import os
 import platform
 import random
-import statistics
 import subprocess
 import sys
 import time
@@ -22,67 +21,71 @@ from tempfile import TemporaryDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.lab.sampler import LOAD_BALANCER, longest_gap_seconds, moments_with_two
-from tests.lab.support.cluster import BootedLab, busy_cores, lab
-from tests.lab.writes import overlaps
+from tests.lab.support.cluster import BootedLab, busy_cores, run_lab
+from tests.lab.support.sampler import LOAD_BALANCER, describe_double_active, measure_probe_gap
+from tests.lab.support.tables import add_statistics_row
+from tests.lab.support.writes import describe_overlaps
 
 DRILL_SECONDS = 180
 COST_SECONDS = 140
 
 
-def returned(cluster, since):
-    """Seconds without an active node when node1 takes the role back from node2."""
-    cluster.wait("node1 active again", cluster.is_as_it_was)
-    back = cluster.first_200("node1", since=since)
-    return max(0.0, back - cluster.last_200("node2"))
+def measure_failback(cluster, since):
+    """Return the seconds without an active node when node1 takes the role back from node2."""
+    cluster.wait_for("node1 active again", cluster.try_fail_back)
+    back = cluster.find_first_active_time("node1", since=since)
+    return max(0.0, back - cluster.find_last_active_time("node2"))
 
 
 FAULTS = {
     "the active node crashes": (
-        lambda cluster: cluster.off("node1"),
-        lambda cluster: cluster.on("node1"),
+        lambda cluster: cluster.power_off("node1"),
+        lambda cluster: cluster.power_on("node1"),
     ),
-    "it is cut off": (lambda cluster: cluster.isolate("node1"), lambda _: lab("heal")),
+    "it is cut off": (lambda cluster: cluster.isolate("node1"), lambda _: run_lab("heal")),
     "its agent hangs": (
         lambda cluster: cluster.hang("node1"),
         lambda cluster: cluster.thaw("node1"),
     ),
 }
-"""Each with what repairs it."""
-RETURN = "the preferred node returns: no node active"
+"""For each fault, the functions that inject and repair it. The keys are labels in the CSV."""
+FAILBACK_LABEL = "the preferred node returns: no node active"
 
 
-def failover_and_failback(cluster, into_seconds, kind):
-    """Seconds from the last answer of node1 to the next node's first one, the same for clients of
-    the load balancer, and without an active node at its return.
+def measure_fault(cluster, phase_seconds, kind):
+    """Inject a fault on node1, repair it, and return three durations in seconds.
+
+    They are the gap between node1's last and node2's first 200 response, the gap that clients of
+    the load balancer see, and the gap during failback.
     """
     fault, repair = FAULTS[kind]
     while True:
-        cluster.settles_on("node1")
-        cluster.wait_until(into_seconds)
-        if cluster.active() == {"node1"}:  # a busy machine may have cost it the role
+        cluster.wait_until_settled("node1")
+        cluster.wait_for_phase(phase_seconds)
+        if cluster.get_active_nodes() == {"node1"}:  # On a busy host it may have lost the role.
             break
-    began = time.time()
+    started_at = time.time()
     fault(cluster)
-    cluster.wait("node2 active", lambda: cluster.active() == {"node2"})
-    cluster.wait("node2 served", lambda: cluster.served() == "node2")
-    ended, first = cluster.last_200("node1"), cluster.first_200("node2", since=began)
+    cluster.wait_for("node2 active", lambda: cluster.get_active_nodes() == {"node2"})
+    cluster.wait_for("node2 served", lambda: cluster.get_served_node() == "node2")
+    ended = cluster.find_last_active_time("node1")
+    first = cluster.find_first_active_time("node2", since=started_at)
     clients = cluster.sampler.samples[LOAD_BALANCER]
-    clients_seconds = longest_gap_seconds(clients, began, time.time())
+    clients_seconds = measure_probe_gap(clients, started_at, time.time())
     repair(cluster)
-    return first - ended, clients_seconds, returned(cluster, since=first)
+    return first - ended, clients_seconds, measure_failback(cluster, since=first)
 
 
-def drills(count):
-    """So many drills, each of which moves the role and back, beside busy cores."""
-    words = [sys.executable, "-m", "deploy", "drill", "--json"]
+def measure_drills(count):
+    """Run drills while all cores are busy, and yield the figures of each move."""
+    drill = [sys.executable, "-m", "deploy", "drill", "--json"]
     with TemporaryDirectory() as folder, busy_cores(count * DRILL_SECONDS):
         for _ in range(count):
-            command = [*words, f"--page={folder}/page.html"]
-            done = subprocess.run(
+            command = [*drill, f"--page={folder}/page.html"]
+            result = subprocess.run(
                 command, stdout=subprocess.PIPE, timeout=DRILL_SECONDS, check=False
             )
-            for move in json.loads(done.stdout)["moves"]:
+            for move in json.loads(result.stdout)["moves"]:
                 yield "planned move: changes of the role (number)", len(move["holders"]) - 1
                 failed = sum(gap["failed"] for gap in move["clients"])
                 yield "planned move: tries of clients that fail (number)", failed
@@ -90,36 +93,37 @@ def drills(count):
                 yield "planned move: no node active", move["nodes_seconds"]
 
 
-# ---- What it costs
+# ---- CPU use
 
 UNITS = ("loader.service", "apache2.service", "init.scope")
-"""The last one is systemd itself."""
+"""The units whose CPU time counts. init.scope is systemd itself."""
 
-LOADS_REQUESTS = "import requests, time; print(time.process_time())"
-
-
-def used_seconds(cluster, name):
-    """The CPU time of these units so far."""
-    shown = ("systemctl", "show", "--value", "--property=CPUUsageNSec", *UNITS)
-    return sum(int(word) / 1e9 for word in cluster.shell(name, *shown).split())
+IMPORT_REQUESTS_SCRIPT = "import requests, time; print(time.process_time())"
 
 
-def cost(cluster):
-    """The CPU time that each node uses, beside what Python needs to load `requests`."""
-    cluster.wait_until(cluster.period_seconds - 1)  # between two runs
-    began, before = time.time(), {name: used_seconds(cluster, name) for name in cluster.nodes}
+def read_cpu_seconds(cluster, name):
+    """Return the CPU time that `UNITS` have used on a node so far."""
+    command = ("systemctl", "show", "--value", "--property=CPUUsageNSec", *UNITS)
+    return sum(int(arg) / 1e9 for arg in cluster.shell(name, *command).split())
+
+
+def measure_cpu_use(cluster):
+    """Yield each node's CPU time and, for comparison, the time to import `requests`."""
+    cluster.wait_for_phase(cluster.period_seconds - 1)  # between two runs
+    started_at = time.time()
+    before = {name: read_cpu_seconds(cluster, name) for name in cluster.nodes}
     time.sleep(COST_SECONDS)
-    cluster.wait_until(cluster.period_seconds - 1)
-    share = 20 / (time.time() - began)
+    cluster.wait_for_phase(cluster.period_seconds - 1)
+    share = 20 / (time.time() - started_at)
     for name in cluster.nodes:
-        used = (used_seconds(cluster, name) - before[name]) * share
+        used = (read_cpu_seconds(cluster, name) - before[name]) * share
         yield f"{'active' if name == 'node1' else 'passive'} node: CPU time in 20 s", used
     for name in 5 * [*cluster.nodes]:
-        loaded = cluster.shell(name, "python3", "-c", LOADS_REQUESTS)
+        loaded = cluster.shell(name, "python3", "-c", IMPORT_REQUESTS_SCRIPT)
         yield "Python loads `requests`: CPU time", float(loaded)
 
 
-# ---- Busy
+# ---- Behaviour under load
 
 BUSY_PROCESSES = "for i in $(seq {}); do setsid sh -c 'while :; do :; done' & done; wait"
 LOADS = {
@@ -133,57 +137,51 @@ LOADS = {
         " -exec dd if={} iflag=nocache count=0 status=none ';'; done"
     ),
 }
-"""The kernel shares processor time by session: the agent gets as much as one of these processes."""
+"""Scripts that load a node. A busy process with its own session gets as much CPU as the agent."""
 
 
-def busy(cluster, seconds):
-    """How often the active node loses the role while it has so much to do."""
-    for what, script in LOADS.items():
-        cluster.settles_on("node1")
+def measure_under_load(cluster, seconds):
+    """Yield how often the active node loses the role under each load."""
+    for label, script in LOADS.items():
+        cluster.wait_until_settled("node1")
         unit = "--unit=busy", f"--property=RuntimeMaxSec={2 * seconds}"
         cluster.shell("node1", "systemd-run", "--quiet", "--collect", *unit, "sh", "-c", script)
-        began = time.time()
+        started_at = time.time()
         time.sleep(seconds)
-        yield f"{what}: the role is lost", cluster.roles(began)[:-1].count("node1")
+        yield (
+            f"{label}: the role is lost",
+            cluster.list_role_holders(started_at)[:-1].count("node1"),
+        )
         cluster.shell("node1", "systemctl", "kill", "--signal=KILL", "busy.service")
 
 
-# ---- All of it
+# ---- Command line
 
 
-def row(table, what, values, unit=" s"):
-    """Median, the value that 95 % keep below, and the greatest of what was measured."""
-    if values:
-        ordered = sorted(values)
-        most = ordered[min(len(ordered) - 1, int(0.95 * len(ordered)))]
-        figures = (statistics.median(values), most, ordered[-1])
-        table.add_row(what, str(len(values)), *(f"{figure:.2f}{unit}" for figure in figures))
-
-
-def measure(cluster, asked):
-    """All that was asked for, of a lab that is up."""
-    draw, period = random.Random(1), cluster.period_seconds
-    if asked.cost:  # while no client asks
-        yield from cost(cluster)
-    cluster.watch()
-    cluster.settles_on("node1")
-    if asked.busy:
-        yield from busy(cluster, asked.busy)
-    for kind, count in zip(FAULTS, (asked.crashes, asked.cuts, asked.hangs), strict=True):
+def measure(cluster, args):
+    """Yield a label and a value for each requested measurement."""
+    rng = random.Random(1)
+    period = cluster.period_seconds
+    if args.cost:  # while no client asks
+        yield from measure_cpu_use(cluster)
+    cluster.start_sampling()
+    cluster.wait_until_settled("node1")
+    if args.busy:
+        yield from measure_under_load(cluster, args.busy)
+    for kind, count in zip(FAULTS, (args.crashes, args.cuts, args.hangs), strict=True):
         for _ in range(count):
-            next_seconds, clients_seconds, nobody_seconds = failover_and_failback(
-                cluster, draw.uniform(0, period), kind
+            failover_seconds, clients_seconds, failback_seconds = measure_fault(
+                cluster, rng.uniform(0, period), kind
             )
-            yield f"{kind}: until the next one answers", next_seconds
+            yield f"{kind}: until the next one answers", failover_seconds
             yield f"{kind}: clients wait", clients_seconds
-            yield RETURN, nobody_seconds
-    if asked.drills:
-        cluster.wait("node1 served", lambda: cluster.served() == "node1")
-        yield from drills(asked.drills)
+            yield FAILBACK_LABEL, failback_seconds
+    if args.drills:
+        cluster.wait_for("node1 served", lambda: cluster.get_served_node() == "node1")
+        yield from measure_drills(args.drills)
 
 
-def arguments():
-    """What the command line asks for."""
+def parse_arguments():
     parser = argparse.ArgumentParser(description="Measure a lab of three real nodes.")
     parser.add_argument("--crashes", type=int, default=0, help="at random moments")
     parser.add_argument("--cuts", type=int, default=0, help="from the other nodes")
@@ -196,31 +194,32 @@ def arguments():
 
 
 def main():
-    """Bring a lab up, measure it, take it down; 1 where two nodes answered 200, or wrote."""
-    asked, found = arguments(), {}
-    cluster = BootedLab(3, 20, 2, demo=asked.service)
+    """Run the measurements in a new lab. Return 1 if two nodes were active or wrote at once."""
+    args = parse_arguments()
+    results = {}
+    cluster = BootedLab(3, 20, 2, demo=args.service)
     try:
-        cluster.up()
-        for what, value in measure(cluster, asked):
-            line = f"{what} (with a service)" if asked.service else what
+        cluster.boot()
+        for label, value in measure(cluster, args):
+            line = f"{label} (with a service)" if args.service else label
             print(f"{line},{value:.2f}", flush=True)
-            found.setdefault(line, []).append(value)
-        cluster.stop_watching()
-        samples = cluster.sampler.of_nodes()
-        doubles = moments_with_two(samples) + overlaps(cluster.writes())
+            results.setdefault(line, []).append(value)
+        cluster.stop_sampling()
+        samples = cluster.sampler.get_node_samples()
+        violations = describe_double_active(samples) + describe_overlaps(cluster.read_writes())
     finally:
-        lab("down")
+        run_lab("down")
     table = Table("seconds, or times", "values", "median", "95 %", "greatest")
-    for what, values in found.items():
-        row(table, what, values, unit="")
+    for label, values in results.items():
+        add_statistics_row(table, label, values, unit="")
     console = Console(width=110)
     console.print(
         f"{' '.join(sys.argv[1:])}\n{os.cpu_count()} cores, {platform.system()}"
         f" {platform.release()}, Python {platform.python_version()}. {len(samples)} samples, two"
-        f" nodes answered 200 in {len(doubles)} of them."
+        f" nodes answered 200 in {len(violations)} of them."
     )
-    console.print(table, *doubles, sep="\n")
-    return 1 if doubles else 0
+    console.print(table, *violations, sep="\n")
+    return 1 if violations else 0
 
 
 if __name__ == "__main__":

@@ -1,74 +1,80 @@
-"""Faults of real nodes, one after the other, with a client that watches from the first to the last.
+"""A sequence of faults on real nodes, with the sampler running throughout.
 
-A service runs with the role: it takes 3 s to start and 4 s to stop. node2 has one more, which
-ignores SIGTERM.
+The demo service takes 3 s to start and 4 s to stop. node2 has a second unit that ignores SIGTERM.
 """
 
 import json
 import time
-from itertools import groupby
 from pathlib import Path
 
 import pytest
 
 from deploy.lab import demo
 from tests.conftest import select_cases_for_run
-from tests.lab.days import deploy_web_site, frozen_disk, give_disk, reload_systemd, upgrade
-from tests.lab.experiments.roles import make_slow, settle
-from tests.lab.support.cluster import lab, verb
-from tests.lab.test_lab import same
-from tests.lab.writes import overlaps, tenures
+from tests.lab.support.cluster import run_cli, run_lab
+from tests.lab.support.maintenance import (
+    deploy_web_site,
+    frozen_disk,
+    move_to_own_disk,
+    reload_systemd,
+    upgrade_libc,
+)
+from tests.lab.support.marks import demo_lab
+from tests.lab.support.slow_service import (
+    install_slow_service,
+    list_writers,
+    wait_for_preferred_writer,
+)
+from tests.lab.support.writes import describe_overlaps
 
 pytestmark = pytest.mark.lab
 
 
-def writers(cluster, since):
-    """Whose writes were taken since then, one node after the other."""
-    return [name for name, _ in groupby(name for name, _ in tenures(cluster.writes(since)))]
-
-
-def run_of(cluster):
-    """The process of node1's run; "0" between two."""
+def read_agent_pid(cluster):
+    """Return the PID of node1's agent, or "0" if it is not running."""
     shown = cluster.shell("node1", "systemctl", "show", "--property=MainPID", "loader.service")
     return shown.strip().removeprefix("MainPID=")
 
 
-def is_started_anew(cluster, before):
-    cluster.wait("another run", lambda: run_of(cluster) not in ("0", before))
+def wait_for_agent_restart(cluster, before):
+    cluster.wait_for("another run", lambda: read_agent_pid(cluster) not in ("0", before))
 
 
-def the_active_node_crashes_and_comes_back(cluster):
-    cluster.off("node1")
-    cluster.settles_on("node2")
-    cluster.on("node1")
+def crash_and_restart_active_node(cluster):
+    cluster.power_off("node1")
+    cluster.wait_until_settled("node2")
+    cluster.power_on("node1")
 
 
-def it_reaches_no_peer_though_they_reach_it_and_then_its_agent_hangs(cluster):
+def cut_outgoing_traffic_then_hang_agent(cluster):
     for peer in ("node2", "node3"):
-        lab("cut", "node1", peer, "--one-way")
-    cluster.settles_on("node2")
+        run_lab("cut", "node1", peer, "--one-way")
+    cluster.wait_until_settled("node2")
     cluster.hang("node1")
-    lab("heal")
-    cluster.settles_on("node2")
+    run_lab("heal")
+    cluster.wait_until_settled("node2")
     cluster.thaw("node1")
 
 
-def a_killed_run_is_started_anew_at_once_and_costs_nothing(cluster):
-    cluster.wait_until(3, 11)
-    killed, began = run_of(cluster), time.time()
+def kill_agent_and_expect_restart(cluster):
+    cluster.wait_for_phase(3, 11)
+    killed = read_agent_pid(cluster)
+    started_at = time.time()
     cluster.shell("node1", "systemctl", "kill", "--signal=KILL", "loader.service")
-    is_started_anew(cluster, killed)
-    cluster.wait("three looks later", lambda: cluster.has_looked_since(began + 8, cluster.nodes))
+    wait_for_agent_restart(cluster, killed)
+    cluster.wait_for(
+        "three more cycles", lambda: cluster.has_cycled_since(started_at + 8, cluster.nodes)
+    )
 
 
-def a_service_that_fails_moves_the_role_and_status_says_why(cluster):
+def kill_service_and_expect_reason_in_status(cluster):
     cluster.shell("node1", "systemctl", "kill", "--signal=KILL", demo.DEMO_UNIT_NAME)
-    cluster.settles_on("node2")
-    assert f"node1: its service failed: {demo.DEMO_UNIT_NAME}" in verb("status")
+    cluster.wait_until_settled("node2")
+    assert f"node1: its service failed: {demo.DEMO_UNIT_NAME}" in run_cli("status")
     cluster.shell("node1", "systemctl", "reset-failed", demo.DEMO_UNIT_NAME)
 
 
-def a_service_is_restarted_where_the_role_is_and_starts_nowhere_else(cluster):
+def restart_service_and_expect_passive_node_to_refuse_start(cluster):
     cluster.shell("node1", "systemctl", "restart", demo.DEMO_UNIT_NAME)
     for unit in (demo.DEMO_UNIT_NAME, "active.target"):
         cluster.shell("node3", "systemctl", "start", unit)
@@ -76,7 +82,7 @@ def a_service_is_restarted_where_the_role_is_and_starts_nowhere_else(cluster):
     assert cluster.shell("node3", *state) == "inactive\n"
 
 
-def one_that_was_forced_to_start_there_is_stopped(cluster):
+def force_start_on_passive_node_and_expect_stop(cluster):
     cluster.shell("node3", "touch", "/run/bootstrap/starts")
     cluster.shell("node3", "systemctl", "start", "--no-block", demo.DEMO_UNIT_NAME)
     state = (
@@ -87,84 +93,85 @@ def one_that_was_forced_to_start_there_is_stopped(cluster):
         demo.DEMO_UNIT_NAME,
         "active.target",
     )
-    cluster.wait("gone", lambda: set(cluster.shell("node3", *state).split()) == {"inactive"})
+    cluster.wait_for("gone", lambda: set(cluster.shell("node3", *state).split()) == {"inactive"})
 
 
-def every_service_but_the_keeper_is_restarted_after_an_upgrade(cluster):
-    upgrade(cluster, "node1")
+def restart_services_by_libc_upgrade(cluster):
+    upgrade_libc(cluster, "node1")
 
 
-def a_web_site_is_deployed_to_the_folder_that_is_shared_with_it(cluster):
+def deploy_site_into_shared_document_root(cluster):
     deploy_web_site(cluster, "node1")
 
 
-def systemd_reads_its_units_for_three_seconds(cluster):
-    cluster.wait_until(3, 11)  # at a tick it would begin the next run late, which may cost the role
+def reload_systemd_slowly(cluster):
+    # At a period boundary, the reload would delay the next run and could cost the role.
+    cluster.wait_for_phase(3, 11)
     reload_systemd(cluster, "node1")
 
 
-def a_backup_freezes_the_disk_of_the_active_node(cluster):
+def freeze_disk_of_active_node(cluster):
     with frozen_disk(cluster, "node1"):
-        cluster.wait("node2 active", lambda: cluster.active() == {"node2"})
-    cluster.settles_on("node1")
+        cluster.wait_for("node2 active", lambda: cluster.get_active_nodes() == {"node2"})
+    cluster.wait_until_settled("node1")
 
 
-def a_node_that_is_told_to_stop_hands_over_first(cluster):
-    cluster.wait_until(3, 11)
+def shut_down_active_node_and_expect_handover(cluster):
+    cluster.wait_for_phase(3, 11)
     assert cluster.shell("node1", "systemctl", "list-jobs") == "No jobs running.\n"
     cluster.shell("node1", "systemctl", "--no-block", "poweroff")
-    cluster.settles_on("node2")
-    cluster.wait("off", lambda: cluster.sampler.latest("node1").status is None)
-    assert "node1 leaves the role to others: it is leaving" in cluster.log("node1")
-    cluster.on("node1")
+    cluster.wait_until_settled("node2")
+    cluster.wait_for("off", lambda: cluster.sampler.get_latest("node1").status is None)
+    assert "node1 leaves the role to others: it is leaving" in cluster.read_log("node1")
+    cluster.power_on("node1")
 
 
 MOVES = "the role moves, and comes back"
 STAYS = "the role stays"
-SLOW = 3
-"""From this pace on an agent may be too late for its lease."""
-STORY = {
-    the_active_node_crashes_and_comes_back: MOVES,
-    it_reaches_no_peer_though_they_reach_it_and_then_its_agent_hangs: MOVES,
-    a_killed_run_is_started_anew_at_once_and_costs_nothing: STAYS,
-    a_service_that_fails_moves_the_role_and_status_says_why: MOVES,
-    a_service_is_restarted_where_the_role_is_and_starts_nowhere_else: STAYS,
-    one_that_was_forced_to_start_there_is_stopped: STAYS,
-    every_service_but_the_keeper_is_restarted_after_an_upgrade: STAYS,
-    a_web_site_is_deployed_to_the_folder_that_is_shared_with_it: STAYS,
-    systemd_reads_its_units_for_three_seconds: STAYS,
-    a_backup_freezes_the_disk_of_the_active_node: MOVES,
-    a_node_that_is_told_to_stop_hands_over_first: MOVES,
+MAX_RELIABLE_SLOWDOWN = 3
+"""On a host that is slower than this, an agent may miss a lease renewal."""
+EXPECTED_OUTCOMES = {
+    crash_and_restart_active_node: MOVES,
+    cut_outgoing_traffic_then_hang_agent: MOVES,
+    kill_agent_and_expect_restart: STAYS,
+    kill_service_and_expect_reason_in_status: MOVES,
+    restart_service_and_expect_passive_node_to_refuse_start: STAYS,
+    force_start_on_passive_node_and_expect_stop: STAYS,
+    restart_services_by_libc_upgrade: STAYS,
+    deploy_site_into_shared_document_root: STAYS,
+    reload_systemd_slowly: STAYS,
+    freeze_disk_of_active_node: MOVES,
+    shut_down_active_node_and_expect_handover: MOVES,
 }
 
 
-@pytest.mark.parametrize(
-    "machine", [same((3, 20, 2, 5, (), True))], indirect=True, ids=["3 nodes with a service"]
-)
-def test_the_role_and_its_service_go_through_all_of_it(story, request):
-    cluster = story.cluster
+@demo_lab
+def test_service_never_runs_on_two_nodes_through_sequence_of_faults(scenario, request):
+    cluster = scenario.cluster
     for name in cluster.nodes:
         assert cluster.shell(name, "systemctl", "is-system-running") == "running\n"
-    make_slow(cluster, stubborn="node2")
-    chapters = dict(select_cases_for_run(request.config, [*STORY.items()]))
+    install_slow_service(cluster, stubborn="node2")
+    faults = dict(select_cases_for_run(request.config, [*EXPECTED_OUTCOMES.items()]))
     if Path("/dev/loop-control").exists():
-        give_disk(cluster, "node1")
+        move_to_own_disk(cluster, "node1")
     else:
-        chapters.pop(a_backup_freezes_the_disk_of_the_active_node, None)
-    settle(cluster)
+        faults.pop(freeze_disk_of_active_node, None)
+    wait_for_preferred_writer(cluster)
     since = time.time()
-    for fault, outcome in chapters.items():
-        with story.tells(fault.__name__.replace("_", " ")) as began:
+    for fault, outcome in faults.items():
+        with scenario.step(fault.__name__.replace("_", " ")) as started_at:
             fault(cluster)
-            settle(cluster)
-            seen = writers(cluster, began)
-            assert seen[-1] == "node1"
-            if outcome == MOVES or cluster.pace < SLOW:
-                assert (len({*seen}) > 1) == (outcome == MOVES), seen
-            assert cluster.gap_seconds(began) < cluster.failover_seconds
+            wait_for_preferred_writer(cluster)
+            writers = list_writers(cluster, started_at)
+            assert writers[-1] == "node1"
+            if outcome == MOVES or cluster.slowdown < MAX_RELIABLE_SLOWDOWN:
+                assert (len({*writers}) > 1) == (outcome == MOVES), writers
+            assert cluster.measure_gap_seconds(started_at) < cluster.failover_seconds
             if outcome == STAYS:
-                cluster.assert_served(began)
-    assert overlaps(cluster.writes(since)) == []
-    moves = json.loads(verb("history", "--json", "--since", f"{time.time() - since:.0f}s"))["moves"]
-    # It also has those whose service never got ready, so that no client saw them.
-    assert len(moves) >= len(cluster.roles(since - 1)) - 1
+                cluster.assert_served(started_at)
+    assert describe_overlaps(cluster.read_writes(since)) == []
+    moves = json.loads(run_cli("history", "--json", "--since", f"{time.time() - since:.0f}s"))[
+        "moves"
+    ]
+    # The history also lists terms whose service never became ready, which no client saw.
+    assert len(moves) >= len(cluster.list_role_holders(since - 1)) - 1

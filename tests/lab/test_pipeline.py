@@ -1,4 +1,4 @@
-"""The commands of docs/pipeline.md make what the nodes of a lab have booted from."""
+"""The commands in docs/pipeline.md produce the files that a lab's nodes have booted from."""
 
 import json
 import re
@@ -9,8 +9,8 @@ from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
-from tests.lab.support.cluster import CHECKOUT, verb
-from tests.lab.test_lab import labs
+from tests.lab.support.cluster import CHECKOUT, run_cli
+from tests.lab.support.marks import fast_lab
 
 pytestmark = pytest.mark.lab
 
@@ -18,16 +18,18 @@ COMMANDS = re.compile(r"^    active-passive (user-data node1|publish --to DIR) "
 IDENTITY = re.compile(" cluster=[0-9a-f]{16}")
 
 
-def release(folder):
-    """What a web site's release says, but for what is new in each one."""
-    known = json.loads((folder / CURRENT_RELEASE_PATH).read_text())
-    own = ("generation", "published", "allowed_signers")
-    return {key: value for key, value in known.items() if key not in own}
+def read_comparable_release(folder):
+    """Return a web site's release without the fields that differ in every publication."""
+    fields = json.loads((folder / CURRENT_RELEASE_PATH).read_text())
+    varying = ("generation", "published", "allowed_signers")
+    return {key: value for key, value in fields.items() if key not in varying}
 
 
-@labs((3, 6, 2))
-def test_the_documents_and_web_site_are_those_of_nodes_that_run(cluster, tmp_path, monkeypatch):
-    """Byte for byte, with the lab's keys, name and times."""
+@fast_lab
+def test_documented_pipeline_reproduces_user_data_and_release_of_running_lab(
+    cluster, tmp_path, monkeypatch
+):
+    """Given the lab's keys, name and timing, the output is identical."""
     monkeypatch.setenv("HOME", str(tmp_path))
     document, site = COMMANDS.findall((CHECKOUT / "docs/pipeline.md").read_text())
     times = {"period_seconds": cluster.period_seconds, "look_seconds": cluster.look_seconds}
@@ -35,11 +37,11 @@ def test_the_documents_and_web_site_are_those_of_nodes_that_run(cluster, tmp_pat
     options += [f"--name={LAB_CLUSTER_NAME}", f"--cluster-key={LAB_STATE_DIR / 'cluster.key'}"]
     signed = f"--key={LAB_STATE_DIR / GENERATED_KEY_NAME}"
     for name in cluster.nodes:
-        said = verb(*document.replace("node1", name).split(), *options, signed)
-        seed = cluster.root(name) / "var/lib/cloud/seed/nocloud/user-data"
-        assert IDENTITY.sub("", said) == IDENTITY.sub("", seed.read_text())
+        output = run_cli(*document.replace("node1", name).split(), *options, signed)
+        seed = cluster.get_root(name) / "var/lib/cloud/seed/nocloud/user-data"
+        assert IDENTITY.sub("", output) == IDENTITY.sub("", seed.read_text())
     config = tmp_path / "cluster.toml"
     lines = [f'name = "{LAB_CLUSTER_NAME}"', *(f"{key} = {value}" for key, value in times.items())]
     config.write_text("\n".join(lines))
-    verb(*site.replace("DIR", str(tmp_path / "site")).split(), f"--config={config}", signed)
-    assert release(tmp_path / "site") == release(LAB_SITE_DIR)
+    run_cli(*site.replace("DIR", str(tmp_path / "site")).split(), f"--config={config}", signed)
+    assert read_comparable_release(tmp_path / "site") == read_comparable_release(LAB_SITE_DIR)

@@ -1,6 +1,6 @@
-"""`azure prove`, whole: a fake resource manager, and nodes that boot from what it was sent.
+"""`azure prove` from end to end, against a fake resource manager whose VMs really boot.
 
-tests/azure/test_prove.py has what needs no nodes.
+tests/azure/test_prove.py has the tests that need no nodes.
 """
 
 import json
@@ -27,8 +27,8 @@ from deploy.util.checkout import CHECKOUT_DIR
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import Operator
 from tests.azure.support.prove import find_row, verdict
-from tests.conftest import NO_LAB
-from tests.lab.azure import booting_azure
+from tests.lab.support.booting_azure import open_booting_azure
+from tests.lab.support.marks import NO_LAB
 
 pytestmark = [
     pytest.mark.lab,
@@ -36,92 +36,94 @@ pytestmark = [
     pytest.mark.parametrize("machine", [NO_LAB], indirect=True),
 ]
 
-WHOLE_SECONDS = 840
+PROVE_TIMEOUT_SECONDS = 840
 NO_DISK = "Azure has not attached the disk"
-"""The nodes are containers, and share a folder; tests/lab/test_disk.py asks about a real disk."""
+"""These nodes are containers that share a directory. test_disk.py covers a real disk."""
 
 
 @pytest.fixture(scope="module")
-def booting(machine, azures_address, certificate, tmp_path_factory):
-    """An operator of an Azure whose machines boot."""
+def booting_operator(machine, azures_address, certificate, tmp_path_factory):
+    """Yield an operator whose fake Azure boots its VMs."""
     del machine
-    with booting_azure(f"https://127.0.0.1:{azures_address.server_port}") as azure:
+    with open_booting_azure(f"https://127.0.0.1:{azures_address.server_port}") as azure:
         azures_address.azure = azure
         yield Operator(azure, tmp_path_factory.mktemp("operator"), certificate[0])
 
 
 @pytest.fixture(scope="module")
-def record(booting):
-    """Of a cluster that serves, made by this process."""
-    with patch.dict(os.environ, booting.environment):
-        place = AzureTarget(SUBSCRIPTION, booting.azure.url, booting.azure.url)
-        given = load_settings(booting.folder / "cluster.toml", {})
-        cluster = plan_temporary_cluster(place, given, create_plain_console(), booting.folder)
-        made = CheckRunner(cluster, booting.folder / "page.html")
-        assert verdict(made, CREATION_CHECK) == VERDICT_EXPECTED
-        yield made
-        assert verdict(made, DELETION_CHECK) == VERDICT_EXPECTED
+def runner(booting_operator):
+    """Yield a check runner for a serving cluster that this process has created."""
+    with patch.dict(os.environ, booting_operator.environment):
+        target = AzureTarget(SUBSCRIPTION, booting_operator.azure.url, booting_operator.azure.url)
+        settings = load_settings(booting_operator.folder / "cluster.toml", {})
+        cluster = plan_temporary_cluster(
+            target, settings, create_plain_console(), booting_operator.folder
+        )
+        check_runner = CheckRunner(cluster, booting_operator.folder / "page.html")
+        assert verdict(check_runner, CREATION_CHECK) == VERDICT_EXPECTED
+        yield check_runner
+        assert verdict(check_runner, DELETION_CHECK) == VERDICT_EXPECTED
 
 
-def test_all_is_as_expected_of_a_cloud_that_does_it(booting):
-    process, output = booting.start("prove", "--yes", "--page", "page.html")
-    process.join(WHOLE_SECONDS)
+def test_prove_reports_expected_results_when_azure_behaves_correctly(booting_operator):
+    process, output = booting_operator.start("prove", "--yes", "--page", "page.html")
+    process.join(PROVE_TIMEOUT_SECONDS)
     assert process.exitcode == 1, output.read_text()
-    assert booting.azure.snapshot()["groups"] == {}
-    raw = (booting.folder / "page.json").read_text()
+    assert booting_operator.azure.snapshot()["groups"] == {}
+    raw = (booting_operator.folder / "page.json").read_text()
     rows = {row["question"]: row for row in json.loads(raw)["checks"]}
-    disk, runs = (rows.pop(find_row(word).question) for word in ("shared disk", "begin its runs"))
+    disk, runs = (
+        rows.pop(find_row(keyword).question) for keyword in ("shared disk", "begin its runs")
+    )
     assert {row["verdict"] for row in rows.values()} == {VERDICT_EXPECTED}, output.read_text()
     assert NO_DISK in disk["came"]
-    assert runs["raw"]["node1"], "they are as late as this machine is busy"
-    text = (booting.folder / "page.html").read_text() + raw
+    assert runs["raw"]["node1"], "only presence is checked: the delays depend on the host"
+    text = (booting_operator.folder / "page.html").read_text() + raw
     assert SUBSCRIPTION not in text
     assert re.findall(r"\d+\.\d+\.\d+\.\d+", text) == []
     print(output.read_text())
 
 
-# ---------------------------------------------------------------- what turns which line red
+# ---- Each check detects the fault that it is meant for
 
 
 @contextmanager
-def balancer_with(azure, change):
-    """Another load balancer, until the block ends."""
-    usual, plan, lower = (
-        cloud_services.render_haproxy_config,
-        azure.lab.plan,
-        rootfs.get_cache_path(azure.lab.suite),
-    )
-    box = container.Container("load-balancer", network.FABRIC_NAMESPACE)
-    container.stop_container(box)
-    with patch.object(cloud_services, "render_haproxy_config", lambda plan: change(usual(plan))):
+def patch_load_balancer(azure, change):
+    """Apply `change` to the load balancer's configuration within the block."""
+    render = cloud_services.render_haproxy_config
+    plan = azure.lab.plan
+    lower = rootfs.get_cache_path(azure.lab.suite)
+    balancer = container.Container("load-balancer", network.FABRIC_NAMESPACE)
+    container.stop_container(balancer)
+    with patch.object(cloud_services, "render_haproxy_config", lambda plan: change(render(plan))):
         cloud_services.start_services(CHECKOUT_DIR, plan, lower)
     try:
-        time.sleep(6)  # it asks all nodes once
+        time.sleep(6)  # Let it probe every node once.
         yield
     finally:
-        container.stop_container(box)
+        container.stop_container(balancer)
         cloud_services.start_services(CHECKOUT_DIR, plan, lower)
         time.sleep(6)
 
 
-def slow_probes(text):
+def delay_probe_failure(text):
     return re.sub(r"fall \d+", "fall 9", text)
 
 
-def cuts_connections(text):
+def cut_connections_on_failure(text):
     return text.replace(" check port ", " on-marked-down shutdown-sessions check port ")
 
 
-def without_probes(text):
-    """AllProbedUp: while no probe succeeds, connections go to all nodes."""
+def forward_to_all_when_down(text):
+    """Imitate AllProbedUp: while no probe succeeds, forward connections to all nodes."""
     servers = re.findall(r"    server (\S+ \S+) source", text)
     others = "".join(f"    server any-{server} backup\n" for server in servers)
     return text.replace("\nbackend nodes\n", f"\nbackend nodes\n    option allbackups\n{others}")
 
 
 @contextmanager
-def set_to(azure, **values):
-    """An Azure that behaves so until the block ends."""
+def patch_azure(azure, **values):
+    """Set attributes of the fake Azure within the block."""
     with patch.multiple(azure, **values):
         yield
 
@@ -129,30 +131,35 @@ def set_to(azure, **values):
 FAULTS = {
     "a load balancer that follows late": (
         ["moves and comes back"],
-        lambda azure: balancer_with(azure, slow_probes),
+        lambda azure: patch_load_balancer(azure, delay_probe_failure),
     ),
     "a load balancer that cuts connections": (
         ["moves and comes back", "stayed open"],
-        lambda azure: balancer_with(azure, cuts_connections),
+        lambda azure: patch_load_balancer(azure, cut_connections_on_failure),
     ),
     "a load balancer that leads to passive nodes": (
         ["loses its power"],
-        lambda azure: balancer_with(azure, without_probes),
+        lambda azure: patch_load_balancer(azure, forward_to_all_when_down),
     ),
-    "power that is not cut": (["loses its power"], lambda azure: set_to(azure, switches=False)),
+    "power that is not cut": (
+        ["loses its power"],
+        lambda azure: patch_azure(azure, cuts_power=False),
+    ),
     "a web site that serves old files": (
         ["have an order"],
-        lambda azure: set_to(azure, serves_uploads=False),
+        lambda azure: patch_azure(azure, serves_uploads=False),
     ),
 }
-"""What is wrong, and which check then says so, after others that have to be made before it."""
+"""For each fault, the checks to run in order, of which the last must fail, and its injector."""
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_check_notices_what_it_is_about(record, booting, fault):
-    assert wait_until_served(record.cluster, "node1").verdict == "served"
-    words, breaks = FAULTS[fault]
-    with breaks(booting.azure):
-        found = [verdict(record, find_row(word)) for word in words]
-    assert found == [VERDICT_EXPECTED] * (len(words) - 1) + [VERDICT_DIFFERENT], record.results[-1]
-    assert record.results[-1].raw, "it failed, and noticed nothing"
+def test_prove_check_fails_when_its_azure_fault_is_injected(runner, booting_operator, fault):
+    assert wait_until_served(runner.cluster, "node1").verdict == "served"
+    keywords, inject = FAULTS[fault]
+    with inject(booting_operator.azure):
+        verdicts = [verdict(runner, find_row(keyword)) for keyword in keywords]
+    assert verdicts == [VERDICT_EXPECTED] * (len(keywords) - 1) + [VERDICT_DIFFERENT], (
+        runner.results[-1]
+    )
+    assert runner.results[-1].raw, "the check failed without recording any evidence"

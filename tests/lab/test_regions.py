@@ -1,4 +1,4 @@
-"""Three machines in three regions, as docs/regions.md says it: one region is lost."""
+"""Nodes in three regions, set up as docs/regions.md describes."""
 
 import json
 import re
@@ -15,17 +15,17 @@ from click.testing import CliRunner
 from deploy.cli.status import status_command
 from deploy.lab import LAB_STATE_DIR
 from deploy.status.fetch import fetch_url
-from tests.lab.distance import move_apart
-from tests.lab.support.cluster import CHECKOUT, lab, verb
-from tests.lab.test_lab_verbs import nothing
-from tests.lab.test_running import ADDRESSES, BILLING, join, on
+from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
+from tests.lab.support.joining import ADDRESSES, BILLING, join_machines, run_on_node
+from tests.lab.support.latency import add_latency
+from tests.lab.support.marks import with_no_lab
 
 PAGE = (CHECKOUT / "docs/regions.md").read_text()
 NAME = "billing.trafficmanager.net"
 
 
 class TrafficManager(threading.Thread):
-    """What Azure does with a `MultiValue` profile, and a resolver that keeps its answers.
+    """Simulates a `MultiValue` profile and a caching resolver by rewriting a hosts file.
 
     https://learn.microsoft.com/azure/traffic-manager/traffic-manager-monitoring
     """
@@ -34,11 +34,12 @@ class TrafficManager(threading.Thread):
         super().__init__(daemon=True)
         (profile,) = template["resources"]
         properties = profile["properties"]
-        self.name_of_all = f"{properties['dnsConfig']['relativeName']}.trafficmanager.net"
+        self.dns_name = f"{properties['dnsConfig']['relativeName']}.trafficmanager.net"
         self.ttl_seconds = properties["dnsConfig"]["ttl"]
         self.monitor = properties["monitorConfig"]
-        self.targets = [each["properties"]["target"] for each in properties["endpoints"]]
-        self.hosts, self.ends = hosts, threading.Event()
+        self.targets = [endpoint["properties"]["target"] for endpoint in properties["endpoints"]]
+        self.hosts = hosts
+        self.stopping = threading.Event()
 
     def is_online(self, target):
         url = f"http://{target}:{self.monitor['port']}{self.monitor['path']}"
@@ -46,16 +47,16 @@ class TrafficManager(threading.Thread):
 
     def run(self):
         before = self.hosts.read_text()
-        while not self.ends.is_set():
+        while not self.stopping.is_set():
             online = [target for target in self.targets if self.is_online(target)]
-            lines = [f"{target} {self.name_of_all}\n" for target in online or self.targets]
+            lines = [f"{target} {self.dns_name}\n" for target in online or self.targets]
             self.hosts.write_text(before + "".join(lines))
-            self.ends.wait(self.monitor["intervalInSeconds"] + self.ttl_seconds)
+            self.stopping.wait(self.monitor["intervalInSeconds"] + self.ttl_seconds)
 
 
 @pytest.fixture
 def hosts(tmp_path):
-    """This machine's names, for the test alone."""
+    """Yield a temporary file that is mounted over /etc/hosts."""
     file = tmp_path / "hosts"
     file.write_text("127.0.0.1 localhost\n")
     subprocess.run(["mount", "--bind", file, "/etc/hosts"], check=True)
@@ -63,14 +64,14 @@ def hosts(tmp_path):
     subprocess.run(["umount", "/etc/hosts"], check=True)
 
 
-def block(language):
-    """The block of that language in the page, as its reader copies it."""
+def read_code_block(language):
+    """Return the page's code block in the given language, without its indentation."""
     text = re.search(rf"^   ```{language}\n(.*?)^   ```", PAGE, re.DOTALL | re.MULTILINE)[1]
     return re.sub("^   ", "", text, flags=re.MULTILINE)
 
 
-def answer():
-    """What a client gets that asks for the name each time, "" for nothing."""
+def fetch_by_dns_name():
+    """Resolve the cluster's name and return the service's page, or an empty string."""
     try:
         with urlopen(f"http://{NAME}:8080/", timeout=2) as page:
             return page.read().decode()
@@ -78,77 +79,75 @@ def answer():
         return ""
 
 
-def told_by_status():
-    """What `status` says of the lab, whatever its exit code."""
+def read_status_output():
+    """Return the output of `status` on one line, regardless of its exit code."""
     return " ".join(
         CliRunner().invoke(status_command, [f"--cluster={LAB_STATE_DIR}"]).output.split()
     )
 
 
-def seconds_until(is_so, limit_seconds):
-    began = time.monotonic()
-    while not is_so():
-        assert time.monotonic() - began < limit_seconds
+def measure_wait(condition, limit_seconds):
+    started_at = time.monotonic()
+    while not condition():
+        assert time.monotonic() - started_at < limit_seconds
         time.sleep(0.2)
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
-@nothing
-@pytest.mark.lab
+@with_no_lab
 @pytest.mark.long
-def test_clients_are_served_again_after_a_region_was_lost(no_lab, tmp_path, monkeypatch, hosts):  # noqa: ARG001 - a lab
+def test_clients_are_served_again_after_region_outage(tmp_path, monkeypatch, hosts):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    lab("up", "--bare", "--ports=8080", "--cluster-port=8001")
-    move_apart(100)
+    run_lab("up", "--bare", "--ports=8080", "--cluster-port=8001")
+    add_latency(100)
     for name in ADDRESSES:
         root = LAB_STATE_DIR / "containers" / name / "root"
         shutil.copytree(BILLING, root / "opt/billing")
         shutil.copy(BILLING / "billing.service", root / "etc/systemd/system")
-        on(name, "systemctl daemon-reload", "systemctl enable billing.service")
+        run_on_node(name, "systemctl daemon-reload", "systemctl enable billing.service")
 
-    nodes, config = tmp_path / "nodes_info.json", tmp_path / "cluster.toml"
-    nodes.write_text(block("json"))
-    config.write_text(block("toml"))
-    assert "AzureTrafficManager" in verb("plan", f"--nodes-info={nodes}", f"--config={config}")
-    folder, _ = join(tmp_path, nodes, NAME)
+    nodes = tmp_path / "nodes_info.json"
+    config = tmp_path / "cluster.toml"
+    nodes.write_text(read_code_block("json"))
+    config.write_text(read_code_block("toml"))
+    assert "AzureTrafficManager" in run_cli("plan", f"--nodes-info={nodes}", f"--config={config}")
+    folder, _ = join_machines(tmp_path, nodes, NAME)
     template = json.loads((folder / "join/traffic-manager.json").read_text())
-    azure = TrafficManager(template, hosts)
-    azure.start()
+    traffic_manager = TrafficManager(template, hosts)
+    traffic_manager.start()
 
-    seconds_until(lambda: answer().startswith("node1"), 180)
-    status = " ".join(verb("status", "--cluster=billing").split())
+    measure_wait(lambda: fetch_by_dns_name().startswith("node1"), 180)
+    status = " ".join(run_cli("status", "--cluster=billing").split())
     assert f"node1 is active, and {NAME} leads clients there." in status
-    lab("off", "node1")
-    away_seconds = seconds_until(lambda: answer().startswith("node2"), 180)
-    print(f"clients that ask for the name were served again after {away_seconds:.1f} s")
-    status = " ".join(verb("status", "--cluster=billing").split())
+    run_lab("off", "node1")
+    outage_seconds = measure_wait(lambda: fetch_by_dns_name().startswith("node2"), 180)
+    print(f"clients that ask for the name were served again after {outage_seconds:.1f} s")
+    status = " ".join(run_cli("status", "--cluster=billing").split())
     assert f"node2 is active, and {NAME} leads clients there." in status
-    azure.ends.set()
+    traffic_manager.stopping.set()
 
 
-@nothing
-@pytest.mark.lab
+@with_no_lab
 @pytest.mark.long
-def test_nodes_are_as_far_apart_as_asked_or_the_kernel_is_named(no_lab):  # noqa: ARG001 - a lab
+def test_round_trip_option_adds_latency_or_reports_missing_kernel_support():
     command = [sys.executable, "-m", "deploy", "lab", "up", "--round-trip-ms=100"]
-    said = subprocess.run(command, capture_output=True, text=True, check=False, timeout=180)
-    if said.returncode:
-        assert "this machine's kernel can't delay packets" in said.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=180)
+    if result.returncode:
+        assert "this machine's kernel can't delay packets" in result.stderr
         assert not LAB_STATE_DIR.exists()
         return
-    assert "100 ms apart" in said.stdout
-    began = time.monotonic()
-    fetch_url("http://198.51.100.4/")  # one way of two, for the connection and for the answer
-    assert time.monotonic() - began > 0.1
+    assert "100 ms apart" in result.stdout
+    started_at = time.monotonic()
+    fetch_url("http://198.51.100.4/")  # delayed one way, for both the handshake and the response
+    assert time.monotonic() - started_at > 0.1
 
 
-@nothing
-@pytest.mark.lab
+@with_no_lab
 @pytest.mark.long
-def test_status_names_the_setting_once_the_nodes_are_too_far_apart(no_lab):  # noqa: ARG001 - a lab
-    lab("up")
-    seconds_until(lambda: "is active" in told_by_status(), 120)
-    assert "apart" not in told_by_status()
-    move_apart(260)
+def test_status_recommends_look_seconds_when_latency_is_too_high():
+    run_lab("up")
+    measure_wait(lambda: "is active" in read_status_output(), 120)
+    assert "apart" not in read_status_output()
+    add_latency(260)
     sentence = "ms apart, so the role may move without a reason: set look_seconds = 20."
-    seconds_until(lambda: sentence in told_by_status(), 60)
+    measure_wait(lambda: sentence in read_status_output(), 60)

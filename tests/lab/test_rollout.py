@@ -1,6 +1,6 @@
-"""Versions of the billing example come to booted nodes while a client asks all the time.
+"""Rollouts of the billing example to real nodes, while a client polls continuously.
 
-tests/protocol/test_applications.py has the same rollouts beside faults, orders and updates.
+tests/protocol simulates the same rollouts together with faults, directives and updates.
 """
 
 import re
@@ -18,63 +18,64 @@ import requests
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.lab.support.cluster import BootedLab, again_and_again, verb
-from tests.lab.test_lab_verbs import without_a_lab
+from tests.lab.support.cluster import BootedLab, repeat_in_background, run_cli
+from tests.lab.support.marks import with_no_lab
 
 BILLING = CHECKOUT_DIR / "docs/applications/billing"
-TRIAL_SECONDS = 15  # instead of 100: all that fails here does so sooner
+TRIAL_SECONDS = 15  # Shortened from 100, because every bad version here fails sooner.
 
-STARTS = "server = Threading"
-ANSWERS = "        text = "
-ENDS = "import threading\nthreading.Timer(8, lambda: os._exit({})).start()\n" + STARTS
-HANGS = "        import time\n        time.sleep(max(0, time.monotonic() - BEGAN - 5) * 99)\n"
-BAD = {
+SERVER_START = "server = Threading"
+RESPONSE_LINE = "        text = "
+EXIT_LATER = "import threading\nthreading.Timer(8, lambda: os._exit({})).start()\n" + SERVER_START
+HANG_LATER = "        import time\n        time.sleep(max(0, time.monotonic() - BEGAN - 5) * 99)\n"
+BAD_VERSIONS = {
     "setup.sh fails": ({"setup.sh": ("set -eu", "exit 7")}, 1),
     "has no unit": ({"setup.sh": ("systemctl enable", "systemctl disable")}, 1),
-    "does not start": ({"billing.py": (STARTS, f"import missing\n{STARTS}")}, 10),
-    "crashes": ({"billing.py": (STARTS, ENDS.format(1))}, 10),
+    "does not start": ({"billing.py": (SERVER_START, f"import missing\n{SERVER_START}")}, 10),
+    "crashes": ({"billing.py": (SERVER_START, EXIT_LATER.format(1))}, 10),
     "ends with exit code 0": (
         {
-            "billing.py": (STARTS, ENDS.format(0)),
+            "billing.py": (SERVER_START, EXIT_LATER.format(0)),
             "billing.service": ("Restart=always", "Restart=on-failure"),
         },
         10,
     ),
-    "hangs": ({"billing.py": (ANSWERS, HANGS + ANSWERS)}, 20),
+    "hangs": ({"billing.py": (RESPONSE_LINE, HANG_LATER + RESPONSE_LINE)}, 20),
 }
-"""What a bad version has instead, and how many seconds clients may get nothing."""
+"""For each bad version, its edits to the files and the longest acceptable outage in seconds."""
 
 
 class Client:
-    """Asks the load balancer five times a second, and notes who answered, and when."""
+    """Polls the load balancer five times a second, and records each response with its time."""
 
     def __init__(self):
-        self.answers = []
+        self.responses = []
 
-    def asking(self):
-        """It asks as long as the body goes on."""
-        return again_and_again(self._ask, 0.2)
+    def polling(self):
+        """Return a context manager that polls in the background."""
+        return repeat_in_background(self._poll, 0.2)
 
-    def _ask(self):
+    def _poll(self):
         with suppress(requests.RequestException):
-            answer = requests.get(f"http://{LOAD_BALANCER_IP}:8080/", timeout=1)
-            self.answers.append((time.time(), answer.text))
+            response = requests.get(f"http://{LOAD_BALANCER_IP}:8080/", timeout=1)
+            self.responses.append((time.time(), response.text))
 
-    def served_since(self, began, seconds, *names):
-        """From when on these nodes have answered without a second's pause, for so long."""
-        since = began
-        for (before, _), (when, name) in pairwise([(began, ""), *self.answers]):
-            if when > began and (when - before > 1.5 or (names and name not in names)):
+    def find_stable_start(self, started_at, seconds, *names):
+        """Return when uninterrupted service began, or None if it has lasted less than `seconds`."""
+        since = started_at
+        for (before, _), (when, name) in pairwise([(started_at, ""), *self.responses]):
+            if when > started_at and (when - before > 1.5 or (names and name not in names)):
                 since = when
-        last = self.answers[-1][0] if self.answers else 0
+        last = self.responses[-1][0] if self.responses else 0
         return since if last - since >= seconds and time.time() - last < 1.5 else None
 
 
 class Rollout:
-    """The folder of an operator, and what his clients and nodes say."""
+    """An operator's copy of the application and the checkout, with the lab and a client."""
 
     def __init__(self, folder):
-        self.folder, self.checkout = folder / "billing", folder / "checkout"
+        self.folder = folder / "billing"
+        self.checkout = folder / "checkout"
         shutil.copytree(BILLING, self.folder)
         for name in ("agent", "deploy", "systemd", "docs"):
             shutil.copytree(CHECKOUT_DIR / name, self.checkout / name)
@@ -85,14 +86,15 @@ class Rollout:
             self.checkout / "agent/features/application_update.py", "100.0", f"{TRIAL_SECONDS}.0"
         )
         unit = self.folder / "billing-answers.service"
-        for usual, quick in (("--max-time 5", "--max-time 1"), ("sleep 5", "sleep 1")):
-            self.edit(unit, usual, quick)
+        for default, quick in (("--max-time 5", "--max-time 1"), ("sleep 5", "sleep 1")):
+            self.edit(unit, default, quick)
         self.edit(
             self.folder / "billing.py",
             "\n\nclass",
             "\nimport time\nBEGAN = time.monotonic()\n\nclass",
         )
-        self.cluster, self.client = BootedLab(3, 6, 2, demo=True), Client()
+        self.cluster = BootedLab(3, 6, 2, demo=True)
+        self.client = Client()
 
     def edit(self, path, old, changed):
         text = path.read_text()
@@ -100,99 +102,118 @@ class Rollout:
         path.write_text(text.replace(old, changed))
 
     def publish(self, *options, code=0):
-        """Bring the folder as it is now; the version that it has."""
+        """Publish the application's directory, and return the new version."""
         config = str(self.folder / "cluster.toml")
-        said = verb("lab", "up", "--config", config, *options, code=code, checkout=self.checkout)
-        found = re.search(r"^application: .* -> (.*):", said, re.MULTILINE)
-        return found and found[1]
+        output = run_cli(
+            "lab", "up", "--config", config, *options, code=code, checkout=self.checkout
+        )
+        match = re.search(r"^application: .* -> (.*):", output, re.MULTILINE)
+        return match and match[1]
 
-    def changes_agent(self):
-        """Publish another agent, and the same files."""
+    def publish_new_agent(self):
+        """Publish a changed agent with the same application files."""
         self.edit(self.checkout / "agent/rules/application_rollout.py", "3600.0", "3601.0")
         self.publish()
 
     def has_failed(self, version):
-        """Whether all nodes know that."""
-        all_codes = [self.cluster.status(name).get("codes", {}) for name in self.cluster.nodes]
+        """Return whether all nodes report the version as failed."""
+        all_codes = [
+            self.cluster.fetch_status(name).get("codes", {}) for name in self.cluster.nodes
+        ]
         due = [codes.get("application_due", {}) for codes in all_codes]
         return all(
-            (d.get("code"), d.get("version")) == ("application_failed", version) for d in due
+            (entry.get("code"), entry.get("version")) == ("application_failed", version)
+            for entry in due
         )
 
-    def is_everywhere(self, version):
-        """Whether all nodes could serve with it."""
-        versions = {self.cluster.status(name).get("application") for name in self.cluster.nodes}
+    def is_on_all_nodes(self, version):
+        """Return whether all nodes have installed the version."""
+        versions = {
+            self.cluster.fetch_status(name).get("application") for name in self.cluster.nodes
+        }
         return versions == {version}
 
-    def silent_seconds(self, since):
-        """For how long clients got nothing at most."""
-        moments = [since, *(when for when, _ in self.client.answers if when > since), time.time()]
-        return max(later - sooner for sooner, later in pairwise(moments))
+    def measure_outage_seconds(self, since):
+        """Return the longest time without a response after `since`."""
+        timestamps = [
+            since,
+            *(when for when, _ in self.client.responses if when > since),
+            time.time(),
+        ]
+        return max(later - sooner for sooner, later in pairwise(timestamps))
 
-    def bring(self, what, is_over, *, meanwhile=None):
-        """Publish the folder; how long clients got nothing at most until all nodes say so.
+    def roll_out(self, description, is_over, *, meanwhile=None):
+        """Publish, wait until `is_over(version)`, and return the longest outage in seconds.
 
-        `meanwhile`: what somebody does while the first node tries it.
+        `meanwhile` is called while the first node is trying the version.
         """
-        began = time.time()
-        with ThreadPoolExecutor() as background:  # `lab up` waits until all have it
+        started_at = time.time()
+        with ThreadPoolExecutor() as background:  # `lab up` blocks until the rollout ends.
             fails = is_over == self.has_failed
             publishing = background.submit(self.publish, code=int(fails))
             if meanwhile:
-                self.cluster.wait("tried", lambda: self.cluster.active() == {"node2"}, 120)
+                self.cluster.wait_for(
+                    "tried", lambda: self.cluster.get_active_nodes() == {"node2"}, 120
+                )
                 meanwhile()
             version = publishing.result()
-        self.cluster.wait(what, lambda: is_over(version), 200)
-        over = time.time() - began
-        self.cluster.wait("served", lambda: self.client.served_since(began, 3), 60)
-        silent = self.silent_seconds(began)
-        print(f"{what}: after {over:.0f} s, clients got nothing for {silent:.1f} s", flush=True)
-        return silent
+        self.cluster.wait_for(description, lambda: is_over(version), 200)
+        duration = time.time() - started_at
+        self.cluster.wait_for("served", lambda: self.client.find_stable_start(started_at, 3), 60)
+        outage = self.measure_outage_seconds(started_at)
+        print(
+            f"{description}: after {duration:.0f} s, clients got nothing for {outage:.1f} s",
+            flush=True,
+        )
+        return outage
 
 
-@pytest.mark.long  # as in tests/protocol/test_applications.py
-@without_a_lab
-def test_a_good_version_reaches_all_nodes_and_a_bad_one_only_the_first(tmp_path):
+@pytest.mark.long
+@with_no_lab
+def test_good_version_reaches_all_nodes_and_bad_version_stops_at_canary(tmp_path):
     rollout = Rollout(tmp_path)
     cluster = rollout.cluster
     rollout.publish("--nodes=3", "--period-seconds=6", "--look-seconds=2")
-    cluster.watch()
+    cluster.start_sampling()
     try:
-        with rollout.client.asking():
-            cluster.wait("served", lambda: rollout.client.served_since(0, 5), 120)
-            for what, (changes, most_seconds) in BAD.items():
+        with rollout.client.polling():
+            cluster.wait_for("served", lambda: rollout.client.find_stable_start(0, 5), 120)
+            for description, (changes, max_seconds) in BAD_VERSIONS.items():
                 good = {name: (rollout.folder / name).read_text() for name in changes}
                 for name, change in changes.items():
                     rollout.edit(rollout.folder / name, *change)
-                silent = rollout.bring(what, rollout.has_failed)
+                outage = rollout.roll_out(description, rollout.has_failed)
                 for name, text in good.items():
                     (rollout.folder / name).write_text(text)
-                assert silent < most_seconds * cluster.pace
-            assert rollout.bring("the way back", rollout.is_everywhere) < 1
-            for what, meanwhile in {
+                assert outage < max_seconds * cluster.slowdown
+            assert rollout.roll_out("the way back", rollout.is_on_all_nodes) < 1
+            for description, meanwhile in {
                 "a good version": None,
-                "a new agent during the trial": rollout.changes_agent,
+                "a new agent during the trial": rollout.publish_new_agent,
             }.items():
-                rollout.edit(rollout.folder / "billing.py", ", term", f", {what}, term")
-                silent = rollout.bring(what, rollout.is_everywhere, meanwhile=meanwhile)
-                assert silent < cluster.handover_seconds
-                answer = re.compile(f"node1, .*{what}, term")
-                cluster.wait(what, lambda it=answer: it.match(rollout.client.answers[-1][1]))
+                rollout.edit(rollout.folder / "billing.py", ", term", f", {description}, term")
+                outage = rollout.roll_out(description, rollout.is_on_all_nodes, meanwhile=meanwhile)
+                assert outage < cluster.handover_seconds
+                response = re.compile(f"node1, .*{description}, term")
+                cluster.wait_for(
+                    description,
+                    lambda pattern=response: pattern.match(rollout.client.responses[-1][1]),
+                )
             rollout.edit(rollout.folder / "billing.py", ", term", ", drained, term")
-            drains = partial(verb, "drain", "node2")
-            assert rollout.bring("drained", rollout.has_failed, meanwhile=drains) < 10
-            assert {*cluster.active()} == {"node1"}
+            drain_node2 = partial(run_cli, "drain", "node2")
+            assert rollout.roll_out("drained", rollout.has_failed, meanwhile=drain_node2) < 10
+            assert {*cluster.get_active_nodes()} == {"node1"}
     finally:
-        cluster.stop_watching()
+        cluster.stop_sampling()
     cluster.assert_never_two()
 
 
-@pytest.mark.long  # tests/agent/test_application.py has what the others promise
-@without_a_lab
-def test_a_cluster_that_runs_without_a_service_gets_its_first_one():
+@pytest.mark.long
+@with_no_lab
+def test_publish_installs_first_application_on_cluster_without_one():
     cluster = BootedLab(3, 20, 2)
-    cluster.up()
+    cluster.boot()
     config = f"--config={BILLING / 'cluster.toml'}"
     command = [sys.executable, "-m", "deploy", "publish", f"--cluster={LAB_STATE_DIR}", config]
     subprocess.run(command, cwd=CHECKOUT_DIR, timeout=600, check=True)
-    assert all(cluster.status(name)["application"] for name in cluster.nodes)
+    assert all(cluster.fetch_status(name)["application"] for name in cluster.nodes)

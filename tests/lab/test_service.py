@@ -1,4 +1,4 @@
-"""What only a booted node shows of a service: an internal load balancer, and a shutdown."""
+"""Service behaviour that needs real nodes: packaged units, shutdown, an internal load balancer."""
 
 import json
 import subprocess
@@ -9,16 +9,17 @@ import pytest
 
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
-from tests.lab.experiments import fates
-from tests.lab.support.cluster import CHECKOUT, build_of, lab, systems, verb
-from tests.lab.test_lab_verbs import without_a_lab
-from tests.lab.test_upgrade import (
+from tests.lab.experiments import unit_events
+from tests.lab.support.cluster import CHECKOUT, compute_build_id, list_test_suites, run_cli, run_lab
+from tests.lab.support.host import fetch_cluster_status, wait_for
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.upgrades import (
     AGENT,
     OLDEST,
-    SECONDS,
-    is_started_by_an_order_alone,
-    nodes,
+    UPGRADE_TIMEOUT_SECONDS,
+    assert_only_switchover_starts_service,
     publish_from,
+    with_old_nodes,
 )
 
 POSTFIX_SETUP = """#!/bin/sh
@@ -31,7 +32,7 @@ printf '[Unit]\\nPartOf=active.target\\n' > /etc/systemd/system/postfix.service.
 systemctl daemon-reload
 systemctl add-wants active.target postfix.service
 """
-"""As docs/service.md says. In Debian 12 that unit is an empty shell: `postfix@-` is the server."""
+"""Follows docs/service.md. In Debian 12, postfix.service only wraps the real unit, `postfix@-`."""
 PODMAN_SETUP = """#!/bin/sh
 set -e
 export DEBIAN_FRONTEND=noninteractive
@@ -56,7 +57,7 @@ PODMAN = """#!/bin/sh
 (sleep 1; systemd-notify --ready --pid=$$) &
 exec sleep infinity
 """
-"""Instead of a container: the generator is Podman's own."""
+"""Replaces the podman binary, so no container is needed. The unit generator is the real one."""
 NODES = ("node1", "node2", "node3")
 UP = ("up", "--lived-in", "--nodes", "3", "--period-seconds", "6", "--look-seconds", "2")
 
@@ -66,32 +67,18 @@ cp stubborn.service /etc/systemd/system/
 systemctl daemon-reload
 systemctl enable stubborn.service
 """
-STUBBORN = """[Unit]
+STUBBORN_UNIT = """[Unit]
 PartOf=active.target
 [Service]
 ExecStart=/bin/sh -c 'trap "" TERM; while :; do date +%%s.%%N >> /srv/beats; sleep 0.1; done'
 [Install]
 WantedBy=active.target
 """
-"""Ignores SIGTERM, and writes the time all the while."""
+"""Ignores SIGTERM, and keeps appending the time to a file."""
 
 
-def wait(what, condition, seconds=60):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not {what} within {seconds:g} s"
-        time.sleep(0.2)
-
-
-def status():
-    """What `status --json` says of the lab."""
-    command = [sys.executable, "-m", "deploy", "status", "--json"]
-    ran = subprocess.run(command, cwd=CHECKOUT, capture_output=True, timeout=30, check=False)
-    return json.loads(ran.stdout)
-
-
-def beats(node):
-    """When the stubborn service wrote there, wall clock."""
+def read_write_times(node):
+    """Return the times at which the stubborn service wrote on a node."""
     path = LAB_STATE_DIR / "containers" / node / "root/srv/beats"
     return [float(line) for line in path.read_text().split()] if path.exists() else []
 
@@ -99,97 +86,110 @@ def beats(node):
 PACKAGES = {
     "postfix": ("bookworm", {"setup.sh": POSTFIX_SETUP}, "postfix", "postfix@-"),
     "podman": (
-        *("trixie", {"setup.sh": PODMAN_SETUP, "shop.container": QUADLET, "podman": PODMAN}),
-        *("shop", "shop"),
+        "trixie",
+        {"setup.sh": PODMAN_SETUP, "shop.container": QUADLET, "podman": PODMAN},
+        "shop",
+        "shop",
     ),
 }
-"""Debian's suite, the files of `setup`, what somebody restarts, and the server itself."""
+"""For each package: the Debian suite, the setup files, the unit to restart, and the server unit."""
 
 
-@without_a_lab
-@pytest.mark.parametrize("suite", systems())
-def test_the_agent_says_of_each_unit_what_was_done_to_it(suite):
-    """`python -m tests.lab.experiments.fates` plays any number of cases. These have found faults."""
-    machine = fates.Machine(suite)
+@with_no_lab
+@pytest.mark.parametrize("suite", list_test_suites())
+def test_agent_classifies_real_units_after_random_stops_and_crashes(suite):
+    """These seeds have found bugs. tests/lab/experiments/unit_events.py runs any others."""
+    machine = unit_events.Machine(suite)
     for seed in (8, 150, 234, 295):
-        fates.Case(machine, seed).plays()
+        unit_events.Case(machine, seed).run()
 
 
-@without_a_lab
+@with_no_lab
 @pytest.mark.parametrize("package", PACKAGES)
-def test_a_package_s_server_runs_with_the_role_and_nowhere_else_whoever_restarts_it(
-    tmp_path, package
-):
+def test_packaged_service_runs_only_on_active_node_despite_restarts(tmp_path, package):
     suite, files, restarted, server = PACKAGES[package]
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    setup = [word for name in files for word in ("--setup", str(tmp_path / name))]
-    lab("up", "--nodes", "3", "--suite", suite, "--package", package, *setup)
+    setup = [arg for name in files for arg in ("--setup", str(tmp_path / name))]
+    run_lab("up", "--nodes", "3", "--suite", suite, "--package", package, *setup)
 
     def is_served_by(active):
-        ask = (sys.executable, "-m", "deploy", "lab", "shell")
-        words = {name: (*ask, name, "systemctl", "is-active", "--quiet", server) for name in NODES}
+        shell = (sys.executable, "-m", "deploy", "lab", "shell")
+        commands = {
+            name: (*shell, name, "systemctl", "is-active", "--quiet", server) for name in NODES
+        }
         codes = {
-            n: subprocess.run(w, cwd=CHECKOUT, check=False).returncode for n, w in words.items()
+            name: subprocess.run(command, cwd=CHECKOUT, check=False).returncode
+            for name, command in commands.items()
         }
         return [name for name in NODES if codes[name] == 0] == [active]
 
-    wait("served by node1", lambda: is_served_by("node1"), 300)
+    wait_for("served by node1", lambda: is_served_by("node1"), 300)
     for name in ("node2", "node3"):
-        lab("shell", name, "systemctl", "restart", restarted)  # as an upgrade does
+        run_lab("shell", name, "systemctl", "restart", restarted)  # as an upgrade does
     assert is_served_by("node1")
-    verb("drain", "node1")
-    wait("served by node2", lambda: is_served_by("node2"), 120)
+    run_cli("drain", "node1")
+    wait_for("served by node2", lambda: is_served_by("node2"), 120)
 
 
 @pytest.mark.long
-@nodes((OLDEST, "808af81b"))
-def test_who_upgrades_with_a_service_that_was_stopped_by_hand_finds_it_stopped(cluster):
+@with_old_nodes((OLDEST, "808af81b"))
+def test_manual_stop_survives_agent_upgrade(cluster):
     for name in ("node2", "node3"):
-        verb("drain", name)
+        run_cli("drain", name)
     cluster.shell("node1", "systemctl", "stop", DEMO_UNIT_NAME)
-    stopped, new = time.time(), build_of(AGENT)
+    stopped = time.time()
+    new = compute_build_id(AGENT)
     publish_from(CHECKOUT)
-    wait("new agents", lambda: cluster.runs(new) >= {"node2", "node3"}, SECONDS)
-    is_started_by_an_order_alone(cluster, stopped)
-    wait("a new agent there, too", lambda: cluster.runs(new) == {*NODES}, SECONDS)
+    wait_for(
+        "new agents",
+        lambda: cluster.find_nodes_running(new) >= {"node2", "node3"},
+        UPGRADE_TIMEOUT_SECONDS,
+    )
+    assert_only_switchover_starts_service(cluster, stopped)
+    wait_for(
+        "a new agent there, too",
+        lambda: cluster.find_nodes_running(new) == {*NODES},
+        UPGRADE_TIMEOUT_SECONDS,
+    )
 
 
 @pytest.mark.long
-@without_a_lab
-def test_an_internal_load_balancer_serves_the_nodes_network_alone():
-    """The nodes have no public addresses; one gateway is their way to the web site."""
-    lab(*UP, "--frontend", "internal", "--public-ips", "false")
+@with_no_lab
+def test_internal_load_balancer_is_reachable_only_from_node_network():
+    """The nodes have no public addresses, and reach the web site through a gateway."""
+    run_lab(*UP, "--frontend", "internal", "--public-ips", "false")
     curl = ("curl", "--silent", "--max-time", "2", "http://10.0.0.254/status.json")
     shell = (sys.executable, "-m", "deploy", "lab", "shell", "node3", *curl)
 
-    def serves():
-        """Which node answers to node3 behind the load balancer."""
-        ran = subprocess.run(shell, cwd=CHECKOUT, capture_output=True, timeout=30, check=False)
-        return str(json.loads(ran.stdout or "{}").get("node", ""))
+    def fetch_serving_node():
+        """Return the node that answers when node3 requests the load balancer."""
+        result = subprocess.run(shell, cwd=CHECKOUT, capture_output=True, timeout=30, check=False)
+        return str(json.loads(result.stdout or "{}").get("node", ""))
 
-    wait("node1 served", lambda: serves() == "node1")
-    view = status()
-    assert (view["verdict"], view["active"]) == ("unserved", "node1")
+    wait_for("node1 served", lambda: fetch_serving_node() == "node1")
+    view = fetch_cluster_status()
+    assert view["verdict"] == "unserved"
+    assert view["active"] == "node1"
     assert "An internal one answers in its network alone: ask from there." in view["sentence"]
-    verb("drain", "node2")
-    lab("off", "node1")
-    wait("node3 served", lambda: serves() == "node3")
+    run_cli("drain", "node2")
+    run_lab("off", "node1")
+    wait_for("node3 served", lambda: fetch_serving_node() == "node3")
 
 
 @pytest.mark.long
-@without_a_lab
-def test_a_node_that_shuts_down_and_whose_agent_can_not_run_ends_its_service_with_its_lease(
+@with_no_lab
+def test_shutdown_with_broken_agent_kills_service_at_lease_expiry(
     tmp_path,
 ):
-    """systemd alone would wait a minute and a half for it to heed SIGTERM."""
-    for name, text in (("setup.sh", STUBBORN_SETUP), ("stubborn.service", STUBBORN)):
+    """Without the keeper, systemd would wait 90 seconds for the service to obey SIGTERM."""
+    for name, text in (("setup.sh", STUBBORN_SETUP), ("stubborn.service", STUBBORN_UNIT)):
         (tmp_path / name).write_text(text)
     files = [w for n in ("setup.sh", "stubborn.service") for w in ("--setup", str(tmp_path / n))]
-    lab(*UP, "--pause-seconds", "0", "--stop-seconds", "3", *files)
-    wait("node1 at work", lambda: len(beats("node1")) > 20)
-    began = time.time()
-    lab("shell", "node1", "mv", "/etc/bootstrap/loader.py", "/root/")
-    lab("shell", "node1", "systemctl", "--no-block", "reboot")
-    wait("node2 at work", lambda: len(beats("node2")) > 20)
-    assert began + 1 < max(beats("node1")) < min(beats("node2"))
+    run_lab(*UP, "--pause-seconds", "0", "--stop-seconds", "3", *files)
+    wait_for("node1 at work", lambda: len(read_write_times("node1")) > 20)
+    started_at = time.time()
+    run_lab("shell", "node1", "mv", "/etc/bootstrap/loader.py", "/root/")
+    run_lab("shell", "node1", "systemctl", "--no-block", "reboot")
+    wait_for("node2 at work", lambda: len(read_write_times("node2")) > 20)
+    assert started_at + 1 < max(read_write_times("node1")) < min(read_write_times("node2"))

@@ -1,6 +1,4 @@
-"""A node that is a real virtual machine beside two containers: a node as they are, and what only it
-can show: its clocks stand still while it is paused.
-"""
+"""A lab whose node1 is a virtual machine. Unlike a container's, its clocks stop during a pause."""
 
 import lzma
 import time
@@ -11,26 +9,24 @@ from deploy import CommandError
 from deploy.lab import state
 from deploy.lab.variants import qemu, vm_image
 from deploy.operations.lab import resolve_lab_config
-from tests.conftest import NO_LAB
-from tests.lab.experiments.pauses import NEVER, paused
-from tests.lab.support.cluster import lab
-from tests.lab.test_lab_verbs import CURL, lab_of, traces
+from tests.lab.experiments.pauses import NEVER, measure_pause
+from tests.lab.support.cluster import run_lab
+from tests.lab.support.host import CURL, find_lab_leftovers, write_lab_state
+from tests.lab.support.marks import make_lab_spec, parametrize_lab, with_no_lab
 from tests.support.scsi_target import find_target_daemon
 
-BESIDE_TWO_CONTAINERS = pytest.param((3, 20, 2, 5, ("node1",)), marks=pytest.mark.long)
-beside_two_containers = pytest.mark.parametrize(
-    "machine", [BESIDE_TWO_CONTAINERS], indirect=True, ids=["node1 a virtual machine, 20/2/5 s"]
-)
-CLOCKS = "import time; print(time.clock_gettime(time.CLOCK_BOOTTIME), time.time())"
+VM_LAB_SPEC = pytest.param(make_lab_spec(20, machines=("node1",)), marks=pytest.mark.long)
+vm_lab = parametrize_lab(VM_LAB_SPEC, "node1 is a VM")
+PRINT_CLOCKS_SCRIPT = "import time; print(time.clock_gettime(time.CLOCK_BOOTTIME), time.time())"
 
 
-def behind_seconds(cluster):
-    """How far node1's boot clock and its wall clock are behind ours, once its answer is there."""
-    boot, wall = map(float, cluster.shell("node1", "python3", "-c", CLOCKS).split())
+def measure_clock_lag(cluster):
+    """Return how many seconds node1's boot clock and wall clock are behind the host's."""
+    boot, wall = map(float, cluster.shell("node1", "python3", "-c", PRINT_CLOCKS_SCRIPT).split())
     return time.clock_gettime(time.CLOCK_BOOTTIME) - boot, time.time() - wall
 
 
-def test_a_missing_emulator_is_named_with_its_package(monkeypatch):
+def test_missing_qemu_is_reported_with_install_command(monkeypatch):
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": "debian"})
     monkeypatch.setenv("PATH", "/nowhere")
@@ -38,7 +34,7 @@ def test_a_missing_emulator_is_named_with_its_package(monkeypatch):
         qemu.require_vm_support()
 
 
-def test_a_module_is_loaded_after_those_that_it_needs(tmp_path):
+def test_kernel_modules_are_ordered_after_their_dependencies(tmp_path):
     depends = {"ext4": "jbd2,mbcache", "jbd2": "crc-core", "mbcache": "", "crc-core": "built-in"}
     for name, others in depends.items():
         (tmp_path / f"{name}.ko").write_bytes(b"\x7fELF\0depends=" + others.encode() + b"\0")
@@ -53,9 +49,11 @@ def test_a_module_is_loaded_after_those_that_it_needs(tmp_path):
     assert all(content.startswith(b"\x7fELF") for content in needed.values())
 
 
-def test_a_lab_that_is_up_keeps_its_virtual_machines_and_gets_no_others(tmp_path, monkeypatch):
+def test_running_lab_keeps_its_vms_and_refuses_others(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
-    lab_of(tmp_path, period_seconds=20, look_seconds=2, pause_seconds=5, machines=["node1"])
+    write_lab_state(
+        tmp_path, period_seconds=20, look_seconds=2, pause_seconds=5, machines=["node1"]
+    )
     assert resolve_lab_config().machines == {"node1"}
     assert resolve_lab_config(machines=("node1",)).machines == {"node1"}
     with pytest.raises(
@@ -64,7 +62,7 @@ def test_a_lab_that_is_up_keeps_its_virtual_machines_and_gets_no_others(tmp_path
         resolve_lab_config(machines=("node2",))
 
 
-def test_a_virtual_machine_that_is_no_node_is_refused(tmp_path, monkeypatch):
+def test_vm_option_refuses_unknown_node(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
     with pytest.raises(
         CommandError, match="no node 'node9' in this lab: it has node1, node2, node3"
@@ -73,93 +71,92 @@ def test_a_virtual_machine_that_is_no_node_is_refused(tmp_path, monkeypatch):
 
 
 @pytest.mark.lab
-@beside_two_containers
-def test_a_virtual_machine_is_a_node_as_a_container_is(cluster):
+@vm_lab
+def test_vm_node_supports_shell_logs_and_status_like_container(cluster):
     assert cluster.shell("node1", "hostname") == "node1\n"
     assert cluster.shell("node1", "uname", "-r") != cluster.shell("node2", "uname", "-r")
     assert cluster.shell("node1", "cat", "/etc/os-release") == cluster.shell(
         "node2", "cat", "/etc/os-release"
     )
-    lab("shell", "node1", "sh", "-c", "exit 7", code=7)
-    assert "Local node name: node1" in lab("logs", "node1")
-    assert cluster.status("node1")["reachable"] == list(cluster.nodes)
+    run_lab("shell", "node1", "sh", "-c", "exit 7", code=7)
+    assert "Local node name: node1" in run_lab("logs", "node1")
+    assert cluster.fetch_status("node1")["reachable"] == list(cluster.nodes)
 
 
 @pytest.mark.lab
-@beside_two_containers
-def test_a_virtual_machine_is_cut_off_silent_when_off_and_has_its_disk_when_on_again(cluster):
-    assert lab("shell", "node1", *CURL, "http://10.0.0.5/") == "200"
-    assert lab("shell", "node2", *CURL, "http://10.0.0.4/") == "200"
-    lab("cut", "node1", "node2", "--one-way")
-    lab("shell", "node1", *CURL, "http://10.0.0.5/", code=28)
-    assert lab("shell", "node2", *CURL, "http://198.51.100.4/") == "200"
-    lab("heal")
-    lab("cut", "node2", "node1", "--one-way")
-    lab("shell", "node2", *CURL, "http://198.51.100.4/", code=28)
-    assert lab("shell", "node1", *CURL, "http://198.51.100.5/") == "200"
-    lab("heal")
+@vm_lab
+def test_vm_node_can_be_cut_off_and_keeps_files_across_power_cycle(cluster):
+    assert run_lab("shell", "node1", *CURL, "http://10.0.0.5/") == "200"
+    assert run_lab("shell", "node2", *CURL, "http://10.0.0.4/") == "200"
+    run_lab("cut", "node1", "node2", "--one-way")
+    run_lab("shell", "node1", *CURL, "http://10.0.0.5/", code=28)
+    assert run_lab("shell", "node2", *CURL, "http://198.51.100.4/") == "200"
+    run_lab("heal")
+    run_lab("cut", "node2", "node1", "--one-way")
+    run_lab("shell", "node2", *CURL, "http://198.51.100.4/", code=28)
+    assert run_lab("shell", "node1", *CURL, "http://198.51.100.5/") == "200"
+    run_lab("heal")
     cluster.shell("node1", "sh", "-c", "touch /root/kept && sync /root/kept /root")
-    cluster.off("node1")  # the plug is pulled: what it has not written to its disk is lost
-    lab("shell", "node2", *CURL, "http://10.0.0.4/", code=28)
-    assert "node1 is off" in lab("pause", "node1", "1", code=2)
-    cluster.settles_on("node2")
-    cluster.on("node1")
+    cluster.power_off("node1")  # Unsynced data is lost.
+    run_lab("shell", "node2", *CURL, "http://10.0.0.4/", code=28)
+    assert "node1 is off" in run_lab("pause", "node1", "1", code=2)
+    cluster.wait_until_settled("node2")
+    cluster.power_on("node1")
     cluster.shell("node1", "test", "-e", "/root/kept")
-    cluster.settles_on("node1")
+    cluster.wait_until_settled("node1")
 
 
 @pytest.mark.lab
-@beside_two_containers
-def test_the_clocks_of_a_paused_machine_stand_still_and_those_of_a_frozen_one_go_on(cluster):
-    boot, wall = behind_seconds(cluster)
+@vm_lab
+def test_vm_clocks_stop_during_pause_but_not_during_freeze(cluster):
+    boot, wall = measure_clock_lag(cluster)
     cluster.pause("node1", 3)
-    paused_boot, paused_wall = behind_seconds(cluster)
+    paused_boot, paused_wall = measure_clock_lag(cluster)
     assert 2.5 < paused_boot - boot < 3.5
     assert 2.5 < paused_wall - wall < 3.5
     cluster.freeze("node1")
     frozen = time.time()
-    cluster.wait("frozen for 3 s", lambda: time.time() - frozen > 3)
+    cluster.wait_for("frozen for 3 s", lambda: time.time() - frozen > 3)
     cluster.thaw("node1")
-    thawed_boot, _ = behind_seconds(cluster)
+    thawed_boot, _ = measure_clock_lag(cluster)
     assert abs(thawed_boot - paused_boot) < 0.5
     cluster.pause("node1", 1, "--step-clock-after", "0")
-    stepped_boot, stepped_wall = behind_seconds(cluster)
+    stepped_boot, stepped_wall = measure_clock_lag(cluster)
     assert abs(stepped_wall) < 0.3
     assert 0.5 < stepped_boot - thawed_boot < 1.5
 
 
 @pytest.mark.lab
-@beside_two_containers
-def test_a_pause_that_the_cluster_absorbs_makes_nobody_second(cluster):
-    """At three moments of a look; emulated, a run may start too late for its role, pause or not."""
-    seen = [paused(cluster, into_seconds, 3, NEVER) for into_seconds in (3.5, 4.7, 5.9)]
-    assert [pause.beside for pause in seen] == [0, 0, 0]
-    cost_nothing = [pause for pause in seen if pause.others == 0]
-    assert cost_nothing, seen
-    assert all(3 <= pause.nobody < 3 + cluster.look_seconds for pause in cost_nothing), seen
+@vm_lab
+def test_short_vm_pause_never_makes_two_nodes_active(cluster):
+    """Pause at three phases of a cycle. Emulation is slow, so some tries may lose the role."""
+    seen = [measure_pause(cluster, phase_seconds, 3, NEVER) for phase_seconds in (3.5, 4.7, 5.9)]
+    assert [pause.overlap for pause in seen] == [0, 0, 0]
+    absorbed = [pause for pause in seen if pause.other_responses == 0]
+    assert absorbed, seen
+    assert all(3 <= pause.gap < 3 + cluster.look_seconds for pause in absorbed), seen
 
 
 @pytest.mark.lab
-@beside_two_containers
-def test_a_clock_that_is_stepped_after_a_pause_drops_the_probe_at_once(cluster):
-    seen = paused(cluster, 4.2, 8, "0")
-    assert seen.answered_on < 0.2
-    assert seen.beside == 0
+@vm_lab
+def test_clock_step_after_pause_removes_probe_immediately(cluster):
+    seen = measure_pause(cluster, 4.2, 8, "0")
+    assert seen.still_active < 0.2
+    assert seen.overlap == 0
 
 
 @pytest.mark.lab
-@beside_two_containers
-def test_a_container_can_not_be_paused(cluster):  # noqa: ARG001 - a lab
-    assert "`lab up --vm node2` makes a virtual machine" in lab("pause", "node2", "1", code=2)
+@vm_lab
+def test_lab_pause_refuses_container_node(cluster):  # noqa: ARG001 - a lab
+    assert "`lab up --vm node2` makes a virtual machine" in run_lab("pause", "node2", "1", code=2)
 
 
-@pytest.mark.lab
 @pytest.mark.long
-@pytest.mark.parametrize("machine", [NO_LAB], indirect=True, ids=["no lab"])
+@with_no_lab
 @pytest.mark.skipif(not find_target_daemon(), reason="needs tgtd")
-def test_a_virtual_machine_can_take_the_disk_and_down_leaves_nothing(no_lab):  # noqa: ARG001 - a lab
-    lab("up", "--vm", "node3", "--disk-gib", "1")
-    lab("shell", "node3", "env", "CLUSTER_TERM=1", "python3", "/etc/bootstrap/disk.py", "take")
-    lab("off", "node3")
-    lab("down")
-    assert traces() == []
+def test_lab_down_cleans_up_after_vm_took_shared_disk():
+    run_lab("up", "--vm", "node3", "--disk-gib", "1")
+    run_lab("shell", "node3", "env", "CLUSTER_TERM=1", "python3", "/etc/bootstrap/disk.py", "take")
+    run_lab("off", "node3")
+    run_lab("down")
+    assert find_lab_leftovers() == []

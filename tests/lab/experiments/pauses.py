@@ -1,10 +1,9 @@
-"""Pause the active node, a virtual machine, again and again: does a second one answer beside it?
+"""Pause the active node, a virtual machine, repeatedly, and check for two active nodes.
 
-    python -m tests.lab.experiments.pauses --seconds 3 5 8 15 30 --phases 10 --step-clock-after 0 1 never
+    python -m tests.lab.experiments.pauses --seconds 3 5 8 --phases 10 --step-clock-after 0 1 never
 
-Needs root and QEMU. Node1 stands still at random moments of its own period (the seed is printed),
-and its wall clock is set right so long after it goes on. Every node is asked all the time, as often
-as an emulated one can be without being kept from its work.
+Needs root and QEMU. node1 is paused at random phases of its period, and its wall clock is corrected
+the given number of seconds after it resumes. The seed is printed.
 """
 
 import argparse
@@ -20,26 +19,26 @@ from itertools import takewhile
 from rich.console import Console
 from rich.table import Table
 
-from tests.lab.sampler import Sampler, answers_beside, longest_gap_seconds
-from tests.lab.support.cluster import BootedLab, lab
+from tests.lab.support.cluster import BootedLab, run_lab
+from tests.lab.support.sampler import Sampler, find_concurrent_responses, measure_probe_gap
 
 NEVER = "never"
 
 
 @dataclass(frozen=True)
-class Pause:
-    """What clients saw of one pause, in seconds."""
+class PauseResult:
+    """What clients saw during one pause. Times are in seconds."""
 
-    into: float  # the period, by the paused node's wall clock, when it began
-    beside: float  # after it went on, until the paused node's last answer beside a successor
-    answered_on: float  # after it went on, until its last answer before the first without the role
-    nobody: float  # the longest time without an active node
-    others: int  # answers 200 of all other nodes
+    phase: float  # where in the paused node's period the pause began
+    overlap: float  # from resuming until its last 200 response while another node was active
+    still_active: float  # from resuming until the end of its first run of 200 responses
+    gap: float  # the longest time without an active node
+    other_responses: int  # the number of 200 responses from other nodes
 
 
 @contextmanager
-def asked_closely(cluster):
-    """A sampler of the nodes that asks again a hundredth of a second after each answer."""
+def sample_rapidly(cluster):
+    """Yield a sampler that polls the nodes every 10 ms."""
     sampler = Sampler(cluster.nodes, interval_seconds=0.01)
     sampler.start()
     try:
@@ -48,59 +47,63 @@ def asked_closely(cluster):
         sampler.stop()
 
 
-def paused(cluster, into_seconds, seconds, step):
-    """Pause node1, active, a look later than so long after a tick of its clock, and watch.
+def measure_pause(cluster, phase_seconds, seconds, step):
+    """Pause the active node1, and watch the cluster until it has settled again.
 
-    Until all has settled again. Nobody else is active when it begins.
+    The pause begins one cycle after `phase_seconds` into a period of node1's own clock.
     """
     options = [] if step == NEVER else ["--step-clock-after", step]
-    cluster.settles_on("node1")
-    its_time = float(cluster.shell("node1", "date", "+%s.%N"))  # near the end of what takes seconds
-    behind_seconds = time.time() - its_time
-    cluster.wait_until((into_seconds + behind_seconds) % cluster.period_seconds)
-    cluster.settles_on("node1")  # which it may have lost meanwhile
-    with asked_closely(cluster) as sampler:
-        began, went_on = cluster.pause("node1", seconds, *options)
+    cluster.wait_until_settled("node1")
+    node_time = float(cluster.shell("node1", "date", "+%s.%N"))  # read late in a slow call
+    behind_seconds = time.time() - node_time
+    cluster.wait_for_phase((phase_seconds + behind_seconds) % cluster.period_seconds)
+    cluster.wait_until_settled("node1")  # It may have lost the role meanwhile.
+    with sample_rapidly(cluster) as sampler:
+        started_at, resumed_at = cluster.pause("node1", seconds, *options)
         settled_by = time.time() + 3 * cluster.look_seconds
-        cluster.wait("three looks later", lambda: time.time() > settled_by)
-        cluster.settles_on("node1")
-    samples = sampler.of_nodes()
-    late = [sample.ended - went_on for sample, *_ in answers_beside(samples)]
-    answers = (s for s in sampler.samples["node1"] if s.ended > went_on and s.status is not None)
-    at_first = list(takewhile(lambda sample: sample.status == 200, answers))
-    return Pause(
-        into=(began - behind_seconds) % cluster.period_seconds,
-        beside=max(late, default=0.0),
-        answered_on=max((sample.ended - went_on for sample in at_first), default=0.0),
-        nobody=longest_gap_seconds(samples, began, time.time()),
-        others=sum(s.target != "node1" and s.status == 200 for s in samples),
+        cluster.wait_for("three more cycles", lambda: time.time() > settled_by)
+        cluster.wait_until_settled("node1")
+    samples = sampler.get_node_samples()
+    overlaps = [sample.ended_at - resumed_at for sample, *_ in find_concurrent_responses(samples)]
+    responses = (
+        s for s in sampler.samples["node1"] if s.ended_at > resumed_at and s.status is not None
+    )
+    first_run = list(takewhile(lambda sample: sample.status == 200, responses))
+    return PauseResult(
+        phase=(started_at - behind_seconds) % cluster.period_seconds,
+        overlap=max(overlaps, default=0.0),
+        still_active=max((sample.ended_at - resumed_at for sample in first_run), default=0.0),
+        gap=measure_probe_gap(samples, started_at, time.time()),
+        other_responses=sum(s.target != "node1" and s.status == 200 for s in samples),
     )
 
 
-def measure(cluster, asked, table):
-    """A row for each length and way of setting the clock; gives whether two were ever seen."""
-    draw = random.Random(asked.seed)
-    ever = False
-    for seconds in asked.seconds:
-        for step in asked.step_clock_after:
-            phases = [draw.uniform(0, cluster.period_seconds) for _ in range(asked.phases)]
-            found = [paused(cluster, phase, seconds, step) for phase in phases]
-            two = [pause for pause in found if pause.beside]
-            ever = ever or bool(two)
-            look, period = cluster.look_seconds, cluster.period_seconds
-            longest = [0.0, 0.0]  # within a run; where one ends or begins
-            for pause in two:
-                between = not look < pause.into < period - look
-                longest[between] = max(longest[between], pause.beside)
-            nobody = max(pause.nobody for pause in found)
-            row = (f"{seconds:g} s", step, str(len(found)), str(len(two)))
-            table.add_row(*row, *(f"{each:.2f} s" for each in (*longest, nobody)))
-            print(*row, *(f"{pause.into:.1f}: {pause.beside:.2f}" for pause in found), flush=True)
-    return ever
+def measure(cluster, args, table):
+    """Add a row per pause length and clock step. Return whether two nodes were ever active."""
+    rng = random.Random(args.seed)
+    saw_two_active = False
+    for seconds in args.seconds:
+        for step in args.step_clock_after:
+            phases = [rng.uniform(0, cluster.period_seconds) for _ in range(args.phases)]
+            results = [measure_pause(cluster, phase, seconds, step) for phase in phases]
+            overlapping = [pause for pause in results if pause.overlap]
+            saw_two_active = saw_two_active or bool(overlapping)
+            look = cluster.look_seconds
+            period = cluster.period_seconds
+            longest = [0.0, 0.0]  # within a run, and at the boundary between runs
+            for pause in overlapping:
+                between = not look < pause.phase < period - look
+                longest[between] = max(longest[between], pause.overlap)
+            gap = max(pause.gap for pause in results)
+            row = (f"{seconds:g} s", step, str(len(results)), str(len(overlapping)))
+            table.add_row(*row, *(f"{value:.2f} s" for value in (*longest, gap)))
+            print(
+                *row, *(f"{pause.phase:.1f}: {pause.overlap:.2f}" for pause in results), flush=True
+            )
+    return saw_two_active
 
 
-def arguments():
-    """What the command line asks for."""
+def parse_arguments():
     parser = argparse.ArgumentParser(description="Pause the active node of a lab.")
     parser.add_argument("--seconds", type=float, nargs="+", default=[3, 5, 8, 15, 30])
     parser.add_argument("--phases", type=int, default=10)
@@ -110,25 +113,25 @@ def arguments():
 
 
 def main():
-    """Bring a lab up, pause its active node, take it down; 1 where two nodes answered 200."""
-    asked = arguments()
+    """Run the experiment in a new lab. Return 1 if two nodes were active at once."""
+    args = parse_arguments()
     cluster = BootedLab(3, 20, 2, machines=("node1",))
     names = ("pause", "clock set after", "times", "two active in", "for at most")
     table = Table(*names, "between two runs", "nobody for")
     try:
-        cluster.up()
-        cluster.watch()
-        ever = measure(cluster, asked, table)
-        cluster.stop_watching()
+        cluster.boot()
+        cluster.start_sampling()
+        saw_two_active = measure(cluster, args, table)
+        cluster.stop_sampling()
     finally:
-        lab("down")
+        run_lab("down")
     console = Console(width=110)
     console.print(
         f"{' '.join(sys.argv[1:])}\n{os.cpu_count()} cores, {platform.system()}"
-        f" {platform.release()}, Python {platform.python_version()}, seed {asked.seed}."
+        f" {platform.release()}, Python {platform.python_version()}, seed {args.seed}."
     )
     console.print(table)
-    return 1 if ever else 0
+    return 1 if saw_two_active else 0
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Change the role of a lab with a service again and again: do two nodes ever run it at once?
+"""Move the role repeatedly with various faults, and check that the service never runs twice.
 
     python -m tests.lab.experiments.roles --changes 12 --seed 1 --results FILE
 
-Needs root. Each call boots a lab, and adds a line of JSON to FILE for each fault. Kinds come in
-rounds, in an order that the seed says. The service takes 3 s to start, and goes on
-for 4 s when it is to stop; node2 has one more, which ignores SIGTERM. The collector's file tells.
+Needs root. Boots a lab and appends one line of JSON per fault to FILE. Each round has every kind of
+fault once, in an order given by the seed. The service takes 3 s to start and 4 s to stop, and node2
+has a second unit that ignores SIGTERM. The collector's log provides the evidence.
 """
 
 import argparse
@@ -22,96 +22,52 @@ from rich.console import Console
 from rich.table import Table
 
 from agent.config.timing import compute_max_failover_seconds
-from deploy.cluster.setup_files import SETUP_DIR
-from deploy.lab import COLLECTOR_IP, collector, demo, process
+from deploy.lab import demo, process
 from deploy.lab.container import find_init_pid
 from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
 from deploy.operations.lab import handle_termination_signals
-from tests.lab.measure import row
-from tests.lab.sampler import moments_with_two
-from tests.lab.support.cluster import BootedLab, lab, verb
-from tests.lab.writes import longest_silence_seconds, overlaps, tenures
-
-START_SECONDS = 3
-STOP_SECONDS = 4
-SLOW = f"""\
-[Service]
-ExecStartPre=/bin/sleep {START_SECONDS}
-ExecStop=/bin/sleep {STOP_SECONDS}
-"""
-STUBBORN = f"""\
-[Unit]
-PartOf=active.target
-[Service]
-Type=notify
-ExecStartPre=/bin/sleep {START_SECONDS}
-ExecStart=/bin/sh -c 'trap "" TERM; exec /usr/bin/python3 {SETUP_DIR}/{demo.WRITER_PATH.name} \
-    {COLLECTOR_IP} {collector.COLLECTOR_PORT}'
-[Install]
-WantedBy=active.target
-"""
-WILLING = """\
-[Unit]
-PartOf=active.target
-[Service]
-ExecStart=/bin/sleep infinity
-[Install]
-WantedBy=active.target
-"""
-"""The other nodes' unit of that name: one that lacks it would come last."""
-
-CHECK = '#!/bin/sh\n[ ! -e /run/ails ] || { echo "it ails"; exit 1; }\n'
-PATIENCE_SECONDS = 150
-"""A node boots, holds its vote, is well again, and gets the role back."""
-
-
-def make_slow(cluster, stubborn):
-    """Give the nodes the service that is slow, and the check that can fail; one a stubborn one."""
-    for name in cluster.nodes:
-        root = cluster.root(name)
-        units = root / "etc/systemd/system"
-        (units / f"{demo.DEMO_UNIT_NAME}.d").mkdir(exist_ok=True)
-        (units / f"{demo.DEMO_UNIT_NAME}.d/slow.conf").write_text(SLOW)
-        check = root / "etc/bootstrap/health.d/well"
-        check.parent.mkdir(exist_ok=True)
-        check.write_text(CHECK)
-        check.chmod(0o755)
-        (units / "stubborn.service").write_text(STUBBORN if name == stubborn else WILLING)
-        cluster.shell(name, "systemctl", "enable", "stubborn.service")
-        cluster.shell(name, "systemctl", "daemon-reload")
-
+from tests.lab.support.cluster import BootedLab, run_cli, run_lab
+from tests.lab.support.sampler import describe_double_active
+from tests.lab.support.slow_service import (
+    RECOVERY_TIMEOUT_SECONDS,
+    START_SECONDS,
+    install_slow_service,
+    wait_for_preferred_writer,
+)
+from tests.lab.support.tables import add_statistics_row
+from tests.lab.support.writes import describe_overlaps, list_active_terms, measure_write_gap
 
 # ---- Faults
 
 
-def shelled(*command):
+def make_shell_action(*command):
     return lambda cluster, name, _: cluster.shell(name, *command)
 
 
-def kill_for_good(cluster, name, _):
+def keep_killing_agent(cluster, name, _):
     """Kill the agent, and each run that systemd starts in its place."""
     loop = "while :; do systemctl kill --signal=KILL loader.service; sleep 0.05; done"
     bound = "--property=RuntimeMaxSec=120"
     cluster.shell(name, "systemd-run", "--quiet", "--unit=killing", bound, "sh", "-c", loop)
 
 
-LISTS = """
+LOAD_SYSTEMD_SCRIPT = """
 for _ in 1 2 3 4; do
     systemd-run --quiet --uid=nobody --property=RuntimeMaxSec=120 --slice=lists \\
         sh -c 'while :; do systemctl list-unit-files > /dev/null; done'
 done
 """
-"""What any user may do: each list costs systemd half a second."""
+"""Keeps systemd busy without privileges: each listing costs it half a second."""
 
 
-def hang_with_a_busy_systemd(cluster, name, _):
-    cluster.shell(name, "sh", "-ec", LISTS)
+def hang_with_busy_systemd(cluster, name, _):
+    cluster.shell(name, "sh", "-ec", LOAD_SYSTEMD_SCRIPT)
     cluster.hang(name)
 
 
-def thaw_what_was_busy(cluster, name, _):
-    cluster.shell(name, "pkill", "--signal=KILL", "--uid=nobody")  # asking systemd takes minutes
+def thaw_with_busy_systemd(cluster, name, _):
+    cluster.shell(name, "pkill", "--signal=KILL", "--uid=nobody")  # systemctl would be slow
     cluster.shell(name, "systemctl", "reset-failed")
     cluster.thaw(name)
 
@@ -126,170 +82,186 @@ def thaw_with_systemd(cluster, name, _):
     cluster.thaw(name)
 
 
-def hang_without_a_keeper(cluster, name, _):
+def hang_without_keeper(cluster, name, _):
     cluster.hang(name)
     cluster.shell(name, "systemctl", "kill", "--signal=KILL", "keeper-*")
 
 
-FILL = """
+FILL_RUN_SCRIPT = """
 mount -o remount,size=$(($(df --output=used /run | tail -n 1) + 64))k /run
 ! cat /dev/zero > /run/full
 """
-EMPTY = "rm /run/full; mount -o remount,size=20% /run"  # systemd reloads nothing without 16 MB
+# systemd refuses to reload with less than 16 MB free in /run.
+FREE_RUN_SCRIPT = "rm /run/full; mount -o remount,size=20% /run"
 
 
-def freeze(cluster, name, draw):
-    """For less than a lease: the fence comes late, and kills what no time is left to stop."""
-    most = cluster.times.lease_seconds
-    thaw = time.time() + draw.uniform(1, most)
+def freeze(cluster, name, rng):
+    """Freeze the node for less than a lease, which leaves too little time for a clean stop."""
+    max_seconds = cluster.timing.lease_seconds
+    thaw_at = time.time() + rng.uniform(1, max_seconds)
     process.set_frozen(name, frozen=True)
     try:
-        cluster.wait("frozen for long enough", lambda: time.time() >= thaw, most + 5)
+        cluster.wait_for("frozen for long enough", lambda: time.time() >= thaw_at, max_seconds + 5)
     finally:
         process.set_frozen(name, frozen=False)
 
 
-def power_off(cluster, name, _, how="poweroff"):
-    """As an administrator does: what runs is stopped first."""
+def power_off(cluster, name, _, command="poweroff"):
+    """Shut the node down in an orderly way."""
     with suppress(AssertionError):  # the shell may end with the node
-        cluster.shell(name, "systemctl", how)
-    cluster.wait("off", lambda: not process.is_running(name), PATIENCE_SECONDS)
+        cluster.shell(name, "systemctl", command)
+    cluster.wait_for("off", lambda: not process.is_running(name), RECOVERY_TIMEOUT_SECONDS)
 
 
-def reboot(cluster, name, draw):
-    power_off(cluster, name, draw, "reboot")
-    cluster.on(name)
+def reboot(cluster, name, rng):
+    power_off(cluster, name, rng, "reboot")
+    cluster.power_on(name)
 
 
-def switch(cluster, name, draw):
-    verb("switchover", "--to", draw.choice([node for node in cluster.nodes if node != name]))
+def switch_over(cluster, name, rng):
+    run_cli("switchover", "--to", rng.choice([node for node in cluster.nodes if node != name]))
 
 
-def nothing(_cluster, _name, _):
-    """It is well again by itself."""
+def do_nothing(_cluster, _name, _):
+    """Leave the node to recover by itself."""
 
 
 def power_on(cluster, name, _):
-    cluster.on(name)
+    cluster.power_on(name)
 
 
 FAULTS = {
-    "crash": (lambda cluster, name, _: cluster.off(name), power_on),
-    "cut": (lambda cluster, name, _: cluster.isolate(name), lambda *_: lab("heal")),
+    "crash": (lambda cluster, name, _: cluster.power_off(name), power_on),
+    "cut": (lambda cluster, name, _: cluster.isolate(name), lambda *_: run_lab("heal")),
     "hang": (
         lambda cluster, name, _: cluster.hang(name),
         lambda cluster, name, _: cluster.thaw(name),
     ),
-    "hang, systemd busy": (hang_with_a_busy_systemd, thaw_what_was_busy),
+    "hang, systemd busy": (hang_with_busy_systemd, thaw_with_busy_systemd),
     "hang, systemd still": (hang_with_systemd, thaw_with_systemd),
     "hang, keeper killed": (
-        hang_without_a_keeper,
+        hang_without_keeper,
         lambda cluster, name, _: cluster.thaw(name),
     ),
-    "/run full": (shelled("sh", "-c", FILL), shelled("sh", "-c", EMPTY)),
-    "agent killed": (kill_for_good, shelled("systemctl", "stop", "killing.service")),
-    "agent stopped": (shelled("systemctl", "kill", "--signal=STOP", "loader.service"), nothing),
-    "freeze": (freeze, nothing),
+    "/run full": (
+        make_shell_action("sh", "-c", FILL_RUN_SCRIPT),
+        make_shell_action("sh", "-c", FREE_RUN_SCRIPT),
+    ),
+    "agent killed": (keep_killing_agent, make_shell_action("systemctl", "stop", "killing.service")),
+    "agent stopped": (
+        make_shell_action("systemctl", "kill", "--signal=STOP", "loader.service"),
+        do_nothing,
+    ),
+    "freeze": (freeze, do_nothing),
     "power off": (power_off, power_on),
-    "reboot": (reboot, nothing),
-    "switch": (switch, nothing),
-    "failed check": (shelled("touch", "/run/ails"), shelled("rm", "/run/ails")),
+    "reboot": (reboot, do_nothing),
+    "switch": (switch_over, do_nothing),
+    "failed check": (
+        make_shell_action("touch", "/run/unhealthy"),
+        make_shell_action("rm", "/run/unhealthy"),
+    ),
     "failed unit": (
-        shelled("systemctl", "kill", "--signal=KILL", demo.DEMO_UNIT_NAME),
-        shelled("systemctl", "reset-failed", demo.DEMO_UNIT_NAME),
+        make_shell_action("systemctl", "kill", "--signal=KILL", demo.DEMO_UNIT_NAME),
+        make_shell_action("systemctl", "reset-failed", demo.DEMO_UNIT_NAME),
     ),
 }
-"""Kind -> what causes it on the node that has the role, and what repairs it."""
+"""For each kind of fault, the functions that inject it on the active node and repair it."""
 
-STAYS = {"agent stopped", "freeze"}
-"""With these the role may stay where it is: the next run, or a thaw, may come in time."""
-
-
-def kind_of(seed, number):
-    """The kind of the number-th fault: each comes once in a round, in an order that is drawn."""
-    turn, place = divmod(number, len(FAULTS))
-    return random.Random(f"{seed} {turn}").sample([*FAULTS], len(FAULTS))[place]
+FAULTS_THAT_MAY_KEEP_ROLE = {"agent stopped", "freeze"}
+"""The next run or the thaw may come before the lease expires."""
 
 
-# ---- One after the other
+def choose_fault(seed, number):
+    """Return the kind of the given fault number. Each round is a shuffle of all kinds."""
+    round_number, index = divmod(number, len(FAULTS))
+    return random.Random(f"{seed} {round_number}").sample([*FAULTS], len(FAULTS))[index]
 
 
-def is_over(cluster, kind, victim, term, began):
-    """Whether another tenure has begun; or, where the role may stay, somebody writes again."""
-    if kind not in STAYS:
-        return tenures(cluster.writes())[-1][1] > term
-    writes_now = any(write.accepted for write in cluster.writes(time.time() - 1))
-    return writes_now and cluster.has_looked_since(began + 1, [victim])
+# ---- Running the experiment
 
 
-def settle(cluster):
-    """Wait until the preferred node has the role, for four seconds, and its writes arrive."""
-    wishes = [cluster.status(name).get("prefer") for name in cluster.nodes]
-    preferred = next(filter(None, wishes), next(iter(cluster.nodes)))
-    if preferred == "node1":
-        cluster.wait("as it was", cluster.is_as_it_was, PATIENCE_SECONDS)
-    cluster.settles_on(preferred)
-    settled = time.time()
-    writes = lambda: {write.node for write in cluster.writes(settled)} == {preferred}  # noqa: E731
-    cluster.wait(f"written by {preferred}", writes)
+def has_recovered(cluster, kind, victim, term, started_at):
+    """Return whether a new term has begun or, if the role may stay, writes have resumed."""
+    if kind not in FAULTS_THAT_MAY_KEEP_ROLE:
+        return list_active_terms(cluster.read_writes())[-1][1] > term
+    writes_now = any(write.accepted for write in cluster.read_writes(time.time() - 1))
+    return writes_now and cluster.has_cycled_since(started_at + 1, [victim])
 
 
-def fault(cluster, kind, draw):
-    """One fault of the node that has the role, until all is settled again: what it brought."""
-    victim, term = tenures(cluster.writes())[-1]
-    cause, repair = FAULTS[kind]
-    cluster.wait_until(draw.uniform(0, cluster.period_seconds))
-    began = time.time()
-    cause(cluster, victim, draw)
-    over = lambda: is_over(cluster, kind, victim, term, began)  # noqa: E731
-    cluster.wait("over", over, PATIENCE_SECONDS)
+def measure_fault(cluster, kind, rng):
+    """Inject and repair one fault on the active node, and return the measurements."""
+    victim, term = list_active_terms(cluster.read_writes())[-1]
+    inject, repair = FAULTS[kind]
+    cluster.wait_for_phase(rng.uniform(0, cluster.period_seconds))
+    started_at = time.time()
+    inject(cluster, victim, rng)
+    cluster.wait_for(
+        "recovery",
+        lambda: has_recovered(cluster, kind, victim, term, started_at),
+        RECOVERY_TIMEOUT_SECONDS,
+    )
     repaired = time.time()
-    repair(cluster, victim, draw)
-    settle(cluster)
-    writes, bound = cluster.writes(), bound_seconds(cluster)
+    repair(cluster, victim, rng)
+    wait_for_preferred_writer(cluster)
+    writes = cluster.read_writes()
+    bound = compute_max_gap_seconds(cluster)
     later = [write for write in writes if write.term >= term]
     gaps = {
-        "gap_seconds": round(longest_silence_seconds(writes, began, repaired), 2),
-        "return_gap_seconds": round(longest_silence_seconds(writes, repaired, time.time()), 2),
+        "gap_seconds": round(measure_write_gap(writes, started_at, repaired), 2),
+        "return_gap_seconds": round(measure_write_gap(writes, repaired, time.time()), 2),
     }
-    long = [f"{name} {gap:.2f} is over {bound:.2f}" for name, gap in gaps.items() if gap > bound]
+    long_gaps = [
+        f"{name} {gap:.2f} is over {bound:.2f}" for name, gap in gaps.items() if gap > bound
+    ]
     return {
-        **{"kind": kind, "victim": victim, "began": began, **gaps, "bound_seconds": bound},
-        "tenures": tenures(later),
+        "kind": kind,
+        "victim": victim,
+        "began": started_at,
+        **gaps,
+        "bound_seconds": bound,
+        "tenures": list_active_terms(later),
         "refused": sum(not write.accepted for write in later),
-        "violations": overlaps(later) + long,
+        "violations": describe_overlaps(later) + long_gaps,
     }
 
 
-def bound_seconds(cluster):
-    """As `plan` prints it, and then the service starts."""
-    return compute_max_failover_seconds(cluster.times) + START_SECONDS
+def compute_max_gap_seconds(cluster):
+    """Return the failover time that `plan` prints, plus the service's start time."""
+    return compute_max_failover_seconds(cluster.timing) + START_SECONDS
 
 
 def measure(cluster, changes, seed):
-    """What each fault brought, until the role has changed so often."""
+    """Yield the result of one fault after another until the role has moved `changes` times."""
     for number in itertools.count():
         if changes <= 0:
             return
-        kind, draw = kind_of(seed, number), random.Random(f"{seed} {number}")
-        found = {"seed": seed, "number": number} | fault(cluster, kind, draw)
-        yield found
-        changes -= len(found["tenures"]) - 1
+        kind = choose_fault(seed, number)
+        rng = random.Random(f"{seed} {number}")
+        result = {"seed": seed, "number": number} | measure_fault(cluster, kind, rng)
+        yield result
+        changes -= len(result["tenures"]) - 1
 
 
-def print_table(found, bound):
-    """How long nobody wrote, for each kind; gives all violations."""
+def print_table(results, bound):
+    """Print the gaps in writes for each kind of fault, and return all violations."""
     table = Table("no writes", "times", "median", "95 %", "greatest")
     for kind in FAULTS:
-        of_kind = [each for each in found if each["kind"] == kind]
-        changes = sum(len(each["tenures"]) - 1 for each in of_kind)
-        row(table, f"{kind}, {changes} role changes", [each["gap_seconds"] for each in of_kind])
-        row(table, "  and afterwards", [each["return_gap_seconds"] for each in of_kind])
+        of_kind = [result for result in results if result["kind"] == kind]
+        changes = sum(len(result["tenures"]) - 1 for result in of_kind)
+        add_statistics_row(
+            table, f"{kind}, {changes} role changes", [result["gap_seconds"] for result in of_kind]
+        )
+        add_statistics_row(
+            table, "  and afterwards", [result["return_gap_seconds"] for result in of_kind]
+        )
     violations = [
-        f"{e['kind']} {e['seed']}/{e['number']}: {w}" for e in found for w in e["violations"]
+        f"{result['kind']} {result['seed']}/{result['number']}: {violation}"
+        for result in results
+        for violation in result["violations"]
     ]
+    refused = sum(result["refused"] for result in results)
     Console(width=110).print(
-        f"{len(found)} faults; {sum(each['refused'] for each in found)} writes refused. By `plan`,"
+        f"{len(results)} faults; {refused} writes refused. By `plan`,"
         f" and {START_SECONDS} s of start: within {bound:.1f} s.",
         table,
         *(violations or ["No violation."]),
@@ -298,8 +270,7 @@ def print_table(found, bound):
     return violations
 
 
-def arguments():
-    """What the command line asks for."""
+def parse_arguments():
     parser = argparse.ArgumentParser(description="Change the role of a lab with a service.")
     parser.add_argument("--changes", type=int, default=10, help="of the role, at least")
     parser.add_argument("--seed", type=int, default=1)
@@ -308,27 +279,29 @@ def arguments():
 
 
 def main():
-    """Bring a lab up, change its role, take it down; 1 for any violation."""
-    asked, found, cluster = arguments(), [], BootedLab(3, 20, 2, demo=True)
+    """Run the experiment in a new lab. Return 1 if there was a violation."""
+    args = parse_arguments()
+    results = []
+    cluster = BootedLab(3, 20, 2, demo=True)
     try:
         with (
             handle_termination_signals(signal.default_int_handler),
-            asked.results.open("a") as results,
+            args.results.open("a") as results_file,
         ):
-            cluster.up()
-            make_slow(cluster, stubborn="node2")
-            cluster.watch()
-            settle(cluster)
-            for each in measure(cluster, asked.changes, asked.seed):
-                found.append(each)
-                print(json.dumps(each), file=results, flush=True)
-                print(json.dumps(each), flush=True)
-            cluster.stop_watching()
+            cluster.boot()
+            install_slow_service(cluster, stubborn="node2")
+            cluster.start_sampling()
+            wait_for_preferred_writer(cluster)
+            for result in measure(cluster, args.changes, args.seed):
+                results.append(result)
+                print(json.dumps(result), file=results_file, flush=True)
+                print(json.dumps(result), flush=True)
+            cluster.stop_sampling()
     finally:
-        lab("down")
-    two = moments_with_two(cluster.sampler.of_nodes())
-    print(*two, sep="\n")
-    return 1 if print_table(found, bound_seconds(cluster)) or two else 0
+        run_lab("down")
+    double_active = describe_double_active(cluster.sampler.get_node_samples())
+    print(*double_active, sep="\n")
+    return 1 if print_table(results, compute_max_gap_seconds(cluster)) or double_active else 0
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Planned stops and moves on a busy machine: none may kill the service, or come to nothing.
+"""Check that planned stops and moves work on a busy host.
 
     python -m tests.lab.experiments.stops --stops 20 --reboots 10 --undrains 10
 
-Needs root. Ends with 1 if a service that needs 4 s to stop was killed, if nobody was active for
+Needs root. Exits with 1 if a service that needs 4 s to stop was killed, if no node was active for
 more than 10 s after `undrain`, or if two nodes were active.
 """
 
@@ -15,65 +15,74 @@ from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.node import get_container
 from deploy.lab.state import require_lab
 from deploy.release.edit import drain_node, undrain_node
-from tests.lab.support.cluster import BootedLab, busy_cores, lab, publish_changed
-from tests.lab.writes import overlaps
+from tests.lab.support.cluster import BootedLab, busy_cores, publish_release_change, run_lab
+from tests.lab.support.writes import describe_overlaps
 
-MOVE_SECONDS, ROUND_SECONDS = 10, 300
-CLOSED = "var/lib/closed"
-CLOSES_ITS_FILES = f"""
+MOVE_SECONDS = 10
+ROUND_SECONDS = 300
+CLEAN_STOP_FLAG = "var/lib/closed"
+INSTALL_SLOW_STOP_SCRIPT = f"""
 mkdir -p /etc/systemd/system/{DEMO_UNIT_NAME}.d
-printf '[Service]\\nExecStop=/bin/sh -c "sleep 4; touch /{CLOSED}"\\n' \\
+printf '[Service]\\nExecStop=/bin/sh -c "sleep 4; touch /{CLEAN_STOP_FLAG}"\\n' \\
     > /etc/systemd/system/{DEMO_UNIT_NAME}.d/closes.conf
 systemctl daemon-reload
 """
 
 
-def stops_in_peace(cluster, *command):
-    """Whether the service of node1 gets to its end when this stops the node, or its timer."""
-    closed = cluster.root("node1") / CLOSED
-    closed.unlink(missing_ok=True)
-    began = time.time()
+def measure_stop(cluster, *command):
+    """Run a command that stops node1. Return whether its service stopped cleanly, and the gap."""
+    flag = cluster.get_root("node1") / CLEAN_STOP_FLAG
+    flag.unlink(missing_ok=True)
+    started_at = time.time()
     cluster.shell("node1", *command)
-    cluster.wait("another active", lambda: cluster.active() - {"node1"}, ROUND_SECONDS)
-    return closed.exists(), cluster.gap_seconds(began)
+    cluster.wait_for(
+        "another active", lambda: cluster.get_active_nodes() - {"node1"}, ROUND_SECONDS
+    )
+    return flag.exists(), cluster.measure_gap_seconds(started_at)
 
 
 def stop(cluster):
-    seen = stops_in_peace(cluster, "systemctl", "stop", "loader.timer")
+    result = measure_stop(cluster, "systemctl", "stop", "loader.timer")
     cluster.shell("node1", "systemctl", "start", "loader.timer")
-    return seen
+    return result
 
 
 def reboot(cluster):
-    seen = stops_in_peace(cluster, "systemctl", "--no-block", "reboot")
+    result = measure_stop(cluster, "systemctl", "--no-block", "reboot")
     node = get_container(require_lab().get_node("node1"))
-    cluster.wait("node1 off", lambda: not node.is_running, ROUND_SECONDS)
-    cluster.on("node1")  # in the lab, a node that reboots stays off
-    return seen
+    cluster.wait_for("node1 off", lambda: not node.is_running, ROUND_SECONDS)
+    cluster.power_on("node1")  # A lab node stays off after a reboot.
+    return result
 
 
 def undrain(cluster):
-    """Whether node1 gets the role back in time."""
-    publish_changed(lambda release: drain_node(release, "node1"))
-    cluster.wait("another active", lambda: cluster.active() - {"node1"}, ROUND_SECONDS)
-    publish_changed(lambda release: undrain_node(release, "node1"))
-    began = time.time()
-    cluster.wait("node1 active", lambda: cluster.active() == {"node1"}, ROUND_SECONDS)
-    gap_seconds = cluster.gap_seconds(began)
+    """Drain and undrain node1. Return whether it took the role back in time, and the gap."""
+    publish_release_change(lambda release: drain_node(release, "node1"))
+    cluster.wait_for(
+        "another active", lambda: cluster.get_active_nodes() - {"node1"}, ROUND_SECONDS
+    )
+    publish_release_change(lambda release: undrain_node(release, "node1"))
+    started_at = time.time()
+    cluster.wait_for("node1 active", lambda: cluster.get_active_nodes() == {"node1"}, ROUND_SECONDS)
+    gap_seconds = cluster.measure_gap_seconds(started_at)
     return gap_seconds < MOVE_SECONDS, gap_seconds
 
 
-def rounds(cluster, act, count):
-    """How many went wrong. `act` says whether it went well, and for how long nobody was active."""
-    wrong = 0
+def count_failures(cluster, action, count):
+    """Run `action` `count` times, and return how often it reported a failure."""
+    failures = 0
     for _ in range(count):
-        cluster.wait("node1 active", cluster.is_as_it_was, ROUND_SECONDS)
-        cluster.settles_on("node1")
-        is_right, gap_seconds = act(cluster)
-        print(f"{act.__name__}: no node active,{gap_seconds:.2f}")
-        print(f"load {os.getloadavg()[0]:.0f}", "" if is_right else cluster.dump(), flush=True)
-        wrong += not is_right
-    return wrong
+        cluster.wait_for("node1 active", cluster.try_fail_back, ROUND_SECONDS)
+        cluster.wait_until_settled("node1")
+        succeeded, gap_seconds = action(cluster)
+        print(f"{action.__name__}: no node active,{gap_seconds:.2f}")
+        print(
+            f"load {os.getloadavg()[0]:.0f}",
+            "" if succeeded else cluster.format_diagnostics(),
+            flush=True,
+        )
+        failures += not succeeded
+    return failures
 
 
 def main():
@@ -81,22 +90,25 @@ def main():
     for name in ("--stops", "--reboots", "--undrains"):
         parser.add_argument(name, type=int, default=0)
     parser.add_argument("--busy", type=int, default=30, help="processes beside the nodes")
-    asked, cluster = parser.parse_args(), BootedLab(3, 20, 2, demo=True)
-    most_seconds = ROUND_SECONDS * (asked.stops + asked.reboots + asked.undrains)
+    args = parser.parse_args()
+    cluster = BootedLab(3, 20, 2, demo=True)
+    max_seconds = ROUND_SECONDS * (args.stops + args.reboots + args.undrains)
     try:
-        cluster.up()
-        cluster.watch()
-        with busy_cores(most_seconds, asked.busy):
-            wrong = rounds(cluster, undrain, asked.undrains)
-            cluster.shell("node1", "sh", "-c", CLOSES_ITS_FILES)
-            wrong += rounds(cluster, stop, asked.stops) + rounds(cluster, reboot, asked.reboots)
-        cluster.stop_watching()
+        cluster.boot()
+        cluster.start_sampling()
+        with busy_cores(max_seconds, args.busy):
+            failures = count_failures(cluster, undrain, args.undrains)
+            cluster.shell("node1", "sh", "-c", INSTALL_SLOW_STOP_SCRIPT)
+            failures += count_failures(cluster, stop, args.stops) + count_failures(
+                cluster, reboot, args.reboots
+            )
+        cluster.stop_sampling()
         cluster.assert_never_two()
-        assert not overlaps(cluster.writes())
+        assert not describe_overlaps(cluster.read_writes())
     finally:
-        lab("down")
-    print(f"{wrong} went wrong")
-    return bool(wrong)
+        run_lab("down")
+    print(f"{failures} went wrong")
+    return bool(failures)
 
 
 if __name__ == "__main__":

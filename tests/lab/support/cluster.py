@@ -1,4 +1,4 @@
-"""The lab as a test sees it: its verbs, its nodes, and a sampler that watches all the time."""
+"""Drive a lab from a test: run commands, inject faults, and sample the nodes' probes."""
 
 import contextlib
 import fcntl
@@ -39,439 +39,473 @@ from deploy.release.publish import (
 )
 from deploy.release.signing import find_signing_key
 from deploy.status.fetch import fetch_url
-from tests.lab.sampler import LOAD_BALANCER, Sampler, longest_gap_seconds, moments_with_two
+from tests.lab.support.sampler import (
+    LOAD_BALANCER,
+    Sampler,
+    describe_double_active,
+    measure_probe_gap,
+)
 
 CHECKOUT = Path(__file__).parents[3]
-VERB_SECONDS = 180
-FORGET = """
+COMMAND_TIMEOUT_SECONDS = 180
+CLEAR_BACKOFF_SCRIPT = """
 systemctl stop loader.service
 rm -f /run/bootstrap/state.json /var/www/html/status.json
 systemctl start --no-block loader.service
 """
-"""Then who lost the role may have it back at once, and need not rest."""
+"""Deletes the agent's state, so that a node that lost the role can take it again at once."""
 
-LATE = "its lease ended before it was renewed"
-"""What a node says that lost the role because its agent was late, as on a busy machine."""
-
-
-def systems():
-    """The systems that the tests boot: this machine's, and newer ones for what systemd changed."""
-    return list_supported_suites()[list_supported_suites().index(get_host_codename()) :]
+LEASE_EXPIRED_MESSAGE = "its lease ended before it was renewed"
+"""Logged by a node that lost the role because its agent ran late, as on a busy host."""
 
 
-def verb(*words, code=0, checkout=CHECKOUT):
-    """Run a verb of `python -m deploy`, expect that exit code, and give what it said."""
-    return said_by([sys.executable, "-m", "deploy", *words], code, checkout)
+def list_test_suites():
+    """Return the distributions that the tests boot: the host's and all newer ones."""
+    suites = list_supported_suites()
+    return suites[suites.index(get_host_codename()) :]
 
 
-def said_by(command, code=0, checkout=CHECKOUT):
-    """Run a command, expect that exit code, and give what it said."""
-    done = subprocess.run(
+def run_cli(*args, code=0, checkout=CHECKOUT):
+    """Run `python -m deploy`, assert its exit code, and return its output."""
+    return run_and_check([sys.executable, "-m", "deploy", *args], code, checkout)
+
+
+def run_and_check(command, code=0, checkout=CHECKOUT):
+    """Run a command, assert its exit code, and return its stdout and stderr."""
+    result = subprocess.run(
         command,
         cwd=checkout,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=VERB_SECONDS,
+        timeout=COMMAND_TIMEOUT_SECONDS,
         check=False,
     )
-    assert done.returncode == code, f"{' '.join(command)}: {done.returncode}: {done.stdout}"
-    return done.stdout
+    assert result.returncode == code, f"{' '.join(command)}: {result.returncode}: {result.stdout}"
+    return result.stdout
 
 
-def lab(*words, code=0):
-    """Run a verb of `python -m deploy lab`, expect that exit code, and give what it said.
+def run_lab(*args, code=0):
+    """Run `python -m deploy lab`, assert its exit code, and return its output.
 
-    One that succeeds runs in this process: to start Python takes longer than most of them. So does
-    what `shell` runs, several words that it hands on as they are.
+    Starting Python takes longer than most subcommands, so those expected to succeed run in this
+    process. For the same reason, `shell` with several arguments enters the node directly.
     """
-    if words[0] == "shell" and len(words) > 3:
-        return said_by(build_exec_command(require_lab().get_node(words[1]), words[2:]), code)
-    if words[0] == "up" and len(words) > 1:  # it may boot nodes
-        with one_at_a_time():
-            return verb("lab", *words, code=code)
-    if code or words[0] in ("shell", "logs"):
-        return verb("lab", *words, code=code)
-    with redirect_stdout(io.StringIO()) as said:
-        lab_command.main([*words], standalone_mode=False)
-    return said.getvalue()
+    if args[0] == "shell" and len(args) > 3:
+        return run_and_check(build_exec_command(require_lab().get_node(args[1]), args[2:]), code)
+    if args[0] == "up" and len(args) > 1:  # it may boot nodes
+        with boot_lock():
+            return run_cli("lab", *args, code=code)
+    if code or args[0] in ("shell", "logs"):
+        return run_cli("lab", *args, code=code)
+    with redirect_stdout(io.StringIO()) as output:
+        lab_command.main([*args], standalone_mode=False)
+    return output.getvalue()
 
 
 @contextmanager
-def one_at_a_time():
-    """No two labs of a test run boot at once: that takes all cores, and others are up beside."""
+def boot_lock():
+    """Let only one worker boot a lab at a time, because booting uses every core."""
     with (CHECKOUT / "pyproject.toml").open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
 @contextmanager
-def busy_cores(bound_seconds, count=None):
-    """So many processes that do nothing but run beside the nodes; as a rule, one for each core."""
-    hog = ["timeout", str(bound_seconds), "sh", "-c", "while :; do :; done"]
-    # The kernel shares processor time by session: in one, all of them would count as one.
+def busy_cores(max_seconds, count=None):
+    """Run busy loops beside the nodes, one per core by default."""
+    command = ["timeout", str(max_seconds), "sh", "-c", "while :; do :; done"]
+    # The kernel shares processor time by session, so loops in one session count as one.
     number = os.cpu_count() if count is None else count
-    hogs = [subprocess.Popen(hog, start_new_session=bool(count)) for _ in range(number)]
+    busy_loops = [subprocess.Popen(command, start_new_session=bool(count)) for _ in range(number)]
     try:
         yield
     finally:
-        for each in hogs:
-            each.terminate()
-            each.wait(timeout=10)
+        for busy_loop in busy_loops:
+            busy_loop.terminate()
+            busy_loop.wait(timeout=10)
 
 
 @contextmanager
-def again_and_again(act, pause_seconds):
-    """Beside the body, a thread does this, with such a pause before each time."""
-    ends = threading.Event()
+def repeat_in_background(action, pause_seconds):
+    """Call `action` repeatedly in a thread until the block ends, pausing before each call."""
+    stop = threading.Event()
 
-    def act_on():
-        while not ends.wait(pause_seconds):
-            act()
+    def repeat():
+        while not stop.wait(pause_seconds):
+            action()
 
-    thread = threading.Thread(target=act_on, daemon=True)
+    thread = threading.Thread(target=repeat, daemon=True)
     thread.start()
     try:
         yield
     finally:
-        ends.set()
+        stop.set()
         thread.join()
 
 
 @dataclass
 class BootedLab:
-    """A lab that is up, with `count` nodes."""
+    """A running lab with `count` nodes, and the sampler that watches it."""
 
     count: int
     period_seconds: int
     look_seconds: int
     pause_seconds: int = Settings.pause_seconds
     machines: tuple[str, ...] = ()  # the nodes that are virtual machines
-    demo: bool = False  # with the demonstration, and a collector of its writes
-    suite: str = ""  # what the nodes boot; empty: the newest with the default period
-    commit: str = ""  # whose nodes they are at first; empty: the checkout's
-    lived_in: bool = True  # nodes as companies have their servers
+    demo: bool = False  # run the demo service and the collector of its writes
+    suite: str = ""  # the nodes' distribution; chosen automatically if empty
+    commit: str = ""  # the commit that creates the nodes; the checkout if empty
+    lived_in: bool = True  # give the nodes realistic local customizations
     port: int = 80  # where the nodes serve the probe
-    _core_times: tuple[int, int] = (0, 0)  # when the test began
+    _scheduler_times: tuple[int, int] = (0, 0)  # scheduler statistics at the start of the test
     _hung: set[str] = field(default_factory=set)
     _sampler: Sampler | None = None
 
     def __post_init__(self):
-        """So both systems are tested, and few tests run twice."""
+        """Spread the labs over the distributions, so that few tests have to run on both."""
         is_newest = self.period_seconds == Settings.period_seconds and not self.machines
-        self.suite = self.suite or systems()[-1 if is_newest else 0]
-        self.lived_in = self.lived_in and not self.commit  # earlier releases fail on such nodes
+        self.suite = self.suite or list_test_suites()[-1 if is_newest else 0]
+        self.lived_in = self.lived_in and not self.commit  # old releases fail on such hosts
 
     @property
     def nodes(self):
-        """Node name -> public address, in order of preference."""
+        """The public address of each node by name, in order of preference."""
         plan = build_lab_plan(nodes=self.count)
         return {node.name: str(node.public_ip) for node in plan.nodes}
 
     @property
-    def times(self):
+    def timing(self):
         stop_seconds = AgentSettings().stop_seconds if self.demo else 0
         return derive_timing(
             self.period_seconds, self.look_seconds, self.pause_seconds, stop_seconds
         )
 
     @property
-    def pace(self):
-        """How many times as long as alone everything takes beside others on this machine.
-
-        The kernel counts for how long we ran, and for how long we waited for a core.
-        """
-        ran, waited = (now - then for now, then in zip(core_times(), self._core_times, strict=True))
-        return 1 + waited / max(ran, 1)
+    def slowdown(self):
+        """The factor by which other processes have slowed this thread since the test began."""
+        running_ns, waiting_ns = read_scheduler_times()
+        running_ns -= self._scheduler_times[0]
+        waiting_ns -= self._scheduler_times[1]
+        return 1 + waiting_ns / max(running_ns, 1)
 
     @property
-    def patience_seconds(self):
-        """Within so long everything settles, whatever happened: a boot, a tick, then looks."""
-        seconds = 15 + self.period_seconds + 5 * self.look_seconds + 4 * self.times.stop_seconds
-        return 2 * self.pace * seconds
+    def settle_timeout_seconds(self):
+        """The time to recover from any fault: a boot, a period and a few cycles, with margin."""
+        seconds = 15 + self.period_seconds + 5 * self.look_seconds + 4 * self.timing.stop_seconds
+        return 2 * self.slowdown * seconds
 
     @property
     def handover_seconds(self):
-        """A planned move leaves nobody active for so long at most."""
-        return self.pace * (2 * self.look_seconds + 1)
+        """The longest acceptable time without an active node during a planned move."""
+        return self.slowdown * (2 * self.look_seconds + 1)
 
     @property
     def failover_seconds(self):
-        """Nor is anybody missed for longer after a fault."""
-        return self.pace * (compute_max_failover_seconds(self.times) + 1)
+        """The longest acceptable time without an active node after a fault."""
+        return self.slowdown * (compute_max_failover_seconds(self.timing) + 1)
 
     @property
-    def options(self):
-        """Those of `lab up`."""
-        period, look = str(self.period_seconds), str(self.look_seconds)
-        machines = [word for name in self.machines for word in ("--vm", name)]
-        times = ["--period-seconds", period, "--look-seconds", look]
-        times += ["--pause-seconds", str(self.pause_seconds)]
-        kind = ["--suite", self.suite] * bool(self.suite)
-        kind += ["--commit", self.commit] * bool(self.commit) + ["--demo"] * self.demo
-        kind += ["--lived-in"] * self.lived_in
-        return ["--nodes", str(self.count), *times, *machines, *kind]
+    def up_options(self):
+        """The options of `lab up` that create this lab."""
+        options = ["--nodes", str(self.count)]
+        options += ["--period-seconds", str(self.period_seconds)]
+        options += ["--look-seconds", str(self.look_seconds)]
+        options += ["--pause-seconds", str(self.pause_seconds)]
+        for name in self.machines:
+            options += ["--vm", name]
+        if self.suite:
+            options += ["--suite", self.suite]
+        if self.commit:
+            options += ["--commit", self.commit]
+        if self.demo:
+            options.append("--demo")
+        if self.lived_in:
+            options.append("--lived-in")
+        return options
 
     @property
     def sampler(self):
         assert self._sampler is not None, "no test is running"
         return self._sampler
 
-    def watch(self):
-        self._core_times = core_times()
+    def start_sampling(self):
+        self._scheduler_times = read_scheduler_times()
         addresses = self.nodes | {LOAD_BALANCER: LOAD_BALANCER_ADDRESS}
-        self._sampler = Sampler(addresses, 0.1, self.port)  # half of the cost
+        self._sampler = Sampler(addresses, interval_seconds=0.1, port=self.port)
         self._sampler.start()
 
-    def stop_watching(self):
+    def stop_sampling(self):
         self.sampler.stop()
 
-    def up(self):
+    def boot(self):
         """Bring the lab up and wait for the first active node."""
-        lab("up", *self.options)
-        self.watch()
-        self.wait("active", lambda: bool(self.active()))
-        self.stop_watching()
-        if self.machines:  # it boots later than the others, and rests until it has what they hold
-            effect_seconds = self.patience_seconds + 4 * self.period_seconds
-            self.wait("all going by the first release", self.goes_by_a_release, effect_seconds)
+        run_lab("up", *self.up_options)
+        self.start_sampling()
+        self.wait_for("an active node", lambda: bool(self.get_active_nodes()))
+        self.stop_sampling()
+        if self.machines:  # A VM boots late, and ranks last until it has the current release.
+            timeout = self.settle_timeout_seconds + 4 * self.period_seconds
+            self.wait_for("the first release on all nodes", self.all_nodes_have_release, timeout)
 
-    def goes_by_a_release(self):
-        """Whether every node does."""
-        releases = [self.status(name).get("release", {}) for name in self.nodes]
+    def all_nodes_have_release(self):
+        releases = [self.fetch_status(name).get("release", {}) for name in self.nodes]
         return all(release.get("effective") for release in releases)
 
-    def off(self, *names):
+    def power_off(self, *names):
         for name in names:
-            lab("off", name)
+            run_lab("off", name)
 
-    def on(self, *names):
+    def power_on(self, *names):
         for name in names:
-            lab("on", name)
+            run_lab("on", name)
 
     def hang(self, name):
         self._hung.add(name)
-        lab("hang", name)
+        run_lab("hang", name)
 
     def isolate(self, name):
-        """Cut it off from its peers; what is no node it still reaches."""
+        """Cut a node off from its peers. It still reaches everything else."""
         for peer in self.nodes:
             if peer != name:
-                lab("cut", name, peer)
+                run_lab("cut", name, peer)
 
     def freeze(self, name):
         self._hung.add(name)
-        lab("freeze", name)
+        run_lab("freeze", name)
 
     def thaw(self, name):
-        lab("thaw", name)
+        run_lab("thaw", name)
         self._hung.discard(name)
 
     def pause(self, name, seconds, *options):
-        """Let a virtual machine stand still; from when to when, wall clock, seconds."""
-        said = lab("pause", name, str(seconds), *options)
-        began, ended = map(datetime.fromisoformat, re.findall(r"\d{4}-\S+\d\d:\d\d", said))
-        return began.timestamp(), ended.timestamp()
+        """Pause a virtual machine, and return the wall-clock times of the pause's start and end."""
+        output = run_lab("pause", name, str(seconds), *options)
+        started_at, ended_at = map(
+            datetime.fromisoformat, re.findall(r"\d{4}-\S+\d\d:\d\d", output)
+        )
+        return started_at.timestamp(), ended_at.timestamp()
 
-    def begin_anew(self):
-        """Undo whatever was done, and wait until the first node is active."""
-        self.restore()
-        self.wait("as it was", self.is_as_it_was)
-        self.settles_on("node1")
+    def reset(self):
+        """Undo all faults, and wait until node1 is active and served."""
+        self.undo_faults()
+        self.wait_for("failback to node1", self.try_fail_back)
+        self.wait_until_settled("node1")
 
-    def restore(self):
-        """Undo whatever a test did, so that the most preferred node is active again."""
+    def undo_faults(self):
+        """Thaw, reconnect and power on all nodes, and restart agents that have stopped."""
         for name in sorted(self._hung):
             self.thaw(name)
-        lab("heal")
-        lab("up")
-        lately = time.time() - 3 * self.look_seconds
+        run_lab("heal")
+        run_lab("up")
+        recently = time.time() - 3 * self.look_seconds
         for name in self.nodes:
-            if not self.has_looked_since(lately, [name]):
+            if not self.has_cycled_since(recently, [name]):
                 self.shell(name, "systemctl", "start", "loader.timer")
 
-    def is_as_it_was(self):
-        """Whether the first node is active; who has lost the role need not rest until it is."""
-        if self.active() == {"node1"}:
+    def try_fail_back(self):
+        """Return whether node1 alone is active. If not, clear all backoffs to speed that up."""
+        if self.get_active_nodes() == {"node1"}:
             return True
-        self.forget_rest(*self.nodes)
+        self.clear_backoff(*self.nodes)
         return False
 
-    def forget_rest(self, *names):
-        """Let these nodes have the role back at once, though they lost it."""
-        for name in set(names) - self.active():
-            if self.status(name).get("resting_seconds"):
-                self.shell(name, "sh", "-c", FORGET)
+    def clear_backoff(self, *names):
+        """Clear the backoff of those of the given nodes that are passive."""
+        for name in set(names) - self.get_active_nodes():
+            if self.fetch_status(name).get("resting_seconds"):
+                self.shell(name, "sh", "-c", CLEAR_BACKOFF_SCRIPT)
 
-    def root(self, name):
-        """The node's file system, readable also while it is off."""
+    def get_root(self, name):
+        """Return the node's root directory, which is also readable while the node is off."""
         return LAB_STATE_DIR / "containers" / name / "root"
 
     def shell(self, name, *command):
-        return said_by(build_exec_command(require_lab().get_node(name), command))
+        return run_and_check(build_exec_command(require_lab().get_node(name), command))
 
-    def status(self, name):
-        """The node's own view, from its status.json; empty where it gives none, as for `status`."""
+    def fetch_status(self, name):
+        """Return the node's status.json, or an empty dict if the node does not serve it."""
         with contextlib.suppress(ValueError):
             return json.loads(fetch_url(f"http://{self.nodes[name]}:{self.port}/status.json").body)
         return {}
 
-    def active(self):
-        """The nodes that answered 200 when asked last."""
-        latest = {name: self.sampler.latest(name).status for name in self.nodes}
+    def get_active_nodes(self):
+        """Return the nodes whose latest probe response was 200."""
+        latest = {name: self.sampler.get_latest(name).status for name in self.nodes}
         return {name for name, status in latest.items() if status == 200}
 
-    def served(self):
-        """The node that the load balancer serves; empty for nobody."""
-        return self.sampler.latest(LOAD_BALANCER).active
+    def get_served_node(self):
+        """Return the node that the load balancer forwards to, or an empty string."""
+        return self.sampler.get_latest(LOAD_BALANCER).active
 
-    def wait(self, what, condition, seconds=None):
-        """Poll until the condition holds. Fails with all nodes' logs."""
-        seconds = seconds or self.patience_seconds
+    def wait_for(self, description, condition, seconds=None):
+        """Poll until `condition` returns true. On timeout, fail with the logs of all nodes."""
+        seconds = seconds or self.settle_timeout_seconds
         deadline = time.time() + seconds
         while not condition():
-            assert time.time() < deadline, f"not {what} within {seconds:.1f} s\n{self.dump()}"
+            assert time.time() < deadline, (
+                f"timed out after {seconds:.1f} s: {description}\n{self.format_diagnostics()}"
+            )
             time.sleep(0.1)
 
-    def settles_on(self, *names):
-        """Wait until exactly these nodes answer 200 and the load balancer serves that one, and
-        until it has been so for a look (four seconds of a long one). They need not rest before.
+    def wait_until_settled(self, *names):
+        """Wait until exactly the given nodes are active and the load balancer agrees.
+
+        That state must last for one cycle, or four seconds if a cycle is longer. The backoff of the
+        given nodes is cleared meanwhile.
         """
         served = names[0] if names else ""
         hold_seconds = min(self.look_seconds, 4)
-        since = [time.time()]
+        stable_since = time.time()
 
-        def settled():
-            if self.active() != set(names) or self.served() != served:
-                self.forget_rest(*names)
-                since[0] = time.time()
-            return time.time() - since[0] >= hold_seconds
+        def is_settled():
+            nonlocal stable_since
+            if self.get_active_nodes() != set(names) or self.get_served_node() != served:
+                self.clear_backoff(*names)
+                stable_since = time.time()
+            return time.time() - stable_since >= hold_seconds
 
-        self.wait(f"settled on {served or 'nobody'}", settled, self.patience_seconds)
+        self.wait_for(f"settled on {served or 'nobody'}", is_settled, self.settle_timeout_seconds)
 
-    def first_200(self, name, since):
-        """When the node's first answer 200 after that moment came, wall clock."""
-        found = (s.ended for s in self.sampler.samples[name] if s.status == 200 and s.began > since)
-        return next(found, None)
-
-    def last_200(self, name):
-        """When the node's last answer 200 was asked for, wall clock."""
-        return max(s.began for s in self.sampler.samples[name] if s.status == 200)
-
-    def wait_until(self, into_seconds, latest_seconds=0):
-        """Wait until it is so long after a tick; not at all up to that latest moment after it."""
-        if into_seconds <= time.time() % self.period_seconds <= latest_seconds:
-            return
-        left_seconds = (into_seconds - time.time()) % self.period_seconds
-        tick = time.time() + left_seconds
-        self.wait(f"{into_seconds:g} s after a tick", lambda: time.time() >= tick, left_seconds + 1)
-
-    def has_looked_since(self, moment, names):
-        """Whether each of these nodes has ended a look since then."""
-        ends = [self.status(name).get("at", "") for name in names]
-        return all(end > format_utc(moment) for end in ends)
-
-    def runs(self, build):
-        """The nodes that say that they run this build of the agent."""
-        return {name for name in self.nodes if self.status(name).get("generation") == build}
-
-    def roles(self, since):
-        """Who was active since that moment, one after the other, by the sampler's answers."""
-        answers = sorted(
-            (s.ended, s.target) for s in self.sampler.of_nodes(since) if s.status == 200
+    def find_first_active_time(self, name, since):
+        """Return the time of the node's first 200 response after `since`, or None."""
+        times = (
+            s.ended_at
+            for s in self.sampler.samples[name]
+            if s.status == 200 and s.started_at > since
         )
-        return [name for name, _ in groupby(name for _, name in answers)]
+        return next(times, None)
 
-    def writes(self, since=0):
-        """What arrived at the demonstration's collector since that moment, taken or refused."""
+    def find_last_active_time(self, name):
+        """Return the time of the last request that the node answered with 200."""
+        return max(s.started_at for s in self.sampler.samples[name] if s.status == 200)
+
+    def wait_for_phase(self, phase_seconds, latest_seconds=0):
+        """Wait until `phase_seconds` after the start of a period.
+
+        Return at once if the current phase is between `phase_seconds` and `latest_seconds`.
+        """
+        if phase_seconds <= time.time() % self.period_seconds <= latest_seconds:
+            return
+        left_seconds = (phase_seconds - time.time()) % self.period_seconds
+        target = time.time() + left_seconds
+        self.wait_for(
+            f"{phase_seconds:g} s into a period", lambda: time.time() >= target, left_seconds + 1
+        )
+
+    def has_cycled_since(self, timestamp, names):
+        """Return whether each of the given nodes has finished a cycle after `timestamp`."""
+        ends = [self.fetch_status(name).get("at", "") for name in names]
+        return all(end > format_utc(timestamp) for end in ends)
+
+    def find_nodes_running(self, build):
+        """Return the nodes that report running the given build of the agent."""
+        return {name for name in self.nodes if self.fetch_status(name).get("generation") == build}
+
+    def list_role_holders(self, since):
+        """Return the sequence of active nodes that the sampler has seen after `since`."""
+        responses = sorted(
+            (s.ended_at, s.target) for s in self.sampler.get_node_samples(since) if s.status == 200
+        )
+        return [name for name, _ in groupby(name for _, name in responses)]
+
+    def read_writes(self, since=0):
+        """Return the accepted and refused writes that reached the collector after `since`."""
         return [
             write
             for write in read_writes(cloud_services.COLLECTOR_LOG)
             if write.received_at > since
         ]
 
-    def gap_seconds(self, since):
-        """The longest time since that moment in which no node answered 200."""
-        return longest_gap_seconds(self.sampler.of_nodes(since), since, time.time())
+    def measure_gap_seconds(self, since):
+        """Return the longest time without an active node after `since`."""
+        return measure_probe_gap(self.sampler.get_node_samples(since), since, time.time())
 
-    def logged(self, said, since=0):
-        """When which node's log said that, in order; wall clock, seconds."""
-        found = sorted(
-            (self.moment(name, line), name)
+    def find_log_lines(self, text, since=0):
+        """Return the time and node of each log line that contains `text`, oldest first."""
+        matches = sorted(
+            (self.parse_log_time(name, line), name)
             for name in self.nodes
-            for line in self.log(name).splitlines()
-            if said in line
+            for line in self.read_log(name).splitlines()
+            if text in line
         )
-        return [(when, name) for when, name in found if when >= since]
+        return [(when, name) for when, name in matches if when >= since]
 
-    def moment(self, name, line):
-        """When the node wrote that line of its log, which has local time; wall clock, seconds."""
-        zone, *_ = *require_lab().get_customizations(name), "UTC"
+    def parse_log_time(self, name, line):
+        """Return the timestamp of a log line, which is written in the node's time zone."""
+        zone = next(iter(require_lab().get_customizations(name)), "UTC")
         local = datetime.strptime(f"{line[:23]}+0000", "%Y-%m-%d %H:%M:%S,%f%z")
         return local.replace(tzinfo=ZoneInfo(zone)).timestamp()
 
     def assert_served(self, since):
-        """Assert that nobody was active for no longer than a planned move takes.
+        """Assert that no gap after `since` was longer than a planned move.
 
-        An agent that was late may have cost its node the role: then another one took it in time.
+        If a node lost its lease because the host was busy, allow the time of a failover instead.
         """
-        late, gap_seconds = self.logged(LATE, since), self.gap_seconds(since)
-        bound_seconds = self.failover_seconds if late else self.handover_seconds
-        said = f"nobody active for {gap_seconds:.1f} s of {self.roles(since)}; late: {late}"
-        assert gap_seconds < bound_seconds, f"{said}\n{self.dump()}"
+        expired_leases = self.find_log_lines(LEASE_EXPIRED_MESSAGE, since)
+        gap_seconds = self.measure_gap_seconds(since)
+        bound_seconds = self.failover_seconds if expired_leases else self.handover_seconds
+        message = f"no active node for {gap_seconds:.1f} s; expired leases: {expired_leases}"
+        message += f"; active nodes: {self.list_role_holders(since)}"
+        assert gap_seconds < bound_seconds, f"{message}\n{self.format_diagnostics()}"
 
     def assert_never_two(self):
-        samples = self.sampler.of_nodes()
+        """Assert that the sampler never saw two active nodes at the same time."""
+        samples = self.sampler.get_node_samples()
         assert len(samples) > 10 * self.count, "the sampler did not sample"
-        found = moments_with_two(samples)
-        assert not found, "\n".join([*found, self.dump()])
+        violations = describe_double_active(samples)
+        assert not violations, "\n".join([*violations, self.format_diagnostics()])
 
-    def dump(self):
-        """What every node and the sampler have to say, for a failing test."""
-        parts = [f"active {sorted(self.active())}, served {self.served() or 'nobody'}"]
+    def format_diagnostics(self):
+        """Return each node's latest sample and the end of its log, for a failure message."""
+        parts = [
+            f"active {sorted(self.get_active_nodes())}, served {self.get_served_node() or 'nobody'}"
+        ]
         for name in self.nodes:
-            lines, habits = (
-                self.log(name).splitlines(),
-                ", ".join(require_lab().get_customizations(name)),
-            )
-            parts += [f"---- {name} ({habits}): {self.sampler.latest(name)}", *lines[-60:]]
+            lines = self.read_log(name).splitlines()
+            customizations = ", ".join(require_lab().get_customizations(name))
+            parts += [
+                f"---- {name} ({customizations}): {self.sampler.get_latest(name)}",
+                *lines[-60:],
+            ]
         return "\n".join(parts)
 
-    def log(self, name):
-        """The node's log; of a virtual machine that does not tell it, what its console says."""
+    def read_log(self, name):
+        """Return the node's log, or the console output of a VM that does not respond."""
         if name in self.machines:
             with contextlib.suppress(AssertionError):
-                return lab("logs", name)
-            return process.read_log_tail(self.root(name).with_name("console.log"))
-        log = self.root(name) / "var/log/bootstrap/logfile.log"
+                return run_lab("logs", name)
+            return process.read_log_tail(self.get_root(name).with_name("console.log"))
+        log = self.get_root(name) / "var/log/bootstrap/logfile.log"
         return log.read_text() if log.exists() else "no log"
 
 
-def core_times():
-    """For how long this thread ran so far, and waited for a core; nanoseconds."""
+def read_scheduler_times():
+    """Return how long this thread has run and has waited for a core, in nanoseconds."""
     ran, waited, _ = Path("/proc/thread-self/schedstat").read_text().split()
     return int(ran), int(waited)
 
 
-def publish_changed(change, code=None):
-    """Publish the newest release with a change, as the lab's operator; the number of the newest."""
-    key, site = find_signing_key("", LAB_STATE_DIR), DirectorySite(LAB_STATE_DIR / SITE_DIR_NAME)
-    before = fetch_and_cache_release(site, LAB_STATE_DIR, key)
-    assert before, "a lab that is up has a release"
-    wanted = change(drop_expired_directives(before.release, time.time()))
-    published = publish_release(site, before, wanted, key=key, now=time.time(), code=code)
+def publish_release_change(change, code=None):
+    """Apply `change` to the current release, publish it, and return the new generation."""
+    key = find_signing_key("", LAB_STATE_DIR)
+    site = DirectorySite(LAB_STATE_DIR / SITE_DIR_NAME)
+    current = fetch_and_cache_release(site, LAB_STATE_DIR, key)
+    assert current, "a lab that is up has a release"
+    changed = change(drop_expired_directives(current.release, time.time()))
+    published = publish_release(site, current, changed, key=key, now=time.time(), code=code)
     cache_release(LAB_STATE_DIR, published.after)
     return published.after.release.generation
 
 
-def publish_loader(content):
-    """Publish a release with that loader.py; its number."""
-    return publish_changed(
+def publish_agent(content):
+    """Publish a release with the given loader.py, and return its generation."""
+    return publish_release_change(
         lambda release: release._replace(files=describe_agent_files(content)), content
     )
 
 
-def build_of(content):
-    """What a node calls that loader.py."""
+def compute_build_id(content):
+    """Return the build ID that nodes report for the given loader.py."""
     return hashlib.sha256(content).hexdigest()[:12]

@@ -1,4 +1,4 @@
-"""What happens to a company's servers on ordinary days."""
+"""Routine events on production servers: upgrades, backups, log rotation and clock changes."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,16 +11,16 @@ from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
 from deploy.lab.variants import vm_image
 
-CHANGES_SECONDS = (60, 120)
-"""From now: summer time begins, and ends. The clocks of a lab's nodes are this machine's."""
+DST_CHANGE_DELAYS_SECONDS = (60, 120)
+"""When daylight saving time starts and ends. Nodes share the host's clock, so it can't be set."""
 
-ZONE = """\
+ZONE_TEMPLATE = """\
 Rule Year {begins:%Y} only - {begins:%b} {begins:%d} {begins:%H:%M:%S}u 1:00 S
 Rule Year {ends:%Y} only - {ends:%b} {ends:%d} {ends:%H:%M:%S}u 0 -
 Zone Year 1:00 Year CE%sT
 """
 
-CERTIFICATE = """
+RENEW_CERTIFICATE_SCRIPT = """
 cd /etc/ssl
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=$(hostname) -keyout new.key -out new.pem
 mv new.key private/ssl-cert-snakeoil.key
@@ -31,42 +31,44 @@ systemctl reload apache2
 """
 
 
-def everywhere(cluster, script, *names):
-    """Run it on these nodes at once, or on all."""
+def run_on_nodes(cluster, script, *names):
+    """Run a script concurrently on the given nodes, or on all nodes."""
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda n: cluster.shell(n, "sh", "-ec", script), names or cluster.nodes))
 
 
-def change_time_twice(cluster):
-    """Summer time begins, and ends soon after: then the nodes have that hour a second time."""
-    begins, ends = (datetime.fromtimestamp(time.time() + s, timezone.utc) for s in CHANGES_SECONDS)
-    zone = ZONE.format(begins=begins, ends=ends)
+def cycle_daylight_saving(cluster):
+    """Start daylight saving time and end it soon after, so that one local hour repeats."""
+    begins, ends = (
+        datetime.fromtimestamp(time.time() + s, timezone.utc) for s in DST_CHANGE_DELAYS_SECONDS
+    )
+    zone = ZONE_TEMPLATE.format(begins=begins, ends=ends)
     compile_zone = f"printf '%s' '{zone}' | zic -d /root/zone -; mv /root/zone/Year /etc/localtime"
-    everywhere(cluster, compile_zone)
-    cluster.wait("summer time", lambda: cluster.shell("node1", "date", "+%Z") == "CEST\n", 90)
-    cluster.wait("winter time", lambda: cluster.shell("node1", "date", "+%Z") == "CET\n", 90)
+    run_on_nodes(cluster, compile_zone)
+    cluster.wait_for("summer time", lambda: cluster.shell("node1", "date", "+%Z") == "CEST\n", 90)
+    cluster.wait_for("winter time", lambda: cluster.shell("node1", "date", "+%Z") == "CET\n", 90)
     later = time.time() + 3 * cluster.period_seconds
-    cluster.wait("three periods later", lambda: cluster.has_looked_since(later, cluster.nodes))
+    cluster.wait_for("three periods later", lambda: cluster.has_cycled_since(later, cluster.nodes))
 
 
 def renew_certificates(cluster):
-    everywhere(cluster, CERTIFICATE)
+    run_on_nodes(cluster, RENEW_CERTIFICATE_SCRIPT)
 
 
 def rotate_logs(cluster):
-    everywhere(cluster, "logrotate --force /etc/logrotate.conf")
+    run_on_nodes(cluster, "logrotate --force /etc/logrotate.conf")
 
 
-def upgrade(cluster, *names):
-    """Bring a new libc6, which each service uses: needrestart restarts those that it may."""
-    everywhere(
+def upgrade_libc(cluster, *names):
+    """Reinstall libc6, which makes needrestart restart every service that it is allowed to."""
+    run_on_nodes(
         cluster,
         f"apt-get install -qq -y --reinstall {rootfs.UPGRADE_PACKAGE_DIR}/libc6.deb",
         *names,
     )
 
 
-DEPLOYMENT = """
+DEPLOY_SITE_SCRIPT = """
 cd /var/www
 find html -mindepth 1 -delete # rsync --delete
 sleep 5
@@ -79,11 +81,11 @@ rm -r old
 
 
 def deploy_web_site(cluster, name):
-    """Bring a web site into Apache's folder, which we share: once into it, and once as another."""
-    cluster.shell(name, "sh", "-ec", DEPLOYMENT)
+    """Empty Apache's document root, which the agent shares, and then replace the directory."""
+    cluster.shell(name, "sh", "-ec", DEPLOY_SITE_SCRIPT)
 
 
-SLOW_RELOAD = """
+SLOW_RELOAD_SCRIPT = """
 slow=/etc/systemd/system-generators/slow
 printf '#!/bin/sh\\nsleep 3\\n' > $slow
 chmod 755 $slow
@@ -93,14 +95,14 @@ rm $slow
 
 
 def reload_systemd(cluster, name):
-    """Have systemd read all units for three seconds, as where there are many."""
-    cluster.shell(name, "sh", "-ec", SLOW_RELOAD)
+    """Make systemd spend three seconds on a reload, as on a host with many units."""
+    cluster.shell(name, "sh", "-ec", SLOW_RELOAD_SCRIPT)
 
 
 @contextmanager
 def frozen_disk(cluster, name):
-    """The node's own disk takes no writes meanwhile, as in a backup."""
-    disk = str(cluster.root(name).with_name("disk"))
+    """Block all writes to the node's disk within the block, as a backup does."""
+    disk = str(cluster.get_root(name).with_name("disk"))
     run_checked(["fsfreeze", "--freeze", disk])
     try:
         yield
@@ -115,14 +117,15 @@ def back_up(cluster, name, seconds):
 
 def reboot(cluster, name):
     cluster.shell(name, "systemctl", "reboot")
-    cluster.on(name)
+    cluster.power_on(name)
 
 
-def give_disk(cluster, name):
-    """Have the node keep its files on a disk of its own, which can be frozen."""
-    cluster.off(name)
-    folder = cluster.root(name).parent
-    disk, image = folder / "disk", folder / "disk.image"
+def move_to_own_disk(cluster, name):
+    """Move the node's files to a loop device, so that its file system can be frozen."""
+    cluster.power_off(name)
+    folder = cluster.get_root(name).parent
+    disk = folder / "disk"
+    image = folder / "disk.image"
     lower = rootfs.get_cache_path(require_lab().suite)
     run_checked(["umount", str(folder / "root")])
     unmount_and_remove(folder / "work")
@@ -135,4 +138,4 @@ def give_disk(cluster, name):
     (disk / "work").mkdir()
     options = f"lowerdir={lower},upperdir={disk}/upper,workdir={disk}/work"
     run_checked(["mount", "-t", "overlay", "overlay", "-o", options, str(folder / "root")])
-    cluster.on(name)
+    cluster.power_on(name)

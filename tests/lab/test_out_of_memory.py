@@ -1,4 +1,4 @@
-"""A service that runs with the role, on a node that has no memory left."""
+"""Fencing on a node that has run out of memory."""
 
 import subprocess
 import time
@@ -7,11 +7,15 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from deploy.lab import process
-from tests.lab.experiments.roles import make_slow, settle
-from tests.lab.test_faults import writers
-from tests.lab.writes import overlaps
+from tests.lab.support.marks import demo_lab
+from tests.lab.support.slow_service import (
+    install_slow_service,
+    list_writers,
+    wait_for_preferred_writer,
+)
+from tests.lab.support.writes import describe_overlaps
 
-EATS = """
+EXHAUST_MEMORY_SCRIPT = """
 for number in 1 2; do
     systemd-run --quiet --unit=eats-$number --property=Restart=always --property=RestartSec=0 \\
         --property=StartLimitIntervalSec=0 --property=RuntimeMaxSec=120 \\
@@ -22,8 +26,8 @@ done
 
 
 @contextmanager
-def little_memory(name, folder):
-    """100 MB for all that the node asks for from now on, in a control group of the first kind."""
+def limit_memory(name, folder):
+    """Limit the node's further allocations to 100 MB with a cgroup v1 memory controller."""
     mount = ("mount", "-t", "cgroup", "-o", "memory", "none", folder)
     if subprocess.run(mount, check=False).returncode:
         pytest.skip("needs the memory controller of cgroup v1")
@@ -47,21 +51,19 @@ def little_memory(name, folder):
 
 @pytest.mark.lab
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "machine", [(3, 20, 2, 5, (), True)], indirect=True, ids=["3 nodes with a service"]
-)
-def test_the_service_ends_with_its_lease_where_no_memory_is_left(cluster, tmp_path):
-    make_slow(cluster, stubborn="node2")
-    settle(cluster)
-    began = time.time()
-    with little_memory("node1", tmp_path) as group:
+@demo_lab
+def test_service_stops_at_lease_expiry_when_node_is_out_of_memory(cluster, tmp_path):
+    install_slow_service(cluster, stubborn="node2")
+    wait_for_preferred_writer(cluster)
+    started_at = time.time()
+    with limit_memory("node1", tmp_path) as group:
         cluster.hang("node1")
-        cluster.shell("node1", "sh", "-c", EATS)
-        cluster.settles_on("node2")
+        cluster.shell("node1", "sh", "-c", EXHAUST_MEMORY_SCRIPT)
+        cluster.wait_until_settled("node2")
         killed = int((group / "memory.oom_control").read_text().split()[-1])
         cluster.shell("node1", "systemctl", "stop", "eats-1", "eats-2")
     assert killed > 10
     cluster.thaw("node1")
-    settle(cluster)
-    assert writers(cluster, began) == ["node1", "node2", "node1"]
-    assert overlaps(cluster.writes(began)) == []
+    wait_for_preferred_writer(cluster)
+    assert list_writers(cluster, started_at) == ["node1", "node2", "node1"]
+    assert describe_overlaps(cluster.read_writes(started_at)) == []

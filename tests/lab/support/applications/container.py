@@ -1,6 +1,6 @@
-"""A container that stores numbers, in the place of the image that container.env names.
+"""A client for the container example, with an image that stores numbers.
 
-It is made of busybox, because the lab's nodes can't download one.
+Lab nodes can't download images, so a busybox image replaces the one that container.env names.
 """
 
 import io
@@ -19,14 +19,14 @@ from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
 
 IMAGE = "docker.io/library/registry:2"
-PROVIDED = LAB_STATE_DIR / "image"
-"""Is there if all nodes of this lab have it."""
+IMAGE_LOADED_FLAG = LAB_STATE_DIR / "image"
+"""Exists once all nodes of the current lab have the image."""
 
 PORT = 5000
 PATH = "/cgi-bin/numbers"
 PROGRAM = """\
 #!/bin/busybox sh
-# With a number it stores that, and confirms it once it is on the disk; without, it prints all.
+# Store the given number and confirm it once it is on disk. Without a number, print all of them.
 cd /var/lib/registry || exit
 number=$QUERY_STRING
 [ ! "$number" ] || echo "$number" | busybox dd conv=fsync of="$number" || exit
@@ -34,17 +34,17 @@ printf 'Content-Type: text/plain\\r\\n\\r\\n'
 busybox cat ${number:-*}
 """
 SERVER = f"""
-echo "The server begins" > /dev/stdout || exit # by its name, as nginx and Apache's httpd do
+echo "The server begins" > /dev/stdout || exit # opened by path, as nginx and Apache do
 trap 'echo by its own signal > /var/lib/registry/.ended; kill $!; exit' INT
 busybox httpd -f -p {PORT} -h /srv &
 wait
 """
 
 
-def image():
-    """As `podman save` writes it."""
+def build_image():
+    """Return the image in the format of `podman save`."""
     busybox = Path(shutil.which("busybox") or "busybox").read_bytes()
-    layer = tar({"bin/busybox": busybox, f"srv{PATH}": PROGRAM.encode()})
+    layer = build_tar({"bin/busybox": busybox, f"srv{PATH}": PROGRAM.encode()})
     config = {
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
         "os": "linux",
@@ -53,35 +53,36 @@ def image():
     }
     manifest = [{"Config": "config.json", "RepoTags": [IMAGE], "Layers": ["layer.tar"]}]
     texts = {"config.json": json.dumps(config), "manifest.json": json.dumps(manifest)}
-    return tar({"layer.tar": layer, **{name: text.encode() for name, text in texts.items()}})
+    return build_tar({"layer.tar": layer, **{name: text.encode() for name, text in texts.items()}})
 
 
-def tar(files):
+def build_tar(files):
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as archive:
         for name, content in files.items():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(content), 0o755
+            entry.size = len(content)
+            entry.mode = 0o755
             archive.addfile(entry, io.BytesIO(content))
     return packed.getvalue()
 
 
-def provide():
-    """Load the image on all nodes, as the document says; fails until they have Podman."""
-    packed = image()
+def load_image():
+    """Load the image on all nodes, as the README describes. Fails until Podman is installed."""
+    packed = build_image()
     for node in require_lab().plan.nodes:
-        line = build_exec_command(node, ["podman", "load"])
-        subprocess.run(line, input=packed, capture_output=True, check=True, timeout=30)
-    PROVIDED.touch()
+        command = build_exec_command(node, ["podman", "load"])
+        subprocess.run(command, input=packed, capture_output=True, check=True, timeout=30)
+    IMAGE_LOADED_FLAG.touch()
 
 
-def ask(address, number=""):
-    if not PROVIDED.exists():
-        provide()
+def request_numbers(address, number=""):
+    if not IMAGE_LOADED_FLAG.exists():
+        load_image()
     connection = HTTPConnection(address, PORT, timeout=2)
     try:
         connection.request("GET", f"{PATH}?{number}")
-        return {int(word) for word in connection.getresponse().read().split()}
+        return {int(arg) for arg in connection.getresponse().read().split()}
     except HTTPException as error:
         raise OSError(error) from error
     finally:
@@ -89,12 +90,12 @@ def ask(address, number=""):
 
 
 def write(address, number):
-    if ask(address, str(number)) != {number}:
+    if request_numbers(address, str(number)) != {number}:
         raise OSError("not confirmed")
 
 
 def read(address):
-    return ask(address)
+    return request_numbers(address)
 
 
 def check(cluster):

@@ -1,6 +1,6 @@
-"""A fake Azure whose machines boot: each is a node of the lab, from the document that it was sent.
+"""A fake Azure whose VMs really boot, as lab nodes, from the custom data that they were sent.
 
-The lab is the rest of the cloud: network, metadata, load balancer, and who serves the web site.
+The lab provides the rest of the cloud: network, metadata service, load balancer and web site.
 """
 
 import base64
@@ -32,18 +32,20 @@ MIRROR_SECONDS = 0.1
 
 @dataclass
 class BootingAzure(FakeAzure):
-    """What the resource manager does to a machine happens to a node."""
+    """Applies the resource manager's VM operations to lab nodes."""
 
     lab: Any = None
     own_address: bytes = OPERATOR_IP.encode()
-    serves_uploads: bool = True  # whether the web site has them at once
-    switches: bool = True  # whether a machine's power is cut when that is asked for
+    serves_uploads: bool = True  # whether uploads reach the web site
+    cuts_power: bool = True  # whether a request to power off has an effect
 
     def end_put(self, body, operation):
         super().end_put(body, operation)
         name = body["name"]
         if "publicIPAddresses" in body["type"]:
-            addresses = {f"{each.name}PublicIp": each.public_ip for each in self.lab.plan.nodes}
+            addresses = {
+                f"{member.name}PublicIp": member.public_ip for member in self.lab.plan.nodes
+            }
             body["properties"]["ipAddress"] = addresses.get(name, LOAD_BALANCER_IP)
         if "virtualMachines" in body["type"]:
             machine = self.lab.get_node(name)
@@ -56,35 +58,39 @@ class BootingAzure(FakeAzure):
         return super().endpoints(account) | {"web": f"http://{WEB_SITE_IP}/"}
 
     def power_off(self, request):
-        answer = super().power_off(request)
-        if self.switches:
+        response = super().power_off(request)
+        if self.cuts_power:
             node.power_off(self.lab.get_node(request.path.split("/")[-2]))
-        return answer
+        return response
 
     def power_on(self, request):
-        answer = super().power_on(request)
+        response = super().power_on(request)
         node.power_on(self.lab.get_node(request.path.split("/")[-2]))
-        return answer
+        return response
 
     def restart(self, request):
-        answer, machine = super().restart(request), self.lab.get_node(request.path.split("/")[-2])
+        response = super().restart(request)
+        machine = self.lab.get_node(request.path.split("/")[-2])
 
-        def again():
+        def power_cycle():
             node.power_off(machine)
             node.power_on(machine)
 
-        self.announce(request, machine, "Reboot", again)
-        return answer
+        self.run_after_approval(request, machine, "Reboot", power_cycle)
+        return response
 
     def delete(self, request):
-        answer = super().delete(request)
+        response = super().delete(request)
         if "virtualMachines" in request.path:
             machine = self.lab.get_node(request.path.split("/")[-1])
-            self.announce(request, machine, "Terminate", lambda: node.power_off(machine))
-        return answer
+            self.run_after_approval(request, machine, "Terminate", lambda: node.power_off(machine))
+        return response
 
-    def announce(self, request, machine, kind, then):
-        """Do it once the node has approved it; so long the operation goes on."""
+    def run_after_approval(self, request, machine, kind, action):
+        """Announce a scheduled event, and run `action` once the node approves it or time is up.
+
+        The Azure operation stays in progress until then.
+        """
         operation = [o for o in self.operations.values() if o.target == request.path][-1]
         operation.done_at = math.inf
         log = node.get_container(machine).root / "var/log/bootstrap/logfile.log"
@@ -98,7 +104,7 @@ class BootingAzure(FakeAzure):
                 if time.monotonic() > deadline:
                     break
                 time.sleep(MIRROR_SECONDS)
-            then()
+            action()
             events.withdraw_events(events.EVENTS_FILE, machine.name)
             operation.done_at = 0
 
@@ -112,18 +118,17 @@ class BootingAzure(FakeAzure):
             )
 
     def delete_group(self, request):
-        answer = super().delete_group(request)
-        for each in self.lab.plan.nodes:
-            node.power_off(each)
-            unmount_and_remove(
-                node.get_container(each).directory
-            )  # the next group's are new machines
-        return answer
+        response = super().delete_group(request)
+        for member in self.lab.plan.nodes:
+            node.power_off(member)
+            # The next resource group must get new machines.
+            unmount_and_remove(node.get_container(member).directory)
+        return response
 
-    def mirror(self, ends):
-        """Serve what is uploaded, until the event."""
+    def mirror_uploads(self, stop):
+        """Copy uploaded blobs to the lab's web site until `stop` is set."""
         served = {}
-        while not ends.wait(MIRROR_SECONDS):
+        while not stop.wait(MIRROR_SECONDS):
             for account in [*self.accounts.values()]:
                 for name, data in [*account.containers.get("$web", {}).items()]:
                     if self.serves_uploads and served.get(name) != data:
@@ -132,13 +137,14 @@ class BootingAzure(FakeAzure):
 
 
 @contextmanager
-def booting_azure(url):
-    """Such a fake at an address, until the block ends. Its network has no machine yet."""
+def open_booting_azure(url):
+    """Yield a `BootingAzure` with a lab network that has no machines yet."""
     plan = build_lab_plan(nodes=3, http_from=(f"{OPERATOR_IP}/32",), disk_gib=4)
-    lab, ends = Lab(plan), threading.Event()
+    lab = Lab(plan)
+    stop = threading.Event()
     lower = rootfs.get_cache_path(lab.suite)
     azure = BootingAzure(url, lab=lab)
-    mirror = threading.Thread(target=azure.mirror, args=(ends,), daemon=True)
+    mirror = threading.Thread(target=azure.mirror_uploads, args=(stop,), daemon=True)
     try:
         save_lab(lab)
         ensure_network(lab)
@@ -149,5 +155,5 @@ def booting_azure(url):
         mirror.start()
         yield azure
     finally:
-        ends.set()
+        stop.set()
         tear_down_lab()

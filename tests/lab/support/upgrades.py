@@ -1,0 +1,57 @@
+"""Create nodes from old releases, and publish new agents to them."""
+
+import subprocess
+import sys
+
+import pytest
+
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.demo import DEMO_UNIT_NAME
+from deploy.release.edit import build_agent
+from tests.lab.support.cluster import (
+    CHECKOUT,
+    list_test_suites,
+    run_cli,
+)
+from tests.lab.support.marks import make_lab_spec
+
+AGENT = build_agent()
+CLUSTER_OPTION = ("--cluster", str(LAB_STATE_DIR))
+NODE_NAMES = ("node1", "node2", "node3")
+OLDEST = list_test_suites()[0]
+NEWEST = list_test_suites()[-1]
+
+UPGRADE_TIMEOUT_SECONDS = 300
+"""Enough time, even on a busy host, for all nodes to upgrade or for one to roll back."""
+
+
+def with_old_nodes(*origins):
+    """Return a decorator that runs a test on nodes created from each (suite, commit) pair."""
+    for _, commit in origins:
+        command = ["git", "-C", str(CHECKOUT), "cat-file", "-e", f"{commit}^{{commit}}"]
+        if subprocess.run(command, capture_output=True, check=False).returncode:
+            return pytest.mark.skip(f"needs the repository's history: {commit}")
+    # Only the first lab runs by default, since tests/agent covers the other releases too.
+    specs = [make_lab_spec(6, demo=True, suite=suite, commit=commit) for suite, commit in origins]
+    labs = [specs[0], *(pytest.param(spec, marks=pytest.mark.long) for spec in specs[1:])]
+    return pytest.mark.parametrize("machine", labs, indirect=True, ids=map("-".join, origins))
+
+
+def publish_from(checkout):
+    """Run `publish` once from the given checkout.
+
+    The exit code is ignored: it is 1 if nodes on a busy host need another run to check the agent.
+    """
+    command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION]
+    subprocess.run(command, cwd=checkout, timeout=UPGRADE_TIMEOUT_SECONDS, check=False)
+
+
+def assert_only_switchover_starts_service(cluster, stopped):
+    """Assert that the service, stopped manually on node1, stays down until a switchover."""
+    for name in ("node2", "node3"):
+        run_cli("undrain", name)
+    cluster.wait_until_settled("node1")
+    assert cluster.read_writes(stopped) == []
+    for name in ("node2", "node1"):
+        run_cli("switchover", "--to", name)
+        assert cluster.shell(name, "systemctl", "is-active", DEMO_UNIT_NAME) == "active\n"

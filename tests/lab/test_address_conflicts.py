@@ -1,0 +1,95 @@
+"""The lab refuses addresses that the host already routes, and works with replacements."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.lab.support.cluster import CHECKOUT, COMMAND_TIMEOUT_SECONDS
+from tests.lab.support.marks import with_no_lab
+
+LAB = f"{sys.executable} -m deploy lab"
+
+ADD_VPN_ROUTES_SCRIPT = """
+mount -t tmpfs none /run
+ip link set lo up
+ip link add vpn type bridge
+ip link set vpn up
+for network in default 198.51.100.4/31 203.0.113.20 203.0.113.128/25; do
+    ip route add $network dev vpn
+done
+"""
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    """Return an editable copy of the parts of the checkout that a lab needs."""
+    for folder in ("agent", "deploy", "systemd"):
+        shutil.copytree(CHECKOUT / folder, tmp_path / folder)
+    shutil.copy(CHECKOUT / "nodes_info.json", tmp_path)
+    return tmp_path
+
+
+def run_with_vpn_routes(checkout, script, code=0):
+    """Run a script on a host whose VPN uses some lab addresses, and return its output."""
+    result = subprocess.run(
+        ["unshare", "--mount", "--net", "sh", "-ec", ADD_VPN_ROUTES_SCRIPT + script],
+        cwd=checkout,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=COMMAND_TIMEOUT_SECONDS,
+        check=False,
+    )
+    assert result.returncode == code, result.stdout
+    return result.stdout
+
+
+def replace_in_file(file, before, after):
+    text = file.read_text()
+    assert before in text
+    file.write_text(text.replace(before, after))
+
+
+def replace_conflicting_addresses(checkout):
+    """Follow the lab's advice for one conflict at each step of the iteration."""
+    for number in "45":
+        replace_in_file(
+            checkout / "nodes_info.json", f"198.51.100.{number}", f"198.51.100.1{number}"
+        )
+    yield
+    replace_in_file(checkout / "deploy/lab/__init__.py", "203.0.113.20", "203.0.113.21")
+    yield
+    replace_in_file(checkout / "deploy/lab/__init__.py", "203.0.113.254", "203.0.113.2")
+
+
+@with_no_lab
+def test_lab_up_refuses_addresses_that_host_already_routes(checkout):
+    fixes = replace_conflicting_addresses(checkout)
+    output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
+    assert "needs 198.51.100.4, 198.51.100.5, but this machine has a route to" in output
+    assert "198.51.100.4/31 by vpn: write others into nodes_info.json" in output
+    next(fixes)
+    output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
+    assert "203.0.113.20 by vpn: write others into deploy/lab/__init__.py" in output
+    next(fixes)
+    output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
+    assert "needs 203.0.113.254, but this machine has a route to 203.0.113.128/25 by vpn" in output
+
+
+@pytest.mark.long
+@with_no_lab
+def test_lab_comes_up_after_conflicting_addresses_are_replaced(checkout):
+    list(replace_conflicting_addresses(checkout))
+    script = f"""
+        {LAB} up --period-seconds 2 >&2
+        curl --silent --show-error --retry 20 --retry-all-errors --max-time 2 http://203.0.113.21/
+        for other in 198.51.100.4 198.51.100.77 203.0.113.20 203.0.113.77; do
+            ip route get $other
+        done
+        {LAB} down >&2
+    """
+    output = run_with_vpn_routes(checkout, script)
+    assert "node1" in output, "the load balancer must serve node1"
+    assert output.count(" dev vpn ") == 4, output

@@ -1,0 +1,48 @@
+"""A real node's first boot from its cloud-init document."""
+
+import time
+
+import pytest
+
+from tests.lab.support.marks import fast_lab
+
+pytestmark = pytest.mark.lab
+
+
+@fast_lab
+def test_interrupted_first_boot_logs_its_error_and_retries_until_installed(cluster):
+    cluster.power_off("node3")
+    root = cluster.get_root("node3")
+    for path in ("installed", "install.sh", "loader.py", "loader.conf"):
+        (root / "etc/bootstrap" / path).unlink(missing_ok=True)
+    (root / "etc/systemd/system/install.service").write_text("")
+    fault = root / "etc/apache2/conf-enabled/fault.conf"
+    fault.write_text("NoSuchDirective on\n")
+    cluster.power_on("node3")
+    journal = ("journalctl", "--no-pager", "--boot", "-u", "install.service")
+    cause = "Invalid command 'NoSuchDirective'"
+    cluster.wait_for("the cause in the journal", lambda: cause in cluster.shell("node3", *journal))
+    fault.unlink()
+    cluster.wait_for("healed", (root / "etc/bootstrap/installed").exists)
+    since = time.time()
+    cluster.wait_for("running", lambda: cluster.has_cycled_since(since, ["node3"]))
+
+
+FIND_READABLE_KEY_SCRIPT = """
+key=$(cat /etc/bootstrap/cluster.key)
+find / -xdev -type f -perm /o+r -size -4M -exec grep -lF "$key" {} +
+find /run /tmp /dev/shm -type f -perm /o+r -exec grep -lF "$key" {} +
+true
+"""
+
+
+@fast_lab
+def test_cloud_init_document_is_valid_and_cluster_key_is_readable_only_by_root(cluster):
+    document = "var/lib/cloud/seed/nocloud/user-data"
+    output = cluster.shell("node2", "cloud-init", "schema", "--config-file", f"/{document}")
+    assert output.startswith("Valid")
+    assert "status: done" in cluster.shell("node2", "cloud-init", "status")
+    assert cluster.shell("node1", "sh", "-c", FIND_READABLE_KEY_SCRIPT) == ""
+    assert all(
+        (cluster.get_root(n) / document).stat().st_mode & 0o777 == 0o600 for n in cluster.nodes
+    )

@@ -1,0 +1,188 @@
+"""The `lab` commands: their effects on the host and the nodes, and their cleanup."""
+
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from deploy.lab import process
+from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
+from tests.lab.support.host import CURL, build_shell_command, find_lab_leftovers, start_lab_up
+from tests.lab.support.marks import with_no_lab, with_running_lab
+
+
+@with_no_lab
+@pytest.mark.parametrize(
+    ("step", "number"), [("Network", signal.SIGTERM), ("Metadata service", signal.SIGINT)]
+)
+def test_interrupted_lab_up_leaves_nothing_behind(step, number):
+    """The nodes have no public addresses, so that this kind of network is covered too."""
+    up = start_lab_up(step, ":", "--frontend", "internal", "--public-ips", "false")
+    up.send_signal(number)
+    assert up.wait(timeout=60) == 130
+    assert find_lab_leftovers() == []
+
+
+IN_NEW_NAMESPACES = 'set -- unshare --mount --net sh -c \'{} && exec "$@"\' sh "$@"'
+NO_CGROUP = IN_NEW_NAMESPACES.format(
+    "mount -t tmpfs none /run"
+    ' && mount -o remount,bind,ro "$(findmnt -n -o TARGET -t cgroup2 | head -n 1)"'
+)
+NO_MOUNT = (
+    'set -- setpriv --bounding-set=-sys_admin --inh-caps=-all "$@"; '
+    + IN_NEW_NAMESPACES.format("mount -t tmpfs none /run")
+)
+
+
+@with_no_lab
+@pytest.mark.parametrize(
+    ("prepare", "message"),
+    [(NO_CGROUP, "cgroup2 mounted where root may write"), (NO_MOUNT, "Operation not permitted")],
+    ids=["cgroup", "mount"],
+)
+def test_lab_up_reports_missing_host_privileges_without_traceback(prepare, message):
+    up = build_shell_command(prepare, "up")
+    result = subprocess.run(
+        up, cwd=CHECKOUT, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 2, result.stderr
+    assert result.stderr.startswith("active-passive: ")
+    assert message in result.stderr
+    assert "Traceback" not in result.stderr
+    assert find_lab_leftovers() == []
+
+
+@with_no_lab
+def test_lab_down_cleans_up_after_killed_lab_up():
+    up = start_lab_up("Metadata service")
+    up.kill()
+    up.wait(timeout=10)
+    assert find_lab_leftovers()
+    run_lab("down")
+    assert find_lab_leftovers() == []
+
+
+@with_no_lab
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        (("up", "--nodes", "4"), "odd number"),
+        (("up", "--period-seconds", "7"), "divisor of 60"),
+        (("off", "node1"), "no lab is up"),
+        (("shell", "node1"), "no lab is up"),
+    ],
+)
+def test_invalid_lab_command_is_refused_and_leaves_nothing_behind(args, message):
+    assert message in run_lab(*args, code=2)
+    assert find_lab_leftovers() == []
+
+
+@with_running_lab
+def test_repeated_lab_up_restarts_no_processes(cluster):
+    groups = (*cluster.nodes, "web-site")
+    before = {group: list_oldest_pids(group) for group in groups}
+    run_lab("up")
+    assert before == {group: list_oldest_pids(group) for group in groups}
+
+
+def list_oldest_pids(group):
+    """Return a cgroup's three oldest processes by start time, since PIDs wrap around."""
+    started_ticks = {}
+    for pid in process.iter_pids(group):
+        with suppress(OSError):  # The process may have exited.
+            fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2]
+            started_ticks[pid] = int(fields.split()[19])
+    return sorted(started_ticks, key=lambda pid: (started_ticks[pid], pid))[:3]
+
+
+@with_running_lab
+def test_repeated_lab_up_restores_missing_services_and_nodes(cluster):
+    for group in ("load-balancer", "metadata", "web-site", "node2"):
+        process.kill_cgroup(group)
+    process.run_checked(["ip", "netns", "delete", "aap-node3"])
+    run_lab("up")
+    cluster.wait_for("three nodes in node1's list", lambda: node1_reaches_all_nodes(cluster))
+    cluster.wait_until_settled("node1")
+
+
+def node1_reaches_all_nodes(cluster):
+    return len(cluster.fetch_status("node1").get("reachable", [])) == len(cluster.nodes)
+
+
+@with_running_lab
+def test_lab_logs_prints_agent_log_and_lab_shell_runs_commands():
+    """A single argument is run as a shell line, and several as a program with arguments."""
+    assert "Local node name: node3" in run_lab("logs", "node3")
+    shell = ("lab", "shell", "node1")
+    assert run_cli(*shell, "hostname | tr a-z A-Z; exit 3", code=3) == "NODE1\n"
+    assert run_cli(*shell, "echo", "two  words;", "$HOME") == "two  words; $HOME\n"
+    for args in (("df", "-h"), ("--", "df", "-h")):
+        assert "Mounted on" in run_cli(*shell, *args), "the option must reach the program"
+
+
+@with_running_lab
+@pytest.mark.parametrize("command", [pytest.param("reboot", marks=pytest.mark.long), "poweroff"])
+def test_lab_on_waits_for_shutdown_and_boots_node_again(command):
+    slow = ("systemd-run", "--quiet", "--property=ExecStop=/bin/sleep 2", "sleep", "infinity")
+    run_lab("shell", "node3", *slow)
+    run_lab("shell", "node3", "touch", "/run/before")
+    run_lab("shell", "node3", command)
+    run_lab("on", "node3")
+    run_lab("shell", "node3", "test", "-e", "/run/before", code=1)
+
+
+@with_running_lab
+def test_active_node_hands_over_before_approving_scheduled_event(cluster):
+    run_lab("announce", "node1", "Freeze")
+    cluster.wait_for("served by node2", lambda: cluster.get_served_node() == "node2")
+    cluster.wait_for(
+        "approved", lambda: "Freeze: approved, node2 is active" in run_lab("logs", "node1")
+    )
+    run_lab("withdraw", "node1")
+    cluster.wait_until_settled("node1")
+
+
+@with_running_lab
+def test_connections_to_powered_off_node_time_out_without_reset(cluster):
+    cluster.power_off("node2")
+    # curl exits with 28 on a timeout. A reset would give 7, or 56 on an open connection.
+    run_lab("shell", "node1", *CURL, "http://198.51.100.5/", code=28)
+    run_lab("shell", "node1", *CURL, "http://10.0.0.5/", code=28)
+    assert "node2 is off" in run_lab("freeze", "node2", code=2)
+
+
+@with_running_lab
+def test_lab_cut_blocks_only_the_given_pair_in_one_or_both_directions():
+    public = ("198.51.100.4", "198.51.100.5")
+    private = ("10.0.0.4", "10.0.0.5")
+    run_lab("cut", "node1", "node2")
+    for own, peer in (public, private):
+        run_lab("shell", "node1", *CURL, f"http://{peer}/", code=28)
+        run_lab("shell", "node2", *CURL, f"http://{own}/", code=28)
+        assert run_lab("shell", "node3", *CURL, f"http://{own}/") == "200"
+    run_lab("heal")
+    run_lab("cut", "node1", "node2", "--one-way")
+    run_lab("shell", "node1", *CURL, "http://198.51.100.5/", code=28)
+    assert run_lab("shell", "node2", *CURL, "http://198.51.100.4/") == "200"
+    run_lab("heal")
+    assert run_lab("shell", "node1", *CURL, "http://198.51.100.5/") == "200"
+
+
+@with_running_lab
+def test_request_to_peer_public_address_comes_from_public_address(cluster):
+    run_lab("shell", "node1", *CURL, "http://198.51.100.5/hairpin")
+    access_log = (cluster.get_root("node2") / "var/log/apache2/access.log").read_text()
+    callers = [line.split()[0] for line in access_log.splitlines() if "/hairpin" in line]
+    assert callers == ["198.51.100.4"]
+
+
+@with_running_lab
+def test_firewall_blocks_unlisted_port_on_public_but_not_private_address(cluster):
+    server = ("systemd-run", "--quiet", "--unit=other", "python3", "-m", "http.server", "8080")
+    run_lab("shell", "node2", *server)
+    inside = ("sh", "-c", f"{' '.join(CURL)} http://10.0.0.5:8080/ || true")
+    cluster.wait_for("reached from inside", lambda: run_lab("shell", "node1", *inside) == "200")
+    run_lab("shell", "node1", *CURL, "http://198.51.100.5:8080/", code=28)
+    run_lab("shell", "node2", "systemctl", "stop", "other")

@@ -1,0 +1,180 @@
+"""How the lab resolves and renders its configuration. These tests boot nothing."""
+
+import os
+import re
+
+import pytest
+
+from agent import ConfigError
+from agent.config.timing import BASE_TIMING_SETTINGS
+from deploy import CommandError
+from deploy.lab import cloud_services, network, state
+from deploy.operations.lab import resolve_lab_config
+from deploy.status.fetch import load_cluster_endpoints
+from tests.lab.support.host import write_lab_state
+
+SERVICE_SETTINGS = {
+    "ports": ("443", "udp/5060"),
+    "frontend": "internal",
+    "cluster_port": 8080,
+    "stop_seconds": 20,
+    "unhealthy": "stop",
+}
+
+
+@pytest.fixture(autouse=True)
+def lab_dir(tmp_path, monkeypatch):
+    """Redirect the lab's state to an empty temporary directory."""
+    path = tmp_path / "lab"
+    path.mkdir()
+    monkeypatch.setattr(state, "LAB_STATE_DIR", path)
+    return path
+
+
+def test_lab_without_root_suggests_sudo(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    with pytest.raises(CommandError, match="run it with sudo"):
+        state.require_root_and_tools()
+
+
+def test_missing_lab_tools_are_reported_with_install_command(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setenv("PATH", "/nowhere")
+    with pytest.raises(CommandError, match=r"mmdebstrap, nft.*apt-get install systemd-container"):
+        state.require_root_and_tools()
+
+
+def test_running_lab_keeps_its_ports_but_accepts_new_application_version(lab_dir, tmp_path):
+    script = tmp_path / "setup.sh"
+    script.write_text("#!/bin/sh\n")
+    run_lab = resolve_lab_config(setup=(str(script),), **SERVICE_SETTINGS)
+    state.save_lab(run_lab)
+    (lab_dir / "endpoints.json").write_text("{}")
+    assert resolve_lab_config() == run_lab
+    assert resolve_lab_config(setup=(str(script),), **SERVICE_SETTINGS) == run_lab
+    assert run_lab.setup == {"setup.sh": b"#!/bin/sh\n"}
+    with pytest.raises(CommandError, match="is up: `lab down` first"):
+        resolve_lab_config(ports=("443",))
+    script.write_text("#!/bin/sh\necho another\n")
+    newer = resolve_lab_config(setup=(str(script),), start_seconds=90)
+    assert newer.setup == {"setup.sh": script.read_bytes()}
+    assert newer.plan.settings.start_seconds == 90
+    with pytest.raises(CommandError, match="is up: `lab down` first"):
+        resolve_lab_config(demo=True)
+
+
+def test_demo_lab_keeps_demo_and_refuses_setup_files(lab_dir):
+    run_lab = resolve_lab_config(demo=True, lived_in=True)
+    assert "with the demonstration, lived in" in str(run_lab)
+    state.save_lab(run_lab)
+    state.save_endpoints(run_lab)
+    assert resolve_lab_config() == run_lab
+    assert load_cluster_endpoints(lab_dir).collector == "http://203.0.113.30:7001"
+    with pytest.raises(CommandError, match="use it without --setup"):
+        resolve_lab_config(setup=("setup.sh",), demo=True)
+
+
+def test_haproxy_config_binds_tcp_ports_and_probes_cluster_port():
+    default = cloud_services.render_haproxy_config(resolve_lab_config().plan)
+    assert "bind 203.0.113.20:80\n" in default
+    assert "server node1 10.0.0.4 source 168.63.129.16 check port 80 inter 5000ms" in default
+    ports = ("443", "1433", "udp/5060")
+    custom = cloud_services.render_haproxy_config(
+        resolve_lab_config(ports=ports, cluster_port=8080).plan
+    )
+    assert re.findall(r"bind (\S+)", custom) == [
+        "203.0.113.20:443",
+        "203.0.113.20:1433",
+        "203.0.113.20:8404",
+    ]
+    assert "server node3 10.0.0.6 source 168.63.129.16 check port 8080 inter 5000ms" in custom
+    internal = cloud_services.render_haproxy_config(resolve_lab_config(frontend="internal").plan)
+    assert "bind 10.0.0.254:80\n" in internal
+    assert "frontend public" not in (
+        cloud_services.render_haproxy_config(resolve_lab_config(ports=("udp/53",)).plan)
+    )
+
+
+def test_lab_endpoints_list_load_balancer_frontend_and_cluster_port():
+    endpoints = cloud_services.build_endpoints(resolve_lab_config(**SERVICE_SETTINGS).plan)
+    assert endpoints["load_balancer"] == "tcp://10.0.0.254:443"
+    assert endpoints["frontend"] == "internal"
+    assert endpoints["cluster_port"] == "8080"
+
+
+def test_lab_refuses_forwarding_all_ports():
+    with pytest.raises(CommandError, match="forwards ports that are named alone"):
+        resolve_lab_config(ports=("all",), frontend="internal")
+
+
+@pytest.mark.parametrize("port", ["8404", "tcp/8404"])
+def test_haproxy_statistics_port_is_refused_only_on_public_tcp_frontend(port):
+    with pytest.raises(
+        CommandError, match="ports = 8404: the lab's load balancer has its statistics"
+    ):
+        resolve_lab_config(ports=("443", port))
+    for elsewhere in ({"ports": (port,), "frontend": "internal"}, {"ports": ("udp/8404",)}):
+        binds = cloud_services.render_haproxy_config(resolve_lab_config(**elsewhere).plan)
+        assert binds.count("203.0.113.20:8404\n") == 1
+
+
+def test_firewall_opens_cluster_port_only_to_peers_probe_and_operator():
+    rules = network.render_firewall_rules(resolve_lab_config(**SERVICE_SETTINGS).plan).splitlines()
+    own = next(line for line in rules if "tcp dport 8080" in line).strip()
+    assert [rule.strip() for rule in own.split(";") if "8080" in rule] == [
+        *(
+            f'ip saddr {part}.{number}/32 tcp dport 8080 accept comment "AllowHttpFromPeers"'
+            for part in ("198.51.100", "10.0.0")
+            for number in (4, 5, 6)
+        ),
+        'ip saddr 168.63.129.16 tcp dport 8080 accept comment "AllowHttpFromProbe"',
+        'ip saddr 203.0.113.254/32 tcp dport 8080 accept comment "AllowHttpFromOperator"',
+        'tcp dport 8080 drop comment "DenyHttpFromOthers"',
+    ]
+
+
+def test_equivalent_port_spelling_matches_running_lab():
+    run_lab = resolve_lab_config(nodes=5, ports=("tcp/443",))
+    state.save_lab(run_lab)
+    state.save_endpoints(run_lab)
+    assert resolve_lab_config(nodes=5, ports=("443",)) == run_lab == resolve_lab_config()
+
+
+@pytest.mark.parametrize("name", ["settings.json", "nodes_info.json"])
+@pytest.mark.parametrize("content", ["", "[]", "{}", '{"node1": 1}'])
+def test_corrupt_lab_state_file_is_refused(name, content, lab_dir):
+    write_lab_state(lab_dir, period_seconds=2)
+    assert state.load_running_lab() is not None
+    (lab_dir / name).write_text(content)
+    error_type = ConfigError if name == "nodes_info.json" else CommandError
+    with pytest.raises(error_type, match=re.escape(str(lab_dir))):
+        state.load_running_lab()
+
+
+@pytest.mark.parametrize(
+    ("written", "times", "others"),
+    [
+        (
+            {"period_seconds": 30, "look_seconds": 5, "pause_seconds": 8},
+            (30, 5, 8),
+            [(20, None, None), (None, 2, None), (20, 5, 8), (15, None, None), (30, 5, 0)],
+        ),
+        ({"period_seconds": 20}, (20, 20, 5), [(None, 2, None)]),
+        ({"period_seconds": 20, "look_seconds": 2}, (20, 2, 5), [(None, None, 0)]),
+    ],
+    ids=["current format", "no look_seconds", "no pause_seconds"],
+)
+def test_running_lab_keeps_its_timing_and_refuses_other_timing(written, times, others, lab_dir):
+    write_lab_state(lab_dir, **written)
+    period, look, pause = times
+    for requested in ((None, None, None), (period, None, None), (None, look, None), times):
+        plan = resolve_lab_config(
+            **dict(zip(BASE_TIMING_SETTINGS, requested, strict=True))
+        ).plan.settings
+        assert (plan.period_seconds, plan.look_seconds, plan.pause_seconds) == times
+    description = f"a period of {period} s, a look every {look} s and pauses of {pause} s absorbed"
+    for requested in others:
+        with pytest.raises(CommandError) as refused:
+            resolve_lab_config(**dict(zip(BASE_TIMING_SETTINGS, requested, strict=True)))
+        assert f"a lab of 3 nodes with {description}" in str(refused.value)
+        assert str(refused.value).endswith("is up: `lab down` first.")
