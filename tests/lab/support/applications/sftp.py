@@ -10,6 +10,13 @@ from tests.lab.support.applications import run
 
 KEY = LAB_STATE_DIR / "partner"
 AUTHORIZED_KEYS = SHARED_DIR / "keys/partner"
+CHECK_OWNERS = """
+from disk import *
+names = {}
+resolve_user_names(record_file_owners(names), names)
+record_file_owners(names)
+warn_about_uid_mismatches(read_file_owners())
+"""
 OPTIONS = {
     "Port": 2222,
     "IdentityFile": KEY,
@@ -53,10 +60,8 @@ def check(cluster):
             cluster.shell(node, "adduser", "--quiet", "--system", "--group", name)
         if not others:
             cluster.shell(node, "install", "--directory", "--owner=redis", "/srv/active/redis")
-        script = "from disk import *; names = {}; find_names(note_owners(names), names)"
-        script += "; note_owners(names); warn_of_owners(noted_owners())"
         path = "PYTHONPATH=/etc/bootstrap"
-        warnings.append(cluster.shell(node, "env", path, "python3", "-B", "-c", script))
+        warnings.append(cluster.shell(node, "env", path, "python3", "-B", "-c", CHECK_OWNERS))
     assert warnings[0].strip() == ""
     assert "files of redis belong to number" in warnings[1]
 
