@@ -1,1 +1,1 @@
-"""The disk that goes with the role: a program of its own."""
+"""The standalone program that reserves and mounts the shared disk on the active node."""

@@ -15,14 +15,11 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import IO, Any
 
-MAX_DOWNLOAD_BYTES = (
-    16 << 20
-) + 32  # `active-passive` refuses larger ones, and openssl adds to them
-MAX_RELEASE_DOWNLOAD_BYTES, MAX_SIGNATURE_DOWNLOAD_BYTES, MAX_AGENT_DOWNLOAD_BYTES = (
-    1 << 16,
-    1 << 14,
-    1 << 20,
-)  # as for the agent
+MAX_DOWNLOAD_BYTES = (16 << 20) + 32  # Encryption adds to the largest allowed file.
+# The agent has the same limits.
+MAX_RELEASE_DOWNLOAD_BYTES = 1 << 16
+MAX_SIGNATURE_DOWNLOAD_BYTES = 1 << 14
+MAX_AGENT_DOWNLOAD_BYTES = 1 << 20
 
 
 class BodylessRedirectHandler(urllib.request.HTTPRedirectHandler):
@@ -31,26 +28,26 @@ class BodylessRedirectHandler(urllib.request.HTTPRedirectHandler):
     def redirect_request(
         self, req: urllib.request.Request, fp: IO[bytes], *more: Any
     ) -> urllib.request.Request | None:
-        """As it was, with the connection closed before."""
+        """Close the response, and return the redirected request."""
         fp.close()
         return super().redirect_request(req, fp, *more)
 
 
-def download_file(url: str, most_bytes: int) -> bytes:
-    """A whole file. Raises `ValueError`."""
+def download_file(url: str, max_bytes: int) -> bytes:
+    """Return the body at a URL. Raise `ValueError` if it fails or is truncated."""
     try:
-        with urllib.request.build_opener(BodylessRedirectHandler).open(url, timeout=10) as answer:
-            content: bytes = answer.read(most_bytes)
-            promised_bytes = int(answer.headers.get("Content-Length") or len(content))
+        with urllib.request.build_opener(BodylessRedirectHandler).open(url, timeout=10) as response:
+            content: bytes = response.read(max_bytes)
+            expected_bytes = int(response.headers.get("Content-Length") or len(content))
     except (OSError, ValueError, HTTPException) as error:
         raise ValueError(f"{url}: {error}") from error
-    if len(content) != promised_bytes:
-        raise ValueError(f"{url}: not whole, {len(content)} bytes of {promised_bytes}")
+    if len(content) != expected_bytes:
+        raise ValueError(f"{url}: not whole, {len(content)} bytes of {expected_bytes}")
     return content
 
 
 def write_and_sync(path: str, content: bytes) -> None:
-    """Write a file that a power cut does not take."""
+    """Write a file and flush it to disk."""
     with Path(path).open("wb") as file:
         file.write(content)
         file.flush()
@@ -58,25 +55,25 @@ def write_and_sync(path: str, content: bytes) -> None:
 
 
 def find_verification_error(release: Any, data: bytes, signature: bytes, namespace: str) -> str:
-    """Why this release is not for this machine, or ""."""
+    """Return why a release's signature or cluster is wrong, or "" if both are right."""
     write_and_sync("release.tmp.sig", signature)
-    words = ["ssh-keygen", "-Y", "verify", "-f", "allowed_signers", "-I", "operator"]
-    words += ["-n", namespace, "-s", "release.tmp.sig"]
-    ran = subprocess.run(words, input=data, stdout=2, timeout=10, check=False)
+    argv = ["ssh-keygen", "-Y", "verify", "-f", "allowed_signers", "-I", "operator"]
+    argv += ["-n", namespace, "-s", "release.tmp.sig"]
+    result = subprocess.run(argv, input=data, stdout=2, timeout=10, check=False)
     Path("release.tmp.sig").unlink()
-    if ran.returncode:
+    if result.returncode:
         return "its signature is no operator's"
-    own = Path("cluster").read_text(encoding="utf-8").strip()
-    if release["cluster"] != own:
-        return f"a release of {release['cluster']}, and this is a node of {own}"
+    cluster = Path("cluster").read_text(encoding="utf-8").strip()
+    if release["cluster"] != cluster:
+        return f"a release of {release['cluster']}, and this is a node of {cluster}"
     identity = re.findall(" cluster=[0-9a-f]+", Path("allowed_signers").read_text(encoding="utf-8"))
     if identity and identity[0] not in release["allowed_signers"]:
-        return f"a release of another cluster that was named {own}, too"
+        return f"a release of another cluster that was named {cluster}, too"
     return ""
 
 
 def download_verified_agent(site: str, namespace: str) -> bytes:
-    """The agent of the newest release. Raises `ValueError`, `OSError` and others."""
+    """Return the newest release's agent after checking the signature and checksum."""
     data = download_file(f"{site}/release.json", MAX_RELEASE_DOWNLOAD_BYTES)
     try:
         release = json.loads(data)
@@ -84,10 +81,10 @@ def download_verified_agent(site: str, namespace: str) -> bytes:
         digest = release["files"]["loader.py"]["sha256"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ValueError(f"{site}/release.json: no release: {error}") from error
-    if why := find_verification_error(
-        release, data, download_file(signature_url, MAX_SIGNATURE_DOWNLOAD_BYTES), namespace
-    ):
-        raise ValueError(f"{signature_url}: {why}")
+    signature = download_file(signature_url, MAX_SIGNATURE_DOWNLOAD_BYTES)
+    problem = find_verification_error(release, data, signature, namespace)
+    if problem:
+        raise ValueError(f"{signature_url}: {problem}")
     url = f"{site}/releases/{digest}/loader.py"
     content = download_file(url, MAX_AGENT_DOWNLOAD_BYTES)
     if hashlib.sha256(content).hexdigest() != digest:
@@ -96,7 +93,7 @@ def download_verified_agent(site: str, namespace: str) -> bytes:
 
 
 def main() -> None:
-    """Do what the words say."""
+    """Run the download that the command line names."""
     try:
         match sys.argv[1:]:
             case ["file", url, path]:
