@@ -1,12 +1,10 @@
-"""The disk that goes with the role: it takes writes from the newest active node alone.
+"""Manages the shared disk, which accepts writes only from the newest active node.
 
-`disk.py take` reserves the disk with the term as its key, and mounts it. The first time it also
-makes the file system. `disk.py watch` ends when this node can't use it any more. `disk.py leave`
-unmounts the disk, and leaves it reserved: a node that was frozen may wake up at any time, and the
-disk must still refuse what that node has not written yet. `disk.py print PATH` shows a file on it.
-
-Each node has it as a file of its own, joined of this module and those that it imports. Agents come
-and go while active-disk.service runs it.
+`take` reserves the disk with the election term as its key, formats it if blank, and mounts it.
+`watch` exits when this node can no longer use the disk. `print PATH` prints a file from it.
+`leave` unmounts it but keeps the reservation, because a frozen node may resume at any time and
+its pending writes must still be refused. active-disk.service runs this module, bundled with
+its imports into a file of its own, so the agent can be replaced meanwhile.
 """
 
 import contextlib
@@ -32,29 +30,25 @@ from agent.disk.filesystem import (
 from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
 
 MOUNT_POINT = "/srv/active"
-OWNERS_FILE_NAME = ".owners"  # in that folder
-IDENTITY_PATH = Path("/run/bootstrap/identity.json")  # the agent's: what Azure says of this node
-DISK_CHECK_FLAG_PATH = Path(
-    "/run/bootstrap/checks_disk"
-)  # tells the agent to wait for longer than usual
-DISK_FLUSH_FLAG_PATH = Path("/run/bootstrap/saves_disk")  # tells the agent not to hand over yet
-DEVICE_PATH_TEMPLATES = (
-    "/dev/disk/azure/scsi1/lun{}",
-    "/dev/disk/azure/data/by-lun/{}",
-)  # SCSI, NVMe
-ATTACHED_SECONDS = 30  # after a boot, until the disk appears
-DISK_TIMEOUT_SECONDS = 10  # then it hangs
+OWNERS_FILE_NAME = ".owners"  # This file on the disk maps UIDs to user names.
+IDENTITY_PATH = Path("/run/bootstrap/identity.json")  # The agent stores Azure's metadata here.
+# While this file exists, the agent allows the service more time to start.
+DISK_CHECK_FLAG_PATH = Path("/run/bootstrap/checks_disk")
+# While this file exists, the agent delays a planned handover.
+DISK_FLUSH_FLAG_PATH = Path("/run/bootstrap/saves_disk")
+# The first path is for SCSI disks, and the second for NVMe disks.
+DEVICE_PATH_TEMPLATES = ("/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}")
+ATTACHED_SECONDS = 30  # The disk may take this long to appear after a boot.
+DISK_TIMEOUT_SECONDS = 10
 WATCH_INTERVAL_SECONDS = 10
-MAX_DIRTY_BYTES = 64 << 20  # what a planned stop may leave for `umount`
-MAX_FLUSH_WAIT_SECONDS = 300  # a planned stop waits for no more
-MOUNTED_DISK_TIMEOUT_SECONDS = (
-    60  # while it is in use: a shorter hang costs less than another node's start
-)
-BLKFLSBUF = 0x1261  # for ioctl(2)
+MAX_DIRTY_BYTES = 64 << 20  # A planned stop may leave this much for `umount` to write.
+MAX_FLUSH_WAIT_SECONDS = 300  # A planned stop waits at most this long for a flush.
+MOUNTED_DISK_TIMEOUT_SECONDS = 60  # A shorter hang costs less than a failover.
+BLKFLSBUF = 0x1261  # This ioctl drops a block device's cached data.
 
 
 def repair_filesystem(device: str) -> None:
-    """Repair the file system: seconds after a crash, but perhaps hours if it has errors."""
+    """Run fsck, which takes seconds after a crash but may take hours if ext4 recorded errors."""
     with Path(device).open("rb") as file:
         (state,) = struct.unpack_from("<H", file.read(2048), 1082)
     if state & 2:
@@ -67,15 +61,15 @@ def repair_filesystem(device: str) -> None:
 
 
 def describe_disk_users() -> str:
-    """Which programs have a file or their working folder on the disk."""
-    found = set()
+    """Return the names and PIDs of processes that use the disk, or "a program" if none is found."""
+    processes = set()
     for pattern in ("cwd", "root", "fd/*"):
         for link in Path("/proc").glob(f"[0-9]*/{pattern}"):
-            with contextlib.suppress(OSError):  # it has ended, or closed the file
+            with contextlib.suppress(OSError):  # The process exited or closed the file.
                 if f"{os.readlink(link)}/".startswith(f"{MOUNT_POINT}/"):  # noqa: PTH115
                     name = Path(f"/proc/{link.parts[2]}/comm").read_text(encoding="utf-8").strip()
-                    found.add(f"{name} (process {link.parts[2]})")
-    return ", ".join(sorted(found)) or "a program"
+                    processes.add(f"{name} (process {link.parts[2]})")
+    return ", ".join(sorted(processes)) or "a program"
 
 
 def unmount_disk() -> None:
@@ -86,7 +80,7 @@ def unmount_disk() -> None:
     if run_disk_command(
         "umount", MOUNT_POINT, max_exit_code=32, timeout_seconds=DISK_TIMEOUT_SECONDS
     ):
-        # What the service has written must be there for the next node all the same.
+        # The next node needs the service's data even though unmounting failed.
         run_disk_command(
             "sync",
             "--file-system",
@@ -98,7 +92,7 @@ def unmount_disk() -> None:
 
 
 def attached() -> str:
-    """The disk's path, as soon as the disk is there. Raises `DiskError`."""
+    """Wait for the shared disk and return its device path. Raise `DiskError` on timeout."""
     number = ""
     for _ in range(10 * ATTACHED_SECONDS):
         with contextlib.suppress(OSError, ValueError):
@@ -117,13 +111,13 @@ def attached() -> str:
 
 
 def check_disk_readable(device: str, seconds: float) -> None:
-    """Read past all caches: a disk that hangs must not hang this program. Raises `DiskError`."""
+    """Read one uncached block in a child process, and raise `DiskError` if it fails or hangs."""
     options = "of=/dev/null bs=4096 count=1 iflag=direct status=none"
     run_disk_command("dd", f"if={device}", *options.split(), timeout_seconds=seconds)
 
 
 def read_dirty_bytes() -> int:
-    """What the kernel has yet to write, to all disks."""
+    """Return how many bytes the kernel has yet to write to all disks."""
     lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
     sizes = {
         name: int(size.split()[0]) for name, _, size in (each.partition(":") for each in lines)
@@ -132,24 +126,26 @@ def read_dirty_bytes() -> int:
 
 
 def flush_disks(waits_until: float) -> float:
-    """Have all that was written on the disk. While that is much, the agent does not hand over.
+    """Sync all disks, and ask the agent to delay a handover while much data is unwritten.
 
-    It waits until the given time at most; gives the time for the next call.
+    The delay ends at the monotonic time `waits_until`. Return that deadline for the next call.
     """
-    now, is_much = time.monotonic(), read_dirty_bytes() > MAX_DIRTY_BYTES
-    waits_until = waits_until if is_much else now + MAX_FLUSH_WAIT_SECONDS
-    if is_much and now < waits_until:
+    now = time.monotonic()
+    has_backlog = read_dirty_bytes() > MAX_DIRTY_BYTES
+    if not has_backlog:
+        waits_until = now + MAX_FLUSH_WAIT_SECONDS
+    if has_backlog and now < waits_until:
         DISK_FLUSH_FLAG_PATH.touch()
     else:
         DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
-    # Of all disks: to sync one alone, a program has it open, and it can't be unmounted.
+    # Syncing only this disk would hold it open, which prevents unmounting.
     with contextlib.suppress(DiskError):
         run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, waits_until - now))
     return waits_until
 
 
 def flush_disks_forever() -> None:
-    """Save every ten seconds, and at once where much was written."""
+    """Sync all disks periodically, and sooner when much data is unwritten."""
     waits_until = time.monotonic() + MAX_FLUSH_WAIT_SECONDS
     while True:
         waits_until = flush_disks(waits_until)
@@ -160,32 +156,31 @@ def flush_disks_forever() -> None:
 
 
 def watch_disk() -> None:
-    """Raise `DiskError` when the disk hangs, or takes nothing from this node any more."""
+    """Monitor the disk until it hangs or refuses this node's writes, then raise `DiskError`."""
     device = attached()
     names: dict[int, str] = {}
-    # A directory of users may hang, so a thread asks it. That thread must not read the disk: if the
-    # disk hangs, this program could not end.
-    asking = threading.Thread(
+    # User lookups may hang, so they run in a thread. That thread must not read the disk,
+    # or a hung disk would keep this program from exiting.
+    lookup = threading.Thread(
         target=warn_about_uid_mismatches, args=(read_file_owners(),), daemon=True
     )
-    asking.start()
+    lookup.start()
     while True:
-        run_disk_command(
-            "touch", MOUNT_POINT, timeout_seconds=MOUNTED_DISK_TIMEOUT_SECONDS
-        )  # fails if the last one's write was refused
+        # This fails if the disk refused the write of the previous `touch`.
+        run_disk_command("touch", MOUNT_POINT, timeout_seconds=MOUNTED_DISK_TIMEOUT_SECONDS)
         check_disk_readable(device, MOUNTED_DISK_TIMEOUT_SECONDS)
-        with contextlib.suppress(OSError):  # it may be full
+        with contextlib.suppress(OSError):  # The disk may be full.
             unknown = record_file_owners(names)
-            if unknown and not asking.is_alive():
-                asking = threading.Thread(
+            if unknown and not lookup.is_alive():
+                lookup = threading.Thread(
                     target=resolve_user_names, args=(unknown, names), daemon=True
                 )
-                asking.start()
+                lookup.start()
         time.sleep(WATCH_INTERVAL_SECONDS)
 
 
 def open_exclusively(device: str) -> int:
-    """The disk for this program alone. Raises `DiskError`, `OSError`."""
+    """Open the device exclusively and return its descriptor. Raise `DiskError` if it is busy."""
     check_disk_readable(device, DISK_TIMEOUT_SECONDS)
     try:
         return os.open(device, os.O_RDONLY | os.O_EXCL)
@@ -199,14 +194,15 @@ def open_exclusively(device: str) -> int:
 
 
 def acquire_disk(term: int) -> None:
-    """Reserve the disk with this term, and mount it. Raises `DiskError`, `OSError`."""
-    unmount_disk()  # the last stop may have been killed before it came to that
+    """Reserve the shared disk for an election term, format it if it is blank, and mount it."""
+    unmount_disk()  # The previous stop may have been killed before it unmounted.
     device = attached()
     file = open_exclusively(device)
     reserve_disk(NvmeDisk(file) if "/nvme" in device else ScsiDisk(file), term)
-    ioctl(file, BLKFLSBUF)  # this node may remember what others have changed since
-    with contextlib.suppress(OSError):  # writes that the disk refused this node in an earlier term:
-        os.fsync(file)  # Linux tells them once, to whoever syncs next
+    ioctl(file, BLKFLSBUF)  # Other nodes may have changed blocks that this node has cached.
+    # Linux reports writes that were refused in an earlier term once, at the next sync.
+    with contextlib.suppress(OSError):
+        os.fsync(file)
     is_ready = has_cluster_filesystem(device, file)
     os.close(file)
     if not is_ready:
@@ -214,15 +210,15 @@ def acquire_disk(term: int) -> None:
     write_in_use_tag(device)
     repair_filesystem(device)
     Path(MOUNT_POINT).mkdir(parents=True, exist_ok=True)
-    # Nobody can write there while the disk is away: the next mount would hide those files.
+    # Forbid writes to the bare mount point, because the next mount would hide those files.
     subprocess.run(["chattr", "+i", MOUNT_POINT], capture_output=True, check=False)
     run_disk_command("mount", "-t", "ext4", "-o", "errors=remount-ro", device, MOUNT_POINT)
-    # The disk may be bigger than it was. If this fails, the data is there all the same.
+    # The disk may have been enlarged. A failed resize does not harm the data.
     subprocess.run(["resize2fs", device], capture_output=True, check=False)
 
 
 def read_file_owners() -> dict[int, str]:
-    """The names of those whose files are on the disk, by their number."""
+    """Return the user names recorded on the disk by UID, or an empty dict if unreadable."""
     with contextlib.suppress(OSError, ValueError):
         lines = Path(MOUNT_POINT, OWNERS_FILE_NAME).read_text(encoding="utf-8").splitlines()
         return {int(number): name for number, name in (line.split(maxsplit=1) for line in lines)}
@@ -230,31 +226,31 @@ def read_file_owners() -> dict[int, str]:
 
 
 def record_file_owners(names: Mapping[int, str]) -> set[int]:
-    """Note these names on the disk. On another node, a number may be somebody else's.
+    """Record on the disk who owns its top-level files, and return the UIDs that lack a name.
 
-    Returns the numbers that have no name yet.
+    On another node, the same UID may belong to a different user.
     """
-    noted = read_file_owners()
+    recorded = read_file_owners()
     numbers = {each.stat(follow_symlinks=False).st_uid for each in os.scandir(MOUNT_POINT)} - {0}
-    known = {**names, **noted}
-    now = {number: known[number] for number in sorted(numbers & known.keys())}
-    if now != noted:
+    known = {**names, **recorded}
+    owners = {number: known[number] for number in sorted(numbers & known.keys())}
+    if owners != recorded:
         staged = Path(MOUNT_POINT, f"{OWNERS_FILE_NAME}.new")
-        staged.write_text("".join(f"{number} {name}\n" for number, name in now.items()))
+        staged.write_text("".join(f"{number} {name}\n" for number, name in owners.items()))
         staged.replace(Path(MOUNT_POINT, OWNERS_FILE_NAME))
-    return numbers - now.keys()
+    return numbers - owners.keys()
 
 
 def resolve_user_names(numbers: Iterable[int], names: dict[int, str]) -> None:
-    """Add the names that these users have on this node."""
+    """Look up UIDs on this node and add their user names to `names`, skipping unknown ones."""
     for number in numbers:
         with contextlib.suppress(KeyError):
             names[number] = pwd.getpwuid(number).pw_name
 
 
-def warn_about_uid_mismatches(noted: Mapping[int, str]) -> None:
-    """Say which users have another number on this node than their files on the disk."""
-    for number, name in noted.items():
+def warn_about_uid_mismatches(recorded: Mapping[int, str]) -> None:
+    """Warn about each user whose UID on this node differs from the one recorded on the disk."""
+    for number, name in recorded.items():
         own: int | str = "no user"
         with contextlib.suppress(KeyError):
             own = pwd.getpwnam(name).pw_uid
@@ -264,12 +260,12 @@ def warn_about_uid_mismatches(noted: Mapping[int, str]) -> None:
 
 
 def print_disk_file(path: str) -> None:
-    """Print a file on the disk, also on a node that does not have it; nothing if it is missing."""
+    """Print a file from the shared disk, even if it is not mounted. A missing file is ignored."""
     if os.path.ismount(MOUNT_POINT):
         with contextlib.suppress(OSError):
             print(Path(MOUNT_POINT, path).read_text(encoding="utf-8"), end="")
         return
-    # Past what this node remembers of it.
+    # The option -D bypasses this node's cache, which may be stale.
     run_disk_command(
         "debugfs",
         "-D",
@@ -283,7 +279,7 @@ def print_disk_file(path: str) -> None:
 
 
 def main() -> None:
-    """Do what the words say."""
+    """Run the subcommand that the command line names."""
     try:
         match sys.argv[1:]:
             case ["take"]:

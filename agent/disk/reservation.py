@@ -1,4 +1,4 @@
-"""Who may write to a disk that several nodes share: the newest term reserves it."""
+"""Fences the shared disk with persistent reservations, keyed by the election term."""
 
 import ctypes
 import struct
@@ -7,11 +7,14 @@ from fcntl import ioctl
 MAX_RESERVATION_ATTEMPTS = 10  # each fails only if another node was faster
 WRITE_EXCLUSIVE = 1  # the holder alone writes, and every node may read
 DISK_COMMAND_TIMEOUT_MS = 5000  # for one command
-SG_IO, NVME_IOCTL_ID, NVME_IOCTL_IO_CMD = 0x2285, 0x4E40, 0xC0484E43  # for ioctl(2)
+# These are ioctl(2) request numbers.
+SG_IO = 0x2285
+NVME_IOCTL_ID = 0x4E40
+NVME_IOCTL_IO_CMD = 0xC0484E43
 
 
 class DiskError(Exception):
-    """Why this node can't use the disk."""
+    """Raised when this node cannot use the shared disk."""
 
 
 class ScsiDisk:
@@ -27,7 +30,7 @@ class ScsiDisk:
     def send_command(
         self, request: bytes, sent: bytes = b"", response_bytes: int = 0
     ) -> tuple[int, bytes]:
-        """Give one command: its status, 0 for success, and the answer. Raises `OSError`."""
+        """Send a SCSI command, and return its status (0 for success) and the response data."""
         data = ctypes.create_string_buffer(sent, max(len(sent), response_bytes))
         words = ctypes.create_string_buffer(request, len(request))
         sense = ctypes.create_string_buffer(32)
@@ -56,7 +59,7 @@ class ScsiDisk:
         return status, data.raw
 
     def holder(self) -> int:
-        """The key that the disk is reserved with, 0 if it is free."""
+        """Return the key of the disk's current reservation, or 0 if it is not reserved."""
         status, answer = self.send_command(struct.pack(">BB5xHx", 0x5E, 1, 24), response_bytes=24)
         if status:
             raise DiskError(f"the disk does not say who has it reserved (status {status})")
@@ -64,20 +67,23 @@ class ScsiDisk:
         return int(key) if length else 0
 
     def change_reservation(self, action: int, key: int, other: int = 0) -> bool:
-        """Whether the disk did it."""
+        """Send a reservation command, and return whether the disk accepted it."""
         request = struct.pack(">BBBxxIx", 0x5F, action, WRITE_EXCLUSIVE, 24)
         return self.send_command(request, struct.pack(">QQ8x", key, other))[0] == 0
 
     def register(self, key: int) -> bool:
-        """Give this node a key, whichever it had."""
+        """Set or replace this node's reservation key. Return True on success."""
         return self.change_reservation(6, 0, key)
 
     def reserve(self, key: int) -> bool:
-        """Reserve the disk if it is free, or this node's already."""
+        """Reserve the disk unless another node holds it. Return True on success."""
         return self.change_reservation(1, key)
 
     def preempt(self, key: int, other: int) -> bool:
-        """Take the reservation from who has that other key; and stop its commands, if possible."""
+        """Take over the reservation held with key `other`. Return True on success.
+
+        The holder's pending commands are aborted if the disk supports that.
+        """
         return self.change_reservation(5, key, other) or self.change_reservation(4, key, other)
 
 
@@ -88,11 +94,13 @@ class NvmeDisk:
         self.fd = file
 
     def holder(self) -> int:
-        """As `ScsiDisk.holder`, by a Reservation Report with long host identifiers."""
+        """Return the key of the disk's current reservation, or 0 if it is not reserved."""
+        # This sends an NVMe Reservation Report with long host identifiers.
         answer = ctypes.create_string_buffer(4096)
-        space, place = ioctl(self.fd, NVME_IOCTL_ID), ctypes.addressof(answer)
+        namespace = ioctl(self.fd, NVME_IOCTL_ID)
+        address = ctypes.addressof(answer)
         request = struct.pack(
-            "@B3xI16xQ4xIII16xI4x", 14, space, place, 4096, 1023, 1, DISK_COMMAND_TIMEOUT_MS
+            "@B3xI16xQ4xIII16xI4x", 14, namespace, address, 4096, 1023, 1, DISK_COMMAND_TIMEOUT_MS
         )
         if status := ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request)):
             raise DiskError(f"the disk does not say who has it reserved (status {status})")
@@ -101,8 +109,8 @@ class NvmeDisk:
         return next((int(key) for state, key in nodes if state & 1), 0)
 
     def change_reservation(self, call: int, *keys: int, flags: tuple[int, int]) -> bool:
-        """Whether the disk did it."""
-        # In a bytearray: else a refusal, which is a positive number, would look like success.
+        """Send a reservation command, and return whether the disk accepted it."""
+        # Only with a mutable buffer does ioctl() return the status, which is positive if refused.
         block = bytearray(struct.pack(f"{len(keys)}QII", *keys, *flags))
         request = 1 << 30 | len(block) << 16 | ord("p") << 8 | call
         try:
@@ -111,15 +119,19 @@ class NvmeDisk:
             return False
 
     def register(self, key: int) -> bool:
-        """As `ScsiDisk.register`: a node that has a key can only replace it, whichever it names."""
+        """Set or replace this node's reservation key. Return True on success."""
+        # A node that has a key can only replace it, and may name any old key to do so.
         return any(self.change_reservation(200, before, key, flags=(1, 0)) for before in (0, 1))
 
     def reserve(self, key: int) -> bool:
-        """As `ScsiDisk.reserve`."""
+        """Reserve the disk unless another node holds it. Return True on success."""
         return self.change_reservation(201, key, flags=(WRITE_EXCLUSIVE, 0))
 
     def preempt(self, key: int, other: int) -> bool:
-        """As `ScsiDisk.preempt`."""
+        """Take over the reservation held with key `other`. Return True on success.
+
+        The holder's pending commands are aborted if the disk supports that.
+        """
         return any(
             self.change_reservation(call, key, other, flags=(WRITE_EXCLUSIVE, 0))
             for call in (204, 203)
@@ -127,16 +139,16 @@ class NvmeDisk:
 
 
 def reserve_disk(disk: ScsiDisk | NvmeDisk, term: int) -> None:
-    """Reserve the disk with this term as the key, unless a newer term has it."""
+    """Reserve the disk with the election term as key. Raise `DiskError` if a newer term has it."""
     for _ in range(MAX_RESERVATION_ATTEMPTS):
-        found = disk.holder()
-        if found > term:
-            raise DiskError(f"a node with the newer term {found} has the disk")
+        holder_term = disk.holder()
+        if holder_term > term:
+            raise DiskError(f"a node with the newer term {holder_term} has the disk")
         if not disk.register(term):
             raise DiskError("the disk takes no reservations: is it shared (maxShares)?")
         if disk.reserve(term):
             return
-        # Only who still has the key that was read is driven out, so never a newer term.
-        if found:
-            disk.preempt(term, found)
+        # Preemption names the key that was read, so it can never evict a newer term.
+        if holder_term:
+            disk.preempt(term, holder_term)
     raise DiskError("other nodes reserve the disk again and again")
