@@ -1,4 +1,4 @@
-"""A cluster's folder on the operator's computer: its key, its nodes, where it answers."""
+"""Manage a cluster's state directory on the operator's computer: its key, nodes and endpoints."""
 
 import os
 import re
@@ -29,37 +29,52 @@ from deploy.util.files import (
 
 LOCK_FILE_NAME = ".lock"
 
+LEGACY_REGION = "westeurope"
+"""The default region of clusters whose state directory predates the `region` file."""
+
 
 class StateDir:
-    """All that is kept of a cluster."""
+    """The local directory that holds the state of one cluster."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder
-        self.site_dir = folder / SITE_DIR_NAME  # where the operator's own web server is to serve it
-        self.nodes_file = folder / "nodes_info.json"  # in order of preference
-        self.endpoints_file = folder / "endpoints.json"  # where the cluster answers
-        self.region_file = folder / "region"  # for commands that name none; older than the key
-        self.key_file = folder / "cluster.key"  # 32 random bytes as hex, for markers; in no log
-        # Who may sign the first release, where a template was printed before there is one.
-        self.signers_file = folder / "allowed_signers"
-        own = (
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        # Releases are written here if the operator's own web server hosts them.
+        self.site_dir = path / SITE_DIR_NAME
+        # This file lists the nodes in order of preference.
+        self.nodes_file = path / "nodes_info.json"
+        # This file holds the cluster's URLs and its location in Azure.
+        self.endpoints_file = path / "endpoints.json"
+        # This region is used by commands that specify none. It is written before the key.
+        self.region_file = path / "region"
+        # This secret, 32 random bytes in hex, signs the nodes' heartbeats. It must never be logged.
+        self.key_file = path / "cluster.key"
+        # This file says who may sign the first release, if an ARM template was generated before it.
+        self.signers_file = path / "allowed_signers"
+        self.files = (
+            self.nodes_file,
+            self.endpoints_file,
             self.region_file,
             self.key_file,
             self.signers_file,
-            folder / CACHED_RELEASE_FILE,
-            folder / PENDING_PUBLICATION_FILE,
+            path / CACHED_RELEASE_FILE,
+            path / PENDING_PUBLICATION_FILE,
         )
-        self.files = (self.nodes_file, self.endpoints_file, *own)
 
-    def ensure_initial_signers(self, public_key: str = "") -> str:
-        """The text of that file, with the cluster's identity; made if there is none, for a key."""
+    def ensure_initial_signers(self, public_key: str | None = None) -> str:
+        """Return the `allowed_signers` text for the cluster's first release, or "" if absent.
+
+        If the file is missing and a public key is given, create it first, with a new cluster ID.
+        """
         if public_key:
-            text = format_allowed_signers([public_key], secrets.token_hex(8))
+            cluster_id = secrets.token_hex(8)
+            text = format_allowed_signers([public_key], cluster_id)
             create_atomically(self.signers_file, text.encode(), directory_mode=0o700)
-        return read_text_file(self.signers_file) if self.signers_file.exists() else ""
+        if not self.signers_file.exists():
+            return ""
+        return read_text_file(self.signers_file)
 
     def read_key(self) -> str | None:
-        """The cluster's key, or None before it was made."""
+        """Return the cluster's secret key in hex, or None if it has not been generated yet."""
         try:
             key = self.key_file.read_text(encoding="ascii").strip()
         except FileNotFoundError:
@@ -73,123 +88,131 @@ class StateDir:
         return key
 
     def ensure_key(self, region: str = Settings.region) -> str:
-        """The cluster's key, made if there is none. `region`: of a new cluster."""
+        """Return the cluster's secret key. If there is none, save the region and generate a key."""
         key = self.read_key()
         if key is not None:
             return key
         self.write_region(region)
-        text = f"{secrets.token_hex(32)}\n".encode()
-        create_atomically(
-            self.key_file, text, mode=0o600, directory_mode=0o700
-        )  # the first one counts
+        content = f"{secrets.token_hex(32)}\n".encode()
+        create_atomically(self.key_file, content, mode=0o600, directory_mode=0o700)
+        # The key is read back, because a concurrent command may have created the file first.
         return self.read_key() or self.ensure_key()
 
-    def read_region(self) -> str:
-        """The cluster's region as this folder knows it, or "" before there is a key."""
+    def read_region(self) -> str | None:
+        """Return the cluster's saved Azure region, or None if the cluster has no key yet."""
         if not self.key_file.exists():
-            return ""
-        # Folders from before there was this file have the default of that time.
-        return (
-            read_text_file(self.region_file).strip() if self.region_file.exists() else "westeurope"
-        )
+            return None
+        if not self.region_file.exists():
+            return LEGACY_REGION
+        return read_text_file(self.region_file).strip()
 
     def write_region(self, region: str) -> None:
-        """Remember where the cluster is."""
+        """Save the cluster's Azure region for later commands."""
         write_atomically(self.region_file, region.encode(), directory_mode=0o700)
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        """Let one command at a time work on the cluster. The others get `Refusal`."""
+        """Lock the state directory, or raise `CommandError` if another command holds the lock.
+
+        The directory is removed afterwards if it contains nothing else.
+        """
         ensure_directory(self.path, mode=0o700)
-        busy = "another `azure up` or `down` is at work on this cluster: wait until it ends."
+        busy_message = (
+            f"{self.path}: another `azure up` or `down` is at work on this cluster: wait until it"
+            " ends."
+        )
         try:
-            with hold_file_lock(self.path / LOCK_FILE_NAME, f"{self.path}: {busy}"):
+            with hold_file_lock(self.path / LOCK_FILE_NAME, busy_message):
                 self.remove_partial_files()
                 try:
                     yield
                 finally:
-                    self.remove_if_empty()  # while it is locked: nobody waits for a lost file
+                    # This happens under the lock, so no other command is using the removed file.
+                    self.remove_if_empty()
         finally:
-            if sys.platform == "win32":  # which removes no file that is open
+            if sys.platform == "win32":
+                # Windows cannot remove the lock file while it is open.
                 self.remove_if_empty()
 
     def remove_partial_files(self) -> None:
-        """Remove what a killed process left half-written: whoever holds the lock is alone."""
+        """Remove temporary files that a killed process left behind. The lock must be held."""
         for file in self.files:
-            for part in self.path.glob(f".{file.name}.*"):
-                part.unlink(missing_ok=True)
+            for temporary_file in self.path.glob(f".{file.name}.*"):
+                temporary_file.unlink(missing_ok=True)
 
     @property
     def is_on_azure(self) -> bool:
-        """Whether it is a cluster of `azure up`, not a lab's."""
+        """Return whether the cluster was deployed by `azure up`, unlike a local test cluster."""
         return "resource_group" in read_json_object(self.endpoints_file)
 
     def read_azure_endpoints(self) -> dict[str, str]:
-        """What `up` wrote of where the cluster answers. Raises `Refusal` if it is not on Azure."""
+        """Return the contents of `endpoints.json`, raising `CommandError` if not on Azure."""
         try:
-            found = read_json_object(self.endpoints_file)
+            endpoints = read_json_object(self.endpoints_file)
         except CommandError as error:
             raise CommandError(
                 f"{self.endpoints_file}: can't be read: run `azure up`, or name a cluster's state"
                 " folder with --cluster, or a web server's folder with --to."
             ) from error
-        wanted = {"storage", "storage_account", "resource_group", "subscription", "arm_endpoint"}
-        if missing := sorted(wanted - found.keys()):
+        required = {"storage", "storage_account", "resource_group", "subscription", "arm_endpoint"}
+        missing = sorted(required - endpoints.keys())
+        if missing:
             raise CommandError(
                 f"{self.endpoints_file}: {missing[0]!r} is not in it: it takes an `azure up` to"
                 " write it."
             )
-        return {"authority": "", "web_site": "", **found}
+        return {"authority": "", "web_site": "", **endpoints}
 
     def read_endpoints_or_empty(self) -> dict[str, str]:
-        """What is still to be read of that; nothing of a new cluster."""
+        """Return the contents of `endpoints.json`, or {} if the file is missing or unreadable."""
         with suppress(CommandError):
             return read_json_object(self.endpoints_file)
         return {}
 
     def write_cluster_files(self, nodes: NodesInfo, endpoints: Mapping[str, str]) -> None:
-        """What `status`, `watch` and `publish` read."""
+        """Save the node list and the endpoints, which other commands need to reach the cluster."""
         write_json(self.nodes_file, nodes, directory_mode=0o700)
         write_json(self.endpoints_file, endpoints, directory_mode=0o700)
 
     def remove(self) -> None:
-        """Forget the cluster; the folder goes with the lock, if nothing else is in it."""
+        """Delete the cluster's state files. Releasing the lock then removes the empty directory."""
         for file in self.files:
             file.unlink(missing_ok=True)
-        if self.site_dir.is_symlink():  # to a folder of the operator's
+        if self.site_dir.is_symlink():
+            # The link's target belongs to the operator.
             self.site_dir.unlink()
         elif self.site_dir.is_dir():
             shutil.rmtree(self.site_dir)
 
     def remove_if_empty(self) -> None:
-        """Remove a folder that holds nothing but the lock."""
+        """Remove the state directory if it contains only the lock file."""
+        lock_file = self.path / LOCK_FILE_NAME
         with suppress(OSError):
-            if [*self.path.iterdir()] == [self.path / LOCK_FILE_NAME]:
-                (self.path / LOCK_FILE_NAME).unlink()
+            if list(self.path.iterdir()) == [lock_file]:
+                lock_file.unlink()
                 self.path.rmdir()
 
 
 def get_state_dir(name: str) -> StateDir:
-    """The folder of a cluster, where this computer keeps the state of programs.
+    """Return the state directory of the named cluster, by default under `~/.local/state`.
 
-    On Linux https://specifications.freedesktop.org/basedir-spec says where that is.
+    The location follows https://specifications.freedesktop.org/basedir-spec.
     """
-    home = os.environ.get("XDG_STATE_HOME")
-    if sys.platform == "win32":
-        home = home or os.environ.get("LOCALAPPDATA")
-    return StateDir(
-        (Path(home) if home else expand_user_path("~/.local/state")) / PROJECT_NAME / name
-    )
+    state_home = os.environ.get("XDG_STATE_HOME")
+    if not state_home and sys.platform == "win32":
+        state_home = os.environ.get("LOCALAPPDATA")
+    base = Path(state_home) if state_home else expand_user_path("~/.local/state")
+    return StateDir(base / PROJECT_NAME / name)
 
 
 def apply_saved_region(settings: Settings) -> Settings:
-    """Settings whose region is the one that the state folder knows, if nobody names another."""
-    region = (
-        "" if "region" in settings.explicit_names else get_state_dir(settings.name).read_region()
-    )
+    """Return the settings with the cluster's saved region, unless the operator specified one."""
+    if "region" in settings.explicit_names:
+        return settings
+    region = get_state_dir(settings.name).read_region()
     return replace(settings, region=region) if region else settings
 
 
 def compute_key_fingerprint(key: str) -> str:
-    """Tells two keys apart, and nothing about either."""
+    """Return a short hash that identifies a cluster key without revealing it."""
     return sha256(f"fingerprint of {key}".encode()).hexdigest()[:16]

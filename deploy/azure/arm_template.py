@@ -1,11 +1,11 @@
-"""The cluster of `azure up` as an ARM template, for a pipeline.
+"""Export the resources that `azure up` would create as an ARM template, for use in a pipeline.
 
-`azure up` then only has to sign and upload the release. Values that only Azure knows are words in
-the plan, such as `node1.public`. Expressions replace them when the template is deployed.
+After the template is deployed, `azure up` only has to sign and upload the release. Values that only
+Azure knows, such as IP addresses, are first written as placeholders like `node1.public`. The
+placeholders are then replaced by ARM expressions, which Azure evaluates during the deployment.
 """
 
 from collections.abc import Mapping
-from functools import reduce
 from typing import Any
 
 from deploy.azure.diff import merge_desired
@@ -31,8 +31,10 @@ from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
 from deploy.state_dir import compute_key_fingerprint
 
 TEMPLATE_PARAMETERS = {
-    "clusterKey": {"type": "securestring", "minLength": 64, "maxLength": 66},  # with a line end
-    "newNodes": {"type": "array", "defaultValue": []},  # whose machines were deleted
+    # The key has 64 digits, and may be followed by a line ending.
+    "clusterKey": {"type": "securestring", "minLength": 64, "maxLength": 66},
+    # This parameter names the nodes whose VMs were deleted and should be created again.
+    "newNodes": {"type": "array", "defaultValue": []},
 }
 
 EXISTING_TAGS_EXPRESSION = (
@@ -40,181 +42,217 @@ EXISTING_TAGS_EXPRESSION = (
 )
 
 COMPLETE_MODE_EXPRESSION = "equals(toLower(deployment().properties.mode), 'complete')"
-"""This mode deletes what a template leaves out, also machines."""
+"""A deployment in complete mode deletes every resource that the template skips, including VMs."""
 
 GROUP_TAGS_EXPRESSION = (
     f"[union({EXISTING_TAGS_EXPRESSION}, variables('groupTags'),"
     f" if(variables('isNew'), createObject(), createObject('key', resourceGroup().tags.key)))]"
 )
-"""A key that was rotated since stays."""
+"""An existing cluster keeps its `key` tag, because the cluster key may have been rotated."""
 
 
 def build_arm_template(
-    wanted: Plan, kept: ImmutableSettings, ssh_key: str, signers: str, key: str
+    plan: Plan, immutable: ImmutableSettings, ssh_key: str, allowed_signers: str, cluster_key: str
 ) -> Body:
-    """The template of a plan; the cluster's key is not in it."""
-    scope = ResourceGroupScope("here", wanted.settings.name)
+    """Return an ARM template that creates the planned cluster.
+
+    The template contains only a fingerprint of the cluster key. The key itself is a parameter.
+    """
+    scope = ResourceGroupScope("here", plan.settings.name)
     plan = assign_addresses(
-        wanted,
-        {node.name: f"{node.name}.public" for node in wanted.nodes},
-        {node.name: f"{node.name}.private" for node in wanted.nodes},
+        plan,
+        {node.name: f"{node.name}.public" for node in plan.nodes},
+        {node.name: f"{node.name}.private" for node in plan.nodes},
     )
-    document = render_user_data(
+    site_url = plan.web_server_url or format_site_url_placeholder(immutable)
+    user_data = render_user_data(
         plan.nodes[0].name,
         build_nodes_info(plan, scope.subscription),
         plan.settings,
-        bootstrap_url=f"{plan.web_server_url or format_site_url_placeholder(kept)}/bootstrap",
+        bootstrap_url=f"{site_url}/bootstrap",
         cluster_key=PLACEHOLDER_KEY,
-        allowed_signers=signers,
+        allowed_signers=allowed_signers,
         setup=read_setup_files(plan.settings.setup),
     )
     tags = {
         **dict(plan.tags),
         **OWNER_TAG,
         **build_settings_tags(plan),
-        "key": compute_key_fingerprint(key),
+        "key": compute_key_fingerprint(cluster_key),
     }
     return {
         "$schema": ARM_TEMPLATE_SCHEMA,
         "contentVersion": "1.0.0.0",
         "parameters": TEMPLATE_PARAMETERS,
         "variables": {
-            "firstBoot": document,
+            "firstBoot": user_data,
             "groupTags": substitute_placeholders(tags, {}),
-            # The group gets this tag last, once all machines are there.
+            # The resource group gets the `key` tag last, after all VMs have been created.
             "isNew": f"[not(contains({EXISTING_TAGS_EXPRESSION}, 'key'))]",
         },
-        "resources": build_template_resources(plan, scope, kept, ssh_key, document),
+        "resources": build_template_resources(plan, scope, immutable, ssh_key, user_data),
     }
 
 
 def build_template_resources(
-    plan: Plan, scope: ResourceGroupScope, kept: ImmutableSettings, ssh_key: str, document: str
+    plan: Plan,
+    scope: ResourceGroupScope,
+    immutable: ImmutableSettings,
+    ssh_key: str,
+    user_data: str,
 ) -> list[Body]:
-    """All that `azure up` makes but the group and the web site's files."""
-    every = add_shared_disk(build_resources(plan, scope, kept, ssh_key), plan, scope, {})
-    every.sort(key=lambda resource: [*RESOURCE_TYPES].index(resource.kind))
-    known = build_placeholder_expressions(plan, scope, kept)
-    ids = {
-        resource.key: scope.format_resource_id(resource.kind, resource.name) for resource in every
-    }
-    machines = [key for key in ids if key.startswith("virtual machine ")]
-    inside = find_placeholders(document, known)
-    made = [
-        convert_resource(one, list_dependency_ids(one, every, scope), known, inside)
-        for one in every
-    ]
-    if not plan.web_server_url:
-        changes = [ids[key] for key in ids if key.startswith(STORAGE_MODIFYING_KINDS)]
-        site = substitute_placeholders({"dependsOn": changes}, known)
-        kind = f"{RESOURCE_TYPES['storage account']}/blobServices"
-        made.append(
-            build_template_entry(
-                kind, f"{kept.storage_account}/default", site | STATIC_WEBSITE_BODY
-            )
+    """Return the `resources` list of the cluster's ARM template.
+
+    It covers everything that `azure up` creates, except the resource group and uploaded files.
+    """
+    resources = add_shared_disk(build_resources(plan, scope, immutable, ssh_key), plan, scope, {})
+    creation_order = list(RESOURCE_TYPES)
+    resources.sort(key=lambda resource: creation_order.index(resource.kind))
+    expressions = build_placeholder_expressions(plan, scope, immutable)
+    user_data_expressions = find_placeholders(user_data, expressions)
+
+    entries = []
+    for resource in resources:
+        dependency_ids = list_dependency_ids(resource, resources, scope)
+        entries.append(
+            convert_resource(resource, dependency_ids, expressions, user_data_expressions)
         )
-    after = substitute_placeholders({"dependsOn": [ids[key] for key in machines]}, known)
-    tags = {**after, "properties": {"tags": GROUP_TAGS_EXPRESSION}}
-    return [*made, build_template_entry("Microsoft.Resources/tags", "default", tags)]
+
+    def depend_on_kinds(*kinds: str) -> Body:
+        ids = [
+            scope.format_resource_id(resource.kind, resource.name)
+            for resource in resources
+            if resource.kind in kinds
+        ]
+        return {"dependsOn": substitute_placeholders(ids, expressions)}
+
+    if not plan.web_server_url:
+        service_type = f"{RESOURCE_TYPES['storage account']}/blobServices"
+        service_name = f"{immutable.storage_account}/default"
+        service_body = depend_on_kinds(*STORAGE_MODIFYING_KINDS) | STATIC_WEBSITE_BODY
+        entries.append(build_template_entry(service_type, service_name, service_body))
+
+    tags_body = depend_on_kinds("virtual machine") | {"properties": {"tags": GROUP_TAGS_EXPRESSION}}
+    entries.append(build_template_entry("Microsoft.Resources/tags", "default", tags_body))
+    return entries
 
 
 def list_dependency_ids(
-    resource: Resource, every: list[Resource], scope: ResourceGroupScope
+    resource: Resource, ordered_resources: list[Resource], scope: ResourceGroupScope
 ) -> list[str]:
-    """The ids of what is made before: all of earlier kinds.
+    """Return the IDs of the resources that Azure must create before the given resource.
 
-    A storage account takes one change at a time, and a shared disk one machine.
+    Resources of the same kind are normally created in parallel. They are serialized where Azure
+    needs it: a storage account accepts one change at a time, and a shared disk one new VM.
     """
-    is_alone = resource.kind == "private endpoint" or any(one.kind == "disk" for one in every)
-    earlier = every[: every.index(resource)]
+    has_shared_disk = any(other.kind == "disk" for other in ordered_resources)
+    is_serialized = resource.kind == "private endpoint" or has_shared_disk
+    predecessors = ordered_resources[: ordered_resources.index(resource)]
     return [
-        scope.format_resource_id(one.kind, one.name)
-        for one in earlier
-        if is_alone or one.kind != resource.kind
+        scope.format_resource_id(predecessor.kind, predecessor.name)
+        for predecessor in predecessors
+        if is_serialized or predecessor.kind != resource.kind
     ]
 
 
 def convert_resource(
-    resource: Resource, needs: list[str], known: Mapping[str, str], inside: Mapping[str, str]
+    resource: Resource,
+    dependency_ids: list[str],
+    expressions: Mapping[str, str],
+    user_data_expressions: Mapping[str, str],
 ) -> Body:
-    """A resource with what it needs. Machines come last, and once they are there, they stay.
+    """Convert a desired resource into an entry of an ARM template.
 
-    `inside`: the expressions for their first-boot document.
+    VMs and the data disk get a condition, so that redeploying the template leaves them untouched.
     """
     body = merge_desired(resource.create_only_body, resource.body)
-    body = substitute_placeholders({"dependsOn": needs, **body}, known)
-    if resource.kind == "disk":  # a service's data
+    body = substitute_placeholders({"dependsOn": dependency_ids, **body}, expressions)
+    if resource.kind == "disk":
         body["condition"] = f"[or(variables('isNew'), {COMPLETE_MODE_EXPRESSION})]"
     if resource.kind == "virtual machine":
-        own = f"replace(variables('firstBoot'), 'hostname: node1', 'hostname: {resource.name}')"
-        body["properties"]["osProfile"]["customData"] = (
-            f"[base64({build_replace_expression(own, inside)})]"
+        # All VMs share the user data of node1, and only the hostname is replaced.
+        user_data = (
+            f"replace(variables('firstBoot'), 'hostname: node1', 'hostname: {resource.name}')"
         )
-        is_asked = f"contains(parameters('newNodes'), '{resource.name}')"
-        body = {
-            "condition": f"[or(variables('isNew'), {is_asked}, {COMPLETE_MODE_EXPRESSION})]",
-            **body,
-        }
+        user_data = build_replace_expression(user_data, user_data_expressions)
+        body["properties"]["osProfile"]["customData"] = f"[base64({user_data})]"
+        is_requested = f"contains(parameters('newNodes'), '{resource.name}')"
+        condition = f"[or(variables('isNew'), {is_requested}, {COMPLETE_MODE_EXPRESSION})]"
+        body = {"condition": condition, **body}
     return build_template_entry(RESOURCE_TYPES[resource.kind], resource.name, body)
 
 
-def build_template_entry(kind: str, name: str, body: Body) -> Body:
-    """A resource as a template has it."""
-    return {"type": kind, "apiVersion": get_api_version(kind), "name": name, **body}
+def build_template_entry(resource_type: str, name: str, body: Body) -> Body:
+    """Return a request body with the type, API version and name that an ARM template requires."""
+    api_version = get_api_version(resource_type)
+    return {"type": resource_type, "apiVersion": api_version, "name": name, **body}
 
 
-def format_site_url_placeholder(kept: ImmutableSettings) -> str:
-    """Stands for the web site's address, and is as long as any."""
-    return f"https://{kept.storage_account}.z99.web.core.windows.net"
+def format_site_url_placeholder(immutable: ImmutableSettings) -> str:
+    """Return a placeholder for the static website's URL that is as long as a real URL can be."""
+    return f"https://{immutable.storage_account}.z99.web.core.windows.net"
 
 
 def build_placeholder_expressions(
-    plan: Plan, scope: ResourceGroupScope, kept: ImmutableSettings
+    plan: Plan, scope: ResourceGroupScope, immutable: ImmutableSettings
 ) -> dict[str, str]:
-    """An expression for each word that stands for what Azure knows."""
-    inside = "ipConfigurations[0].properties.privateIPAddress"
-    known = {
-        f"/subscriptions/{scope.subscription}/resourceGroups/{scope.group}": "resourceGroup().id",
-        f"{format_site_url_placeholder(kept)}/": format_property_reference(
-            "storage account", kept.storage_account, "primaryEndpoints.web"
+    """Map each placeholder string to the ARM expression that gives its value during deployment."""
+    group_id = f"/subscriptions/{scope.subscription}/resourceGroups/{scope.group}"
+    expressions = {
+        group_id: "resourceGroup().id",
+        f"{format_site_url_placeholder(immutable)}/": format_property_reference(
+            "storage account", immutable.storage_account, "primaryEndpoints.web"
         ),
         PLACEHOLDER_KEY: "trim(parameters('clusterKey'))",
     }
-    for name in (node.name for node in plan.nodes):
-        known[f"{name}.public"] = format_property_reference(
-            "public address", f"{name}PublicIp", "ipAddress"
+    for node in plan.nodes:
+        expressions[f"{node.name}.public"] = format_property_reference(
+            "public address", f"{node.name}PublicIp", "ipAddress"
         )
-        known[f"{name}.private"] = format_property_reference(
-            "network interface", f"{name}-nic", inside
+        expressions[f"{node.name}.private"] = format_property_reference(
+            "network interface",
+            f"{node.name}-nic",
+            "ipConfigurations[0].properties.privateIPAddress",
         )
-    return known
+    return expressions
 
 
-def format_property_reference(kind: str, name: str, what: str) -> str:
-    """The expression for a property of a resource that is there."""
-    version = get_api_version(RESOURCE_TYPES[kind])
-    return f"reference(resourceId('{RESOURCE_TYPES[kind]}', '{name}'), '{version}').{what}"
+def format_property_reference(kind: str, name: str, property_path: str) -> str:
+    """Return the ARM expression that reads a property of a deployed resource."""
+    resource_type = RESOURCE_TYPES[kind]
+    api_version = get_api_version(resource_type)
+    return f"reference(resourceId('{resource_type}', '{name}'), '{api_version}').{property_path}"
 
 
-def substitute_placeholders(value: Any, known: Mapping[str, str]) -> Any:
-    """The same with an expression for each text that has such a word in it."""
+def substitute_placeholders(value: Any, expressions: Mapping[str, str]) -> Any:
+    """Return a copy of a JSON value in which strings with placeholders become ARM expressions."""
     if isinstance(value, Mapping):
-        return {key: substitute_placeholders(inner, known) for key, inner in value.items()}
+        return {key: substitute_placeholders(item, expressions) for key, item in value.items()}
     if isinstance(value, list):
-        return [substitute_placeholders(inner, known) for inner in value]
+        return [substitute_placeholders(item, expressions) for item in value]
     if not isinstance(value, str):
         return value
-    if words := find_placeholders(value, known):
-        return "[" + build_replace_expression("'" + value.replace("'", "''") + "'", words) + "]"
-    is_like_one = value.startswith("[") and value.endswith("]")
-    return f"[{value}" if is_like_one else value  # or it would be an expression
+    used_expressions = find_placeholders(value, expressions)
+    if used_expressions:
+        literal = "'" + value.replace("'", "''") + "'"
+        return f"[{build_replace_expression(literal, used_expressions)}]"
+    if value.startswith("[") and value.endswith("]"):
+        # ARM evaluates any string in brackets, unless the opening bracket is doubled.
+        return f"[{value}"
+    return value
 
 
-def find_placeholders(text: str, known: Mapping[str, str]) -> dict[str, str]:
-    """The words that a text has, with their expressions."""
-    return {word: expression for word, expression in known.items() if word in text}
+def find_placeholders(text: str, expressions: Mapping[str, str]) -> dict[str, str]:
+    """Return the placeholders that occur in the text, each mapped to its ARM expression."""
+    return {
+        placeholder: expression
+        for placeholder, expression in expressions.items()
+        if placeholder in text
+    }
 
 
-def build_replace_expression(text: str, known: Mapping[str, str]) -> str:
-    """The expression for a text with its words replaced."""
-    return reduce(lambda done, word: f"replace({done}, '{word}', {known[word]})", known, text)
+def build_replace_expression(string_expression: str, expressions: Mapping[str, str]) -> str:
+    """Wrap an ARM string expression in one `replace()` call for each placeholder."""
+    for placeholder, expression in expressions.items():
+        string_expression = f"replace({string_expression}, '{placeholder}', {expression})"
+    return string_expression

@@ -1,4 +1,4 @@
-"""What Azure's own command knows; it needs none of the packages that talk to Azure."""
+"""Query the Azure CLI (`az`). This module works without the Azure SDK."""
 
 import shutil
 import subprocess
@@ -6,26 +6,28 @@ import subprocess
 from deploy import CommandError
 
 AZ_TIMEOUT_SECONDS = 60
-"""Longest wait for a program that knows who signed in; `az` has been seen to take 30 s."""
+"""The timeout for `az` and other sign-in tools. `az` has been seen to take 30 seconds."""
 
 
 def format_sign_in_hint() -> str:
-    """What somebody does who is not signed in."""
-    install = "install the Azure CLI, 2.76 or newer, from https://aka.ms/azure-cli, and "
-    return f"{'' if shutil.which('az') else install}run `az login`"
+    """Return instructions for signing in to Azure, including installing `az` if it is missing."""
+    if shutil.which("az"):
+        return "run `az login`"
+    return "install the Azure CLI, 2.76 or newer, from https://aka.ms/azure-cli, and run `az login`"
 
 
 def get_default_subscription() -> str:
-    """The id of the subscription that `az` uses. Raises `Refusal`."""
-    az = shutil.which("az") or "az"  # on Windows with the ending that it has there
-    words = [az, "account", "show", "--query", "id", "--output", "tsv"]
+    """Return the ID of the Azure CLI's default subscription, or raise `CommandError`."""
+    # On Windows, `which` adds the file extension that is needed to run the program.
+    program = shutil.which("az") or "az"
+    argv = [program, "account", "show", "--query", "id", "--output", "tsv"]
     try:
-        done = subprocess.run(
-            words, capture_output=True, text=True, timeout=AZ_TIMEOUT_SECONDS, check=True
+        result = subprocess.run(
+            argv, capture_output=True, text=True, timeout=AZ_TIMEOUT_SECONDS, check=True
         )
     except (OSError, subprocess.SubprocessError) as error:
         raise CommandError(
-            f"nobody said which subscription: {format_sign_in_hint()}, or give --subscription ID, or set"
-            " AZURE_SUBSCRIPTION_ID."
+            f"nobody said which subscription: {format_sign_in_hint()}, or give --subscription ID,"
+            " or set AZURE_SUBSCRIPTION_ID."
         ) from error
-    return done.stdout.strip()
+    return result.stdout.strip()

@@ -1,4 +1,4 @@
-"""Whether Azure has room for the cluster: sizes, cores, addresses. If not, what works instead."""
+"""Check VM size availability and quotas before creating a cluster, and suggest alternatives."""
 
 import math
 import re
@@ -18,132 +18,173 @@ from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
 
 CAPACITY_PROVIDERS = frozenset({"Microsoft.Compute", "Microsoft.Network"})
-"""The providers that tell sizes and limits, once they are registered."""
+"""The resource providers that must be registered before VM sizes and quotas can be listed."""
 
 PUBLIC_IP_QUOTAS = (
     "publicipaddresses",
     "standardskupublicipaddresses",
     "ipv4standardskupublicipaddresses",
 )
-"""Each of Azure's names for a limit that a new public address comes under.
+"""The quotas that a new public IP address counts against.
 
-Not of static ones: those are of the old SKU, of which new subscriptions may have none.
+The quota for static addresses is not among them. It applies to the old Basic SKU, and may be zero
+in a new subscription.
 """
+
+MIN_MEMORY_GIB = 2
+"""VM sizes with less memory than this are never suggested."""
 
 AZURE_DOCS_URL = "https://learn.microsoft.com/azure"
 QUOTA_INCREASE_HINT = (
-    f"Ask Azure for a higher quota ({AZURE_DOCS_URL}/quotas/quickstart-increase-quota-portal). A free trial"
-    " and a student's subscription get none: upgrade them to pay-as-you-go"
-    f" ({AZURE_DOCS_URL}/cost-management-billing/manage/upgrade-azure-subscription). Then try again."
+    f"Ask Azure for a higher quota ({AZURE_DOCS_URL}/quotas/quickstart-increase-quota-portal)."
+    " A free trial and a student's subscription get none: upgrade them to pay-as-you-go"
+    f" ({AZURE_DOCS_URL}/cost-management-billing/manage/upgrade-azure-subscription). Then try"
+    " again."
 )
 
 
 class Capacity(NamedTuple):
-    """What is still to be made of a cluster, and what its region has for it."""
+    """The nodes that still need a VM, and the VM sizes and quotas available in their region."""
 
     cluster: AzureCluster
     nodes: list[Node]
     image: VmImage
     sizes: Mapping[str, VmSize]
-    remaining_quotas: Mapping[str, int]  # of what is limited
+    remaining_quotas: Mapping[str, int]  # Unlimited quotas are omitted.
 
-    def get_remaining_quota(self, limit: str) -> float:
-        """How much more there may be; Azure does not tell what has no limit."""
-        return self.remaining_quotas.get(limit, math.inf)
+    def get_remaining_quota(self, name: str) -> float:
+        """Return the unused amount of an Azure quota, or infinity if Azure reports no limit."""
+        return self.remaining_quotas.get(name, math.inf)
 
     def find_exceeded_quotas(self) -> dict[str, int]:
-        """How much the cluster needs of what there is too little; of addresses, by one name."""
-        addresses = sum(
-            key.startswith("public address ") for key in find_missing_resources(self.cluster)
-        )
-        needed = Counter({min(PUBLIC_IP_QUOTAS, key=self.get_remaining_quota): addresses})
-        for size in (self.sizes[node.size] for node in self.nodes if node.size in self.sizes):
-            needed.update(dict.fromkeys(("cores", size.family), size.cores))
+        """Return the amount that the cluster needs of each Azure quota that is too low.
+
+        Of the overlapping quotas for public IP addresses, only the tightest is reported.
+        """
+        missing_keys = find_missing_resources(self.cluster)
+        address_count = sum(key.startswith("public address ") for key in missing_keys)
+        address_quota = min(PUBLIC_IP_QUOTAS, key=self.get_remaining_quota)
+        needed = Counter({address_quota: address_count})
+        for node in self.nodes:
+            if node.size in self.sizes:
+                # A VM counts against the regional core quota and against that of its family.
+                size = self.sizes[node.size]
+                needed.update({"cores": size.cores, size.family: size.cores})
         return {
             name: count for name, count in needed.items() if count > self.get_remaining_quota(name)
         }
 
+    def get_available_zones(self, size_name: str) -> frozenset[str]:
+        """Return the zones that offer a VM size, which are none if the region lacks the size."""
+        if size_name not in self.sizes:
+            return frozenset()
+        return self.sizes[size_name].zones
+
     def find_nodes_with_unavailable_size(self) -> list[Node]:
-        """The nodes whose zone does not have their size."""
-        zones = {name: size.zones for name, size in self.sizes.items()}
-        return [node for node in self.nodes if f"{node.zone}" not in zones.get(node.size, ())]
+        """Return the nodes whose VM size is not offered in their availability zone."""
+        return [
+            node for node in self.nodes if str(node.zone) not in self.get_available_zones(node.size)
+        ]
 
-    def find_alternative_sizes(self) -> list[str]:
-        """The smallest other sizes of which all these nodes can be made.
-
-        Last come those that are smaller than what the operator chose, or the other nodes have.
-        """
-        zones, now = {f"{node.zone}" for node in self.nodes}, {node.size for node in self.nodes}
+    def is_usable_size(self, size: VmSize) -> bool:
+        """Return whether all pending nodes could be created with this VM size."""
+        zones = {str(node.zone) for node in self.nodes}
         needs_premium_disks = self.cluster.settings.disk_gib > 0
-        is_chosen = "size" in self.cluster.settings.explicit_names
-        has_others = len(self.nodes) < len(self.cluster.plan.nodes)
-        least = [self.sizes[name] for name in now & self.sizes.keys() if is_chosen or has_others]
-        fitting = [
-            (any(size.is_smaller_than(one) for one in least), size.cores, size.memory_gib, name)
-            for name, size in self.sizes.items()
-            if name not in now
-            and size.memory_gib >= 2
+        free_cores = min(self.get_remaining_quota("cores"), self.get_remaining_quota(size.family))
+        return (
+            size.memory_gib >= MIN_MEMORY_GIB
             and zones <= size.zones
             and self.image.is_compatible_with(size)
             and (size.has_premium_disks or not needs_premium_disks)
-            and len(self.nodes) * size.cores
-            <= min(self.get_remaining_quota("cores"), self.get_remaining_quota(size.family))
+            and len(self.nodes) * size.cores <= free_cores
+        )
+
+    def find_alternative_sizes(self) -> list[str]:
+        """Return the names of other VM sizes that the pending nodes could use, smallest first.
+
+        If the operator chose the current size, or other nodes have it, smaller sizes come last.
+        """
+        current_names = {node.size for node in self.nodes}
+        is_explicit = "size" in self.cluster.settings.explicit_names
+        has_existing_nodes = len(self.nodes) < len(self.cluster.plan.nodes)
+        preferred_minimums = []
+        if is_explicit or has_existing_nodes:
+            preferred_minimums = [self.sizes[name] for name in current_names & self.sizes.keys()]
+
+        def rank_size(name: str) -> tuple[bool, int, float, str]:
+            size = self.sizes[name]
+            is_downgrade = any(size.is_smaller_than(minimum) for minimum in preferred_minimums)
+            return is_downgrade, size.cores, size.memory_gib, name
+
+        candidates = [
+            name
+            for name, size in self.sizes.items()
+            if name not in current_names and self.is_usable_size(size)
         ]
-        return [name for *_, name in sorted(fitting)]
+        return sorted(candidates, key=rank_size)
 
 
-def fetch_capacity(cluster: AzureCluster, unplaced: Sequence[Node] = ()) -> Capacity:
-    """Ask what the region has for the nodes that are to be made, and for those without a host."""
-    cloud, wanted, region = cluster.client, find_missing_resources(cluster), cluster.settings.region
-    new_nodes = [node for node in cluster.plan.nodes if f"virtual machine {node.name}" in wanted]
-    nodes = [*new_nodes, *unplaced]
-    image = resolve_image(cloud, cluster.settings) if nodes else VmImage()
-    sizes = cloud.list_vm_sizes(region) if nodes else {}
-    return Capacity(cluster, nodes, image, sizes, cloud.get_remaining_quotas(region))
+def fetch_capacity(cluster: AzureCluster, unallocated_nodes: Sequence[Node] = ()) -> Capacity:
+    """Fetch the region's VM sizes and quotas for the nodes whose VM is missing or has no host."""
+    client = cluster.client
+    region = cluster.settings.region
+    missing_keys = find_missing_resources(cluster)
+    nodes = [node for node in cluster.plan.nodes if f"virtual machine {node.name}" in missing_keys]
+    nodes.extend(unallocated_nodes)
+    image = resolve_image(client, cluster.settings) if nodes else VmImage()
+    sizes = client.list_vm_sizes(region) if nodes else {}
+    return Capacity(cluster, nodes, image, sizes, client.get_remaining_quotas(region))
 
 
 def validate_capacity(cluster: AzureCluster) -> None:
-    """Refuse what a zone does not have or the subscription may not, before anything is created.
+    """Raise `CommandError` if a needed VM size is unavailable or an Azure quota is too low.
 
-    Fill in what image and size decide about new machines.
+    Otherwise, store in `cluster` the marketplace plan and Secure Boot setting for new VMs.
     """
-    kinds = ("virtual machine ", "public address ")
-    if not any(key.startswith(kinds) for key in find_missing_resources(cluster)):
+    limited_kinds = ("virtual machine ", "public address ")
+    if not any(key.startswith(limited_kinds) for key in find_missing_resources(cluster)):
         return
-    room = fetch_capacity(cluster)
-    if problems := "; ".join([*describe_unavailable_sizes(room), *describe_exceeded_quotas(room)]):
-        raise CommandError(f"{cluster.settings.region}: {problems}.\n{format_size_hint(room)}")
-    cluster.purchase_body = room.image.purchase_body
-    have_it = all(room.sizes[node.size].has_trusted_launch for node in room.nodes)
-    cluster.secure_boot = room.image.secure_boot if have_it else ""
+    capacity = fetch_capacity(cluster)
+    problems = [*describe_unavailable_sizes(capacity), *describe_exceeded_quotas(capacity)]
+    if problems:
+        raise CommandError(
+            f"{cluster.settings.region}: {'; '.join(problems)}.\n{format_size_hint(capacity)}"
+        )
+    cluster.purchase_body = capacity.image.purchase_body
+    sizes = [capacity.sizes[node.size] for node in capacity.nodes]
+    supports_trusted_launch = all(size.has_trusted_launch for size in sizes)
+    cluster.secure_boot = capacity.image.secure_boot if supports_trusted_launch else ""
 
 
-def describe_unavailable_sizes(room: Capacity) -> Iterator[str]:
-    """What to say of the first node whose zone does not have its size."""
-    for node in room.find_nodes_with_unavailable_size()[:1]:
-        zones = room.sizes[node.size].zones if node.size in room.sizes else ()
+def describe_unavailable_sizes(capacity: Capacity) -> Iterator[str]:
+    """Yield a message about the first node, if any, whose VM size is unavailable in its zone."""
+    nodes = capacity.find_nodes_with_unavailable_size()
+    if nodes:
+        node = nodes[0]
+        zones = ", ".join(sorted(capacity.get_available_zones(node.size)))
         yield (
             f"{node.name}: size {node.size} is not available to you in zone {node.zone} (zones"
-            f" that have it: {', '.join(sorted(zones)) or 'none'})"
+            f" that have it: {zones or 'none'})"
         )
 
 
-def describe_exceeded_quotas(room: Capacity) -> Iterator[str]:
-    """What to say of each limit that is too low."""
-    for name, count in room.find_exceeded_quotas().items():
-        what = "cores" if name == "cores" else f"cores of {name}"
-        what = "public addresses" if name in PUBLIC_IP_QUOTAS else what
+def describe_exceeded_quotas(capacity: Capacity) -> Iterator[str]:
+    """Yield a message for each Azure quota that is too low for the cluster."""
+    for name, count in capacity.find_exceeded_quotas().items():
+        if name in PUBLIC_IP_QUOTAS:
+            unit = "public addresses"
+        elif name == "cores":
+            unit = "cores"
+        else:
+            unit = f"cores of {name}"
         yield (
-            f"the cluster needs {count} more {what}, and this subscription may have"
-            f" {room.remaining_quotas[name]} more"
+            f"the cluster needs {count} more {unit}, and this subscription may have"
+            f" {capacity.remaining_quotas[name]} more"
         )
-
-
-# ---- What works instead
 
 
 def register_hint_providers(cluster: AzureCluster) -> None:
-    """Let the remedies know what this cluster can be made with instead, by what a refusal says."""
+    """Give the Azure client the callbacks that suggest a region, size or tags in error hints."""
     cluster.client.hint_providers = {
         "region": partial(suggest_region, cluster),
         "size": partial(suggest_size, cluster),
@@ -151,47 +192,66 @@ def register_hint_providers(cluster: AzureCluster) -> None:
     }
 
 
-def suggest_tag_options(settings: Settings, refusal: str) -> str:
-    """The options for tags that a policy misses, and for those in the file, which they replace."""
-    missed = re.findall(r"tags\[([^]]+)\] (\w+) ([^,]+)", refusal)
-    tags = [f"{name}={'VALUE' if how == 'Exists' else value}" for name, how, value in missed]
-    if not any(word.startswith("--tags") for word in sys.argv):
-        tags = [*settings.tags, *tags]
-    return shlex.join(word for tag in tags for word in ("--tags", tag))
+def suggest_tag_options(settings: Settings, error_message: str) -> str:
+    """Return `--tags` options that add the tags which an Azure Policy error demands."""
+    tags: list[str] = []
+    if not any(argument.startswith("--tags") for argument in sys.argv):
+        # The option replaces the tags from the settings file, so those have to be repeated.
+        tags.extend(settings.tags)
+    for name, operator, value in re.findall(r"tags\[([^]]+)\] (\w+) ([^,]+)", error_message):
+        suggested_value = "VALUE" if operator == "Exists" else value
+        tags.append(f"{name}={suggested_value}")
+    return " ".join(shlex.join(["--tags", tag]) for tag in tags)
 
 
-def suggest_region(cluster: AzureCluster, refusal: str) -> str:
-    """A command that works where Azure or a policy takes no cluster in this region.
+def suggest_region(cluster: AzureCluster, error_message: str) -> str:
+    """Return a hint that names another region, after Azure or a policy rejected the current one."""
+    # Regions from earlier attempts appear on the command line, or as the resource group's location.
+    group_region = (cluster.group or {}).get("location")
+    tried_regions = {cluster.settings.region, group_region, *sys.argv}
+    allowed_regions = " ".join(re.findall(r" location NotIn ([^,]+)", error_message)).split()
+    if not allowed_regions:
+        allowed_regions = cluster.client.list_allowed_regions()
+    if not allowed_regions:
+        allowed_regions = [Settings.region]
+    for region in allowed_regions:
+        if region not in tried_regions:
+            return f"Run `azure up --region {region}`."
+    return "Choose another region."
 
-    Regions that were tried before are in the line that this command came from, or the group's.
-    """
-    tried = {cluster.settings.region, (cluster.group or {}).get("location"), *sys.argv}
-    allowed = " ".join(re.findall(r" location NotIn ([^,]+)", refusal)).split()
-    regions = allowed or cluster.client.list_allowed_regions() or [Settings.region]
-    others = [region for region in regions if region not in tried]
-    return f"Run `azure up --region {others[0]}`." if others else "Choose another region."
 
-
-def suggest_size(cluster: AzureCluster, refusal: str) -> str:
-    """A command that works where a machine got no host, or a policy allows no such size."""
-    machines = {node: f"virtual machine {node.name}" for node in cluster.plan.nodes}
-    unplaced = [
-        n for n, key in machines.items() if has_allocation_failed(cluster.existing.get(key, {}))
+def suggest_size(cluster: AzureCluster, error_message: str) -> str:
+    """Return a hint that names another VM size, after an allocation failure or a policy error."""
+    unallocated_nodes = [
+        node
+        for node in cluster.plan.nodes
+        if has_allocation_failed(cluster.existing.get(f"virtual machine {node.name}", {}))
     ]
-    allowed = " ".join(re.findall(r"/sku\.name \w+ ([^,]+)", refusal)).split()
-    return format_size_hint(fetch_capacity(cluster, unplaced), allowed)
+    allowed_sizes = " ".join(re.findall(r"/sku\.name \w+ ([^,]+)", error_message)).split()
+    return format_size_hint(fetch_capacity(cluster, unallocated_nodes), allowed_sizes)
 
 
-def format_size_hint(room: Capacity, allowed: Sequence[str] = ()) -> str:
-    """A command that works where these nodes can't be made of the size that they should have."""
-    exceeded, settings = room.find_exceeded_quotas().keys(), room.cluster.settings
-    fitting = [name for name in room.find_alternative_sizes() if name in (allowed or room.sizes)]
-    if exceeded & {*PUBLIC_IP_QUOTAS} or not fitting:
+def format_size_hint(capacity: Capacity, allowed_sizes: Sequence[str] = ()) -> str:
+    """Return a hint to use another VM size, or to request more quota if no size would help.
+
+    If `allowed_sizes` is empty, any size may be suggested.
+    """
+    exceeded_quotas = capacity.find_exceeded_quotas()
+    alternatives = capacity.find_alternative_sizes()
+    if allowed_sizes:
+        alternatives = [name for name in alternatives if name in allowed_sizes]
+    lacks_addresses = any(name in PUBLIC_IP_QUOTAS for name in exceeded_quotas)
+    if lacks_addresses or not alternatives:
         return QUOTA_INCREASE_HINT
-    now = {
-        node.size
-        for node in (not exceeded and room.find_nodes_with_unavailable_size()) or room.nodes
-    }
-    options = {"--size": settings.size, "--witness-size": settings.witness_size}
-    words = [word for option, old in options.items() if old in now for word in (option, fitting[0])]
-    return f"Run `azure up {shlex.join(words)}`."
+
+    affected_nodes = capacity.find_nodes_with_unavailable_size()
+    if exceeded_quotas or not affected_nodes:
+        affected_nodes = capacity.nodes
+    sizes_to_replace = {node.size for node in affected_nodes}
+    settings = capacity.cluster.settings
+    options = []
+    if settings.size in sizes_to_replace:
+        options += ["--size", alternatives[0]]
+    if settings.witness_size in sizes_to_replace:
+        options += ["--witness-size", alternatives[0]]
+    return f"Run `azure up {shlex.join(options)}`."

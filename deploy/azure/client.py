@@ -1,4 +1,4 @@
-"""The one place that talks to Azure: one client a service, waits that end, errors in its words."""
+"""Wrap the Azure Resource Manager SDK with pinned API versions, timeouts and readable errors."""
 
 import logging
 import re
@@ -59,13 +59,15 @@ from deploy.azure.response_check import ResponseCheckPolicy, translate_decode_er
 ClientT = TypeVar("ClientT")
 
 POLL_INTERVAL_SECONDS = 1.0
-"""Between two looks at an operation, where Azure's Retry-After does not say."""
+"""The interval for polling a long-running operation, unless Azure sends Retry-After."""
+
+MAX_BACKOFF_SECONDS = 15.0
 
 OPERATION_TIMEOUT_SECONDS = 1800.0
-"""Longest wait for one operation; a group of seven nodes is deleted within half of it."""
+"""The timeout of a long-running operation. Deleting seven nodes takes less than half of it."""
 
 REQUEST_TIMEOUT_SECONDS = 300.0
-"""Longest wait for one request, with everything that throttling and retries add to it."""
+"""The timeout of one request, including all throttling and retries."""
 
 MAX_RETRIES = 10
 
@@ -73,23 +75,23 @@ TRANSIENT_ERROR_CODES = frozenset(
     {
         "AnotherOperationInProgress",
         "Canceled",
-        "ContainerNotFound",  # a web site's comes a while after its switch
-        "NicReservedForAnotherVm",  # a 400, for three minutes
+        "ContainerNotFound",  # The container appears a while after the website is enabled.
+        "NicReservedForAnotherVm",  # Azure answers with this 400 error for three minutes.
         "OperationPreempted",
-        "ResourceGroupNotFound",  # a new one is not known everywhere at once
+        "ResourceGroupNotFound",  # A new resource group takes time to propagate.
         "RetryableError",
         "StorageAccountIsNotProvisioned",
         "StorageAccountOperationInProgress",
     }
 )
-"""Codes that Azure takes back by itself, even where nothing is to be seen of what keeps it busy."""
+"""The codes of errors that clear by themselves, even if no operation is visibly in progress."""
 
 RESOURCE_TYPE_PATTERN = re.compile(
     r".*/providers/(Microsoft\.\w+/(?!register\b|locations/\w+/\w*operation)\w+)", re.IGNORECASE
 )
-"""The type that a request is about, the last one in its address, as a role for a storage account.
+"""Matches the last resource type in a URL, such as the role assignment on a storage account.
 
-Not in addresses of operations under way: Azure gives them out, each with its version.
+It skips the polling URLs of long-running operations, which Azure issues with their own API version.
 """
 
 POLICY_ASSIGNMENTS_TYPE = "Microsoft.Authorization/policyAssignments"
@@ -97,105 +99,103 @@ SUBSCRIPTIONS_TYPE = "Microsoft.Resources/subscriptions"
 
 
 class ResourceOperations(NamedTuple):
-    """What the SDK calls the two things we do to every kind of resource, and its body."""
+    """The SDK functions that list and write one kind of resource."""
 
     list_all: Callable[..., Iterable[Any]]
     begin_put: Callable[..., LROPoller[Any]]
-    model: Callable[[Body], Any]  # leaves out what Azure alone writes
+    model: Callable[[Body], Any]  # The SDK's model class omits read-only fields from a request.
 
 
 class VmSize(NamedTuple):
-    """A size of machines: where there is one, what it takes from the limits, and what it can."""
+    """The availability, quota usage and capabilities of an Azure VM size."""
 
     zones: frozenset[str]
     family: str
     cores: int
     memory_gib: float
     architecture: str
-    hyperv_generations: frozenset[str]  # of images: V1, V2
-    disk_controllers: frozenset[str]  # of disks: SCSI, NVME
+    hyperv_generations: frozenset[str]  # The possible values are V1 and V2.
+    disk_controllers: frozenset[str]  # The possible values are SCSI and NVME.
     has_trusted_launch: bool
     has_premium_disks: bool
 
     def is_smaller_than(self, other: "VmSize") -> bool:
-        """Whether it has fewer cores than another one, or less memory."""
+        """Return whether this VM size has fewer cores or less memory than the other."""
         return self.cores < other.cores or self.memory_gib < other.memory_gib
 
 
 class BoundedRetryPolicy(RetryPolicy[Any, Any]):
-    """The SDK's retries, except that a Retry-After beyond our patience is an answer, not a wait."""
+    """A retry policy that gives up when Retry-After is longer than the request timeout."""
 
     def is_retry(self, settings: dict[str, Any], response: PipelineResponse[Any, Any]) -> bool:
-        """Whether to try again."""
+        """Return whether to retry the request, which is never if Retry-After is too long."""
         if (self.get_retry_after(response) or 0) > REQUEST_TIMEOUT_SECONDS:
             return False
         return super().is_retry(settings, response)
 
 
 class ApiVersionPolicy(SansIOHTTPPolicy[Any, Any]):
-    """Asks each provider in our version: most clients ignore an `api_version`."""
+    """A policy that pins API versions, because most SDK clients ignore `api_version`."""
 
     def on_request(self, request: PipelineRequest[Any]) -> None:
-        """Put the version into the address."""
-        asked = request.http_request
-        if kind := RESOURCE_TYPE_PATTERN.search(asked.url):
-            version = f"api-version={get_api_version(kind[1])}"
-            asked.url = re.sub(r"api-version=[\w-]+", version, asked.url)
+        """Replace the API version in the URL with the one pinned for its resource type."""
+        http_request = request.http_request
+        match = RESOURCE_TYPE_PATTERN.search(http_request.url)
+        if match:
+            parameter = f"api-version={get_api_version(match[1])}"
+            http_request.url = re.sub(r"api-version=[\w-]+", parameter, http_request.url)
 
 
 @dataclass(frozen=True)
 class AzureTarget:
-    """Which Azure, and whose subscription."""
+    """A subscription, and the endpoints of the Azure cloud that it belongs to."""
 
     subscription: str
     arm_endpoint: str = "https://management.azure.com"
-    authority: str | None = None
+    authority: str | None = None  # This is the sign-in endpoint. None selects the SDK's default.
 
     def create_credential(self) -> CachingCredential:
-        """Whoever is signed in here: by the environment, `az login`, ..."""
+        """Return a credential that uses the first available sign-in method, such as `az login`."""
         return CachingCredential(iter_credential_sources(self.subscription, self.authority))
 
 
 class AzureClient:
-    """What a command may do to one resource group."""
+    """A client for one resource group and for the subscription that contains it."""
 
-    def __init__(self, place: AzureTarget, group: str) -> None:
-        logging.getLogger("azure").addHandler(logging.NullHandler())  # errors are told once, by us
-        self.target, self.scope = place, ResourceGroupScope(place.subscription, group)
-        self.hint_providers: dict[
-            str, Callable[[str], str]
-        ] = {}  # of a cluster, as remedies name them
-        self.credential = place.create_credential()
-        self.token_scope = f"{place.arm_endpoint.rstrip('/')}/.default"
-        version = API_VERSIONS["Microsoft.Resources"]
-        self.resource_client = self.create_sdk_client(ResourceManagementClient, api_version=version)
+    def __init__(self, target: AzureTarget, group: str) -> None:
+        # Errors are reported by the command, so the SDK must not print them too.
+        logging.getLogger("azure").addHandler(logging.NullHandler())
+        self.target = target
+        self.scope = ResourceGroupScope(target.subscription, group)
+        # These callbacks fill in the cluster-specific fields of `error_hints.HINT_TABLE`.
+        self.hint_providers: dict[str, Callable[[str], str]] = {}
+        self.credential = target.create_credential()
+        self.token_scope = f"{target.arm_endpoint.rstrip('/')}/.default"
+        self.resource_client = self.create_sdk_client(
+            ResourceManagementClient, api_version=API_VERSIONS["Microsoft.Resources"]
+        )
         self.compute = self.create_sdk_client(ComputeManagementClient)
         self.storage = self.create_sdk_client(StorageManagementClient)
-        self.network = network = self.create_sdk_client(NetworkManagementClient)
+        self.network = self.create_sdk_client(NetworkManagementClient)
+        self.operations = self.bind_operations()
+
+    def bind_operations(self) -> dict[str, ResourceOperations]:
+        """Return the SDK functions that list and write each kind of resource."""
+        bind = bind_standard_operations
+        network = self.network
+        disks = self.compute.disks
         accounts = self.storage.storage_accounts
-        self.operations = {
-            "network": bind_standard_operations(network.virtual_networks, VirtualNetwork),
-            "firewall": bind_standard_operations(
-                network.network_security_groups, NetworkSecurityGroup
-            ),
-            "public address": bind_standard_operations(
-                network.public_ip_addresses, PublicIPAddress
-            ),
-            "load balancer": bind_standard_operations(network.load_balancers, LoadBalancer),
-            "network interface": bind_standard_operations(
-                network.network_interfaces, NetworkInterface
-            ),
-            "virtual machine": bind_standard_operations(
-                self.compute.virtual_machines, VirtualMachine
-            ),
-            "NAT gateway": bind_standard_operations(network.nat_gateways, NatGateway),
-            "private endpoint": bind_standard_operations(
-                network.private_endpoints, PrivateEndpoint
-            ),
+        return {
+            "network": bind(network.virtual_networks, VirtualNetwork),
+            "firewall": bind(network.network_security_groups, NetworkSecurityGroup),
+            "public address": bind(network.public_ip_addresses, PublicIPAddress),
+            "load balancer": bind(network.load_balancers, LoadBalancer),
+            "network interface": bind(network.network_interfaces, NetworkInterface),
+            "virtual machine": bind(self.compute.virtual_machines, VirtualMachine),
+            "NAT gateway": bind(network.nat_gateways, NatGateway),
+            "private endpoint": bind(network.private_endpoints, PrivateEndpoint),
             "disk": ResourceOperations(
-                self.compute.disks.list_by_resource_group,
-                self.compute.disks.begin_create_or_update,
-                Disk,
+                disks.list_by_resource_group, disks.begin_create_or_update, Disk
             ),
             "storage account": ResourceOperations(
                 accounts.list_by_resource_group,
@@ -204,9 +204,12 @@ class AzureClient:
             ),
         }
 
-    def create_sdk_client(self, kind: Callable[..., ClientT], **more: str) -> ClientT:
-        """A client of one service; each has policies of its own, because they are chained."""
-        return kind(
+    def create_sdk_client(self, client_class: Callable[..., ClientT], **options: str) -> ClientT:
+        """Create an Azure SDK client with this project's timeouts and HTTP pipeline.
+
+        Clients cannot share policy objects, because the SDK links each policy to the next.
+        """
+        return client_class(
             self.credential,
             self.target.subscription,
             base_url=self.target.arm_endpoint.rstrip("/"),
@@ -215,274 +218,304 @@ class AzureClient:
             connection_timeout=10,
             read_timeout=60,
             policies=build_pipeline_policies(self.credential, self.token_scope),
-            **more,
+            **options,
         )
 
-    def format_error_with_hint(self, error: Exception, what: str = "") -> str:
-        """Azure's words about something and, on a line of its own, what to do."""
-        said = format_azure_error(error)
-        own = f"/subscriptions/{self.target.subscription}"
-        known: dict[str, str | Callable[[str], str]] = {
-            **{"subscription": own, "group": f"{own}/resourceGroups/{self.scope.group}"},
-            **{
-                "id": self.credential.get_claim("oid") or "YOUR-ID",
-                "whose": self.credential.description,
-            },
-            **{"tenant": self.discover_tenant_id, **self.hint_providers},
+    def format_error_with_hint(self, error: Exception, step_name: str = "") -> str:
+        """Return Azure's error message, with a suggested fix on a second line if one is known."""
+        message = format_azure_error(error)
+        subscription_path = f"/subscriptions/{self.target.subscription}"
+        hint_fields: dict[str, str | Callable[[str], str]] = {
+            "subscription": subscription_path,
+            "group": f"{subscription_path}/resourceGroups/{self.scope.group}",
+            "id": self.credential.get_claim("oid") or "YOUR-ID",
+            "whose": self.credential.description,
+            "tenant": lambda _message: self.discover_tenant_id(),
+            **self.hint_providers,
         }
-        return f"{said}\n{find_error_hint(f'{what}: {said}', known)}".rstrip()
+        hint = find_error_hint(f"{step_name}: {message}", hint_fields)
+        return f"{message}\n{hint}".rstrip()
 
-    def discover_tenant_id(self, _: str) -> str:
-        """Whose the subscription is: the resource manager tells that to who shows no token."""
-        own = f"{self.target.arm_endpoint.rstrip('/')}/subscriptions/{self.target.subscription}"
+    def discover_tenant_id(self) -> str:
+        """Return the subscription's tenant ID, or the placeholder "TENANT" if it is not found.
+
+        Azure names the tenant in its challenge to a request without a token.
+        """
+        url = f"{self.target.arm_endpoint.rstrip('/')}/subscriptions/{self.target.subscription}"
+        query = {"api-version": get_api_version(SUBSCRIPTIONS_TYPE)}
         with suppress(requests.RequestException):
-            answer = requests.get(
-                own, {"api-version": get_api_version(SUBSCRIPTIONS_TYPE)}, timeout=10
-            )
-            challenge = answer.headers.get("WWW-Authenticate", "")
-            if found := re.search(r'_uri="https://[^/]+/([\w-]+)', challenge):
-                return found[1]
+            response = requests.get(url, query, timeout=10)
+            challenge = response.headers.get("WWW-Authenticate", "")
+            match = re.search(r'_uri="https://[^/]+/([\w-]+)', challenge)
+            if match:
+                return match[1]
         return "TENANT"
 
     @contextmanager
-    def translate_errors(self, what: str) -> Iterator[None]:
-        """Turn what Azure or the network refuses into a `Refusal` that says what was tried.
-
-        Also an answer that is none of Azure's.
-        """
+    def translate_errors(self, step_name: str) -> Iterator[None]:
+        """Convert Azure, network and decoding errors into a `CommandError` that names the step."""
         try:
             with translate_decode_errors(self.target.arm_endpoint):
                 yield
         except (AzureError, OSError) as error:
-            raise CommandError(f"{what}: {self.format_error_with_hint(error, what)}") from error
+            message = self.format_error_with_hint(error, step_name)
+            raise CommandError(f"{step_name}: {message}") from error
 
-    # ------------------------------------------------------------ the group
+    # The resource group
 
     def get_group(self) -> Body | None:
-        """The resource group, or None."""
+        """Fetch the resource group, or return None if it does not exist."""
         return get_or_none(lambda: self.resource_client.resource_groups.get(self.scope.group))
 
     def put_group(self, body: Body) -> None:
-        """Create the resource group, or change its tags."""
-        require_id(
-            self.resource_client.resource_groups.create_or_update(self.scope.group, body).as_dict()
-        )
+        """Create the resource group, or update its tags."""
+        group = self.resource_client.resource_groups.create_or_update(self.scope.group, body)
+        require_id(group.as_dict())
 
     def delete_group(self) -> None:
-        """Delete the resource group with everything in it."""
+        """Delete the resource group with everything in it, and wait until it is gone."""
         try:
             wait_for_operation(self.resource_client.resource_groups.begin_delete(self.scope.group))
-        except HttpResponseError:  # asked again after a cut, Azure may say that it is gone
+        except HttpResponseError:
+            # A request that is repeated after a lost connection may fail because the first worked.
             group = self.get_group()
             if group and get_provisioning_state(group) != "Deleting":
                 raise
             wait_until(lambda: self.get_group() is None, f"deletion of {self.scope.group}")
 
     def list_group_resources(self) -> list[Body]:
-        """Id, name, type and tags of every resource in the group, whoever made it."""
-        return collect_bodies(
-            self.resource_client.resources.list_by_resource_group(self.scope.group)
-        )
+        """List the ID, name, type and tags of every resource in the group, whoever created it."""
+        resources = self.resource_client.resources.list_by_resource_group(self.scope.group)
+        return collect_bodies(resources)
 
-    # ------------------------------------------------------------ resources
+    # Resources
 
     def list_resources(self, kind: str) -> dict[str, Body]:
-        """The group's resources of a kind, by name."""
+        """Fetch all resources of one kind in the resource group, keyed by name."""
         try:
-            every = collect_bodies(self.operations[kind].list_all(self.scope.group))
+            bodies = collect_bodies(self.operations[kind].list_all(self.scope.group))
         except HttpResponseError as error:
-            # Storage knows no subscription that does not use it (Azure/azure-cli issue 29267).
-            if get_error_code(error) not in (
-                "MissingSubscriptionRegistration",
-                "SubscriptionNotFound",
-            ):
+            # A subscription has no resources of a provider that it has never used. Storage reports
+            # that case as SubscriptionNotFound (Azure/azure-cli issue 29267).
+            unused_provider_codes = ("MissingSubscriptionRegistration", "SubscriptionNotFound")
+            if get_error_code(error) not in unused_provider_codes:
                 raise
-            return {}  # nobody in this subscription has any
-        return {body["name"]: body for body in every}
+            return {}
+        return {body["name"]: body for body in bodies}
 
     def get_vm(self, name: str) -> Body | None:
-        """A machine with its instance view, which lists leave out."""
-        get = self.compute.virtual_machines.get
-        return get_or_none(lambda: get(self.scope.group, name, expand="instanceView"))
+        """Fetch a VM with its instance view, which listings omit, or return None if missing."""
+        vms = self.compute.virtual_machines
+        return get_or_none(lambda: vms.get(self.scope.group, name, expand="instanceView"))
 
     def begin_put_resource(self, resource: Resource, body: Body) -> LROPoller[Any]:
-        """Begin to create the resource or to change it; `made` waits for the end.
+        """Start creating or updating a resource, and return the poller of the operation.
 
-        `body` may be what Azure has answered: it refuses some of that, as a VM's extensions.
+        The body may come from a GET response. The SDK model removes the read-only parts that Azure
+        would reject, such as a VM's extensions.
         """
-        verbs = self.operations[resource.kind]
-        return verbs.begin_put(self.scope.group, resource.name, verbs.model(body))
+        operations = self.operations[resource.kind]
+        return operations.begin_put(self.scope.group, resource.name, operations.model(body))
 
     def wait_for_resource(self, operation: LROPoller[Any]) -> Body:
-        """What Azure has made of a resource."""
+        """Wait for a create or update operation to finish, and return the resulting resource."""
         return require_id(wait_for_operation(operation))
 
     def get_virtual_network(self, group: str, name: str) -> Body | None:
-        """A network of another resource group, which is nobody's here to change; or None."""
+        """Fetch a virtual network from any resource group, or return None if it does not exist."""
         return get_or_none(lambda: self.network.virtual_networks.get(group, name))
 
     def set_vm_power(self, name: str, *, is_on: bool) -> None:
-        """Start a machine, or cut its power: nothing on it ends in order."""
-        machines, where = self.compute.virtual_machines, (self.scope.group, name)
+        """Start a VM, or power it off without a graceful shutdown."""
+        vms = self.compute.virtual_machines
+        group = self.scope.group
         if is_on:
-            retry_transient_errors(lambda: wait_for_operation(machines.begin_start(*where)))
+            retry_transient_errors(lambda: wait_for_operation(vms.begin_start(group, name)))
         else:
-            wait_for_operation(machines.begin_power_off(*where, skip_shutdown=True))
+            wait_for_operation(vms.begin_power_off(group, name, skip_shutdown=True))
 
-    # ------------------------------------------------------------ the web site
+    # The static website
 
     def get_blob_service(self, account: str) -> Body:
-        """The blob service of an account, with its static web site."""
-        answer = self.storage.blob_services.get_service_properties(self.scope.group, account)
-        return require_id(answer.as_dict())
+        """Fetch a storage account's blob service properties, which configure its static website."""
+        service = self.storage.blob_services.get_service_properties(self.scope.group, account)
+        return require_id(service.as_dict())
 
     def put_blob_service(self, account: str, body: Body) -> None:
-        """Change the blob service of an account."""
+        """Update a storage account's blob service properties, retrying transient errors."""
         put = self.storage.blob_services.set_service_properties
         retry_transient_errors(lambda: put(self.scope.group, account, BlobServiceProperties(body)))
 
     def assign_blob_data_role(self, account: str) -> None:
-        """Give whoever is signed in the role on the account's files. It counts after minutes."""
-        authorization = "providers/Microsoft.Authorization"
-        every = f"/subscriptions/{self.target.subscription}/{authorization}/roleDefinitions"
-        role, who = f"{every}/{BLOB_DATA_ROLE_ID}", self.credential.get_claim("oid")
-        body = {"properties": {"roleDefinitionId": role, "principalId": who}}
-        own = f"{self.scope.format_resource_id('storage account', account)}/{authorization}/roleAssignments"
-        put = self.resource_client.resources.begin_create_or_update_by_id
-        version = API_VERSIONS["Microsoft.Authorization/roleAssignments"]
+        """Grant the signed-in identity Storage Blob Data Contributor on a storage account.
+
+        Azure takes several minutes to apply the role.
+        """
+        provider = "providers/Microsoft.Authorization"
+        subscription_path = f"/subscriptions/{self.target.subscription}"
+        role_id = f"{subscription_path}/{provider}/roleDefinitions/{BLOB_DATA_ROLE_ID}"
+        properties = {"roleDefinitionId": role_id, "principalId": self.credential.get_claim("oid")}
+        account_id = self.scope.format_resource_id("storage account", account)
+        assignment_id = f"{account_id}/{provider}/roleAssignments/{uuid4()}"
         try:
-            put(f"{own[1:]}/{uuid4()}", body, api_version=version, polling=False)
+            self.resource_client.resources.begin_create_or_update_by_id(
+                assignment_id.removeprefix("/"),
+                {"properties": properties},
+                api_version=API_VERSIONS["Microsoft.Authorization/roleAssignments"],
+                polling=False,
+            )
         except HttpResponseError as error:
-            if get_error_code(error) != "RoleAssignmentExists":  # given a moment ago
+            # The role may have been assigned a moment ago, without having taken effect yet.
+            if get_error_code(error) != "RoleAssignmentExists":
                 raise
 
-    # ------------------------------------------------------------ images
+    # VM images
 
     def get_image_properties(self, image: str, region: str) -> Body:
-        """What Azure tells of an image; nothing where the operator may not ask."""
-        no_image = CommandError(f"image = {image}: there is no such image in {region}.")
+        """Fetch the properties of a VM image, given as a resource ID or a marketplace URN.
+
+        Return an empty dict if the operator may not read the image, or if the ID is not that of a
+        gallery image. Raise `CommandError` if the image does not exist.
+        """
+        not_found = CommandError(f"image = {image}: there is no such image in {region}.")
         try:
             if image.startswith("/"):
-                definition = image.partition("/versions/")[0]
-                is_gallerys = "/galleries/" in image.lower()
-                known = self.get_resource_by_id(definition) if is_gallerys else {}
-                return dict(known.get("properties", {}))
+                if "/galleries/" not in image.lower():
+                    return {}
+                definition_id = image.partition("/versions/")[0]
+                return dict(self.get_resource_by_id(definition_id).get("properties", {}))
             publisher, offer, sku, version = image.split(":")
-            images, where = self.compute.virtual_machine_images, (region, publisher, offer, sku)
+            images = self.compute.virtual_machine_images
             if version == "latest":
-                newest = [*images.list(*where, top=1, orderby="name desc")]
+                newest = list(
+                    images.list(region, publisher, offer, sku, top=1, orderby="name desc")
+                )
                 if not newest:
-                    raise no_image
+                    raise not_found
                 version = newest[0].name
-            return dict(images.get(*where, version).as_dict().get("properties", {}))
+            body = images.get(region, publisher, offer, sku, version).as_dict()
+            return dict(body.get("properties", {}))
         except ResourceNotFoundError as error:
-            raise no_image from error
+            raise not_found from error
         except HttpResponseError as error:
             if get_error_code(error) != "AuthorizationFailed":
                 raise
             return {}
 
     def has_accepted_terms(self, plan: Body) -> bool:
-        """Whether the subscription has accepted the terms of a plan."""
-        own = (
+        """Return whether the subscription has accepted the terms of a marketplace image's plan."""
+        agreement_id = (
             f"/subscriptions/{self.target.subscription}/providers/Microsoft.MarketplaceOrdering"
             f"/offerTypes/virtualmachine/publishers/{plan['publisher']}/offers/{plan['product']}"
             f"/plans/{plan['name']}/agreements/current"
         )
-        return bool(self.get_resource_by_id(own)["properties"].get("accepted"))
+        return bool(self.get_resource_by_id(agreement_id)["properties"].get("accepted"))
 
-    def get_resource_by_id(self, own: str, kind: str = "Microsoft.Resources") -> Body:
-        """A resource of a provider that the installed packages do not know."""
-        get = self.resource_client.resources.get_by_id
-        return get(own.lstrip("/"), api_version=get_api_version(kind)).as_dict()
+    def get_resource_by_id(
+        self, resource_id: str, resource_type: str = "Microsoft.Resources"
+    ) -> Body:
+        """Fetch any resource by its ID, for providers whose SDK package is not installed."""
+        resource = self.resource_client.resources.get_by_id(
+            resource_id.lstrip("/"), api_version=get_api_version(resource_type)
+        )
+        return resource.as_dict()
 
-    # ------------------------------------------------------------ the subscription
+    # The subscription
 
     @cached_property
     def subscription_label(self) -> str:
-        """The subscription's id and, if the operator may ask for it, its name."""
-        own = self.target.subscription
+        """Return the subscription's ID, followed by its name if the operator may read that."""
+        subscription = self.target.subscription
         with suppress(AzureError, KeyError):
-            return f"{own} ({self.get_resource_by_id(f'/subscriptions/{own}', SUBSCRIPTIONS_TYPE)['displayName']})"
-        return own
+            body = self.get_resource_by_id(f"/subscriptions/{subscription}", SUBSCRIPTIONS_TYPE)
+            return f"{subscription} ({body['displayName']})"
+        return subscription
 
     def list_allowed_regions(self) -> list[str]:
-        """The regions to which a policy limits the subscription, as those of trials and students.
+        """Return the regions to which an Azure Policy restricts the subscription.
 
-        Empty without such a policy, and where the operator may not ask.
+        Trial and student subscriptions have such a policy. The list is empty if there is none, or
+        if the operator may not read policies.
         """
-        where = f"/subscriptions/{self.target.subscription}/providers/{POLICY_ASSIGNMENTS_TYPE}"
+        path = f"/subscriptions/{self.target.subscription}/providers/{POLICY_ASSIGNMENTS_TYPE}"
         try:
-            policies = self.get_resource_by_id(where).get("value", [])
+            assignments = self.get_resource_by_id(path).get("value", [])
         except HttpResponseError:
             return []
-        given = (policy["properties"].get("parameters") or {} for policy in policies)
-        lists = (each.get("listOfAllowedLocations", {}).get("value") for each in given)
-        return next(filter(None, lists), [])
+        for assignment in assignments:
+            parameters = assignment["properties"].get("parameters") or {}
+            regions: list[str] | None = parameters.get("listOfAllowedLocations", {}).get("value")
+            if regions:
+                return regions
+        return []
 
     def is_provider_registered(self, namespace: str) -> bool:
-        """Whether the subscription may use a resource provider."""
+        """Return whether a resource provider is registered for the subscription."""
         return self.resource_client.providers.get(namespace).registration_state == "Registered"
 
     def register_provider(self, namespace: str) -> None:
-        """Begin to let the subscription use a resource provider.
+        """Start registering a resource provider for the subscription.
 
-        The SDK's own registration does not work for operations that take long.
+        The SDK's automatic registration does not work for long-running operations.
         """
         self.resource_client.providers.register(namespace, retry_on_methods=frozenset({"POST"}))
 
     def wait_for_provider(self, namespace: str) -> None:
-        """Wait until the subscription may use it."""
+        """Wait until a resource provider is registered for the subscription."""
         wait_until(lambda: self.is_provider_registered(namespace), f"registration of {namespace}")
 
     def list_vm_sizes(self, region: str) -> dict[str, VmSize]:
-        """The VM sizes of the region, as this subscription may use them, by their names."""
-        skus = self.compute.resource_skus.list(filter=f"location eq '{region}'")
-        machines = (
-            body for body in collect_bodies(skus) if body["resourceType"] == "virtualMachines"
-        )
-        return {body["name"]: parse_vm_size(body) for body in machines}
+        """Fetch a region's VM sizes by name, with the subscription's zone restrictions applied."""
+        skus = collect_bodies(self.compute.resource_skus.list(filter=f"location eq '{region}'"))
+        return {
+            sku["name"]: parse_vm_size(sku)
+            for sku in skus
+            if sku["resourceType"] == "virtualMachines"
+        }
 
     def get_remaining_quotas(self, region: str) -> dict[str, int]:
-        """How much more of each thing the subscription may have in the region, by Azure's names.
+        """Fetch the unused amount of each compute and network quota, keyed by lowercase name.
 
-        What has no limit, which Azure tells as a negative one, is left out.
+        Unlimited quotas, for which Azure reports a negative limit, are omitted.
         """
         usages = [*self.compute.usage.list(region), *self.network.usages.list(region)]
-        return {
-            str(body["name"].get("value", "")).lower(): body["limit"] - body["currentValue"]
-            for body in collect_bodies(usages)
-            if body["limit"] >= 0
-        }
+        remaining = {}
+        for usage in collect_bodies(usages):
+            if usage["limit"] >= 0:
+                name = str(usage["name"].get("value", "")).lower()
+                remaining[name] = usage["limit"] - usage["currentValue"]
+        return remaining
 
 
 def parse_vm_size(sku: Body) -> VmSize:
-    """A VM size; a capability that is not told counts as none."""
+    """Convert an Azure resource SKU into a `VmSize`, treating unlisted features as absent."""
     capabilities = {entry["name"]: entry["value"] for entry in sku.get("capabilities", [])}
+    supports_generation_2 = "V2" in capabilities.get("HyperVGenerations", "")
+    is_trusted_launch_disabled = capabilities.get("TrustedLaunchDisabled") == "True"
+    cores = capabilities.get("vCPUsAvailable") or capabilities.get("vCPUs")
     return VmSize(
         zones=frozenset(parse_allowed_zones(sku)),
         family=str(sku.get("family", "")).lower(),
-        cores=int(capabilities.get("vCPUsAvailable") or capabilities.get("vCPUs") or "0"),
+        cores=int(cores or 0),
         memory_gib=float(capabilities.get("MemoryGB", "0")),
         architecture=capabilities.get("CpuArchitectureType", "x64"),
         hyperv_generations=parse_capability_list(capabilities.get("HyperVGenerations", "V1")),
         disk_controllers=parse_capability_list(capabilities.get("DiskControllerTypes", "SCSI")),
-        has_trusted_launch="V2" in capabilities.get("HyperVGenerations", "")
-        and capabilities.get("TrustedLaunchDisabled") != "True",
+        has_trusted_launch=supports_generation_2 and not is_trusted_launch_disabled,
         has_premium_disks=capabilities.get("PremiumIO") == "True",
     )
 
 
 def parse_capability_list(text: str) -> frozenset[str]:
-    """The members of a list as Azure writes it into one text: `SCSI, NVMe`."""
-    return frozenset(word.strip().upper() for word in text.split(","))
+    """Split a comma-separated list, such as `SCSI, NVMe`, into a set of uppercase names."""
+    return frozenset(name.strip().upper() for name in text.split(","))
 
 
-def build_pipeline_policies(identity: CachingCredential, scope: str) -> list[Any]:
-    """What every request passes, from the outside in.
+def build_pipeline_policies(credential: CachingCredential, token_scope: str) -> list[Any]:
+    """Return the HTTP pipeline policies for an Azure SDK client, outermost first.
 
-    The SDK's own list has a policy more, which registers a provider that is missing: also for who
-    only looks.
+    The SDK's policy for registering resource providers is left out, because it would change the
+    subscription even during read-only commands.
     """
     return [
         RequestIdPolicy(),
@@ -496,19 +529,21 @@ def build_pipeline_policies(identity: CachingCredential, scope: str) -> list[Any
         BoundedRetryPolicy(
             retry_total=MAX_RETRIES, retry_status=MAX_RETRIES, timeout=REQUEST_TIMEOUT_SECONDS
         ),
-        ARMChallengeAuthenticationPolicy(identity, scope),
+        ARMChallengeAuthenticationPolicy(credential, token_scope),
         SensitiveHeaderCleanupPolicy(),
     ]
 
 
 def bind_standard_operations(operations: Any, model: Callable[[Body], Any]) -> ResourceOperations:
-    """The usual names: `list`, `begin_create_or_update`."""
+    """Bundle an SDK operations group's `list` and `begin_create_or_update` with its model class."""
     return ResourceOperations(operations.list, operations.begin_create_or_update, model)
 
 
 def parse_allowed_zones(sku: Body) -> set[str]:
-    """A size's zones without those that are restricted for this subscription."""
-    zones = {zone for place in sku.get("locationInfo", []) for zone in place.get("zones", [])}
+    """Return the zones that offer a VM size, except those restricted for the subscription."""
+    zones = set()
+    for location in sku.get("locationInfo", []):
+        zones.update(location.get("zones", []))
     for restriction in sku.get("restrictions", []):
         if restriction.get("type") == "Location":
             return set()
@@ -516,76 +551,85 @@ def parse_allowed_zones(sku: Body) -> set[str]:
     return zones
 
 
-def get_or_none(get: Callable[[], Any]) -> Body | None:
-    """What a GET answers, or None where there is nothing."""
+def get_or_none(fetch: Callable[[], Any]) -> Body | None:
+    """Call an SDK getter and return the resource as a dict, or None if it does not exist."""
     try:
-        body: Body = get().as_dict()
+        body: Body = fetch().as_dict()
     except ResourceNotFoundError:
         return None
     return require_id(body)
 
 
 def require_id(body: Body) -> Body:
-    """The same, whole: raises `KeyError` if it lacks the id that all of Azure has."""
+    """Return a copy of a response body, or raise `KeyError` if it lacks a resource ID.
+
+    Every Azure resource has an ID, so a response without one did not come from Azure.
+    """
     return {"id": body["id"], **body}
 
 
 def collect_bodies(models: Iterable[Any]) -> list[Body]:
-    """The members of a list, all pages of it, in Azure's own names."""
+    """Read all pages of an SDK listing, and return the items as dicts with REST field names."""
     return [model.as_dict() for model in models]
 
 
 def wait_for_operation(poller: LROPoller[Any]) -> Body:
-    """Wait for an operation; raises `TimeoutError` beyond OPERATION_SECONDS."""
+    """Wait for a long-running Azure operation, and return its result or an empty dict.
+
+    Raise `TimeoutError` after `OPERATION_TIMEOUT_SECONDS`.
+    """
     deadline = time.monotonic() + OPERATION_TIMEOUT_SECONDS
     while not poller.done():
         if time.monotonic() > deadline:
             raise TimeoutError(f"Azure still works on it after {OPERATION_TIMEOUT_SECONDS:g} s.")
-        poller.wait(0.2)  # the system may give Ctrl-C to another thread
+        # Short waits keep Ctrl-C responsive even if the signal is delivered to another thread.
+        poller.wait(0.2)
     result = poller.result()
     return result.as_dict() if result is not None else {}
 
 
 def retry_transient_errors(
-    put: Callable[[], object],
+    send_request: Callable[[], object],
     codes: Collection[str] = TRANSIENT_ERROR_CODES,
     timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,
 ) -> None:
-    """Repeat what Azure refuses with these codes: they pass, as while it works on something."""
+    """Call `send_request`, and retry the given Azure error codes with backoff until the timeout."""
     deadline = time.monotonic() + timeout_seconds
-    for pause in iter_backoff_delays():
+    for delay in iter_backoff_delays():
         try:
-            put()
+            send_request()
         except HttpResponseError as error:
             if get_error_code(error) not in codes or time.monotonic() > deadline:
                 raise
         else:
             return
-        time.sleep(pause)
+        time.sleep(delay)
 
 
 def iter_backoff_delays() -> Iterator[float]:
-    """Between one try and the next: longer and longer, to a limit."""
-    pause = POLL_INTERVAL_SECONDS
+    """Yield retry delays in seconds forever, doubling them up to a maximum."""
+    delay = POLL_INTERVAL_SECONDS
     while True:
-        yield pause
-        pause = min(2 * pause, 15.0)
+        yield delay
+        delay = min(2 * delay, MAX_BACKOFF_SECONDS)
 
 
 def is_transient_error(error: HttpResponseError) -> bool:
-    """Whether an error may be about what Azure does just now, perhaps for us.
+    """Return whether an Azure error may be caused by an operation that is still in progress.
 
-    Not where an operation of ours was begun and failed: then the code must say so.
+    A PUT that is rejected with 409 or 429 always counts. An operation that was accepted and failed
+    later counts only if its error code is a transient one.
     """
     request = getattr(error.response, "request", None)
-    refused = getattr(request, "method", "") == "PUT" and error.status_code in (409, 429)
-    return refused or get_error_code(error) in {*TRANSIENT_ERROR_CODES, "Conflict"}
+    if getattr(request, "method", "") == "PUT" and error.status_code in (409, 429):
+        return True
+    return get_error_code(error) in {*TRANSIENT_ERROR_CODES, "Conflict"}
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    """Ask until it is so; raises `TimeoutError` beyond OPERATION_SECONDS."""
+def wait_until(condition: Callable[[], bool], description: str) -> None:
+    """Poll until the condition is true, or raise `TimeoutError` after the operation timeout."""
     deadline = time.monotonic() + OPERATION_TIMEOUT_SECONDS
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{what}: not done after {OPERATION_TIMEOUT_SECONDS:g} s.")
+            raise TimeoutError(f"{description}: not done after {OPERATION_TIMEOUT_SECONDS:g} s.")
         time.sleep(POLL_INTERVAL_SECONDS)

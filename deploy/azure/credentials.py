@@ -1,4 +1,4 @@
-"""As whom Azure is asked, and what to do where that identity is refused."""
+"""Find out how the operator is signed in to Azure, cache tokens, and explain sign-in failures."""
 
 import base64
 import json
@@ -29,137 +29,169 @@ from deploy.azure.az_cli import AZ_TIMEOUT_SECONDS, format_sign_in_hint
 from deploy.azure.error_text import collapse_whitespace
 
 BLOB_DATA_ROLE_ID = "ba92f5b4-2d11-453d-a403-e96b0029c9fe"
-"""The id of the role for files of storage accounts, the same in each subscription."""
+"""The ID of the built-in role Storage Blob Data Contributor, the same in every subscription."""
 
 MFA_CLAIMS = '{"access_token":{"acrs":{"essential":true,"values":["p1"]}}}'
-"""What Azure wants to read in the token of a person who changes something."""
+"""The claims challenge for multi-factor authentication, which users need to change resources."""
+
+TOKEN_REFRESH_MARGIN_SECONDS = 300
 
 
 class CredentialSource(NamedTuple):
-    """One way to be known to Azure."""
+    """A method of signing in to Azure, with a description for messages."""
 
     description: str
     credential: TokenCredential
 
 
 def iter_credential_sources(subscription: str, authority: str | None) -> Iterator[CredentialSource]:
-    """Every way, in the order in which an operator at a terminal expects them to count.
+    """Yield the supported methods of signing in to Azure, in order of precedence.
 
-    What the machine itself may do comes last: whoever says `az login` means that. For the same
-    reason AZURE_TOKEN_CREDENTIALS, meant for services, is set aside.
+    The managed identity comes last, because an operator who ran `az login` expects that to be used.
+    For the same reason AZURE_TOKEN_CREDENTIALS, which is meant for services, is unset.
     """
     os.environ.pop("AZURE_TOKEN_CREDENTIALS", None)
-    # An authority of the operator's is not one that Microsoft's directory of clouds lists.
-    known: dict[str, Any] = {"authority": authority, "disable_instance_discovery": True}
-    app = f"service principal {os.environ.get('AZURE_CLIENT_ID')} (AZURE_CLIENT_ID)"
-    yield CredentialSource(app, EnvironmentCredential(**(known if authority else {})))
+    options: dict[str, Any] = {}
+    if authority:
+        # Instance discovery would fail, because Microsoft does not list a custom authority.
+        options = {"authority": authority, "disable_instance_discovery": True}
+    principal = f"service principal {os.environ.get('AZURE_CLIENT_ID')} (AZURE_CLIENT_ID)"
+    yield CredentialSource(principal, EnvironmentCredential(**options))
     if os.environ.get("AZURE_FEDERATED_TOKEN_FILE"):
-        yield CredentialSource(app, WorkloadIdentityCredential(**(known if authority else {})))
-    az = AzureCliCredential(subscription=subscription, process_timeout=AZ_TIMEOUT_SECONDS)
-    yield CredentialSource("`az login`", az)
-    shell = AzurePowerShellCredential(process_timeout=AZ_TIMEOUT_SECONDS)
-    yield CredentialSource("Connect-AzAccount of PowerShell", shell)
+        yield CredentialSource(principal, WorkloadIdentityCredential(**options))
+    yield CredentialSource(
+        "`az login`",
+        AzureCliCredential(subscription=subscription, process_timeout=AZ_TIMEOUT_SECONDS),
+    )
+    yield CredentialSource(
+        "Connect-AzAccount of PowerShell",
+        AzurePowerShellCredential(process_timeout=AZ_TIMEOUT_SECONDS),
+    )
     yield CredentialSource(
         "`azd auth login`", AzureDeveloperCliCredential(process_timeout=AZ_TIMEOUT_SECONDS)
     )
-    # The machine's own identity, asked in the SDK's way that ends soon where there is none.
-    others = ("environment", "workload_identity", "shared_token_cache", "visual_studio_code")
-    more = ("cli", "developer_cli", "powershell", "broker")
-    left_out = {f"exclude_{way}_credential": True for way in others + more}
-    yield CredentialSource("managed identity of this machine", DefaultAzureCredential(**left_out))
+    # Unlike ManagedIdentityCredential, DefaultAzureCredential gives up quickly on a machine that
+    # has no managed identity. All of its other methods are excluded.
+    managed_identity = DefaultAzureCredential(
+        exclude_environment_credential=True,
+        exclude_workload_identity_credential=True,
+        exclude_shared_token_cache_credential=True,
+        exclude_visual_studio_code_credential=True,
+        exclude_cli_credential=True,
+        exclude_developer_cli_credential=True,
+        exclude_powershell_credential=True,
+        exclude_broker_credential=True,
+    )
+    yield CredentialSource("managed identity of this machine", managed_identity)
 
 
 class CachingCredential:
-    """The credential of all clients: it finds who is signed in once, and keeps a token a scope.
+    """A credential that selects a sign-in method once, and caches one token for each scope.
 
-    `az` takes a second for each token, and remembers none between calls.
+    All SDK clients share it, because `az` takes a second for every token that it is asked for.
     """
 
-    def __init__(self, possible: Iterator[CredentialSource]) -> None:
-        self.sources = possible
+    def __init__(self, sources: Iterator[CredentialSource]) -> None:
+        self.sources = sources
         self.source: CredentialSource | None = None
         self.lock = threading.Lock()
         self.tokens: dict[tuple[str, ...], AccessToken] = {}
 
     def get_token(self, *scopes: str, claims: str | None = None, **options: Any) -> AccessToken:
-        """The token, while it has five minutes left; claims or a tenant demand another one."""
+        """Return an access token, from the cache unless it expires within five minutes.
+
+        A request with a claims challenge or a tenant ID always gets a new token.
+        """
         with self.lock:
-            way = self.source or self.select_source(scopes)
+            source = self.source or self.select_source(scopes)
             token = self.tokens.get(scopes)
             if claims or options.get("tenant_id"):
-                token = request_token(way, scopes, claims=claims, **options)
-            elif token is None or token.expires_on < time.time() + 300:
-                token = request_token(way, scopes, **options)
+                token = request_token(source, scopes, claims=claims, **options)
+            elif token is None or token.expires_on < time.time() + TOKEN_REFRESH_MARGIN_SECONDS:
+                token = request_token(source, scopes, **options)
             self.tokens[scopes] = token
             return token
 
     def select_source(self, scopes: tuple[str, ...]) -> CredentialSource:
-        """The first way that leads to a token; raises `ClientAuthenticationError`."""
-        for way in self.sources:
+        """Remember and return the first sign-in method that provides a token.
+
+        Raise `ClientAuthenticationError` if there is none.
+        """
+        for source in self.sources:
             try:
-                self.tokens[scopes] = request_token(way, scopes)
+                self.tokens[scopes] = request_token(source, scopes)
             except CredentialUnavailableError:
                 continue
-            self.source = way
-            return way
+            self.source = source
+            return source
         raise ClientAuthenticationError(
-            f"nobody is signed in to Azure: {format_sign_in_hint()}, or set AZURE_TENANT_ID, AZURE_CLIENT_ID"
-            " and AZURE_CLIENT_SECRET."
+            f"nobody is signed in to Azure: {format_sign_in_hint()}, or set AZURE_TENANT_ID,"
+            " AZURE_CLIENT_ID and AZURE_CLIENT_SECRET."
         )
 
     @property
     def description(self) -> str:
-        """Whose identity it is, in the operator's words."""
+        """Return the signed-in identity and its sign-in method, for use in messages."""
         name = self.get_claim("upn", "unique_name", "appid")
-        way = self.source.description if self.source else "nobody"
-        return f"{name} ({way})" if name else way
+        method = self.source.description if self.source else "nobody"
+        return f"{name} ({method})" if name else method
 
-    def get_claim(self, *claims: str) -> str:
-        """The first of these claims that a token has, or an empty text."""
-        every = [decode_token_claims(token) for token in self.tokens.values()]
-        return next((str(each[name]) for each in every for name in claims if each.get(name)), "")
+    def get_claim(self, *names: str) -> str:
+        """Return the value of the first named JWT claim found in a cached token, or ""."""
+        for token in list(self.tokens.values()):
+            claims = decode_token_claims(token)
+            for name in names:
+                if claims.get(name):
+                    return str(claims[name])
+        return ""
 
 
-def request_token(way: CredentialSource, scopes: tuple[str, ...], **options: Any) -> AccessToken:
-    """A token got in this way.
+def request_token(source: CredentialSource, scopes: tuple[str, ...], **options: Any) -> AccessToken:
+    """Request an access token through one sign-in method.
 
-    Raises `CredentialUnavailableError` where nobody signed in so, else `ClientAuthenticationError`
-    with whose identity was refused.
+    Raise `CredentialUnavailableError` if the method is not set up, so that the next one can be
+    tried. For other failures, raise a `ClientAuthenticationError` that names the method.
     """
     try:
-        return way.credential.get_token(*scopes, **options)
+        return source.credential.get_token(*scopes, **options)
     except CredentialUnavailableError as error:
         if isinstance(error.__cause__, subprocess.TimeoutExpired):
-            late = f"{way.description}: no answer within {error.__cause__.timeout:g} s; try again."
-            raise ClientAuthenticationError(late) from error
+            raise ClientAuthenticationError(
+                f"{source.description}: no answer within {error.__cause__.timeout:g} s; try again."
+            ) from error
         if not options.get("claims"):
             raise
-        is_az = "az login" in error.message  # others have commands of their own
-        more = format_mfa_error(options["claims"]) if is_az else collapse_whitespace(error.message)
-        raise ClientAuthenticationError(f"{way.description} is not enough: {more}") from error
+        if "az login" in error.message:
+            detail = format_mfa_error(options["claims"])
+        else:
+            # Other tools name their own sign-in command in the message.
+            detail = collapse_whitespace(error.message)
+        raise ClientAuthenticationError(f"{source.description} is not enough: {detail}") from error
     except ClientAuthenticationError as error:
-        if isinstance(way.credential, DefaultAzureCredential):
+        if isinstance(source.credential, DefaultAzureCredential):
+            # DefaultAzureCredential raises this error when the machine has no managed identity.
             raise CredentialUnavailableError(error.message) from error
+        detail = collapse_whitespace(error.message)
         if isinstance(error.__cause__, ServiceRequestError | ServiceResponseError):
-            gone = f"signing in as {way.description}: this computer's network does not get there"
             raise ClientAuthenticationError(
-                f"{gone}. ({collapse_whitespace(error.message)})"
+                f"signing in as {source.description}: this computer's network does not get there."
+                f" ({detail})"
             ) from error
-        refused = f"{way.description} was refused: {collapse_whitespace(error.message)}"
-        raise ClientAuthenticationError(refused) from error
+        raise ClientAuthenticationError(f"{source.description} was refused: {detail}") from error
 
 
 def decode_token_claims(token: AccessToken) -> dict[str, Any]:
-    """What a token says of its owner, for the operator alone; nothing where it can't be read."""
+    """Return the claims of a JWT without verifying it, or an empty dict if it is malformed."""
     try:
-        body = token.token.split(".")[1]
-        claims = json.loads(base64.urlsafe_b64decode(body + "=" * (-len(body) % 4)))
+        payload = token.token.split(".")[1]
+        padding = "=" * (-len(payload) % 4)
+        claims = json.loads(base64.urlsafe_b64decode(payload + padding))
     except (IndexError, ValueError):
         return {}
     return claims if isinstance(claims, dict) else {}
 
 
 def format_mfa_error(claims: str = MFA_CLAIMS) -> str:
-    """Why Azure refuses each change by a person, with what `az login` needs to mend that."""
+    """Return the error message for missing MFA, with the claims challenge that `az login` needs."""
     encoded = base64.b64encode(claims.encode()).decode()
     return f"Azure refuses changes without a second factor: insufficient_claims {encoded}"

@@ -1,6 +1,6 @@
-"""What differs between a resource as it is and as it should be, and the body that mends it.
+"""Compare a desired resource body with the actual one, and merge the two for an update.
 
-Only what we state is compared: what Azure or somebody else added stays.
+Only the fields of the desired body are compared. Anything that Azure or a user added is preserved.
 """
 
 import re
@@ -17,100 +17,121 @@ PLURAL_KEYS = {
     "sourceAddressPrefix": "sourceAddressPrefixes",
     "sourcePortRange": "sourcePortRanges",
 }
-SYNONYM_KEYS = PLURAL_KEYS | {many: one for one, many in PLURAL_KEYS.items()}
-"""Two names of one value, which Azure refuses where they disagree: stating one drops the other."""
+SYNONYM_KEYS = PLURAL_KEYS | {plural: singular for singular, plural in PLURAL_KEYS.items()}
+"""Pairs of keys for the same value. Azure rejects a body in which the two disagree."""
 
 ADDRESS_PREFIXES_KEY = "addressPrefixes"
-"""Of a network: others may add ranges, with subnets of their own, as for clients that are near."""
+"""The address ranges of a virtual network, to which users may add ranges for their own subnets."""
 
 
-def describe_differences(wanted: Any, found: Any, path: str = "") -> Iterator[str]:
-    """A line for each value that is not as wanted, as `path: found -> wanted`."""
-    if isinstance(wanted, Mapping):
-        inside = found if isinstance(found, Mapping) else {}
-        for key, value in wanted.items():
-            # Azure's `properties` say nothing to the reader.
-            inner = path if key == "properties" else f"{path}.{key}" if path else key
-            yield from describe_differences(value, inside.get(key), inner)
-    elif isinstance(wanted, list) and wanted and isinstance(wanted[0], Mapping):
-        for value in find_obsolete_rules(wanted, found):
-            yield f"{path}[{format_value(get_item_key(value))}]: there -> nothing"
-        for value, same in match_list_items(wanted, found):
-            member = f"{path}[{format_value(get_item_key(value))}]"
-            if same is None:
-                yield f"{member}: nothing -> new"
+def describe_differences(desired: Any, actual: Any, path: str = "") -> Iterator[str]:
+    """Yield a line `path: actual -> desired` for each desired JSON value that differs."""
+    if isinstance(desired, Mapping):
+        actual_fields = actual if isinstance(actual, Mapping) else {}
+        for key, value in desired.items():
+            yield from describe_differences(value, actual_fields.get(key), extend_path(path, key))
+    elif is_object_list(desired):
+        for rule in find_obsolete_rules(desired, actual):
+            yield f"{path}[{format_value(get_item_key(rule))}]: there -> nothing"
+        for desired_item, actual_item in match_list_items(desired, actual):
+            item_path = f"{path}[{format_value(get_item_key(desired_item))}]"
+            if actual_item is None:
+                yield f"{item_path}: nothing -> new"
             else:
-                yield from describe_differences(value, same, member)
-    elif path.endswith(f".{ADDRESS_PREFIXES_KEY}") and set(wanted) <= set(found or ()):
-        return
-    elif not is_equivalent(wanted, found):
-        yield f"{path}: {format_value(found)} -> {format_value(wanted)}"
+                yield from describe_differences(desired_item, actual_item, item_path)
+    elif path.endswith(f".{ADDRESS_PREFIXES_KEY}") and set(desired) <= set(actual or ()):
+        return  # Additional address ranges are not a difference.
+    elif not is_equivalent(desired, actual):
+        yield f"{path}: {format_value(actual)} -> {format_value(desired)}"
 
 
-def merge_desired(wanted: Any, found: Any) -> Any:
-    """`found` with every value that is wanted, and everything else as it was."""
-    if isinstance(wanted, Mapping) and isinstance(found, Mapping):
-        stale = {SYNONYM_KEYS[name] for name in wanted if name in SYNONYM_KEYS}
-        kept = {key: value for key, value in found.items() if key not in stale}
-        ours = {key: merge_desired(value, found.get(key)) for key, value in wanted.items()}
-        if ADDRESS_PREFIXES_KEY in ours:
-            ours[ADDRESS_PREFIXES_KEY] = [
-                *dict.fromkeys(
-                    [*ours[ADDRESS_PREFIXES_KEY], *(found.get(ADDRESS_PREFIXES_KEY) or [])]
-                )
-            ]
-        return {**kept, **ours}
-    if isinstance(wanted, list) and wanted and isinstance(wanted[0], Mapping):
-        names = {get_item_key(value) for value in [*wanted, *find_obsolete_rules(wanted, found)]}
-        others = [value for value in found or [] if get_item_key(value) not in names]
-        return [
-            *(merge_desired(value, same) for value, same in match_list_items(wanted, found)),
-            *others,
+def extend_path(path: str, key: str) -> str:
+    """Append a key to a dotted path for display, skipping Azure's uninformative `properties`."""
+    if key == "properties":
+        return path
+    return f"{path}.{key}" if path else key
+
+
+def is_object_list(value: object) -> bool:
+    """Return whether a JSON value is a non-empty list of objects."""
+    return isinstance(value, list) and bool(value) and isinstance(value[0], Mapping)
+
+
+def merge_desired(desired: Any, actual: Any) -> Any:
+    """Return the actual JSON value overlaid recursively with the desired one.
+
+    Extra fields and list items are preserved, except for obsolete rules that this tool created.
+    """
+    if isinstance(desired, Mapping) and isinstance(actual, Mapping):
+        superseded_keys = {SYNONYM_KEYS[key] for key in desired if key in SYNONYM_KEYS}
+        preserved = {key: value for key, value in actual.items() if key not in superseded_keys}
+        merged = {key: merge_desired(value, actual.get(key)) for key, value in desired.items()}
+        if ADDRESS_PREFIXES_KEY in merged:
+            actual_prefixes = actual.get(ADDRESS_PREFIXES_KEY) or []
+            prefixes = [*merged[ADDRESS_PREFIXES_KEY], *actual_prefixes]
+            merged[ADDRESS_PREFIXES_KEY] = list(dict.fromkeys(prefixes))
+        return {**preserved, **merged}
+    if is_object_list(desired):
+        managed_items = [*desired, *find_obsolete_rules(desired, actual)]
+        managed_keys = {get_item_key(item) for item in managed_items}
+        foreign_items = [item for item in actual or [] if get_item_key(item) not in managed_keys]
+        merged_items = [
+            merge_desired(desired_item, actual_item)
+            for desired_item, actual_item in match_list_items(desired, actual)
         ]
-    return wanted
+        return merged_items + foreign_items
+    return desired
 
 
-def find_obsolete_rules(wanted: list[Any], found: list[Any] | None) -> list[Any]:
-    """Rules of ours that the plan no longer has; rules of others are not ours to take."""
-    names = {get_item_key(value) for value in wanted}
+def find_obsolete_rules(desired: list[Any], actual: list[Any] | None) -> list[Any]:
+    """Return the existing network rules that this tool created and that are no longer desired."""
+    desired_keys = {get_item_key(item) for item in desired}
     return [
-        value
-        for value in found or []
-        if is_managed_rule(value) and get_item_key(value) not in names
+        item
+        for item in actual or []
+        if is_managed_rule(item) and get_item_key(item) not in desired_keys
     ]
 
 
-def is_managed_rule(member: Mapping[str, Any]) -> bool:
-    """Whether it is a rule of the firewall's, or the load balancer's, under a name of ours."""
-    if "frontendPort" in member.get("properties", {}):
-        return re.fullmatch(r"http|all-ports|(tcp|udp)-\d+", get_item_key(member)) is not None
-    return get_item_key(member) in FIREWALL_RULE_NAMES
+def is_managed_rule(item: Mapping[str, Any]) -> bool:
+    """Return whether a load-balancing or firewall rule has a name that this tool assigns."""
+    is_load_balancing_rule = "frontendPort" in item.get("properties", {})
+    if is_load_balancing_rule:
+        return re.fullmatch(r"http|all-ports|(tcp|udp)-\d+", get_item_key(item)) is not None
+    return get_item_key(item) in FIREWALL_RULE_NAMES
 
 
-def match_list_items(wanted: list[Any], found: list[Any] | None) -> Iterator[tuple[Any, Any]]:
-    """Each wanted member of a list, with the one that is there under the same name or id."""
-    by_label = {get_item_key(value): value for value in found or []}
-    for value in wanted:
-        yield value, by_label.get(get_item_key(value))
+def match_list_items(desired: list[Any], actual: list[Any] | None) -> Iterator[tuple[Any, Any]]:
+    """Pair each desired list item with the actual item of the same name or ID, or with None."""
+    actual_by_key = {get_item_key(item): item for item in actual or []}
+    for item in desired:
+        yield item, actual_by_key.get(get_item_key(item))
 
 
-def get_item_key(member: Mapping[str, Any]) -> str:
-    """What a member of a list is known by: its name, else its id, which has no letter case."""
-    return str(member.get("name") or str(member.get("id", "")).lower())
+def get_item_key(item: Mapping[str, Any]) -> str:
+    """Return the name of a sub-resource, or its lowercase ID if it has no name."""
+    if item.get("name"):
+        return str(item["name"])
+    return str(item.get("id", "")).lower()
 
 
-def is_equivalent(wanted: object, found: object) -> bool:
-    """Azure answers ids, regions and enumerations in letter cases of its own."""
-    if isinstance(wanted, str) and isinstance(found, str):
-        return wanted.lower() == found.lower()
-    if isinstance(wanted, list) and isinstance(found, list):
-        return sorted(map(str, wanted)) == sorted(map(str, found))
-    return wanted == found
+def is_equivalent(desired: object, actual: object) -> bool:
+    """Return whether two values are equal, ignoring the case of strings and the order of lists.
+
+    Azure changes the case of IDs, regions and enum values in its responses.
+    """
+    if isinstance(desired, str) and isinstance(actual, str):
+        return desired.lower() == actual.lower()
+    if isinstance(desired, list) and isinstance(actual, list):
+        return sorted(map(str, desired)) == sorted(map(str, actual))
+    return desired == actual
 
 
 def format_value(value: object) -> str:
-    """A value within a line: the end of an id is enough."""
+    """Format a JSON value for a line of a diff, shortening a resource ID to its last segment."""
     if value is None:
         return "nothing"
     text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
-    return text.rsplit("/", 1)[-1] if text.startswith("/subscriptions/") else text
+    if text.startswith("/subscriptions/"):
+        return text.rsplit("/", 1)[-1]
+    return text

@@ -1,6 +1,6 @@
-"""What to do where Azure refuses: a row for each refusal that somebody can do something about.
+"""Suggest a fix for each Azure error that the operator can do something about.
 
-The remedy is the last line that the operator reads, and each command in it works as it stands.
+The hint is the last line of the output, and every command in it can be run as printed.
 """
 
 import re
@@ -61,9 +61,10 @@ PolicyViolation.* (?P<policy>/\S+/policyAssignments/[^ ,]+[^ ,.])
     --policy-assignment {policy} --scope {group}`, and try again. Or run `azure down`, add what the
     policy wants to the output of `azure template`, and deploy that.
 """
-"""Patterns in the step's name and Azure's words, each with what to do. The first one counts.
+"""Unindented regular expressions, each followed by its indented hint.
 
-`{...}` is a group of the pattern, or what the caller knows.
+The expressions are searched for in "step name: error message", and the first match wins. A
+`{field}` in a hint is filled from a named group of the expression, or by the caller.
 """
 
 RAW_HINT_ROWS = re.findall(r"^(\S.*)\n((?: .*\n)+)", HINT_TABLE, re.MULTILINE)
@@ -71,37 +72,66 @@ ERROR_HINTS = [(pattern, " ".join(text.split())) for pattern, text in RAW_HINT_R
 
 RESUME_HINT = "Run `azure up` again: it goes on from here."
 
+CLUSTER_SELECTION_OPTIONS = (
+    "--config",
+    "--name",
+    "--subscription",
+    "--arm-endpoint",
+    "--authority",
+)
 
-def find_error_hint(refusal: str, known: Mapping[str, str | Callable[[str], str]]) -> str:
-    """What to do about a refusal, or an empty text."""
-    for pattern, text in ERROR_HINTS:
-        if found := re.search(pattern, refusal):
-            every = {**known, **found.groupdict()}
-            with suppress(KeyError):  # the row is about a cluster, and none is known here
-                parts = {name: every[name] for name in re.findall(r"{(\w+)}", text)}
-                filled = {n: p if isinstance(p, str) else p(refusal) for n, p in parts.items()}
-                return expand_hint_commands(text.format(**filled))
+
+def find_error_hint(message: str, fields: Mapping[str, str | Callable[[str], str]]) -> str:
+    """Return the suggested fix for an Azure error message, or "" if none is known.
+
+    `fields` fills the hint's placeholders. A callable field is called with the error message.
+    """
+    for pattern, template in ERROR_HINTS:
+        match = re.search(pattern, message)
+        if not match:
+            continue
+        available = {**fields, **match.groupdict()}
+        # A hint is skipped if it needs a field that the caller lacks, such as a cluster's region.
+        with suppress(KeyError):
+            required = {name: available[name] for name in re.findall(r"{(\w+)}", template)}
+            values = {
+                name: field if isinstance(field, str) else field(message)
+                for name, field in required.items()
+            }
+            return expand_hint_commands(template.format(**values))
     return ""
 
 
 def expand_hint_commands(text: str) -> str:
-    """The text with our commands as this operator types them: with the options of now."""
+    """Expand each "run `azure up`" or "run `azure down`" in a text into a full command line.
 
-    def whole(found: re.Match[str]) -> str:
-        run, verb, options = found.groups()
-        return f"{run} `{get_program_command()} {shlex.join(build_rerun_argv(verb))}{options}`"
+    The command gets the program name and the options of the current invocation.
+    """
 
-    return re.sub(r"([Rr]un) `azure (up|down)\b([^`]*)`", whole, text)
+    def expand_command(match: re.Match[str]) -> str:
+        run_word, subcommand, extra_options = match.groups()
+        arguments = shlex.join(build_rerun_argv(subcommand))
+        return f"{run_word} `{get_program_command()} {arguments}{extra_options}`"
+
+    return re.sub(r"([Rr]un) `azure (up|down)\b([^`]*)`", expand_command, text)
 
 
-def build_rerun_argv(verb: str) -> list[str]:
-    """What was typed, or of that what leads another verb to the same cluster."""
-    now = sys.argv[1:]
-    if now[:1] == ["azure"] and (verb == "down") == (now[1:2] == ["down"]):
-        return now
-    place = ("--config", "--name", "--subscription", "--arm-endpoint", "--authority")
-    words = ["azure", verb]
-    for word, value in pairwise([*now, ""]):
-        if word.startswith(place):
-            words += [word] if "=" in word else [word, value]
-    return words
+def build_rerun_argv(subcommand: str) -> list[str]:
+    """Return the arguments that run `azure up` or `azure down` on the currently selected cluster.
+
+    If the current command is of the same kind, it is repeated unchanged. Here `azure plan` and
+    `azure template` count as `azure up`. Otherwise only options that select the cluster are kept.
+    """
+    current_argv = sys.argv[1:]
+    is_azure_command = current_argv[:1] == ["azure"]
+    is_running_down = current_argv[1:2] == ["down"]
+    wants_down = subcommand == "down"
+    if is_azure_command and wants_down == is_running_down:
+        return current_argv
+    argv = ["azure", subcommand]
+    for argument, next_argument in pairwise([*current_argv, ""]):
+        if argument.startswith(CLUSTER_SELECTION_OPTIONS):
+            argv.append(argument)
+            if "=" not in argument:
+                argv.append(next_argument)
+    return argv

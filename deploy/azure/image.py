@@ -1,4 +1,4 @@
-"""What Azure tells of the machines' image: how it is sold, and which sizes it fits."""
+"""Look up a VM image's marketplace plan and its requirements on the VM size."""
 
 from typing import NamedTuple
 
@@ -9,9 +9,13 @@ from deploy.cluster.settings import Settings
 
 
 class VmImage(NamedTuple):
-    """The defaults fit an image of which nothing is known, so it may be one of any generation."""
+    """The requirements of a VM image.
 
-    purchase_plan: Body | None = None  # that it is sold with
+    The defaults describe an unknown image. It may be of either Hyper-V generation, so only VM sizes
+    that support both are compatible with it.
+    """
+
+    purchase_plan: Body | None = None  # This is the marketplace plan that the image is sold with.
     architecture: str = "x64"
     hyperv_generations: frozenset[str] = frozenset({"V1", "V2"})
     disk_controllers: frozenset[str] = frozenset({"SCSI"})
@@ -19,16 +23,16 @@ class VmImage(NamedTuple):
 
     @property
     def purchase_body(self) -> Body:
-        """What a machine's request says of it."""
+        """Return the marketplace `plan` field for a VM request, or {} if the image needs none."""
         return {"plan": self.purchase_plan} if self.purchase_plan else {}
 
     @property
     def secure_boot(self) -> str:
-        """What the first machines of a cluster get, as in `Kept`."""
+        """Return a new cluster's Secure Boot setting: "true", or "" without Trusted Launch."""
         return "true" if self.has_trusted_launch else ""
 
     def is_compatible_with(self, size: VmSize) -> bool:
-        """Whether a machine of this size boots from it, with all that it offers."""
+        """Return whether a VM of this size can boot the image and use all of its features."""
         return (
             self.architecture == size.architecture
             and self.hyperv_generations <= size.hyperv_generations
@@ -42,31 +46,32 @@ DEFAULT_IMAGE = VmImage(
     disk_controllers=frozenset({"SCSI", "NVME"}),
     has_trusted_launch=True,
 )
-"""The image of the default settings: few roles allow to ask for it."""
+"""The requirements of the default image, hard-coded because few Azure roles may look them up."""
 
 
-def resolve_image(cloud: AzureClient, settings: Settings) -> VmImage:
-    """The image of the settings.
+def resolve_image(client: AzureClient, settings: Settings) -> VmImage:
+    """Return the requirements of the configured VM image.
 
-    Refuse one that is not there, or whose terms nobody has accepted.
+    Raise `CommandError` if the image does not exist, or its marketplace terms are not accepted.
     """
     if settings.image == Settings.image:
         return DEFAULT_IMAGE
-    answer = cloud.get_image_properties(settings.image, settings.region)
-    if not answer:
+    properties = client.get_image_properties(settings.image, settings.region)
+    if not properties:
         return VmImage()
-    plan = answer.get("plan") or answer.get("purchasePlan")
-    if plan and not cloud.has_accepted_terms(plan):
-        publisher, product, name = (plan[key] for key in ("publisher", "product", "name"))
+    # Marketplace images and gallery images use different keys for the plan.
+    plan = properties.get("plan") or properties.get("purchasePlan")
+    if plan and not client.has_accepted_terms(plan):
         raise CommandError(
             f"image = {settings.image}: nobody has accepted its terms for this subscription: run"
-            f" `az vm image terms accept --publisher {publisher} --offer {product} --plan {name}`."
+            f" `az vm image terms accept --publisher {plan['publisher']} --offer {plan['product']}"
+            f" --plan {plan['name']}`."
         )
-    features = {feature["name"]: feature["value"] for feature in answer.get("features") or []}
+    features = {feature["name"]: feature["value"] for feature in properties.get("features") or []}
     return VmImage(
         purchase_plan=plan,
-        architecture=answer.get("architecture") or "x64",
-        hyperv_generations=parse_capability_list(answer.get("hyperVGeneration") or "V1"),
+        architecture=properties.get("architecture") or "x64",
+        hyperv_generations=parse_capability_list(properties.get("hyperVGeneration") or "V1"),
         disk_controllers=parse_capability_list(features.get("DiskControllerTypes", "SCSI")),
         has_trusted_launch=features.get("SecurityType", "").lower().startswith("trustedlaunch"),
     )

@@ -1,7 +1,8 @@
-"""What a cluster keeps for life though no setting says it.
+"""Determine the Azure choices that are made when a cluster is created and never change.
 
-A new default reaches new clusters alone. `up` and `plan` read this from what is there; `template`
-asks nobody, and reads what `up` wrote.
+The operator does not configure them, and a new default applies only to new clusters. `azure up` and
+`azure plan` read them from the existing resources. `azure template` does not inspect the cluster,
+so it reads them from the `endpoints.json` that `azure up` wrote.
 """
 
 import re
@@ -11,69 +12,79 @@ from typing import Annotated, Any, NamedTuple
 from agent.util.json_codec import json_fields, keys_to_attributes
 
 STORAGE_ACCOUNT_PATTERN = re.compile(r"storage account (cluster[0-9a-f]{16,17})")
-"""Ours by its name: a policy may give our tags to any resource of the group."""
+"""Identifies the cluster's account by name, because a policy may copy tags to any resource."""
 
 NAT_GATEWAY_IP_NAME = "natGatewayPublicIp"
 
 SINGLE_ZONE_SKUS = {"storage_sku": "Standard_LRS", "gateway_sku": "Standard"}
-"""What older clusters have, whose `endpoints.json` does not say it."""
+"""The SKUs of older clusters, whose `endpoints.json` does not record any."""
 
 ZONE_REDUNDANT_SKUS = {"storage_sku": "Standard_ZRS", "gateway_sku": "StandardV2"}
 
 REGIONS_WITHOUT_NAT_V2 = frozenset({"indonesiacentral", "qatarcentral"})
-"""Regions with zones, https://learn.microsoft.com/azure/nat-gateway/nat-sku of 2026-07-27."""
+"""The regions that have zones but no StandardV2 NAT gateway.
+
+The source is https://learn.microsoft.com/azure/nat-gateway/nat-sku as of 2026-07-27.
+"""
 
 
 class ImmutableSettings(NamedTuple):
-    """Each one is written into `endpoints.json`, too."""
+    """The Azure choices that are fixed at a cluster's creation, and saved in `endpoints.json`."""
 
     storage_account: Annotated[str, "storage_account"]
     storage_sku: Annotated[str, "storage_sku"]
-    gateway_sku: Annotated[str, "gateway_sku"]  # also of its public address
-    # of machines with Trusted Launch: true or false; empty without that
+    # This SKU applies to both the NAT gateway and its public IP address.
+    gateway_sku: Annotated[str, "gateway_sku"]
+    # This is "true" or "false" for VMs with Trusted Launch, and "" for VMs without it.
     secure_boot: Annotated[str, "secure_boot"]
 
 
 def resolve_immutable_settings(
     region: str,
-    identity: str,
+    account_suffix: str,
     endpoints: Mapping[str, str],
-    present: Mapping[str, Mapping[str, Any]],
-    secure_boot: str,
+    existing: Mapping[str, Mapping[str, Any]],
+    default_secure_boot: str,
 ) -> ImmutableSettings:
-    """What is there counts, else what `endpoints.json` told, else what a new cluster gets.
+    """Return the storage account name, SKUs and Secure Boot setting that a cluster must keep.
 
-    `identity`: part of a new account's name. Azure knows an account for up to an hour after its
-    deletion, and meanwhile serves no new one of that name (Azure/azure-cli issue 13406).
-    `secure_boot`: of the first machines. Later ones boot what the others do: a service may need
-    kernel modules that nobody has signed.
+    Existing resources take precedence over the saved `endpoints`, and those over the defaults.
+
+    Each new account needs a unique `account_suffix`, because Azure cannot serve a reused name for
+    up to an hour after its deletion (Azure/azure-cli issue 13406).
     """
-    defaults = {"storage_account": f"cluster{identity}", **ZONE_REDUNDANT_SKUS}
+    values = {"storage_account": f"cluster{account_suffix}", **ZONE_REDUNDANT_SKUS}
     if region in REGIONS_WITHOUT_NAT_V2:
-        defaults["gateway_sku"] = SINGLE_ZONE_SKUS["gateway_sku"]
-    known = {**defaults, **(SINGLE_ZONE_SKUS if endpoints else {}), **endpoints}
-    accounts = [
-        match[1] for match in map(STORAGE_ACCOUNT_PATTERN.fullmatch, sorted(present)) if match
-    ]
-    if accounts and known["storage_account"] not in accounts:
-        known["storage_account"] = accounts[0]
-    keys = {
-        "storage_sku": f"storage account {known['storage_account']}",
+        values["gateway_sku"] = SINGLE_ZONE_SKUS["gateway_sku"]
+    if endpoints:
+        values.update(SINGLE_ZONE_SKUS)
+        values.update(endpoints)
+
+    matches = map(STORAGE_ACCOUNT_PATTERN.fullmatch, sorted(existing))
+    accounts = [match[1] for match in matches if match]
+    if accounts and values["storage_account"] not in accounts:
+        values["storage_account"] = accounts[0]
+
+    resource_keys = {
+        "storage_sku": f"storage account {values['storage_account']}",
         "gateway_sku": f"public address {NAT_GATEWAY_IP_NAME}",
     }
-    found = {name: present[key]["sku"]["name"] for name, key in keys.items() if key in present}
-    machines = [body for key, body in present.items() if key.startswith("virtual machine ")]
-    found["secure_boot"] = min(map(get_secure_boot_setting, machines), default=secure_boot)
-    return ImmutableSettings(
-        **keys_to_attributes(
-            ImmutableSettings, {key: (known | found)[key] for key in json_fields(ImmutableSettings)}
-        )
-    )
+    for name, key in resource_keys.items():
+        if key in existing:
+            values[name] = existing[key]["sku"]["name"]
+
+    # A new VM gets the weakest setting of the existing ones, because the service may need unsigned
+    # kernel modules. The strings happen to sort from weakest to strongest.
+    vms = [body for key, body in existing.items() if key.startswith("virtual machine ")]
+    values["secure_boot"] = min(map(get_secure_boot_setting, vms), default=default_secure_boot)
+
+    fields = {key: values[key] for key in json_fields(ImmutableSettings)}
+    return ImmutableSettings(**keys_to_attributes(ImmutableSettings, fields))
 
 
-def get_secure_boot_setting(machine: Mapping[str, Any]) -> str:
-    """What a machine has of it; sorted, the least comes first."""
-    security = machine["properties"].get("securityProfile") or {}
+def get_secure_boot_setting(vm: Mapping[str, Any]) -> str:
+    """Return a VM's Secure Boot setting as "true" or "false", or "" without Trusted Launch."""
+    security = vm["properties"].get("securityProfile") or {}
     if security.get("securityType") != "TrustedLaunch":
         return ""
     return "true" if security.get("uefiSettings", {}).get("secureBootEnabled") else "false"

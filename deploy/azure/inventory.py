@@ -1,4 +1,4 @@
-"""One cluster on Azure: the plan, and what is there of it."""
+"""Read a cluster's existing Azure resources and its latest release, and hold them with the plan."""
 
 import time
 from collections.abc import Mapping
@@ -57,7 +57,7 @@ from deploy.status.cluster_view import fetch_cluster_view, list_unsupported_sett
 from deploy.status.fetch import load_cluster_endpoints
 
 PLACEHOLDER_KEY = "0" * 64
-"""Stands for the key in a first-boot document that no machine gets."""
+"""Stands in for the cluster key in cloud-init user data that is not sent to a VM as it is."""
 
 CONFIRMATION_HINT = (
     "The first time, somebody has to agree: run `azure up` without --yes, or `publish --config`."
@@ -66,7 +66,10 @@ CONFIRMATION_HINT = (
 
 @dataclass
 class AzureCluster:
-    """The plan, and what Azure has of it; `present` is kept up while steps run."""
+    """The desired and the actual state of a cluster on Azure.
+
+    The `inspect_*` functions fill in the actual state, and `reconcile` keeps it up to date.
+    """
 
     client: AzureClient
     plan: Plan
@@ -74,61 +77,76 @@ class AzureCluster:
     state_dir: StateDir
     signing_key: Path
     setup: SetupFiles
-    storage_account_suffix: str  # of the storage account, if the cluster is new
-    is_confirmed: bool = True  # somebody reads what is new, and agrees
-    last_endpoints: Mapping[str, str] = field(default_factory=dict)  # by the last `up`
+    # This suffix names the storage account if a new one is needed.
+    storage_account_suffix: str
+    # This is false with --yes, because then nobody reviews the changes.
+    is_confirmed: bool = True
+    # These are the contents of the `endpoints.json` that the previous `azure up` wrote.
+    last_endpoints: Mapping[str, str] = field(default_factory=dict)
     group: Body | None = None
+    # The existing resources are keyed by `Resource.key`.
     existing: dict[str, Body] = field(default_factory=dict)
     blob_service: Body = field(default_factory=dict)
+    # These are the MD5 digests of the files on the release website.
     served_digests: Mapping[str, bytes] = field(default_factory=dict)
-    latest_release: SignedRelease | None = None  # of the releases on the web site
-    is_downgrade: bool = False  # to an agent of an earlier release
-    deferred_settings: tuple[str, ...] = ()  # settings that running nodes don't get now
-    deferral_message: str = ""  # what of them is new, and why it waits
-    site_error: str = ""  # why nobody knows what the web site serves
+    latest_release: SignedRelease | None = None
+    # This is true if the next release would bring back the agent of an earlier release.
+    is_downgrade: bool = False
+    # Changes to these settings are left out of the next release, and the message explains why.
+    deferred_settings: tuple[str, ...] = ()
+    deferral_message: str = ""
+    # This is the error message if the release website could not be read.
+    site_error: str = ""
     unregistered_providers: frozenset[str] = frozenset()
-    purchase_body: Body = field(default_factory=dict)  # the plan that the image is sold with
-    secure_boot: str = ""  # of machines if there are none yet, as in `Kept`
+    # This holds the image's marketplace plan, which the request for a new VM must include.
+    purchase_body: Body = field(default_factory=dict)
+    # This becomes `ImmutableSettings.secure_boot` if the cluster has no VMs yet.
+    secure_boot: str = ""
 
     @property
     def settings(self) -> Settings:
-        """What the operator decided."""
+        """Return the settings that the cluster is planned with."""
         return self.plan.settings
 
     @property
     def group_step_name(self) -> str:
-        """The name of the step that everything else needs."""
+        """Return the label of the resource group in progress output and error messages."""
         return f"resource group {self.settings.name}"
 
     def build_desired_resources(self) -> dict[str, Resource]:
-        """Everything as it should be, with the addresses that are known by now."""
-        every = build_resources(
-            self.get_current_plan(), self.client.scope, self.immutable_settings, self.ssh_key
-        )
-        every = add_shared_disk(every, self.plan, self.client.scope, self.existing)
-        return {resource.key: resource for resource in every}
+        """Return the Azure resources that the cluster should have, keyed by kind and name."""
+        scope = self.client.scope
+        plan = self.get_current_plan()
+        resources = build_resources(plan, scope, self.immutable_settings, self.ssh_key)
+        resources = add_shared_disk(resources, self.plan, scope, self.existing)
+        return {resource.key: resource for resource in resources}
 
     def get_current_plan(self) -> Plan:
-        """The plan with the addresses that are known by now."""
-        nics = {node.name: f"network interface {node.name}-nic" for node in self.plan.nodes}
-        public = {name: self.get_public_ip(f"{name}PublicIp") for name in nics}
-        private = {n: self.get_private_ip(nic, "ipConfigurations") for n, nic in nics.items()}
-        return assign_addresses(self.plan, public, private)
+        """Return the cluster's plan with the node IP addresses that Azure has assigned so far."""
+        public_ips = {}
+        private_ips = {}
+        for node in self.plan.nodes:
+            public_ips[node.name] = self.get_public_ip(f"{node.name}PublicIp")
+            nic_key = f"network interface {node.name}-nic"
+            private_ips[node.name] = self.get_private_ip(nic_key, "ipConfigurations")
+        return assign_addresses(self.plan, public_ips, private_ips)
 
     def get_public_ip(self, name: str) -> str | None:
-        """A public address, or None before Azure gave one."""
+        """Return the address of the named public IP resource, or None if it has none yet."""
         body = self.existing.get(f"public address {name}", {})
         address: str | None = body.get("properties", {}).get("ipAddress")
         return address
 
-    def get_private_ip(self, key: str, parts: str) -> str:
-        """The private address of a resource, or nothing before Azure gave one."""
-        body = self.existing.get(key, {})
-        first = [*body.get("properties", {}).get(parts, []), {}][0]
-        return str(first.get("properties", {}).get("privateIPAddress", ""))
+    def get_private_ip(self, resource_key: str, configurations_field: str) -> str:
+        """Return the private IP of a resource's first IP configuration, or "" if unassigned."""
+        properties = self.existing.get(resource_key, {}).get("properties", {})
+        configurations = properties.get(configurations_field, [])
+        if not configurations:
+            return ""
+        return str(configurations[0].get("properties", {}).get("privateIPAddress", ""))
 
     def get_load_balancer_ip(self) -> str | None:
-        """Where the load balancer is reached, or None before Azure gave it an address."""
+        """Return the load balancer's frontend IP address, or None or "" if it has none yet."""
         if self.settings.frontend == "public":
             return self.get_public_ip(LOAD_BALANCER_IP_NAME)
         return self.get_private_ip(
@@ -137,215 +155,229 @@ class AzureCluster:
 
     @property
     def immutable_settings(self) -> ImmutableSettings:
-        """What no setting says, and the cluster keeps."""
-        present, known = dict(self.existing), self.last_endpoints
+        """Return the storage account name, SKUs and Secure Boot setting fixed at creation."""
         return resolve_immutable_settings(
-            self.settings.region, self.storage_account_suffix, known, present, self.secure_boot
+            self.settings.region,
+            self.storage_account_suffix,
+            self.last_endpoints,
+            dict(self.existing),
+            self.secure_boot,
         )
 
     @property
     def storage_account(self) -> Body | None:
-        """The storage account, or None."""
+        """Return the cluster's storage account, or None if it does not exist."""
         return self.existing.get(f"storage account {self.immutable_settings.storage_account}")
 
     @property
     def blob_endpoint(self) -> str:
-        """Where the account's files are; an account without that is not known to be anywhere."""
+        """Return the URL of the storage account's blob service, or "" if it is not known."""
         return self.build_endpoints()["storage"]
 
     def build_nodes_info(self) -> dict[str, dict[str, str]]:
-        """What `nodes_info.json` holds for this cluster."""
+        """Return the contents of `nodes_info.json`, which lists the nodes and their addresses."""
         return build_nodes_info(self.get_current_plan(), self.client.scope.subscription)
 
     def build_endpoints(self) -> dict[str, str]:
-        """Where the cluster answers, and whatever `publish` needs to reach its web site's files."""
-        place, plan = self.client.target, self.plan
-        storage = (self.storage_account or {}).get("properties", {}).get("primaryEndpoints", {})
-        web_site = plan.web_server_url or storage.get("web", "").rstrip("/")
+        """Return the contents of `endpoints.json`: the cluster's URLs and its location in Azure."""
+        target = self.client.target
+        account = self.storage_account or {}
+        storage_urls = account.get("properties", {}).get("primaryEndpoints", {})
+        web_site = self.plan.web_server_url or storage_urls.get("web", "").rstrip("/")
         return {
-            **plan.build_endpoints(f"{self.get_load_balancer_ip()}", web_site),
-            "storage": storage.get("blob", ""),
+            **self.plan.build_endpoints(str(self.get_load_balancer_ip()), web_site),
+            "storage": storage_urls.get("blob", ""),
             **values_by_key(self.immutable_settings),
             "resource_group": self.client.scope.group,
-            "subscription": place.subscription,
-            "arm_endpoint": place.arm_endpoint,
-            "authority": place.authority or "",
+            "subscription": target.subscription,
+            "arm_endpoint": target.arm_endpoint,
+            "authority": target.authority or "",
         }
 
     def build_next_release(self) -> ReleaseDraft | None:
-        """What nodes should be told; None while their addresses are not known."""
+        """Draft the next configuration release, or return None while a node lacks an address."""
         if not all(node.public_ip and node.private_ip for node in self.get_current_plan().nodes):
             return None
-        settings, nodes = self.settings, self.build_nodes_info()
+        settings = self.settings
+        nodes = self.build_nodes_info()
         if self.latest_release:
-            before = set_agent_and_addresses(self.latest_release.release, nodes, time.time())
+            base = set_agent_and_addresses(self.latest_release.release, nodes, time.time())
         else:
-            before = build_first_release(
+            base = build_first_release(
                 settings, nodes, build_agent(), self.get_allowed_signers(), cluster=settings.name
             )
-        # The firewall goes by the plan's `peer_address`, so the nodes have to.
+        # The firewall rules follow the planned `peer_address`, so the nodes must always get it too.
         settings = replace(settings, explicit_names=settings.explicit_names | {"peer_address"})
         return build_next_release(
-            before, settings, self.setup, self.state_dir.key_file, self.deferred_settings
+            base, settings, self.setup, self.state_dir.key_file, self.deferred_settings
         )
 
     def get_allowed_signers(self) -> str:
-        """Who may sign releases: as the newest one says, or this operator."""
-        known = (
-            self.latest_release.release
-            if self.latest_release
-            else load_cached_release(self.state_dir.path)
-        )
-        if known:
-            return known.allowed_signers
-        return self.state_dir.ensure_initial_signers() or format_allowed_signers(
-            [read_public_key(self.signing_key)]
-        )
+        """Return the SSH `allowed_signers` text that lists the keys which may sign releases.
+
+        It comes from the newest known release. A new cluster trusts the operator's signing key.
+        """
+        if self.latest_release:
+            return self.latest_release.release.allowed_signers
+        cached_release = load_cached_release(self.state_dir.path)
+        if cached_release:
+            return cached_release.allowed_signers
+        initial_signers = self.state_dir.ensure_initial_signers()
+        if initial_signers:
+            return initial_signers
+        return format_allowed_signers([read_public_key(self.signing_key)])
 
     def open_site(self) -> ReleaseSite:
-        """The web site's files; a folder where the operator's own web server is to serve them."""
+        """Return the storage for releases: Azure blobs, or a directory for a custom web server."""
         if self.plan.web_server_url:
             return DirectorySite(self.state_dir.site_dir)
-        files = create_container_client(self.blob_endpoint, self.client.credential)
-        return BlobSite(files, self.build_endpoints()["web_site"])
+        container = create_container_client(self.blob_endpoint, self.client.credential)
+        return BlobSite(container, self.build_endpoints()["web_site"])
 
-    def render_user_data(self, name: str, key: str) -> str:
-        """The first-boot document of a node; raises `Refusal` where no node can be made of it."""
+    def render_user_data(self, node_name: str, cluster_key: str) -> str:
+        """Return a node's cloud-init user data, or raise `CommandError` for unusable settings."""
         return render_user_data(
-            name,
+            node_name,
             self.build_nodes_info(),
             self.settings,
             bootstrap_url=f"{self.build_endpoints()['web_site']}/bootstrap",
-            cluster_key=key,
+            cluster_key=cluster_key,
             allowed_signers=self.get_allowed_signers(),
             setup=self.setup,
         )
 
     def get_hosted_setup_files(self) -> dict[str, bytes]:
-        """What of the application the web site has to serve, by its name: all of it, or nothing."""
+        """Return the service's setup files for the website, or {} if they fit in user data."""
         documents = (self.render_user_data(node.name, PLACEHOLDER_KEY) for node in self.plan.nodes)
         return find_omitted_setup_files(documents, self.setup)
 
 
-# ---------------------------------------------------------------- what is there
-
-
 def inspect_cluster(cluster: AzureCluster) -> None:
-    """Fill in what Azure has of the cluster: one list for each kind."""
+    """Load the resource group, its resources and the latest release from Azure into `cluster`."""
     cluster.group = cluster.client.get_group()
     if cluster.group is None:
         return
     cluster.last_endpoints = cluster.state_dir.read_endpoints_or_empty()
-    wanted = {resource.kind for resource in cluster.build_desired_resources().values()}
-    for kind in (
-        RESOURCE_TYPES
-    ):  # not in threads: two that make a model of the SDK for the first time clash
-        if kind in wanted or kind not in OPTIONAL_KINDS:
+    desired_kinds = {resource.kind for resource in cluster.build_desired_resources().values()}
+    # The kinds are listed one by one, because the first use of an SDK model is not thread-safe.
+    for kind in RESOURCE_TYPES:
+        if kind in desired_kinds or kind not in OPTIONAL_KINDS:
             inspect_resources(cluster, kind)
     if is_provisioned(cluster.storage_account):
-        cluster.blob_service = cluster.client.get_blob_service(
-            cluster.immutable_settings.storage_account
-        )
+        account_name = cluster.immutable_settings.storage_account
+        cluster.blob_service = cluster.client.get_blob_service(account_name)
     inspect_release(cluster)
     inherit_existing_settings(cluster)
 
 
 def inherit_existing_settings(cluster: AzureCluster) -> None:
-    """Plan for the region and the times of what is there, unless the operator names others.
+    """Copy the deployed region and timing settings into the plan, unless the operator set them.
 
-    Not for the group's region: it stays there if Azure refuses that to everything else.
+    The region comes from the resources, not from the resource group. The group stays in the region
+    of the first attempt even if Azure rejected everything else there.
     """
-    regions = sorted(
+    deployed: Body = {}
+    regions = [
         body["location"].lower() for body in cluster.existing.values() if has_owner_tag(body)
-    )
-    found: Body = {"region": regions[0]} if regions else {}
-    named = {*cluster.settings.explicit_names}
+    ]
+    if regions:
+        deployed["region"] = min(regions)
+    overridden_names = set(cluster.settings.explicit_names)
     if cluster.latest_release:
-        found |= zip(
-            BASE_TIMING_SETTINGS,
-            map(int, cluster.latest_release.release.settings.base_timing),
-            strict=True,
-        )
-        named = list_settings_to_apply(cluster.latest_release.release, cluster.settings)
-    settings = replace(cluster.settings, **{name: found[name] for name in found.keys() - named})
-    cluster.plan = replace(cluster.plan, settings=settings)
+        release = cluster.latest_release.release
+        for name, value in zip(BASE_TIMING_SETTINGS, release.settings.base_timing, strict=True):
+            deployed[name] = int(value)
+        overridden_names = list_settings_to_apply(release, cluster.settings)
+    inherited = {name: value for name, value in deployed.items() if name not in overridden_names}
+    cluster.plan = replace(cluster.plan, settings=replace(cluster.settings, **inherited))
 
 
 def inspect_resources(cluster: AzureCluster, kind: str) -> None:
-    """Fill in the resources of a kind. Raises `Refusal`."""
+    """Load all Azure resources of one kind into `cluster.existing`, or raise `CommandError`."""
     with cluster.client.translate_errors(kind):
         for name, body in cluster.client.list_resources(kind).items():
-            is_failed = kind == "virtual machine" and get_provisioning_state(body) == "Failed"
-            known = cluster.client.get_vm(name) if is_failed else None
-            cluster.existing[f"{kind} {name}"] = known or body
+            detailed_body = None
+            if kind == "virtual machine" and get_provisioning_state(body) == "Failed":
+                # Only the instance view shows why a VM failed.
+                detailed_body = cluster.client.get_vm(name)
+            cluster.existing[f"{kind} {name}"] = detailed_body or body
 
 
 def inspect_release(cluster: AzureCluster) -> None:
-    """Fill in what the web site serves; the rest goes on where that can't be looked at."""
+    """Load the latest release and the checksums of the published files into `cluster`.
+
+    An Azure error is stored in `cluster.site_error`, so that the rest of the command can proceed.
+    """
     if not cluster.plan.web_server_url and not is_provisioned(cluster.storage_account):
         return
-    site, signers = cluster.open_site(), cluster.get_allowed_signers()
+    site = cluster.open_site()
+    allowed_signers = cluster.get_allowed_signers()
     try:
         with translate_decode_errors(cluster.blob_endpoint):
             cluster.served_digests = site.list_checksums()
-            cluster.latest_release = fetch_latest_release(
-                site, load_cached_release(cluster.state_dir.path), signers
-            )
+            cached_release = load_cached_release(cluster.state_dir.path)
+            cluster.latest_release = fetch_latest_release(site, cached_release, allowed_signers)
             cluster.is_downgrade = is_agent_downgrade(site, cluster.latest_release, build_agent())
     except AzureError as error:
         cluster.site_error = cluster.client.format_error_with_hint(error)
 
 
 def determine_deferred_settings(cluster: AzureCluster) -> None:
-    """Fill in which settings running nodes don't get now, and why."""
+    """Record in `cluster` which changed settings cannot be sent to running nodes yet, and why.
+
+    A setting waits if the nodes' agent is too old for it, or if it needs the operator's approval.
+    """
     if not cluster.latest_release:
         return
-    is_agreed = cluster.is_confirmed or has_service_config(cluster.latest_release.release)
-    cluster.deferred_settings = (
-        *BASE_TIMING_SETTINGS,
-        *APPLICATION_SETTINGS,
-    )  # the nodes are asked only if one of them is new
-    if not (wanted := cluster.build_next_release()) or wanted.deferred_changes:
-        cluster.deferred_settings = () if is_agreed else APPLICATION_SETTINGS
-        cluster.deferred_settings += (
-            BASE_TIMING_SETTINGS if cluster.site_error else ()
-        )  # the plan did not know the old ones
-        with suppress(CommandError):  # of a computer that does not know the nodes
-            cluster.deferred_settings += list_unsupported_settings(
-                fetch_cluster_view(load_cluster_endpoints(cluster.state_dir.path))
-            )
-    if (wanted := cluster.build_next_release()) and wanted.deferred_changes:
-        why = f"This {AGENT_UPDATE_FIRST_HINT}." if is_agreed else CONFIRMATION_HINT
-        cluster.deferral_message = f"New, and left as it is: {wanted.deferred_changes}. {why}"
+    is_approved = cluster.is_confirmed or has_service_config(cluster.latest_release.release)
+
+    # First defer every candidate. The nodes are queried only if one of the candidates has changed.
+    cluster.deferred_settings = (*BASE_TIMING_SETTINGS, *APPLICATION_SETTINGS)
+    draft = cluster.build_next_release()
+    if not draft or draft.deferred_changes:
+        cluster.deferred_settings = () if is_approved else APPLICATION_SETTINGS
+        if cluster.site_error:
+            # The plan was made without knowing the deployed timing settings.
+            cluster.deferred_settings += BASE_TIMING_SETTINGS
+        # This computer may not know the nodes' addresses.
+        with suppress(CommandError):
+            view = fetch_cluster_view(load_cluster_endpoints(cluster.state_dir.path))
+            cluster.deferred_settings += list_unsupported_settings(view)
+
+    draft = cluster.build_next_release()
+    if draft and draft.deferred_changes:
+        hint = f"This {AGENT_UPDATE_FIRST_HINT}." if is_approved else CONFIRMATION_HINT
+        cluster.deferral_message = f"New, and left as it is: {draft.deferred_changes}. {hint}"
 
 
 def inspect_providers(cluster: AzureCluster) -> None:
-    """Fill in which providers must be registered before the first resource of theirs."""
-    every = cluster.build_desired_resources()
-    kinds = {every[key].kind for key in find_missing_resources(cluster)}
-    needed = {RESOURCE_TYPES[kind].split("/", maxsplit=1)[0] for kind in kinds}
+    """Record in `cluster` the unregistered resource providers that its missing resources need."""
+    desired = cluster.build_desired_resources()
+    missing_kinds = {desired[key].kind for key in find_missing_resources(cluster)}
+    namespaces = {RESOURCE_TYPES[kind].partition("/")[0] for kind in missing_kinds}
     cluster.unregistered_providers = frozenset(
-        n for n in needed if not cluster.client.is_provider_registered(n)
+        name for name in namespaces if not cluster.client.is_provider_registered(name)
     )
 
 
 def find_missing_resources(cluster: AzureCluster) -> frozenset[str]:
-    """The resources that are to be created."""
+    """Return the keys of the desired Azure resources that do not exist yet."""
     return frozenset(cluster.build_desired_resources()) - cluster.existing.keys()
 
 
 def is_provisioned(body: Body | None) -> bool:
-    """Whether a resource is there, and Azure does not work on it."""
+    """Return whether a resource exists and its provisioning has ended, successfully or not."""
     return body is not None and get_provisioning_state(body) in ("Succeeded", "Failed", "Canceled")
 
 
 def has_owner_tag(body: Body) -> bool:
-    """Whether this command made it."""
-    return OWNER_TAG.items() <= (body.get("tags") or {}).items()
+    """Return whether an Azure resource has the tag that marks it as created by this tool."""
+    tags = body.get("tags") or {}
+    return OWNER_TAG.items() <= tags.items()
 
 
 def build_settings_tags(plan: Plan) -> dict[str, str]:
-    """What all nodes of a cluster have to agree about."""
+    """Return the resource group tags that record the settings on which all nodes must agree."""
     return {
         "nodes": str(len(plan.nodes)),
         "period-seconds": str(plan.settings.period_seconds),

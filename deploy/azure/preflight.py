@@ -1,4 +1,4 @@
-"""What `azure up` refuses before it creates anything: what is not ours, or could not work."""
+"""Check that `azure up` can safely use an existing resource group, before it changes anything."""
 
 import shlex
 from collections.abc import Iterator, Mapping
@@ -24,109 +24,134 @@ from deploy.state_dir import compute_key_fingerprint
 
 
 def validate_existing_group(cluster: AzureCluster, *, adopt: bool) -> None:
-    """Raise `Refusal` where going on would touch what is not ours, or break a cluster."""
+    """Raise `CommandError` if deploying would touch foreign resources or break the cluster."""
     if cluster.group is None:
         return
     if get_provisioning_state(cluster.group) == "Deleting":
-        wait = f"az group wait --deleted --name {cluster.settings.name}"
+        wait_command = f"az group wait --deleted --name {cluster.settings.name}"
         raise CommandError(
-            f"{cluster.group_step_name} is being deleted: run `{wait}`, and try again."
+            f"{cluster.group_step_name} is being deleted: run `{wait_command}`, and try again."
         )
     if not has_owner_tag(cluster.group):
         validate_group_adoption(cluster, adopt=adopt)
         return
-    made = iter_deployed_settings(cluster, cluster.group["tags"])
-    values = ((name.replace("-", "_"), value) for name, value in made)  # a tag has hyphens
-    asked = cluster.settings
-    other = [
-        (n, v) for n, v in values if v.lower() != format_setting_value(getattr(asked, n)).lower()
-    ]
-    if other:
-        options = dict.fromkeys(f"--{name.replace('_', '-')}={value}" for name, value in other)
-        is_soft = all(name.endswith("_seconds") for name, _ in other)
-        raise CommandError(
-            f"{cluster.group_step_name} was made with other settings: run `azure up"
-            f" {shlex.join(options)}`, or first run"
-            f" `{'publish --config FILE' if is_soft else 'azure down'}`."
-        )
+    validate_unchanged_settings(cluster, cluster.group["tags"])
     validate_cluster_key(cluster, cluster.group["tags"].get("key"))
     validate_disk_for_new_nodes(cluster.plan, cluster.existing)
 
 
+def validate_unchanged_settings(cluster: AzureCluster, group_tags: Mapping[str, str]) -> None:
+    """Raise `CommandError` if a setting that `azure up` cannot update has been changed."""
+    conflicts = []
+    for tag_name, deployed_value in iter_deployed_settings(cluster, group_tags):
+        name = tag_name.replace("-", "_")
+        requested_value = format_setting_value(getattr(cluster.settings, name))
+        if deployed_value.lower() != requested_value.lower():
+            conflicts.append((name, deployed_value))
+    if not conflicts:
+        return
+    options = dict.fromkeys(f"--{name.replace('_', '-')}={value}" for name, value in conflicts)
+    is_timing_only = all(name.endswith("_seconds") for name, _ in conflicts)
+    alternative = "publish --config FILE" if is_timing_only else "azure down"
+    raise CommandError(
+        f"{cluster.group_step_name} was made with other settings: run `azure up"
+        f" {shlex.join(options)}`, or first run `{alternative}`."
+    )
+
+
 def iter_deployed_settings(
-    cluster: AzureCluster, tags: Mapping[str, str]
+    cluster: AzureCluster, group_tags: Mapping[str, str]
 ) -> Iterator[tuple[str, str]]:
-    """The settings that can't change now, as far as there is something that tells them."""
-    agreed = get_cluster_wide_settings(cluster, tags)
-    # A release brings other times to one node after the other. A new machine would skip its turn.
-    is_whole = cluster.latest_release and not any(
+    """Yield the name and deployed value of each setting that `azure up` cannot change.
+
+    A setting is skipped if no existing tag or resource reveals its value.
+    """
+    shared_settings = get_cluster_wide_settings(cluster, group_tags)
+    # A release changes the timing on one node at a time. A new VM would start with the new timing
+    # out of turn, so the timing can change only while all VMs exist.
+    can_change_timing = cluster.latest_release and not any(
         "virtual machine" in key for key in find_missing_resources(cluster)
     )
-    kept = [
-        name
-        for name in build_settings_tags(cluster.plan)
-        if not (is_whole and name.endswith("-seconds"))
-    ]
-    yield from ((name, str(agreed.get(name))) for name in kept)
-    yield from (
-        ("region", body["location"]) for body in cluster.existing.values() if has_owner_tag(body)
-    )
-    # No front end has addresses of both kinds, and all files of the nodes name their addresses.
+    for name in build_settings_tags(cluster.plan):
+        if not (can_change_timing and name.endswith("-seconds")):
+            yield name, str(shared_settings.get(name))
+
+    for body in cluster.existing.values():
+        if has_owner_tag(body):
+            yield "region", body["location"]
+
+    # A load balancer cannot have both public and private frontends.
     balancer = cluster.existing.get(f"load balancer {LOAD_BALANCER_NAME}")
     if balancer and has_owner_tag(balancer):
-        is_public = "publicIPAddress" in str(balancer["properties"].get("frontendIPConfigurations"))
-        yield "frontend", "public" if is_public else "internal"
+        frontends = balancer["properties"].get("frontendIPConfigurations")
+        yield "frontend", "public" if "publicIPAddress" in str(frontends) else "internal"
+
+    # The nodes' addresses are written into files on every node.
     names = [node.name for node in cluster.plan.nodes]
-    is_public = any(f"public address {name}PublicIp" in cluster.existing for name in names)
-    if is_public or any(f"network interface {name}-nic" in cluster.existing for name in names):
-        yield "public_ips", format_setting_value(is_public)
-    # Azure moves no interface to another network.
-    yield from (("subnet", subnet) for subnet in iter_deployed_subnets(cluster))
-    # Nodes ask for releases where their first-boot document says.
-    site, server = cluster.last_endpoints.get("web_site"), cluster.plan.web_server_url
-    if site and (server or not cluster.last_endpoints.get("storage")):
-        yield "web_site", "public" if cluster.last_endpoints.get("storage") else site
+    has_public_ips = any(f"public address {name}PublicIp" in cluster.existing for name in names)
+    has_nics = any(f"network interface {name}-nic" in cluster.existing for name in names)
+    if has_public_ips or has_nics:
+        yield "public_ips", format_setting_value(has_public_ips)
+
+    # Azure cannot move a network interface to another virtual network.
+    for subnet in iter_deployed_subnets(cluster):
+        yield "subnet", subnet
+
+    # Nodes keep fetching releases from the URL that was in their cloud-init user data.
+    site_url = cluster.last_endpoints.get("web_site")
+    uses_storage_account = bool(cluster.last_endpoints.get("storage"))
+    if site_url and not uses_storage_account:
+        yield "web_site", site_url
+    elif site_url and cluster.plan.web_server_url:
+        yield "web_site", "public"
 
 
-def get_cluster_wide_settings(cluster: AzureCluster, tags: Mapping[str, str]) -> dict[str, str]:
-    """What the nodes of the cluster agree about, by the names in `fixed`."""
-    # Without these tags it was made before there were such settings. Its nodes look once a run, and
-    # their agent absorbs what is usual, because nothing there says otherwise.
-    usual = {
-        "look-seconds": str(tags.get("period-seconds")),
-        "pause-seconds": f"{Settings.pause_seconds}",
-        "cluster-port": f"{HTTP_PORT}",
+def get_cluster_wide_settings(
+    cluster: AzureCluster, group_tags: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the deployed settings on which all nodes agree, keyed by resource group tag name."""
+    # A group without these tags predates the settings. Its nodes run one election cycle per period,
+    # and use the default pause and port.
+    settings = {
+        "look-seconds": str(group_tags.get("period-seconds")),
+        "pause-seconds": str(Settings.pause_seconds),
+        "cluster-port": str(HTTP_PORT),
+        **group_tags,
     }
-    times = (
-        cluster.latest_release.release.settings.base_timing if cluster.latest_release else ()
-    )  # no tag follows them
-    newest = {
-        n.replace("_", "-"): f"{value:g}"
-        for n, value in zip(BASE_TIMING_SETTINGS, times, strict=False)
-    }
-    return {**usual, **tags, **newest}
+    if cluster.latest_release:
+        # A release can change the timing without updating the tags.
+        timing = cluster.latest_release.release.settings.base_timing
+        for name, value in zip(BASE_TIMING_SETTINGS, timing, strict=False):
+            settings[name.replace("_", "-")] = f"{value:g}"
+    return settings
 
 
 def iter_deployed_subnets(cluster: AzureCluster) -> Iterator[str]:
-    """The subnet of each interface, and of an internal load balancer; "" for our own."""
-    own = cluster.client.scope.format_resource_id("network", NETWORK_NAME).lower()
-    keys = {f"network interface {node.name}-nic": "ipConfigurations" for node in cluster.plan.nodes}
-    keys[f"load balancer {LOAD_BALANCER_NAME}"] = "frontendIPConfigurations"
-    for key, parts in keys.items():
+    """Yield the subnet ID of each existing node interface and internal load balancer frontend.
+
+    A subnet of the cluster's own virtual network is yielded as "", like the `subnet` setting.
+    """
+    own_network_id = cluster.client.scope.format_resource_id("network", NETWORK_NAME).lower()
+    fields_by_resource = {
+        f"network interface {node.name}-nic": "ipConfigurations" for node in cluster.plan.nodes
+    }
+    fields_by_resource[f"load balancer {LOAD_BALANCER_NAME}"] = "frontendIPConfigurations"
+    for key, field_name in fields_by_resource.items():
         properties = cluster.existing.get(key, {}).get("properties", {})
-        for part in properties.get(parts, []):
-            if "subnet" in part["properties"]:
-                subnet = part["properties"]["subnet"]["id"]
-                yield "" if subnet.lower().startswith(own) else subnet
+        for configuration in properties.get(field_name, []):
+            if "subnet" in configuration["properties"]:
+                subnet_id = configuration["properties"]["subnet"]["id"]
+                yield "" if subnet_id.lower().startswith(own_network_id) else subnet_id
 
 
 def validate_group_adoption(cluster: AzureCluster, *, adopt: bool) -> None:
-    """Refuse a group that is not ours, unless it is empty and the operator gives it to us."""
-    inside = cluster.client.list_group_resources()
-    if inside:
+    """Reject a resource group created by someone else, unless it is empty and `adopt` is set."""
+    resources = cluster.client.list_group_resources()
+    if resources:
         raise CommandError(
-            f"{cluster.group_step_name} was not made by this command and holds {len(inside)} resources"
-            f" ({inside[0]['name']}, ...): run `azure up --name {cluster.settings.name}-2`."
+            f"{cluster.group_step_name} was not made by this command and holds {len(resources)}"
+            f" resources ({resources[0]['name']}, ...): run `azure up --name"
+            f" {cluster.settings.name}-2`."
         )
     if not adopt:
         raise CommandError(
@@ -135,13 +160,15 @@ def validate_group_adoption(cluster: AzureCluster, *, adopt: bool) -> None:
         )
 
 
-def validate_cluster_key(cluster: AzureCluster, wanted: str | None) -> None:
-    """Refuse to go on with a key that the cluster's nodes do not have."""
-    key, file = cluster.state_dir.read_key(), shlex.quote(str(cluster.state_dir.key_file))
-    if key is None or compute_key_fingerprint(key) != wanted:
-        what = "missing" if key is None else "not the key of this cluster"
-        node = f"{ADMIN_USERNAME}@{cluster.get_current_plan().nodes[0].public_ip}"
-        raise CommandError(
-            f"{file}: {what}. Run `ssh {node} sudo cat /etc/bootstrap/cluster.key > {file}`, and"
-            " try again; or run `keys rotate` again if that was interrupted."
-        )
+def validate_cluster_key(cluster: AzureCluster, deployed_fingerprint: str | None) -> None:
+    """Raise `CommandError` if the local cluster key is missing or differs from the deployed one."""
+    key = cluster.state_dir.read_key()
+    if key is not None and compute_key_fingerprint(key) == deployed_fingerprint:
+        return
+    problem = "missing" if key is None else "not the key of this cluster"
+    key_file = shlex.quote(str(cluster.state_dir.key_file))
+    login = f"{ADMIN_USERNAME}@{cluster.get_current_plan().nodes[0].public_ip}"
+    raise CommandError(
+        f"{key_file}: {problem}. Run `ssh {login} sudo cat /etc/bootstrap/cluster.key >"
+        f" {key_file}`, and try again; or run `keys rotate` again if that was interrupted."
+    )

@@ -1,4 +1,4 @@
-"""Which subnets of others the nodes can be in."""
+"""Check that an existing subnet, named by the `subnet` setting, can host the cluster."""
 
 import ipaddress
 
@@ -11,18 +11,22 @@ from deploy.azure.resources import LOAD_BALANCER_NAME, PRIVATE_ENDPOINT_NICS, Bo
 from deploy.cluster.plan import Plan, assign_placeholder_addresses, build_peer_rules
 from deploy.cluster.settings import SUBNET_ID_PATTERN
 
+RESERVED_ADDRESS_COUNT = 5
+"""Azure reserves the first four addresses and the last address of each range."""
+
 
 def validate_subnet(cluster: AzureCluster) -> None:
-    """Refuse a subnet of others that the nodes can't be in, or that would go with the cluster.
+    """Raise `CommandError` if the `subnet` setting names a subnet that the cluster cannot use.
 
-    A network's machines are of its region and subscription; Azure says of any other network that
-    it was not found (MicrosoftDocs/azure-docs issue 81734, Azure/azure-cli issue 13258).
+    A VM must be in the region and subscription of its network. Azure's own error merely says that
+    the network was not found (MicrosoftDocs/azure-docs issue 81734, Azure/azure-cli issue 13258).
     """
     match = SUBNET_ID_PATTERN.fullmatch(cluster.settings.subnet)
     if match is None:
         return
-    setting, scope = f"subnet = {cluster.settings.subnet}", cluster.client.scope
-    subscription, group, network, name = match.groups()
+    setting = f"subnet = {cluster.settings.subnet}"
+    scope = cluster.client.scope
+    subscription, group, network_name, subnet_name = match.groups()
     if subscription.lower() != scope.subscription.lower():
         raise CommandError(
             f"{setting}: use one of the cluster's subscription, {scope.subscription}."
@@ -33,45 +37,41 @@ def validate_subnet(cluster: AzureCluster) -> None:
             " one of another group, or leave `subnet` out."
         )
     try:
-        found = cluster.client.get_virtual_network(group, network) or {}
+        network = cluster.client.get_virtual_network(group, network_name) or {}
     except HttpResponseError as error:
         if find_missing_resources(cluster) or get_error_code(error) != "AuthorizationFailed":
             raise
-        return  # whoever made the nodes there has looked at it
-    subnets = found.get("properties", {}).get("subnets", [])
-    subnet = next((body for body in subnets if body["name"].lower() == name.lower()), None)
+        # Nothing needs to be created, and the subnet was checked when the cluster was deployed.
+        return
+    subnets = network.get("properties", {}).get("subnets", [])
+    subnet = next((body for body in subnets if body["name"].lower() == subnet_name.lower()), None)
     if subnet is None:
         raise CommandError(f"{setting}: there is no such subnet.")
-    if found["location"].lower() != cluster.settings.region:
+    if network["location"].lower() != cluster.settings.region:
         raise CommandError(
-            f"{setting}: it is in {found['location']}, and the cluster in"
-            f" {cluster.settings.region}: run `azure up --region {found['location']}`."
+            f"{setting}: it is in {network['location']}, and the cluster in"
+            f" {cluster.settings.region}: run `azure up --region {network['location']}`."
         )
     validate_free_addresses(cluster, subnet["properties"])
     validate_peer_routing(cluster.plan, subnet["properties"])
 
 
 def validate_free_addresses(cluster: AzureCluster, subnet: Body) -> None:
-    """Refuse a subnet that has fewer free addresses than are to be taken of it.
-
-    Azure keeps the first four and the last one of each range. What has addresses of both families
-    is listed once for each: there it is not known what is free.
-    """
+    """Raise `CommandError` if a subnet has too few free addresses for the resources to create."""
     prefixes = subnet.get("addressPrefixes") or [subnet.get("addressPrefix", "::/0")]
-    ranges = [ipaddress.ip_network(text) for text in prefixes]
-    if any(of_range.version == 6 for of_range in ranges):
+    ranges = [ipaddress.ip_network(prefix) for prefix in prefixes]
+    if any(address_range.version == 6 for address_range in ranges):
+        # Azure lists a dual-stack interface once per IP version, so the usage cannot be counted.
         return
+    usable = sum(address_range.num_addresses - RESERVED_ADDRESS_COUNT for address_range in ranges)
     used = len(subnet.get("ipConfigurations") or [])
-    room = sum(of_range.num_addresses - 5 for of_range in ranges)
-    free = max(0, room - used)
-    of_balancer = (
-        [f"load balancer {LOAD_BALANCER_NAME}"] if cluster.settings.frontend == "internal" else []
-    )
-    of_nodes = [f"network interface {node.name}-nic" for node in cluster.plan.nodes]
-    of_endpoints = [f"private endpoint {part}" for part in PRIVATE_ENDPOINT_NICS]
-    needed = len(
-        find_missing_resources(cluster).intersection([*of_nodes, *of_balancer, *of_endpoints])
-    )
+    free = max(0, usable - used)
+
+    consumers = [f"network interface {node.name}-nic" for node in cluster.plan.nodes]
+    consumers += [f"private endpoint {service}" for service in PRIVATE_ENDPOINT_NICS]
+    if cluster.settings.frontend == "internal":
+        consumers.append(f"load balancer {LOAD_BALANCER_NAME}")
+    needed = len(find_missing_resources(cluster).intersection(consumers))
     if needed > free:
         raise CommandError(
             f"subnet = {cluster.settings.subnet}: it has {free} free addresses, and the cluster"
@@ -80,11 +80,12 @@ def validate_free_addresses(cluster: AzureCluster, subnet: Body) -> None:
 
 
 def validate_peer_routing(plan: Plan, subnet: Body) -> None:
-    """Refuse a subnet where nodes would ask each other from an address that none of them lets in.
+    """Raise `CommandError` if the subnet's NAT gateway would get traffic between nodes blocked.
 
-    A NAT gateway wins over a machine's own public address:
-    https://learn.microsoft.com/azure/virtual-network/ip-services/default-outbound-access, and
-    https://www.simonpainter.com/egress-ip-decision-tree has tried it.
+    The firewall admits peers by their public IP addresses, but a NAT gateway takes precedence over
+    a VM's own address for outbound traffic. See
+    https://learn.microsoft.com/azure/virtual-network/ip-services/default-outbound-access, and the
+    experiment at https://www.simonpainter.com/egress-ip-decision-tree.
     """
     if subnet.get("natGateway") and build_peer_rules(assign_placeholder_addresses(plan)):
         gateway = subnet["natGateway"]["id"].rsplit("/", 1)[-1]

@@ -1,13 +1,16 @@
-"""What `azure up` does: what differs now, and how that is mended.
+"""Plan and apply the changes that bring a cluster's Azure resources to their desired state.
 
-It begins with all resources of a kind, and then waits for each: Azure makes them at the same time.
+Resources are handled one kind at a time. All operations of a kind are started before any is
+awaited, so that Azure runs them in parallel.
 """
 
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import partial
+from typing import NamedTuple
 
 from azure.core.exceptions import AzureError, HttpResponseError
 
@@ -64,391 +67,439 @@ CONCURRENT_CHANGE_MESSAGE = (
     "another `azure up` changed the resource group meanwhile: run `azure up` again."
 )
 
-CAPACITY_STEP, SETUP_STEP = "sizes and limits", "setup files"
+CAPACITY_STEP = "sizes and limits"
+SETUP_STEP = "setup files"
+
+
+class Action(str, Enum):
+    """The kinds of change that `azure up` can make in a step. `azure plan` prints the values."""
+
+    ADOPT = "adopt"  # An empty resource group that already exists becomes the cluster's.
+    CHANGE = "change"
+    CHECK = "check"  # VM sizes and quotas are checked once their providers are registered.
+    CREATE = "create"
+    LEAVE = "leave"  # Nothing is done.
+    REGISTER = "register"  # A resource provider is registered for the subscription.
+    REPAIR = "repair"  # A resource whose provisioning failed is submitted again.
+    UPLOAD = "upload"
+    WAIT = "wait for"  # Azure is still running an earlier operation on the resource.
+
 
 OUTCOME_BY_ACTION = {
-    "adopt": "adopted",
-    "change": "changed",
-    "create": "created",
-    "leave": "left",
-    "repair": "repaired",
-    "upload": "uploaded",
+    Action.ADOPT: "adopted",
+    Action.CHANGE: "changed",
+    Action.CHECK: "checked",
+    Action.CREATE: "created",
+    Action.LEAVE: "left",
+    Action.REGISTER: "registered",
+    Action.REPAIR: "repaired",
+    Action.UPLOAD: "uploaded",
 }
-"""What `up` says of a step that has done this."""
+"""The word that `azure up` prints when a step has completed its action."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """What is to be done: a word of `DONE`, `check`, `register` or `wait for`."""
+    """The planned action for one step of `azure up`, with lines that explain it."""
 
-    action: str
+    action: Action
     details: tuple[str, ...] = ()
-    reason: str = field(default="", compare=False)  # Azure's words are new in each of its answers
+    # The reason is ignored when plans are compared, because Azure's messages vary by request.
+    reason: str = field(default="", compare=False)
 
 
 @dataclass
 class StepTracker:
-    """What is under way, what came of the rest, and how the operator hears of it."""
+    """Records the duration or error of each deployment step, and reports progress."""
 
-    report: Callable[[str, str, float], None]  # a step, its outcome or "" as it begins, its seconds
-    confirm: Callable[[str], bool]  # whether the operator says yes to a question
-    running: dict[str, float] = field(default_factory=dict)  # since when, on the monotonic clock
-    durations: dict[str, float] = field(
-        default_factory=dict
-    )  # how long each step took that is done
+    # This receives a step's name, its outcome (None when it begins), and its duration in seconds.
+    report: Callable[[str, str | None, float], None]
+    # This asks the operator a question, and returns whether the answer was yes.
+    confirm: Callable[[str], bool]
+    # This holds the monotonic start time of each running step.
+    running: dict[str, float] = field(default_factory=dict)
+    durations: dict[str, float] = field(default_factory=dict)
     errors: dict[str, Exception] = field(default_factory=dict)
 
     def begin_step(self, name: str) -> None:
-        """A step begins, or is tried again."""
+        """Start timing a deployment step and report it, unless it is already running."""
         if name not in self.running:
             self.running[name] = time.monotonic()
-            self.report(name, "", 0.0)
+            self.report(name, None, 0.0)
 
-    def end_step(self, name: str, outcome: str | Exception) -> None:
-        """A step is done, or `outcome` is the exception that ended it."""
+    def finish_step(self, name: str, action: Action) -> None:
+        """Record the duration of a successful deployment step, and report its outcome."""
         seconds = time.monotonic() - self.running.pop(name)
-        if isinstance(outcome, Exception):
-            self.errors[name], outcome = outcome, "FAILED"
-        else:
-            self.durations[name] = round(seconds, 1)
-        self.report(name, outcome, seconds)
+        self.durations[name] = round(seconds, 1)
+        self.report(name, OUTCOME_BY_ACTION[action], seconds)
+
+    def fail_step(self, name: str, error: Exception) -> None:
+        """Record the error that ended a deployment step, and report the failure."""
+        seconds = time.monotonic() - self.running.pop(name)
+        self.errors[name] = error
+        self.report(name, "FAILED", seconds)
 
     @contextmanager
-    def track_step(self, name: str, outcome: str) -> Iterator[None]:
-        """What is done within the block."""
+    def track_step(self, name: str, action: Action) -> Iterator[None]:
+        """Time the `with` block as a deployment step, and report its success or failure."""
         self.begin_step(name)
         try:
             yield
         except (AzureError, CommandError, OSError) as error:
-            self.end_step(name, error)
+            self.fail_step(name, error)
             raise
-        self.end_step(name, outcome)
+        self.finish_step(name, action)
+
+
+class SiteStep(NamedTuple):
+    """The functions that plan and apply one change to the website which hosts releases."""
+
+    plan: Callable[[AzureCluster], Change]
+    apply: Callable[[AzureCluster], None]
 
 
 def plan_changes(cluster: AzureCluster) -> dict[str, Change]:
-    """What each step of `up` would do now, by its name."""
-    providers = {
-        f"provider {name}": Change("register") for name in sorted(cluster.unregistered_providers)
-    }
+    """Return the change that each step of `azure up` would make, keyed by the step's name."""
+    changes = {cluster.group_step_name: plan_group_change(cluster)}
+    for namespace in sorted(cluster.unregistered_providers):
+        changes[f"provider {namespace}"] = Change(Action.REGISTER)
     if cluster.unregistered_providers & CAPACITY_PROVIDERS:
-        providers[CAPACITY_STEP] = Change("check", ("as soon as the providers are registered",))
-    wanted, present = cluster.build_desired_resources(), cluster.existing
-    parts = {
-        key: plan_resource_change(resource, present.get(key)) for key, resource in wanted.items()
-    }
-    others = {name: compare(cluster) for name, (compare, _) in get_site_steps(cluster).items()}
-    return {cluster.group_step_name: plan_group_change(cluster), **providers, **parts, **others}
+        changes[CAPACITY_STEP] = Change(Action.CHECK, ("as soon as the providers are registered",))
+    for key, resource in cluster.build_desired_resources().items():
+        changes[key] = plan_resource_change(resource, cluster.existing.get(key))
+    for name, step in get_site_steps(cluster).items():
+        changes[name] = step.plan(cluster)
+    return changes
 
 
-StepAction = Callable[[AzureCluster], object]
+def get_site_steps(cluster: AzureCluster) -> dict[str, SiteStep]:
+    """Return the steps that set up the website which hosts releases, in order and keyed by name."""
+    steps = {}
+    if not cluster.plan.web_server_url:
+        steps["web site"] = SiteStep(plan_website_change, enable_static_website)
+    if cluster.setup:
+        steps[SETUP_STEP] = SiteStep(plan_setup_change, upload_setup_files)
+    steps["release"] = SiteStep(plan_release_change, ensure_release)
+    return steps
 
 
-def get_site_steps(
-    cluster: AzureCluster,
-) -> dict[str, tuple[Callable[[AzureCluster], Change], StepAction]]:
-    """What is done at the web site: how it is compared, and what mends it."""
-    return {
-        **(
-            {}
-            if cluster.plan.web_server_url
-            else {"web site": (plan_website_change, enable_static_website)}
-        ),
-        **({SETUP_STEP: (plan_setup_change, upload_setup_files)} if cluster.setup else {}),
-        "release": (plan_release_change, ensure_release),
-    }
+def reconcile_cluster(cluster: AzureCluster, tracker: StepTracker) -> None:
+    """Create or update all of the cluster's Azure resources, stopping at the first failed step.
 
-
-def reconcile_cluster(cluster: AzureCluster, watch: StepTracker) -> None:
-    """Do all of it, up to what fails. Raises `AzureError`, `Refusal`, `OSError`.
-
-    The release names all addresses, and a machine that boots finds the web site as it should be.
+    The release is published after the network exists, because it lists the nodes' addresses. The
+    VMs come last, because they download the release when they boot. A failure raises `AzureError`,
+    `CommandError` or `OSError`.
     """
-    register_providers(cluster, watch)
-    with watch.track_step(
-        cluster.group_step_name, OUTCOME_BY_ACTION[plan_group_change(cluster).action]
-    ):
+    register_providers(cluster, tracker)
+    with tracker.track_step(cluster.group_step_name, plan_group_change(cluster).action):
         reconcile_group(cluster)
-    *others, machines = RESOURCE_TYPES
-    for kind in others:
-        reconcile_resources(cluster, kind, watch)
-    for name, (compare, mend) in get_site_steps(cluster).items():
-        with watch.track_step(name, OUTCOME_BY_ACTION[compare(cluster).action]):
-            run_with_blob_data_role(cluster, watch, partial(mend, cluster))
-    reconcile_resources(cluster, machines, watch)
+    for kind in RESOURCE_TYPES:
+        if kind != "virtual machine":
+            reconcile_resources(cluster, kind, tracker)
+    for name, step in get_site_steps(cluster).items():
+        with tracker.track_step(name, step.plan(cluster).action):
+            run_with_blob_data_role(cluster, tracker, partial(step.apply, cluster))
+    reconcile_resources(cluster, "virtual machine", tracker)
 
 
-def register_providers(cluster: AzureCluster, watch: StepTracker) -> None:
-    """Let the subscription use them, and then check sizes and limits."""
-    for name in cluster.unregistered_providers:
-        cluster.client.register_provider(name)
-    for name in cluster.unregistered_providers:
-        with watch.track_step(f"provider {name}", "registered"):
-            cluster.client.wait_for_provider(name)
+def register_providers(cluster: AzureCluster, tracker: StepTracker) -> None:
+    """Register the missing resource providers, then check VM sizes and quotas if still needed."""
+    for namespace in cluster.unregistered_providers:
+        cluster.client.register_provider(namespace)
+    for namespace in cluster.unregistered_providers:
+        with tracker.track_step(f"provider {namespace}", Action.REGISTER):
+            cluster.client.wait_for_provider(namespace)
     if cluster.unregistered_providers & CAPACITY_PROVIDERS:
-        with watch.track_step(CAPACITY_STEP, "checked"):
+        with tracker.track_step(CAPACITY_STEP, Action.CHECK):
             validate_capacity(cluster)
 
 
-# ---- The resource group
+# The resource group
 
 
 def plan_group_change(cluster: AzureCluster) -> Change:
-    """What happens to the resource group."""
+    """Decide whether the resource group must be created, adopted, retagged or left alone."""
     if cluster.group is None:
-        return Change("create")
+        return Change(Action.CREATE)
     if not has_owner_tag(cluster.group):
-        return Change("adopt")
-    found = cluster.group.get("tags") or {}  # Azure may answer it without any
-    lines = tuple(describe_differences({"tags": dict(cluster.plan.tags)}, {"tags": found}))
-    return Change("change" if lines else "leave", lines)
+        return Change(Action.ADOPT)
+    actual = {"tags": cluster.group.get("tags") or {}}
+    differences = tuple(describe_differences({"tags": dict(cluster.plan.tags)}, actual))
+    return Change(Action.CHANGE if differences else Action.LEAVE, differences)
 
 
 def reconcile_group(cluster: AzureCluster) -> None:
-    """Create the group, make an empty one ours, or give it the operator's tags."""
-    if plan_group_change(cluster).action == "leave":
+    """Create the resource group, adopt an empty one, or update its tags, as needed."""
+    if plan_group_change(cluster).action == Action.LEAVE:
         return
     if cluster.client.get_group() != cluster.group:
         raise CommandError(CONCURRENT_CHANGE_MESSAGE)
-    key = cluster.state_dir.ensure_key()
-    own = {**OWNER_TAG, **build_settings_tags(cluster.plan), "key": compute_key_fingerprint(key)}
-    before = cluster.group or {"location": cluster.settings.region}
-    tags = {**before.get("tags", {}), **dict(cluster.plan.tags), **own}
-    cluster.client.put_group({"location": before["location"], "tags": tags})
+    cluster_key = cluster.state_dir.ensure_key()
+    group = cluster.group or {"location": cluster.settings.region}
+    tags = {
+        **group.get("tags", {}),
+        **dict(cluster.plan.tags),
+        **OWNER_TAG,
+        **build_settings_tags(cluster.plan),
+        "key": compute_key_fingerprint(cluster_key),
+    }
+    cluster.client.put_group({"location": group["location"], "tags": tags})
 
 
-# ---- A resource
+# Resources
 
 
-def get_updatable_body(resource: Resource, found: Body) -> Body:
-    """What is made so on a resource that is there: also the size of a machine without a host."""
-    if not has_allocation_failed(found):
+def get_updatable_body(resource: Resource, actual: Body) -> Body:
+    """Return the desired fields that may be changed on an existing Azure resource.
+
+    A VM's size is included only if Azure failed to allocate the VM, because it is not running then.
+    """
+    if not has_allocation_failed(actual):
         return resource.updatable_body
     size = {"hardwareProfile": resource.body["properties"]["hardwareProfile"]}
-    changed: Body = merge_desired({"properties": size}, resource.updatable_body)
-    return changed
+    body: Body = merge_desired({"properties": size}, resource.updatable_body)
+    return body
 
 
-def plan_resource_change(resource: Resource, body: Body | None) -> Change:
-    """What happens to a resource that is there as `body`."""
-    if body is None:
-        return Change("create")
-    if not is_provisioned(body):
-        return Change("wait for", (get_provisioning_state(body),))
-    lines = tuple(describe_differences(get_updatable_body(resource, body), body))
-    if get_provisioning_state(body) != "Succeeded":
-        return Change("repair", (get_provisioning_state(body), *lines))
-    if lines:
-        return Change("change", lines)
-    return Change("leave", tuple(describe_differences(resource.body, body)))
+def plan_resource_change(resource: Resource, actual: Body | None) -> Change:
+    """Compare a desired Azure resource with the actual one, if any, and return the change."""
+    if actual is None:
+        return Change(Action.CREATE)
+    state = get_provisioning_state(actual)
+    if not is_provisioned(actual):
+        return Change(Action.WAIT, (state,))
+    differences = tuple(describe_differences(get_updatable_body(resource, actual), actual))
+    if state != "Succeeded":
+        return Change(Action.REPAIR, (state, *differences))
+    if differences:
+        return Change(Action.CHANGE, differences)
+    # Differences in fields that are never updated are still shown to the operator.
+    return Change(Action.LEAVE, tuple(describe_differences(resource.body, actual)))
 
 
-def reconcile_resources(cluster: AzureCluster, kind: str, watch: StepTracker) -> None:
-    """Make all resources of a kind as they should be. Raises the first error.
+def reconcile_resources(cluster: AzureCluster, kind: str, tracker: StepTracker) -> None:
+    """Create or update all Azure resources of one kind, and raise the first permanent error.
 
-    An answer may get lost, and the request be sent again while Azure is at work on it: what Azure
-    then refuses is perhaps what it is making. So all is looked at again and compared. A refusal
-    that nothing has happened to since is repeated only where its code says that it passes.
+    If a response is lost, the SDK repeats the request, and Azure may reject it because of our own
+    first attempt. After an error, the resources are therefore read and compared again. If a
+    resource is unchanged, its request is retried only for an error code known to be transient.
     """
-    waits = iter_backoff_delays()
-    while due := wait_and_plan_changes(cluster, kind):
-        before = {key: cluster.existing.get(key) for key in due}
-        errors = put_resources(cluster, due, watch)
+    delays = iter_backoff_delays()
+    while changes := wait_and_plan_changes(cluster, kind):
+        previous_bodies = {key: cluster.existing.get(key) for key in changes}
+        errors = put_resources(cluster, changes, tracker)
         if not errors:
             return
-        time.sleep(next(waits))
+        time.sleep(next(delays))
         for key in errors:
-            cluster.existing.pop(key, None)  # it may be gone
+            cluster.existing.pop(key, None)  # The resource may no longer exist.
         inspect_resources(cluster, kind)
         for key, error in errors.items():
-            is_late = time.monotonic() - watch.running[key] > REQUEST_TIMEOUT_SECONDS
-            is_same = (
-                cluster.existing.get(key) == before[key]
-                and get_error_code(error) not in TRANSIENT_ERROR_CODES
-            )
-            if is_late or is_same or not is_transient_error(error):
-                watch.end_step(key, error)
-        if watch.errors:
-            raise next(iter(watch.errors.values()))
-    for key in [*watch.running]:
-        watch.end_step(key, "created")  # its answer was lost
+            has_timed_out = time.monotonic() - tracker.running[key] > REQUEST_TIMEOUT_SECONDS
+            has_changed = cluster.existing.get(key) != previous_bodies[key]
+            has_transient_code = get_error_code(error) in TRANSIENT_ERROR_CODES
+            is_retryable = has_transient_code or (has_changed and is_transient_error(error))
+            if has_timed_out or not is_retryable:
+                tracker.fail_step(key, error)
+        if tracker.errors:
+            raise next(iter(tracker.errors.values()))
+    # Steps that are still open have succeeded, although their responses were lost.
+    for key in list(tracker.running):
+        tracker.finish_step(key, Action.CREATE)
 
 
 def wait_and_plan_changes(cluster: AzureCluster, kind: str) -> dict[str, Change]:
-    """What is to be done with resources of a kind, once Azure has ended what it does to them."""
+    """Wait until no resource of one kind is being provisioned, and return the pending changes."""
     deadline = time.monotonic() + OPERATION_TIMEOUT_SECONDS
     while True:
-        every = {key: r for key, r in cluster.build_desired_resources().items() if r.kind == kind}
         changes = {
-            key: plan_resource_change(r, cluster.existing.get(key)) for key, r in every.items()
+            key: plan_resource_change(resource, cluster.existing.get(key))
+            for key, resource in cluster.build_desired_resources().items()
+            if resource.kind == kind
         }
-        busy = [key for key, change in changes.items() if change.action == "wait for"]
-        if not busy:
-            return {key: change for key, change in changes.items() if change.action != "leave"}
+        busy_keys = [key for key, change in changes.items() if change.action == Action.WAIT]
+        if not busy_keys:
+            return {key: change for key, change in changes.items() if change.action != Action.LEAVE}
         if time.monotonic() > deadline:
             raise TimeoutError(
-                f"{busy[0]}: Azure is at work on it for {OPERATION_TIMEOUT_SECONDS:g} s."
+                f"{busy_keys[0]}: Azure is at work on it for {OPERATION_TIMEOUT_SECONDS:g} s."
             )
         time.sleep(POLL_INTERVAL_SECONDS)
         inspect_resources(cluster, kind)
 
 
 def put_resources(
-    cluster: AzureCluster, due: dict[str, Change], watch: StepTracker
+    cluster: AzureCluster, changes: dict[str, Change], tracker: StepTracker
 ) -> dict[str, HttpResponseError]:
-    """Begin with each of these, and then wait for each; Azure's refusals."""
-    every, begun, errors = cluster.build_desired_resources(), {}, {}
-    for key in due:
-        watch.begin_step(key)
+    """Create or update Azure resources in parallel, and return the errors by resource key."""
+    desired = cluster.build_desired_resources()
+    operations = {}
+    errors = {}
+    for key in changes:
+        resource = desired[key]
+        tracker.begin_step(key)
         try:
-            begun[key] = cluster.client.begin_put_resource(
-                every[key], build_request_body(cluster, every[key])
-            )
-            if cluster.settings.disk_gib and every[key].kind == "virtual machine":
-                begun[key].wait(
-                    OPERATION_TIMEOUT_SECONDS
-                )  # a shared disk is attached to one at a time
+            body = build_request_body(cluster, resource)
+            operations[key] = cluster.client.begin_put_resource(resource, body)
+            if cluster.settings.disk_gib and resource.kind == "virtual machine":
+                # Azure attaches a shared disk to only one VM at a time.
+                operations[key].wait(OPERATION_TIMEOUT_SECONDS)
         except HttpResponseError as error:
             errors[key] = error
-            if error.status_code == 403:  # a role, a policy or a region: others get the same
+            if error.status_code == 403:
+                # A missing role, a policy or a closed region would block the other requests too.
                 break
-    for key, operation in begun.items():
+    for key, operation in operations.items():
         try:
             cluster.existing[key] = cluster.client.wait_for_resource(operation)
-            watch.end_step(key, OUTCOME_BY_ACTION[due[key].action])
+            tracker.finish_step(key, changes[key].action)
         except HttpResponseError as error:
             errors[key] = error
     return errors
 
 
 def build_request_body(cluster: AzureCluster, resource: Resource) -> Body:
-    """The body that makes a resource as it should be; a new one with what is sent only then."""
-    if found := cluster.existing.get(resource.key):
-        mended: Body = merge_desired(get_updatable_body(resource, found), found)
-        return mended
-    body: Body = merge_desired(resource.create_only_body, resource.body)
+    """Return the body of the PUT request that creates or updates an Azure resource."""
+    body: Body
+    actual = cluster.existing.get(resource.key)
+    if actual:
+        body = merge_desired(get_updatable_body(resource, actual), actual)
+        return body
+    body = merge_desired(resource.create_only_body, resource.body)
     if resource.kind in ("storage account", "virtual machine"):
-        key = cluster.state_dir.ensure_key()
-        validate_group_key(cluster, key)
-    if resource.kind == "virtual machine":
-        body = merge_desired(build_custom_data(cluster.render_user_data(resource.name, key)), body)
-        body |= cluster.purchase_body
+        cluster_key = cluster.state_dir.ensure_key()
+        validate_group_key(cluster, cluster_key)
+        if resource.kind == "virtual machine":
+            user_data = cluster.render_user_data(resource.name, cluster_key)
+            body = merge_desired(build_custom_data(user_data), body)
+            body |= cluster.purchase_body
     return body
 
 
-def validate_group_key(cluster: AzureCluster, key: str) -> None:
-    """Refuse to go on with a key that is not, by now, the group's: two are no cluster.
+def validate_group_key(cluster: AzureCluster, cluster_key: str) -> None:
+    """Raise `CommandError` if a concurrent `azure up` tagged the group with another cluster key.
 
-    Whoever wrote the group's tag last goes on, be it from another computer.
+    Nodes with different keys cannot form a cluster, so only the last writer of the tag may proceed.
     """
-    tags = (cluster.client.get_group() or {}).get("tags") or {}  # a new one may not be known yet
-    if tags.get("key", compute_key_fingerprint(key)) != compute_key_fingerprint(key):
+    # A resource group that was just created may not be visible yet.
+    group = cluster.client.get_group() or {}
+    tags = group.get("tags") or {}
+    if "key" in tags and tags["key"] != compute_key_fingerprint(cluster_key):
         raise CommandError(CONCURRENT_CHANGE_MESSAGE)
 
 
-# ---- The web site
+# The website that hosts releases
 
 
 def run_with_blob_data_role(
-    cluster: AzureCluster, watch: StepTracker, act: Callable[[], object]
+    cluster: AzureCluster, tracker: StepTracker, operation: Callable[[], object]
 ) -> None:
-    """Do something at the web site. An owner may lack the role for it, and get it now."""
+    """Run a storage operation. If it lacks the blob data role, offer to assign that and retry.
+
+    Even a subscription's Owner has no access to blobs without this role.
+    """
     account = cluster.immutable_settings.storage_account
     question = (
         f"You lack the role Storage Blob Data Contributor for the web site's files, in {account}."
         " Give it to yourself? Azure takes up to ten minutes to apply it."
     )
     try:
-        act()
+        operation()
     except HttpResponseError as error:
-        if get_error_code(error) != "AuthorizationPermissionMismatch" or not watch.confirm(
-            question
-        ):
+        code = get_error_code(error)
+        if code != "AuthorizationPermissionMismatch" or not tracker.confirm(question):
             raise
         try:
             cluster.client.assign_blob_data_role(account)
-        except HttpResponseError:  # few may give roles: the first refusal says what to do
+        except HttpResponseError:
+            # Few users may assign roles. The hint for the original error says whom to ask.
             raise error from None
-        retry_transient_errors(act, {get_error_code(error)}, OPERATION_TIMEOUT_SECONDS)
+        retry_transient_errors(operation, {code}, OPERATION_TIMEOUT_SECONDS)
 
 
 def plan_website_change(cluster: AzureCluster) -> Change:
-    """Whether the web site must be switched on."""
+    """Return the change needed to enable the storage account's static website."""
     if not cluster.blob_service:
-        return Change("create")
-    lines = tuple(describe_differences(STATIC_WEBSITE_BODY, cluster.blob_service))
-    return Change("change" if lines else "leave", lines)
+        return Change(Action.CREATE)
+    differences = tuple(describe_differences(STATIC_WEBSITE_BODY, cluster.blob_service))
+    return Change(Action.CHANGE if differences else Action.LEAVE, differences)
 
 
 def enable_static_website(cluster: AzureCluster) -> None:
-    """Switch the web site on."""
-    if plan_website_change(cluster).action == "leave":
+    """Enable the storage account's static website, unless it is already configured."""
+    if plan_website_change(cluster).action == Action.LEAVE:
         return
     body = merge_desired(STATIC_WEBSITE_BODY, cluster.blob_service)
     cluster.client.put_blob_service(cluster.immutable_settings.storage_account, body)
 
 
 def plan_setup_change(cluster: AzureCluster) -> Change:
-    """Which of the application's files the web site must serve and does not."""
-    lines = tuple(find_outdated_files(cluster.get_hosted_setup_files(), cluster.served_digests))
-    return Change("upload" if lines else "leave", lines)
+    """Return a change that lists the service's setup files which need to be uploaded."""
+    outdated = tuple(find_outdated_files(cluster.get_hosted_setup_files(), cluster.served_digests))
+    return Change(Action.UPLOAD if outdated else Action.LEAVE, outdated)
 
 
 def upload_setup_files(cluster: AzureCluster) -> None:
-    """Upload what the first-boot documents have no room for and the web site does not serve."""
+    """Upload the service's changed setup files if they are too large for cloud-init user data."""
     with translate_decode_errors(cluster.blob_endpoint):
         upload_changed_files(cluster.open_site(), cluster.get_hosted_setup_files())
 
 
 def plan_release_change(cluster: AzureCluster) -> Change:
-    """What a new release says that the newest does not, or which of its files are missing."""
+    """Compare the desired configuration release with the published one, and return the change."""
     if cluster.site_error:
-        return Change("upload", reason=f"it can't be looked at: {cluster.site_error}")
-    wanted, found = cluster.build_next_release(), cluster.latest_release
-    if not wanted or not found:
-        return Change("create")
-    if found.etag is None:
-        return Change("change", ("it is not there",))
-    lines = describe_release_changes(
-        drop_expired_directives(found.release, time.time()), wanted.release
-    )
-    if warning := format_old_tool_warning(found.release, wanted.release):
-        lines.append(warning)
-    files = wanted.files | collect_companion_files(found, build_agent())
-    lines = lines or find_outdated_files(files, cluster.served_digests)
-    return Change("change" if lines else "leave", tuple(lines))
+        return Change(Action.UPLOAD, reason=f"it can't be looked at: {cluster.site_error}")
+    draft = cluster.build_next_release()
+    latest = cluster.latest_release
+    if not draft or not latest:
+        return Change(Action.CREATE)
+    if latest.etag is None:
+        # The release is known only from the local cache.
+        return Change(Action.CHANGE, ("it is not there",))
+    current_release = drop_expired_directives(latest.release, time.time())
+    details = describe_release_changes(current_release, draft.release)
+    warning = format_old_tool_warning(latest.release, draft.release)
+    if warning:
+        details.append(warning)
+    files = draft.files | collect_companion_files(latest, build_agent())
+    if not details:
+        details = find_outdated_files(files, cluster.served_digests)
+    return Change(Action.CHANGE if details else Action.LEAVE, tuple(details))
 
 
 def ensure_release(cluster: AzureCluster) -> None:
-    """Sign and upload what the web site does not serve yet, and write the operator's copy."""
+    """Update the local state directory, and publish a release if the published one is outdated."""
     cluster.state_dir.write_cluster_files(cluster.build_nodes_info(), cluster.build_endpoints())
     cluster.state_dir.write_region(cluster.settings.region)
-    if plan_release_change(cluster).action != "leave":
+    if plan_release_change(cluster).action != Action.LEAVE:
         publish_cluster_release(cluster)
     if cluster.latest_release:
         cache_release(cluster.state_dir.path, cluster.latest_release)
 
 
 def publish_cluster_release(cluster: AzureCluster) -> None:
-    """Make what nodes should be told the newest release."""
-    folder, site = cluster.state_dir.path, cluster.open_site()
+    """Sign and upload the cluster's desired configuration as its latest release."""
+    state_path = cluster.state_dir.path
+    site = cluster.open_site()
     with translate_decode_errors(cluster.blob_endpoint):
         if cluster.site_error:
+            # The website was unreadable during planning, but access may have been granted since.
             cluster.latest_release = fetch_latest_release(
-                site, load_cached_release(folder), cluster.get_allowed_signers()
+                site, load_cached_release(state_path), cluster.get_allowed_signers()
             )
             determine_deferred_settings(cluster)
-        if successor := cluster.build_next_release():  # the addresses came first
-            wanted, files, _ = successor
-            code = build_agent()
-            key, now = cluster.signing_key, time.time()
-            published = publish_release(
+        draft = cluster.build_next_release()
+        # A draft is expected here, because earlier steps have assigned all addresses.
+        if draft:
+            agent_code = build_agent()
+            publication = publish_release(
                 site,
                 cluster.latest_release,
-                wanted,
-                key=key,
-                now=now,
-                code=code,
-                files=files,
-                folder=folder,
+                draft.release,
+                key=cluster.signing_key,
+                now=time.time(),
+                code=agent_code,
+                files=draft.files,
+                folder=state_path,
             )
-            cluster.latest_release = published.after
+            cluster.latest_release = publication.after

@@ -1,4 +1,4 @@
-"""Whether it is Azure that answers: a proxy on the way answers 200 with a page of its own."""
+"""Detect responses that do not come from Azure, such as a proxy's login page with status 200."""
 
 import json
 from collections.abc import Iterator
@@ -13,39 +13,43 @@ from azure.core.pipeline.policies import SansIOHTTPPolicy
 from deploy.azure.error_text import collapse_whitespace
 
 MAX_EXCERPT_LENGTH = 80
-"""How much of a foreign answer is told: enough to know whose page it is."""
+"""The number of characters quoted from an unexpected response, enough to identify its sender."""
+
+CHECKED_STATUS_CODES = (200, 201, 202, 404)
+"""The statuses that callers act on. A 404 from a proxy must not be taken for a missing resource."""
 
 
 class ResponseCheckPolicy(SansIOHTTPPolicy[Any, Any]):
-    """Refuses a body that the resource manager would not send: its bodies are objects."""
+    """An HTTP pipeline policy that rejects bodies which Azure Resource Manager would not send."""
 
     def on_response(
         self, request: PipelineRequest[Any], response: PipelineResponse[Any, Any]
     ) -> None:
-        """Look at an answer before anything is made of it; one without a body may be Azure's."""
-        answer = response.http_response
-        # 404 says that something is not there, which a proxy can't know.
-        if answer.status_code not in (200, 201, 202, 404):
+        """Raise `AzureError` unless the response body is empty or the expected kind of JSON."""
+        http_response = response.http_response
+        if http_response.status_code not in CHECKED_STATUS_CODES:
             return
-        data = answer.read()
-        versions = answer.status_code == 200 and "/versions?" in request.http_request.url  # a list
-        if data and not is_json_of_type(data, list if versions else dict):
-            kind = answer.headers.get("Content-Type", "no content type")
-            words = data[: 4 * MAX_EXCERPT_LENGTH].decode(errors="replace")
-            raise make_unexpected_response_error(request.http_request.url, f"{kind}: {words}")
+        url = request.http_request.url
+        data = http_response.read()
+        # The list of image versions is the only response that is an array instead of an object.
+        is_version_list = http_response.status_code == 200 and "/versions?" in url
+        if data and not is_json_of_type(data, list if is_version_list else dict):
+            content_type = http_response.headers.get("Content-Type", "no content type")
+            excerpt = data[: 4 * MAX_EXCERPT_LENGTH].decode(errors="replace")
+            raise make_unexpected_response_error(url, f"{content_type}: {excerpt}")
 
 
-def is_json_of_type(data: bytes, kind: type) -> bool:
-    """Whether it is JSON of this kind."""
+def is_json_of_type(data: bytes, expected_type: type) -> bool:
+    """Return whether the data is valid JSON whose top-level value has the expected type."""
     try:
-        return isinstance(json.loads(data), kind)
+        return isinstance(json.loads(data), expected_type)
     except (ValueError, RecursionError):
         return False
 
 
 @contextmanager
 def translate_decode_errors(url: str) -> Iterator[None]:
-    """What the SDK or we stumble over in an answer becomes an `AzureError` that says whose."""
+    """Convert exceptions caused by a malformed response into an `AzureError` naming the host."""
     try:
         yield
     except DecodeError as error:
@@ -54,8 +58,8 @@ def translate_decode_errors(url: str) -> Iterator[None]:
         raise make_unexpected_response_error(url, f"{type(error).__name__}: {error}") from error
 
 
-def make_unexpected_response_error(url: str, what: str) -> AzureError:
-    """The one sentence about it."""
-    excerpt = collapse_whitespace(what)[:MAX_EXCERPT_LENGTH]
+def make_unexpected_response_error(url: str, detail: str) -> AzureError:
+    """Return an error which says that the URL's host may be a proxy instead of Azure."""
+    excerpt = collapse_whitespace(detail)[:MAX_EXCERPT_LENGTH]
     host = urlsplit(url).netloc or "the other side"
     return AzureError(f"{host} does not answer as Azure does ({excerpt}): a proxy?")

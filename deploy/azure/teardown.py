@@ -1,4 +1,4 @@
-"""What `azure down` may delete: what `azure up` made, and what Azure put beside it."""
+"""Check that `azure down` deletes only what `azure up` created, and what Azure added to that."""
 
 from collections.abc import Iterable
 
@@ -8,74 +8,78 @@ from deploy.azure.disk import is_shared_disk
 from deploy.azure.inventory import has_owner_tag
 from deploy.azure.resources import PRIVATE_ENDPOINT_NICS, RESOURCE_TYPES, Body
 
-MANAGED_TYPES = frozenset(kind.lower() for name, kind in RESOURCE_TYPES.items() if name != "disk")
-STORAGE_ACCOUNT_TYPE, VM_TYPE = (
-    RESOURCE_TYPES[kind].lower() for kind in ("storage account", "virtual machine")
+MANAGED_TYPES = frozenset(
+    resource_type.lower() for kind, resource_type in RESOURCE_TYPES.items() if kind != "disk"
 )
+STORAGE_ACCOUNT_TYPE = RESOURCE_TYPES["storage account"].lower()
+VM_TYPE = RESOURCE_TYPES["virtual machine"].lower()
 
 
-def list_deletable_resources(cloud: AzureClient) -> list[Body] | None:
-    """What the group holds, None without one; raises `Refusal` where something is not ours."""
-    with cloud.translate_errors("Azure"):
-        group = cloud.get_group()
+def list_deletable_resources(client: AzureClient) -> list[Body] | None:
+    """Return the resources in the cluster's resource group, or None if the group does not exist.
+
+    Raise `CommandError` if the group or anything in it does not belong to the cluster.
+    """
+    with client.translate_errors("Azure"):
+        group = client.get_group()
         if group is None:
             return None
-        inside = cloud.list_group_resources()
-        has_machines = any(body["type"].lower() == VM_TYPE for body in inside)
-        machines = [*cloud.list_resources("virtual machine").values()] if has_machines else []
-    name = group["name"]
+        resources = client.list_group_resources()
+        has_vms = any(body["type"].lower() == VM_TYPE for body in resources)
+        vms = client.list_resources("virtual machine") if has_vms else {}
+    group_name = group["name"]
     if not has_owner_tag(group):
         raise CommandError(
-            f"resource group {name} was not made by `azure up`: nothing was deleted."
+            f"resource group {group_name} was not made by `azure up`: nothing was deleted."
         )
-    ours = [machine for machine in machines if has_owner_tag(machine)]
-    accounts = tuple(
-        f"{body['name']}-" for body in inside if body["type"].lower() == STORAGE_ACCOUNT_TYPE
-    )
-    foreign = [
-        b for b in inside if not is_cluster_resource(b, ours) and not is_defender_topic(b, accounts)
-    ]
-    if foreign:
-        kind = foreign[0]["type"]
-        raise CommandError(
-            f"resource group {name} holds {foreign[0]['name']} ({kind}), which `azure up` did not"
-            " make: move or delete it first; nothing was deleted."
-        )
-    return inside
+    cluster_vms = [vm for vm in vms.values() if has_owner_tag(vm)]
+    accounts = [body["name"] for body in resources if body["type"].lower() == STORAGE_ACCOUNT_TYPE]
+    for body in resources:
+        if not is_cluster_resource(body, cluster_vms) and not is_defender_topic(body, accounts):
+            raise CommandError(
+                f"resource group {group_name} holds {body['name']} ({body['type']}), which"
+                " `azure up` did not make: move or delete it first; nothing was deleted."
+            )
+    return resources
 
 
-def validate_no_new_resources(shown: list[Body], now: list[Body]) -> None:
-    """Refuse what came after the operator was shown what would go."""
-    before = {body["id"].lower() for body in shown}
-    more = [body for body in now if body["id"].lower() not in before]
-    if more:
-        raise CommandError(
-            f"{more[0]['name']} ({more[0]['type']}) came while you were asked: nothing was"
-            " deleted; run `azure down` again to see all of it."
-        )
+def validate_no_new_resources(confirmed: list[Body], current: list[Body]) -> None:
+    """Raise `CommandError` if a resource appeared after the operator saw the list to be deleted."""
+    confirmed_ids = {body["id"].lower() for body in confirmed}
+    for body in current:
+        if body["id"].lower() not in confirmed_ids:
+            raise CommandError(
+                f"{body['name']} ({body['type']}) came while you were asked: nothing was"
+                " deleted; run `azure down` again to see all of it."
+            )
 
 
-def is_cluster_resource(body: Body, machines: Iterable[Body]) -> bool:
-    """Of a kind that we make and with our tag, or our machine's system disk or extension.
+def is_cluster_resource(body: Body, cluster_vms: Iterable[Body]) -> bool:
+    """Return whether this tool created a resource, or it is a cluster VM's OS disk or extension.
 
-    The tag alone says little: what is made with a machine, like a new data disk, inherits it.
+    The owner tag alone is not proof, because a data disk that a user adds to a VM inherits it.
     """
     if body["type"].lower() in MANAGED_TYPES or is_shared_disk(body):
         return has_owner_tag(body) or body["name"] in PRIVATE_ENDPOINT_NICS.values()
-    own = body["id"].lower()
-    return any(
-        own == get_os_disk_id(machine) or own.startswith(f"{machine['id'].lower()}/extensions/")
-        for machine in machines
-    )
+    resource_id = body["id"].lower()
+    for vm in cluster_vms:
+        if resource_id == get_os_disk_id(vm):
+            return True
+        if resource_id.startswith(f"{vm['id'].lower()}/extensions/"):
+            return True
+    return False
 
 
-def is_defender_topic(body: Body, accounts: tuple[str, ...]) -> bool:
-    """Whether Defender for Storage put it beside one of the accounts (PSRule.Rules.Azure #2206)."""
+def is_defender_topic(body: Body, account_names: Iterable[str]) -> bool:
+    """Return whether a resource is the Event Grid topic that Defender adds to a storage account.
+
+    See PSRule.Rules.Azure issue 2206.
+    """
     is_topic = body["type"].lower() == "microsoft.eventgrid/systemtopics"
-    return is_topic and str(body["name"]).startswith(accounts)
+    return is_topic and any(str(body["name"]).startswith(f"{name}-") for name in account_names)
 
 
-def get_os_disk_id(machine: Body) -> str:
-    """The id of the disk that a machine boots from; Azure gives one disk's in two letter cases."""
-    disk = machine["properties"].get("storageProfile", {}).get("osDisk", {})
+def get_os_disk_id(vm: Body) -> str:
+    """Return the ID of a VM's OS disk in lowercase, because Azure reports it in varying case."""
+    disk = vm["properties"].get("storageProfile", {}).get("osDisk", {})
     return str(disk.get("managedDisk", {}).get("id", "")).lower()

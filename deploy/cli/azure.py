@@ -1,4 +1,4 @@
-"""`python -m deploy azure ...`: options in, one of the verbs out."""
+"""Define the `azure` command group. `deploy.operations.azure` implements its commands."""
 
 import json
 from pathlib import Path
@@ -14,9 +14,12 @@ from deploy.cluster.settings import Settings, load_settings
 from deploy.operations.azure_import import import_azure_operations
 from deploy.state_dir import get_state_dir
 
+EXIT_CHANGES_PENDING = 3
+"""The exit code of `azure plan` if there is something to do. Errors exit with 2."""
+
 
 def azure_target_options(command: CommandT) -> CommandT:
-    """Give a verb the options that say which Azure, and whose subscription."""
+    """Add the options that select the Azure cloud and subscription to a command."""
     for option in (
         click.option("--authority", help="Sign-in endpoint of another cloud, as https://HOST."),
         click.option("--arm-endpoint", help="Resource manager of another cloud, as https://HOST."),
@@ -42,10 +45,9 @@ def azure_command() -> None:
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -> None:
     """Create the cluster, or apply changed settings."""
-    place, settings = resolve_target_and_settings(config, options)
-    import_azure_operations().deploy_cluster(
-        place, settings, create_plain_console(), adopt=adopt, yes=yes
-    )
+    target, settings = resolve_target_and_settings(config, options)
+    operations = import_azure_operations()
+    operations.deploy_cluster(target, settings, create_plain_console(), adopt=adopt, yes=yes)
 
 
 @azure_command.command("plan")
@@ -54,11 +56,11 @@ def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -
 @click.option("--adopt", is_flag=True, help="As for `azure up`.")
 def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
     """Print what `azure up` would do; exits 0 for nothing, else 3."""
-    place, settings = resolve_target_and_settings(config, options)
-    if import_azure_operations().preview_changes(
-        place, settings, create_plain_console(), adopt=adopt
-    ):
-        click.get_current_context().exit(3)  # 2 is an error
+    target, settings = resolve_target_and_settings(config, options)
+    operations = import_azure_operations()
+    has_changes = operations.preview_changes(target, settings, create_plain_console(), adopt=adopt)
+    if has_changes:
+        click.get_current_context().exit(EXIT_CHANGES_PENDING)
 
 
 @azure_command.command("template")
@@ -66,9 +68,8 @@ def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
 @azure_target_options
 def template_command(config: Path | None, **options: Any) -> None:
     """Print the cluster as an ARM template, for a pipeline."""
-    template, key_file = import_azure_operations().generate_template(
-        *resolve_target_and_settings(config, options)
-    )
+    target, settings = resolve_target_and_settings(config, options)
+    template, key_file = import_azure_operations().generate_template(target, settings)
     click.echo(json.dumps(template, indent=2))
     click.echo(f"template: its parameter clusterKey is the text of {key_file}.", err=True)
 
@@ -83,37 +84,37 @@ def down_command(
     config: Path | None, *, name: str | None, disk: bool, yes: bool, **options: Any
 ) -> None:
     """Delete the cluster, if nothing else is in its resource group."""
-    place, settings = resolve_target_and_settings(config, {"name": name, **options})
-    import_azure_operations().delete_cluster(
-        place, settings.name, create_plain_console(), disk=disk, yes=yes
-    )
+    target, settings = resolve_target_and_settings(config, {"name": name, **options})
+    operations = import_azure_operations()
+    operations.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)
 
 
 def create_plain_console() -> Console:
-    """Azure's words as they are: no markup in them, and lines that a terminal wraps."""
+    """Return a console that prints text verbatim, without markup, highlighting or line breaks."""
     return Console(markup=False, highlight=False, soft_wrap=True)
 
 
 def resolve_target_and_settings(
     config: Path | None, options: dict[str, Any]
 ) -> tuple[Any, Settings]:
-    """Which Azure, and the settings.
+    """Return the Azure subscription and cloud to use, and the cluster's settings.
 
-    A cluster that is there has its subscription in `endpoints.json`. That of `az` may have changed
-    since, and would get a second cluster with the same key.
+    The subscription comes from the options, else from the cluster's `endpoints.json`, else from
+    `az`. The saved one must win over `az`, whose default may have changed since the deployment:
+    another subscription would get a second cluster with the same key.
     """
-    import_azure_operations()  # missing packages are told first
+    import_azure_operations()  # A missing Azure SDK is reported before any other error.
     subscription = options.pop("subscription")
-    endpoint, authority = options.pop("arm_endpoint"), options.pop("authority")
-    for option, url in (("--arm-endpoint", endpoint), ("--authority", authority)):
+    arm_endpoint = options.pop("arm_endpoint")
+    authority = options.pop("authority")
+    for option, url in (("--arm-endpoint", arm_endpoint), ("--authority", authority)):
         if url and not url.startswith("https://"):
             raise CommandError(f"{option} {url}: use an address that begins with https://.")
     settings = load_settings(config, options)
     if not subscription:
-        cluster = get_state_dir(settings.name).read_endpoints_or_empty()
-        subscription = cluster.get("subscription") or get_default_subscription()
-    from deploy.azure.client import AzureTarget  # noqa: PLC0415 - needs Azure's packages
+        endpoints = get_state_dir(settings.name).read_endpoints_or_empty()
+        subscription = endpoints.get("subscription") or get_default_subscription()
+    from deploy.azure.client import AzureTarget  # noqa: PLC0415 - The Azure SDK is optional.
 
-    return AzureTarget(
-        subscription, endpoint or AzureTarget.arm_endpoint, authority or None
-    ), settings
+    target = AzureTarget(subscription, arm_endpoint or AzureTarget.arm_endpoint, authority or None)
+    return target, settings

@@ -1,4 +1,4 @@
-"""The verbs that talk to Azure, `azure up`, `plan` and `down` and `publish`, to their last line."""
+"""Implement the `azure` commands, and the Azure operations that other commands need."""
 
 import secrets
 import time
@@ -37,6 +37,8 @@ from deploy.azure.inventory import (
 from deploy.azure.preflight import validate_existing_group
 from deploy.azure.preflight_subnet import validate_subnet
 from deploy.azure.reconcile import (
+    OUTCOME_BY_ACTION,
+    Action,
     Change,
     StepTracker,
     ensure_release,
@@ -55,115 +57,146 @@ from deploy.release.signing import find_signing_key, read_login_key, read_public
 from deploy.state_dir import apply_saved_region, compute_key_fingerprint, get_state_dir
 from deploy.util.environment import get_program_command
 
+PERMANENT_STATUS_CODES = (400, 401, 403, 404)
+"""The HTTP statuses of errors that running the same command again would not fix."""
+
 
 def deploy_cluster(
-    place: AzureTarget, settings: Settings, console: Console, *, adopt: bool, yes: bool
+    target: AzureTarget, settings: Settings, console: Console, *, adopt: bool, yes: bool
 ) -> None:
-    """Create what is missing, change what differs, leave the rest; one `up` at a time."""
-    build_plan(settings)  # refuses a name that no folder may have
+    """Run `azure up`: show the planned changes, ask to confirm unless `yes`, and apply them."""
+    build_plan(settings)  # This validates the cluster's name before it is used as a directory.
     with get_state_dir(settings.name).lock():
-        wanted = resolve_plan(settings)
-        cluster, planned = compare_with_azure(place, wanted, adopt=adopt, is_confirmed=not yes)
-        print_changes(cluster, planned, console)
-        if all(change.action == "leave" for change in planned.values()):
+        plan = resolve_plan(settings)
+        cluster, changes = compare_with_azure(target, plan, adopt=adopt, is_confirmed=not yes)
+        print_changes(cluster, changes, console)
+        if not has_pending_changes(changes):
             ensure_release(cluster)
             print_cluster_summary(cluster, console)
             return
         if not yes:
             click.confirm("Go on?", abort=True)
-            # Who knows how long it took.
-            cluster, now = compare_with_azure(
-                place, wanted, adopt=adopt, storage_account_suffix=cluster.storage_account_suffix
+            # The resources may have changed while the prompt was waiting.
+            cluster, current_changes = compare_with_azure(
+                target, plan, adopt=adopt, storage_account_suffix=cluster.storage_account_suffix
             )
-            if now != planned:
+            if current_changes != changes:
                 raise CommandError(
                     "what there is changed while you were asked: nothing was done; run `azure up`"
                     " again to see what it would do now."
                 )
-        begun = time.monotonic()
+        started_at = time.monotonic()
         apply_changes(cluster, console, interactive=not yes)
-        console.print(f"Done in {time.monotonic() - begun:.0f} s.")
+        console.print(f"Done in {time.monotonic() - started_at:.0f} s.")
         print_cluster_summary(cluster, console)
+
+
+def has_pending_changes(changes: Mapping[str, Change]) -> bool:
+    """Return whether any planned step of `azure up` has something to do."""
+    return any(change.action != Action.LEAVE for change in changes.values())
 
 
 def apply_changes(
     cluster: AzureCluster, console: Console, *, interactive: bool = False
 ) -> dict[str, float]:
-    """Do what is planned; how long each step took. Raises `Refusal` for the first that fails."""
+    """Apply the planned changes with a progress display, and return the seconds each step took.
+
+    Raise `CommandError` for the first step that fails.
+    """
     with create_progress_display(console) as progress:
-        watch = StepTracker(
-            partial(show_step, progress),
-            lambda ask: interactive and confirm_during_progress(progress, ask),
+        tracker = StepTracker(
+            report=partial(show_step, progress),
+            confirm=lambda question: interactive and confirm_during_progress(progress, question),
         )
         try:
             with translate_decode_errors(cluster.client.target.arm_endpoint):
-                reconcile_cluster(cluster, watch)
+                reconcile_cluster(cluster, tracker)
         except KeyboardInterrupt:
             console.print(expand_hint_commands(RESUME_HINT))
             raise
         except (AzureError, CommandError, OSError) as error:
-            raise CommandError(format_failure(watch, error, cluster)) from error
-    return watch.durations
+            raise CommandError(format_failure(tracker, error, cluster)) from error
+    return tracker.durations
 
 
 def preview_changes(
-    place: AzureTarget, settings: Settings, console: Console, *, adopt: bool
+    target: AzureTarget, settings: Settings, console: Console, *, adopt: bool
 ) -> bool:
-    """Print what `up` would do; True where that is anything at all."""
-    cluster, planned = compare_with_azure(place, resolve_plan(settings), adopt=adopt)
-    print_changes(cluster, planned, console)
-    return any(change.action != "leave" for change in planned.values())
+    """Print what `azure up` would do, and return whether it would change anything."""
+    cluster, changes = compare_with_azure(target, resolve_plan(settings), adopt=adopt)
+    print_changes(cluster, changes, console)
+    return has_pending_changes(changes)
 
 
-def generate_template(place: AzureTarget, settings: Settings) -> tuple[Body, Path]:
-    """The cluster as an ARM template, and the file of the key that it takes."""
-    wanted = resolve_plan(settings)
-    signing_key = read_public_key(find_signing_key(settings.signing_key))
+def generate_template(target: AzureTarget, settings: Settings) -> tuple[Body, Path]:
+    """Return the cluster's ARM template, and the key file for its `clusterKey` parameter."""
+    plan = resolve_plan(settings)
+    region = plan.settings.region
+    public_signing_key = read_public_key(find_signing_key(settings.signing_key))
     ssh_key = read_login_key(settings.ssh_key)
-    state = get_state_dir(wanted.settings.name)
-    release = load_cached_release(state.path)
-    signers = release.allowed_signers if release else state.ensure_initial_signers(signing_key)
-    key, image = state.ensure_key(wanted.settings.region), DEFAULT_IMAGE
-    if wanted.settings.image != Settings.image:
-        cloud = connect_to_azure(place, wanted.settings.name)
-        with cloud.translate_errors("Azure"):
-            image = resolve_image(cloud, wanted.settings)
-    known = state.read_endpoints_or_empty()
-    secure_boot = known.get("secure_boot", "") if known else image.secure_boot
-    keeps = resolve_immutable_settings(
-        wanted.settings.region, parse_cluster_id(signers), known, {}, secure_boot
-    )
-    made = build_arm_template(wanted, keeps, ssh_key, signers, key)
-    for resource in made["resources"]:
+    state_dir = get_state_dir(plan.settings.name)
+    release = load_cached_release(state_dir.path)
+    if release:
+        allowed_signers = release.allowed_signers
+    else:
+        allowed_signers = state_dir.ensure_initial_signers(public_signing_key)
+    cluster_key = state_dir.ensure_key(region)
+
+    image = DEFAULT_IMAGE
+    if plan.settings.image != Settings.image:
+        client = connect_to_azure(target, plan.settings.name)
+        with client.translate_errors("Azure"):
+            image = resolve_image(client, plan.settings)
+
+    endpoints = state_dir.read_endpoints_or_empty()
+    secure_boot = endpoints.get("secure_boot", "") if endpoints else image.secure_boot
+    cluster_id = parse_cluster_id(allowed_signers)
+    immutable = resolve_immutable_settings(region, cluster_id, endpoints, {}, secure_boot)
+    template = build_arm_template(plan, immutable, ssh_key, allowed_signers, cluster_key)
+    for resource in template["resources"]:
         if resource["type"] == RESOURCE_TYPES["virtual machine"]:
             resource.update(image.purchase_body)
-    return made, state.key_file
+    return template, state_dir.key_file
 
 
 def compare_with_azure(
-    place: AzureTarget,
-    wanted: Plan,
+    target: AzureTarget,
+    plan: Plan,
     *,
     adopt: bool,
-    storage_account_suffix: str = "",
+    storage_account_suffix: str | None = None,
     is_confirmed: bool = True,
 ) -> tuple[AzureCluster, dict[str, Change]]:
-    """The cluster as Azure has it, and what `up` would do; refuses before anything is touched."""
-    settings = wanted.settings
+    """Read the cluster from Azure, and return it with the changes that `azure up` would make.
+
+    Raise `CommandError` if a preflight check fails. Nothing on Azure is modified.
+    """
+    settings = plan.settings
     signing_key = find_signing_key(settings.signing_key)
-    read_public_key(signing_key)
-    ssh_key, setup = read_login_key(settings.ssh_key), read_setup_files(settings.setup)
-    cloud, state = connect_to_azure(place, settings.name), get_state_dir(settings.name)
-    storage_account_suffix = storage_account_suffix or secrets.token_hex(8)
-    own = (ssh_key, state, signing_key, setup, storage_account_suffix)
-    cluster = AzureCluster(cloud, wanted, *own, is_confirmed=is_confirmed)
-    for node in wanted.nodes:  # refuses settings that no node can be made of
+    read_public_key(signing_key)  # This fails early if the key is unusable.
+    ssh_key = read_login_key(settings.ssh_key)
+    setup = read_setup_files(settings.setup)
+    client = connect_to_azure(target, settings.name)
+    state_dir = get_state_dir(settings.name)
+    cluster = AzureCluster(
+        client=client,
+        plan=plan,
+        ssh_key=ssh_key,
+        state_dir=state_dir,
+        signing_key=signing_key,
+        setup=setup,
+        storage_account_suffix=storage_account_suffix or secrets.token_hex(8),
+        is_confirmed=is_confirmed,
+    )
+    for node in plan.nodes:
+        # This fails early if the settings do not produce valid user data.
         cluster.render_user_data(node.name, PLACEHOLDER_KEY)
     register_hint_providers(cluster)
-    with cloud.translate_errors("Azure"):
+    with client.translate_errors("Azure"):
         inspect_cluster(cluster)
-        if cluster.latest_release and state.read_key():  # another operator may have rotated it
-            cache_release(state.path, cluster.latest_release)
+        if cluster.latest_release and state_dir.read_key():
+            # Another operator may have rotated the cluster key in that release.
+            cache_release(state_dir.path, cluster.latest_release)
         validate_existing_group(cluster, adopt=adopt)
         validate_subnet(cluster)
         inspect_providers(cluster)
@@ -173,33 +206,38 @@ def compare_with_azure(
     return cluster, plan_changes(cluster)
 
 
-def connect_to_azure(place: AzureTarget, group: str) -> AzureClient:
-    """A connection to Azure, with a token."""
-    cloud = AzureClient(place, group)
+def connect_to_azure(target: AzureTarget, group: str) -> AzureClient:
+    """Sign in to Azure and return a client for the resource group, or raise `CommandError`."""
+    client = AzureClient(target, group)
     try:
-        cloud.credential.get_token(cloud.token_scope)
+        client.credential.get_token(client.token_scope)
     except ClientAuthenticationError as error:
-        raise CommandError(cloud.format_error_with_hint(error)) from error
+        raise CommandError(client.format_error_with_hint(error)) from error
     except (AzureError, ValueError) as error:
         raise CommandError(f"signing in to Azure: {format_azure_error(error)}") from error
-    return cloud
+    return client
 
 
 def resolve_plan(settings: Settings) -> Plan:
-    """The plan without URLs for addresses: one may differ at a second look, as behind many NATs."""
-    build_plan(settings)  # what is wrong with them is told before anybody is asked for an address
-    ssh_from = tuple(map(resolve_address, dict.fromkeys(settings.ssh_from)))
+    """Build the deployment plan, using the saved region and resolving `ssh_from` URLs to addresses.
+
+    Each URL is queried only once, because behind a NAT a second query may give another address.
+    """
+    build_plan(settings)  # This reports invalid settings before any request is sent.
+    unique_sources = dict.fromkeys(settings.ssh_from)
+    ssh_from = tuple(resolve_address(source) for source in unique_sources)
     return build_plan(replace(apply_saved_region(settings), ssh_from=ssh_from))
 
 
 def resolve_address(source: str) -> str:
-    """An address range; a URL becomes the address from which this computer reaches it."""
+    """Return an address range unchanged, or query a "what is my IP" URL and return a /32 range."""
     if not is_url(source):
         return source
     try:
-        with requests.get(source, timeout=10, stream=True) as answer:
-            answer.raise_for_status()
-            address = next(answer.iter_content(64), b"").decode("latin-1")
+        with requests.get(source, timeout=10, stream=True) as response:
+            response.raise_for_status()
+            # Only the start is used, because the URL might return a whole page.
+            address = next(response.iter_content(64), b"").decode("latin-1")
     except requests.RequestException as error:
         raise CommandError(
             f"ssh_from: {source} did not tell this computer's address ({type(error).__name__}):"
@@ -208,162 +246,183 @@ def resolve_address(source: str) -> str:
     return f"{address.strip()[:40]}/32"
 
 
-# ---------------------------------------------------------------- publish
+# Operations on a deployed cluster
 
 
 @contextmanager
 def open_blob_site(endpoints: Mapping[str, str]) -> Iterator[BlobSite]:
-    """The files of a cluster's web site, to read and to publish; `endpoints` as `up` wrote them."""
-    cloud = connect_from_endpoints(endpoints)
-    what = f"publishing to {endpoints['storage_account']}"
-    with cloud.translate_errors(what), translate_decode_errors(endpoints["storage"]):
-        site = create_container_client(endpoints["storage"], cloud.credential)
-        yield BlobSite(site, endpoints["web_site"])
+    """Yield the static website named in `endpoints.json`, for reading and publishing releases.
+
+    Azure errors in the `with` block are converted into `CommandError`.
+    """
+    client = connect_from_endpoints(endpoints)
+    step_name = f"publishing to {endpoints['storage_account']}"
+    with client.translate_errors(step_name), translate_decode_errors(endpoints["storage"]):
+        container = create_container_client(endpoints["storage"], client.credential)
+        yield BlobSite(container, endpoints["web_site"])
 
 
 def connect_from_endpoints(endpoints: Mapping[str, str]) -> AzureClient:
-    """A connection to the Azure that a cluster is on."""
+    """Sign in to Azure and return a client for the resource group named in `endpoints.json`."""
     authority = endpoints["authority"] or None
-    place = AzureTarget(endpoints["subscription"], endpoints["arm_endpoint"], authority)
-    return connect_to_azure(place, endpoints["resource_group"])
+    target = AzureTarget(endpoints["subscription"], endpoints["arm_endpoint"], authority)
+    return connect_to_azure(target, endpoints["resource_group"])
 
 
 def set_node_power(endpoints: Mapping[str, str], name: str, *, is_on: bool) -> None:
-    """Switch a node's machine on or off."""
-    cloud = connect_from_endpoints(endpoints)
-    with cloud.translate_errors(name):
-        cloud.set_vm_power(name, is_on=is_on)
+    """Start a node's VM, or power it off without a graceful shutdown."""
+    client = connect_from_endpoints(endpoints)
+    with client.translate_errors(name):
+        client.set_vm_power(name, is_on=is_on)
 
 
-def update_key_tag(endpoints: Mapping[str, str], key: str) -> None:
-    """Say in the group's tags which key the cluster has now, for the next `up`."""
-    cloud = connect_from_endpoints(endpoints)
-    with cloud.translate_errors("Azure"):
-        group = cloud.get_group()
+def update_key_tag(endpoints: Mapping[str, str], cluster_key: str) -> None:
+    """Store the cluster key's fingerprint in the resource group tag that `azure up` checks."""
+    client = connect_from_endpoints(endpoints)
+    with client.translate_errors("Azure"):
+        group = client.get_group()
         if group is None:
-            raise CommandError(f"there is no resource group {cloud.scope.group} any more.")
-        tags = {**group.get("tags", {}), "key": compute_key_fingerprint(key)}
-        cloud.put_group({"location": group["location"], "tags": tags})
-
-
-# ---------------------------------------------------------------- down
+            raise CommandError(f"there is no resource group {client.scope.group} any more.")
+        tags = {**group.get("tags", {}), "key": compute_key_fingerprint(cluster_key)}
+        client.put_group({"location": group["location"], "tags": tags})
 
 
 def delete_cluster(
-    place: AzureTarget, name: str, console: Console, *, disk: bool, yes: bool
+    target: AzureTarget, name: str, console: Console, *, disk: bool, yes: bool
 ) -> None:
-    """Delete the resource group, if it is ours and everything in it is."""
-    state = get_state_dir(name)
-    with state.lock():
-        cloud = connect_to_azure(place, name)
-        inside = list_deletable_resources(cloud)
-        if inside is None:  # perhaps it is in another subscription: its key stays
-            where = f"in subscription {place.subscription}"
-            console.print(f"There is no resource group {name} {where}: nothing to remove.")
+    """Run `azure down`: delete the cluster's resource group and its local state.
+
+    Nothing is deleted if the group holds foreign resources, or a data disk while `disk` is false.
+    """
+    state_dir = get_state_dir(name)
+    with state_dir.lock():
+        client = connect_to_azure(target, name)
+        resources = list_deletable_resources(client)
+        if resources is None:
+            # The local state is kept, because the cluster may be in another subscription.
+            console.print(
+                f"There is no resource group {name} in subscription {target.subscription}:"
+                " nothing to remove."
+            )
             return
         if not disk:
-            validate_no_shared_disk(name, inside)
-        print_resources_to_delete(name, inside, console)
+            validate_no_shared_disk(name, resources)
+        print_resources_to_delete(name, resources, console)
         if not yes:
             if click.prompt("Its name, to delete all of this") != name:
                 raise CommandError("that is not the group's name: nothing was deleted.")
-            validate_no_new_resources(inside, list_deletable_resources(cloud) or [])
-        begun = time.monotonic()
-        with cloud.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
-            cloud.delete_group()
-        state.remove()
-        console.print(f"Deleted in {time.monotonic() - begun:.0f} s.")
+            validate_no_new_resources(resources, list_deletable_resources(client) or [])
+        started_at = time.monotonic()
+        with client.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
+            client.delete_group()
+        state_dir.remove()
+        console.print(f"Deleted in {time.monotonic() - started_at:.0f} s.")
 
 
-def print_resources_to_delete(name: str, inside: list[Body], console: Console) -> None:
-    """What `down` deletes."""
-    table = Table("name", "type", title=f"To be deleted with resource group {name}")
-    for body in sorted(inside, key=lambda body: (body["type"], body["name"])):
+# Output
+
+
+def print_resources_to_delete(group: str, resources: list[Body], console: Console) -> None:
+    """Print a table of the resources that will be deleted with the resource group."""
+    table = Table("name", "type", title=f"To be deleted with resource group {group}")
+    for body in sorted(resources, key=lambda body: (body["type"], body["name"])):
         table.add_row(body["name"], body["type"])
     console.print(table)
 
 
-# ---------------------------------------------------------------- what the operator sees
+def show_step(progress: Progress, name: str, outcome: str | None, seconds: float) -> None:
+    """Show a timer for a step that has no outcome yet, or replace the timer with its result.
 
-
-def show_step(progress: Progress, name: str, outcome: str, seconds: float) -> None:
-    """A clock while a step runs, then a line. What was left as it is, is not worth one."""
-    if not outcome:
+    A step that changed nothing leaves no line.
+    """
+    if outcome is None:
         progress.add_task(name, total=None)
         return
-    progress.remove_task(next(task.id for task in progress.tasks if task.description == name))
-    if outcome != "left":
+    task_id = next(task.id for task in progress.tasks if task.description == name)
+    progress.remove_task(task_id)
+    if outcome != OUTCOME_BY_ACTION[Action.LEAVE]:
         progress.console.print(f"{seconds:6.1f} s  {outcome:10}  {name}")
 
 
 def confirm_during_progress(progress: Progress, question: str) -> bool:
-    """Ask, without clocks that would write over it."""
+    """Pause the progress display to ask a yes/no question, and return whether the answer is yes."""
     progress.stop()
     try:
         return click.confirm(question)
-    except click.Abort:  # nobody is there
+    except click.Abort:  # This happens when there is no input to read.
         return False
     finally:
         progress.start()
 
 
-def print_changes(cluster: AzureCluster, planned: Mapping[str, Change], console: Console) -> None:
-    """Where, what will be done, and how much is left as it is."""
-    cloud, region = cluster.client, cluster.settings.region
+def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console: Console) -> None:
+    """Print the target subscription, the planned changes, and any warnings about them."""
+    client = cluster.client
     console.print(
-        f"In {region}, subscription {cloud.subscription_label}, as {cloud.credential.description}:"
+        f"In {cluster.settings.region}, subscription {client.subscription_label},"
+        f" as {client.credential.description}:"
     )
-    left = 0
-    for name, change in planned.items():
-        note = ""
-        if change.action == "leave":
-            left, note = left + 1, f"{name} stays, though it differs: "
+    unchanged_count = 0
+    for name, change in changes.items():
+        if change.action == Action.LEAVE:
+            unchanged_count += 1
+            prefix = f"{name} stays, though it differs: "
         else:
-            console.print(f"{change.action:9} {name}")
-        for line in filter(None, (*change.details, change.reason)):
-            console.print(f"          {note}{line}")
-    if left:
-        console.print(f"{left} are left as they are.")
+            console.print(f"{change.action.value:9} {name}")
+            prefix = ""
+        for line in (*change.details, change.reason):
+            if line:
+                console.print(f"          {prefix}{line}")
+    if unchanged_count:
+        console.print(f"{unchanged_count} are left as they are.")
     if cluster.deferral_message:
         console.print(cluster.deferral_message)
     if cluster.is_downgrade:
         click.echo(AGENT_DOWNGRADE_WARNING, err=True)
-    factors = cloud.credential.get_claim("amr")  # no service has any
-    if factors and "mfa" not in factors and left < len(planned):
-        console.print(cloud.format_error_with_hint(ClientAuthenticationError(format_mfa_error())))
+    # The `amr` claim lists how a user authenticated. Service principals do not have it.
+    auth_methods = client.credential.get_claim("amr")
+    if auth_methods and "mfa" not in auth_methods and has_pending_changes(changes):
+        console.print(client.format_error_with_hint(ClientAuthenticationError(format_mfa_error())))
 
 
-def format_failure(watch: StepTracker, error: Exception, cluster: AzureCluster) -> str:
-    """What failed first, in whose words, and on the last line what to do about it."""
-    name = next(iter(watch.errors), "Azure")
+def format_failure(tracker: StepTracker, error: Exception, cluster: AzureCluster) -> str:
+    """Return the error message for a failed deployment, with the step's name and a hint."""
+    step_name = next(iter(tracker.errors), "Azure")
     if isinstance(error, CommandError):
-        return f"{name}: {error}"
-    with cluster.client.translate_errors(f"{name}: {format_azure_error(error)}"):
-        words = cluster.client.format_error_with_hint(error, name)
-    is_final = "\n" in words or getattr(error, "status_code", 0) in (400, 401, 403, 404)
-    return (
-        f"{name}: {words}" if is_final else f"{name}: {words}\n{expand_hint_commands(RESUME_HINT)}"
-    )
+        return f"{step_name}: {error}"
+    # Building a hint may query Azure. If that fails too, the original error must still be shown.
+    with cluster.client.translate_errors(f"{step_name}: {format_azure_error(error)}"):
+        message = cluster.client.format_error_with_hint(error, step_name)
+    has_hint = "\n" in message
+    if has_hint or getattr(error, "status_code", 0) in PERMANENT_STATUS_CODES:
+        return f"{step_name}: {message}"
+    return f"{step_name}: {message}\n{expand_hint_commands(RESUME_HINT)}"
 
 
 def print_cluster_summary(cluster: AzureCluster, console: Console) -> None:
-    """Where the cluster answers, and what to try."""
-    url, first = cluster.build_endpoints()["load_balancer"], cluster.get_current_plan().nodes[0]
-    ports, address = ", ".join(map(str, cluster.plan.ports)), cluster.get_load_balancer_ip()
-    where = f"{url}/" if url.startswith("http:") else f"{address}, ports {ports},"
-    if is_internal := cluster.settings.frontend == "internal":
-        where = f"{where.rstrip(',')}, within its network alone,"
-    asks = [f"  curl {url}/"] if url.startswith("http:") and not is_internal else []
+    """Print the address of the deployed cluster, and some commands to try it out."""
+    url = cluster.build_endpoints()["load_balancer"]
+    is_http = url.startswith("http:")
+    is_internal = cluster.settings.frontend == "internal"
+    if is_http:
+        location = f"{url}/"
+    else:
+        ports = ", ".join(map(str, cluster.plan.ports))
+        location = f"{cluster.get_load_balancer_ip()}, ports {ports},"
+    if is_internal:
+        location = f"{location.rstrip(',')}, within its network alone,"
+
     if cluster.plan.web_server_url:
         console.print(
-            f"The nodes get their releases from {cluster.plan.web_server_url}/bootstrap: let that serve"
-            f" {cluster.state_dir.site_dir}, now and after each release."
+            f"The nodes get their releases from {cluster.plan.web_server_url}/bootstrap: let that"
+            f" serve {cluster.state_dir.site_dir}, now and after each release."
         )
-    for line in (
-        f"Cluster {cluster.settings.name} answers at {where} once a node is active: a new node"
-        " installs itself in about three minutes. Try:",
-        *asks,
-        f"  {get_program_command()} status --cluster {cluster.settings.name}",
-        f"  ssh {ADMIN_USERNAME}@{first.public_ip}",
-    ):
-        console.print(line)
+    console.print(
+        f"Cluster {cluster.settings.name} answers at {location} once a node is active: a new node"
+        " installs itself in about three minutes. Try:"
+    )
+    if is_http and not is_internal:
+        console.print(f"  curl {url}/")
+    console.print(f"  {get_program_command()} status --cluster {cluster.settings.name}")
+    first_node = cluster.get_current_plan().nodes[0]
+    console.print(f"  ssh {ADMIN_USERNAME}@{first_node.public_ip}")

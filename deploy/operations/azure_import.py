@@ -9,10 +9,10 @@ from deploy.util.environment import format_install_hint
 
 
 def import_azure_operations() -> Any:
-    """The module that needs Azure's packages, loaded only by the verbs that do.
+    """Import and return `deploy.operations.azure`, or raise `CommandError` if the SDK is missing.
 
-    The SDK's thousands of classes live as long as the process does: keeping the garbage collector
-    off them saves half of the 2 s that loading and leaving them behind would take.
+    The SDK's thousands of classes live as long as the process. Hiding them from the garbage
+    collector saves half of the two seconds that importing them and exiting would take.
     """
     gc.disable()
     try:
