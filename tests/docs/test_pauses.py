@@ -4,8 +4,8 @@ import re
 
 from deploy.cluster.settings import Settings
 from tests.docs.examples import DOCUMENTS
-from tests.protocol.clusters import seeds
-from tests.protocol.test_clocks import PAUSED, simulate_pause
+from tests.protocol.support.clusters import seeds
+from tests.protocol.support.pauses import PAUSED, simulate_pause
 
 README = (DOCUMENTS.parent / "README.md").read_text(encoding="utf-8")
 

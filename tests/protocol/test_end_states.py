@@ -17,23 +17,23 @@ SEED = next(
 """The first one whose markers are written as pages, and whose periods cost little."""
 
 
-def copied(folder, found, replaced):
+def copied(directory, found, replaced):
     """This checkout's agent and simulator, with one text of the agent replaced."""
     for name in ("agent", "systemd", "tests/protocol", "tests/support"):
-        shutil.copytree(CHECKOUT / name, folder / name)
-    (folder / "deploy/release").mkdir(parents=True)
-    shutil.copy(CHECKOUT / "deploy/release/bundle.py", folder / "deploy/release")
-    sources = {path: path.read_text() for path in (folder / "agent").glob("**/*.py")}
+        shutil.copytree(CHECKOUT / name, directory / name)
+    (directory / "deploy/release").mkdir(parents=True)
+    shutil.copy(CHECKOUT / "deploy/release/bundle.py", directory / "deploy/release")
+    sources = {path: path.read_text() for path in (directory / "agent").glob("**/*.py")}
     assert any(found in source for source in sources.values())
     for path, source in sources.items():
         path.write_text(source.replace(found, replaced))
-    return folder
+    return directory
 
 
 def end_states(checkout, hours):
     program = CHECKOUT / "tests/protocol/end_states.py"
-    words = [sys.executable, "-B", program, checkout, "--seeds", str(SEED), "--hours", str(hours)]
-    return subprocess.check_output(words, cwd=checkout, text=True).splitlines()
+    argv = [sys.executable, "-B", program, checkout, "--seeds", str(SEED), "--hours", str(hours)]
+    return subprocess.check_output(argv, cwd=checkout, text=True).splitlines()
 
 
 def test_another_name_in_the_agent_changes_no_end_state(tmp_path):

@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.protocol.simulator.agents import compiled, load_agent, statements
+from tests.protocol.simulator.agents import compile_statement, load_agent, parse_agent
 from tests.protocol.support import mutations
 from tests.protocol.support.mutator import Mutation, MutationError
 from tests.support.patching import ExistingGlobals
@@ -20,9 +20,9 @@ def test_every_mutation_applies_to_the_agent():
             entries += value.values() if isinstance(value, dict) else [value]
     assert len(entries) > 120
     for mutation in entries:
-        pairs = zip(statements(), mutation.apply(statements()), strict=True)
+        pairs = zip(parse_agent(), mutation.apply(parse_agent()), strict=True)
         ((before, after),) = [(old, new) for old, new in pairs if old is not new]
-        compiled(after)
+        compile_statement(after)
         assert (ast.dump(before) == ast.dump(after)) == (mutation is mutations.CONTROL), mutation
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.protocol.clusters import AGENT, started
 from tests.protocol.simulator.agents import load_agent
-from tests.protocol.simulator.laws import WrongTerm
+from tests.protocol.simulator.safety import WrongTerm
+from tests.protocol.support.clusters import AGENT, start_cluster
 from tests.protocol.support.mutations import (
     EQUAL_TERM_VOTED_TWICE,
     KEEPS_WHAT_IT_ASKED_WITH,
@@ -22,11 +22,11 @@ def clocks_are_slow(simulation):
 
 def others_reboot(new_disks, slow_seconds):
     """node1 is gone for good, and who voted for it knows what its disk and its clock say."""
-    simulation = started()
+    simulation = start_cluster()
     simulation.crash("node1")
     for name in ("node2", "node3"):
         node = simulation.nodes[name]
-        node.kept = None if name in new_disks else node.kept
+        node.highest_voted_term = None if name in new_disks else node.highest_voted_term
         simulation.crash(name)
         node.wall_offset -= slow_seconds  # nothing has set it since
         simulation.boot(name)
@@ -49,14 +49,14 @@ def test_where_neither_knows_a_term_is_too_small_where_clocks_are_wrong():
 
 
 def test_state_that_is_lost_without_a_reboot_repeats_no_term():
-    simulation = started(prepare=clocks_are_slow)
+    simulation = start_cluster(prepare=clocks_are_slow)
     for name in simulation.order:
         simulation.lose_state(name)
     simulation.run_for(150)
     assert simulation.terms == [(1, "node1"), (2, "node1")]
 
 
-# ------------------------------------------------ what voters refuse, and candidates learn
+# what voters refuse, and candidates learn
 
 
 def node2_asked_with_node1s_term(agent):
@@ -66,7 +66,7 @@ def node2_asked_with_node1s_term(agent):
         clocks_are_slow(simulation)
         simulation.cut("node1", "node2")
 
-    simulation = started(agent=agent, prepare=begins)
+    simulation = start_cluster(agent=agent, prepare=begins)
     simulation.crash("node1")
     simulation.run_for(150)
     return simulation
@@ -85,7 +85,7 @@ def test_voters_alone_keep_a_term_from_coming_twice():
 
 def node2_asked_in_vain_and_node3_dies(agent):
     """For a minute it saw node3 alone, and voted for itself; by now it sees node1 again."""
-    simulation = started(agent=agent)
+    simulation = start_cluster(agent=agent)
     simulation.cut("node1", "node2")
     simulation.run_for(60)
     assert simulation.nodes["node2"].state.vote.candidate == "node2"

@@ -153,7 +153,8 @@ def main(*, full):
         raise click.UsageError(f"needs {' and '.join(missing)}; install the packages of that name")
     surprises = 0
     for variant in FULL if full else SHORT:
-        began, outcome = time.monotonic(), check(variant)
+        began = time.monotonic()
+        outcome = check(variant)
         if outcome.verdict != variant.expected:
             surprises += 1
             print("NOT AS EXPECTED: ", end="")

@@ -1,94 +1,109 @@
-"""Faults that strike by chance."""
+"""Inject random faults into a simulation."""
 
 import functools
 
-AILMENTS = ("fails", "waits", "ends", "hangs", "lacks a part", "a part hangs", "is skipped")
+SERVICE_FAULTS = ("fails", "waits", "ends", "hangs", "lacks a part", "a part hangs", "is skipped")
+"""The ways in which a service can fail. `Services.set_service_fault` describes them."""
 
 
 class Faults:
-    """Random faults from the simulation's own seed, each undone after a while."""
+    """Injects faults that are drawn from the simulation's seed, and repairs each after a while.
+
+    Each fault is a method that takes a node's name. The order of `kinds` is part of what a seed
+    means, so changing it changes every simulation.
+    """
 
     def __init__(self, simulation, every_seconds):
-        self.simulation, self.every_seconds = simulation, every_seconds
+        self.simulation = simulation
+        self.every_seconds = every_seconds
         self.random = simulation.random
-        self.on = False
+        self.enabled = False
         self.kinds = [
-            *(self.cut, self.cut_one_way, self.isolate, self.crash, self.reboot, self.hang),
-            *(
-                self.kill,
-                self.stop_apache,
-                self.step_clock,
-                self.lose_state,
-                self.ring,
-                self.strain,
-                self.refuse,
-            ),
+            self.cut,
+            self.cut_one_way,
+            self.isolate,
+            self.crash,
+            self.reboot,
+            self.hang,
+            self.kill,
+            self.stop_apache,
+            self.step_clock,
+            self.lose_state,
+            self.form_ring,
+            self.fail_health_under_load,
+            self.refuse_probe,
         ]
         if simulation.conditions.apache_refuses:
             self.kinds.append(self.freeze)
         self.kinds += [self.pause, self.pause_several, self.slew]
         if simulation.conditions.stop_seconds:
-            self.kinds += [simulation.fail_service, self.work_on_service]
-            self.kinds += [simulation.restart_by_others, simulation.begin_job, self.busy]
-            if self.random.random() < 0.5:  # else hardly anybody would be active in some clusters
-                self.kinds += [self.service_ails, self.need_is_away]
+            self.kinds += [simulation.fail_service, self.stop_service_manually]
+            self.kinds += [
+                simulation.restart_helper_externally,
+                simulation.begin_job,
+                self.slow_down_systemd,
+            ]
+            # In every cluster, these would leave too little time with an active node.
+            if self.random.random() < 0.5:
+                self.kinds += [self.break_service, self.break_service_everywhere]
         if simulation.conditions.paces:
-            self.kinds += [self.other_times, self.other_times, self.restart_as_planned]
-        if simulation.times.look_seconds < simulation.times.period_seconds:
+            self.kinds += [self.change_pace, self.change_pace, self.restart_as_planned]
+        if simulation.timing.look_seconds < simulation.timing.period_seconds:
             self.kinds += [self.die_at_exit, self.die_in_start_up, self.start_late]
             self.kinds += [self.start_twice, self.kill_for_a_period, self.stall]
 
     def start(self):
-        """A fault about every `every_seconds`, until `stop`."""
-        self.on = True
-        self._later()
+        """Inject a fault about every `every_seconds`, until `stop` is called."""
+        self.enabled = True
+        self._schedule_next()
 
-    def _later(self):
+    def _schedule_next(self):
         wait = self.random.expovariate(1 / self.every_seconds)
-        self.simulation.at(self.simulation.now + wait, self._strike)
+        self.simulation.at(self.simulation.now + wait, self._inject)
 
-    def _strike(self):
-        if self.on:
+    def _inject(self):
+        if self.enabled:
             self.random.choice(self.kinds)(self.random.choice(self.simulation.order))
-            self._later()
+            self._schedule_next()
 
-    def _undo(self, action):
-        times = self.simulation.times
+    def _schedule_repair(self, action):
+        timing = self.simulation.timing
         longest = self.random.choice([0.1, 1, 3])
-        unit = self.random.choice([times.period_seconds, times.look_seconds])
+        unit = self.random.choice([timing.period_seconds, timing.look_seconds])
         wait = self.random.uniform(0, longest * 2 * unit)
         self.simulation.at(self.simulation.now + wait, action)
 
     def stop(self):
-        """Everything works again from now on, but for services: nobody repairs those by hand."""
-        self.on = False
+        """Stop injecting faults and repair everything except broken services."""
+        self.enabled = False
         simulation = self.simulation
-        simulation.refuses(simulation.order, 0)
-        simulation.is_busy(simulation.order, 0, 0)
+        simulation.refuse_probe(simulation.order, 0)
+        simulation.slow_down_systemd(simulation.order, 0, 0)
         simulation.heal()
-        simulation.strained.clear()
+        simulation.failing_under_load.clear()
         simulation.unhealthy.clear()
         for name, node in simulation.nodes.items():
-            node.apache = True
-            node.doomed, node.late_seconds = "", 0.0
-            if node.stopped:
+            node.apache_up = True
+            node.dies_at = ""
+            node.late_seconds = 0.0
+            if node.paused:
                 simulation.resume(node)
-            if node.stopped or node.slew:
+            if node.paused or node.slew:
                 node.set_rates(simulation.now)
-            if not node.up or name in simulation.left:
+            if not node.up or name in simulation.stopped_timers:
                 simulation.boot(name)
             simulation.thaw(name)
-            if abs(node.wrong_seconds(simulation.now)) > 0.001:
-                right = functools.partial(simulation.right_clock, node)
+            if abs(node.wall_clock_error(simulation.now)) > 0.001:
+                right = functools.partial(simulation.correct_clock, node)
                 simulation.at(simulation.now + 1, right, node)
 
     def pause(self, name):
-        """By its host: all clocks of the machine stand still, and later one of them is righted."""
+        """Pause the VM with all its clocks. The wall clock may be corrected afterwards."""
         longest = self.random.choice([1.0, 5.0, 30.0])
         self._pause(name, self.random.uniform(0, longest))
 
     def pause_several(self, _):
-        """At once, and of different length."""
+        """Pause two VMs at once, for different durations."""
         for name in self.random.sample(self.simulation.order, 2):
             self._pause(name, self.random.uniform(0, 10))
 
@@ -97,16 +112,16 @@ class Faults:
         self.simulation.pause(name, seconds, step_after)
 
     def slew(self, name):
-        """A time daemon moves the clocks of one node, or of several, as fast as it may."""
+        """Slew the clocks of one or two nodes at a time daemon's maximum rate."""
         for slewed in sorted({name, self.random.choice(self.simulation.order)}):
             rate = self.random.choice([-1, 1]) * self.random.choice([0.0834, 0.1])
             self.simulation.slew(slewed, rate, self.random.uniform(0, 30))
 
     def restart_as_planned(self, name):
-        """As `shutdown -r 02:00` does: at a full minute."""
+        """Reboot gracefully at the next full minute, as `shutdown -r 02:00` does."""
         simulation = self.simulation
         minute = (simulation.now // 60 + 1) * 60 + self.random.uniform(0, 1)
-        seconds = 1.5 * simulation.slowest.look_seconds + simulation.conditions.stop_seconds
+        seconds = 1.5 * simulation.slowest_timing.look_seconds + simulation.conditions.stop_seconds
 
         def leave():
             node = simulation.nodes[name]
@@ -116,30 +131,30 @@ class Faults:
 
         simulation.at(minute, leave)
 
-    def strain(self, name):
-        """Its health check fails whenever it is active."""
-        if name not in self.simulation.strained:
-            self.simulation.strain(name)
-            self._undo(lambda: self.simulation.strained.discard(name))
+    def fail_health_under_load(self, name):
+        """Make the node's health check fail whenever the node is active."""
+        if name not in self.simulation.failing_under_load:
+            self.simulation.fail_health_under_load(name)
+            self._schedule_repair(lambda: self.simulation.failing_under_load.discard(name))
 
-    def other_times(self, name):
-        """An operator has published others: this node takes them now, and the rest later."""
+    def change_pace(self, name):
+        """Give one node another pace, as if it were the first to accept new settings."""
         self.simulation.set_pace(name, *self.random.choice(self.simulation.conditions.paces))
 
     def cut(self, name):
-        """Both ways."""
+        """Cut the link to one peer in both directions."""
         other = self.random.choice([peer for peer in self.simulation.order if peer != name])
         self.simulation.cut(name, other)
-        self._undo(lambda: self._uncut({(name, other), (other, name)}))
+        self._schedule_repair(lambda: self._restore_links({(name, other), (other, name)}))
 
     def cut_one_way(self, name):
-        """In only, or out only."""
+        """Cut the link to one peer in one direction."""
         other = self.random.choice([peer for peer in self.simulation.order if peer != name])
         self.simulation.cut(name, other, one_way=True)
-        self._undo(lambda: self._uncut({(name, other)}))
+        self._schedule_repair(lambda: self._restore_links({(name, other)}))
 
     def isolate(self, name):
-        """One node from all others."""
+        """Cut the links to all peers."""
         pairs = {
             pair
             for peer in self.simulation.order
@@ -147,10 +162,10 @@ class Faults:
             for pair in ((name, peer), (peer, name))
         }
         self.simulation.cuts |= pairs
-        self._undo(lambda: self._uncut(pairs))
+        self._schedule_repair(lambda: self._restore_links(pairs))
 
-    def ring(self, _):
-        """Each node sees its two neighbours alone; with three nodes, one link is cut."""
+    def form_ring(self, _):
+        """Connect each node to its two neighbours only. With three nodes, cut one link."""
         order = list(self.simulation.order)
         self.random.shuffle(order)
         count = len(order)
@@ -161,23 +176,23 @@ class Faults:
             if i != j and (abs(i - j) not in (1, count - 1) or (count == 3 and {i, j} == {0, 1}))
         }
         self.simulation.cuts |= pairs
-        self._undo(lambda: self._uncut(pairs))
+        self._schedule_repair(lambda: self._restore_links(pairs))
 
-    def _uncut(self, pairs):
+    def _restore_links(self, pairs):
         self.simulation.cuts -= pairs
 
     def crash(self, name):
-        """Power off, and on again some time later."""
+        """Power the node off, and on again later."""
         if self.simulation.nodes[name].up:
             self.simulation.crash(name)
-            self._undo(lambda: self._boot(name))
+            self._schedule_repair(lambda: self._boot(name))
 
     def _boot(self, name):
         if not self.simulation.nodes[name].up:
             self.simulation.boot(name)
 
     def reboot(self, name):
-        """Off and on within seconds: what a voter promised is forgotten at once."""
+        """Power the node off and on within seconds, so that it forgets a promise that binds."""
         if self.simulation.nodes[name].up:
             self.simulation.crash(name)
             self.simulation.at(
@@ -185,108 +200,111 @@ class Faults:
             )
 
     def hang(self, name):
-        """The agent alone stands still."""
+        """Hang the agent while the rest of the VM keeps running."""
         self.simulation.hang(name)
-        self._undo(lambda: self._thaw(name))
+        self._schedule_repair(lambda: self._thaw(name))
 
     def freeze(self, name):
-        """The machine stands still; its clock was not moved in this lease (a known limit)."""
-        moved = self.simulation.nodes[name].stepped
-        node, period = self.simulation.nodes[name], self.simulation.conditions.period_seconds
+        """Freeze the VM, unless its clock was just stepped. That combination is a known limit."""
+        moved = self.simulation.nodes[name].clock_stepped_at
+        node = self.simulation.nodes[name]
+        period = self.simulation.conditions.period_seconds
         if node.up and not node.frozen and self.simulation.now - moved > 2 * period:
             self.simulation.freeze(name)
-            self._undo(lambda: self._thaw(name))
+            self._schedule_repair(lambda: self._thaw(name))
 
     def _thaw(self, name):
         if self.simulation.nodes[name].up:
             self.simulation.thaw(name)
 
     def kill(self, name):
-        """The run under way is killed, and started again at once."""
+        """Kill the agent, which systemd restarts at once."""
         self.simulation.kill_agent(name)
 
     def kill_for_a_period(self, name):
-        """The run under way is killed, and not started again before the next tick."""
+        """Kill the agent, and leave it down until the next period boundary."""
         self.simulation.kill_agent(name, restarted=False)
 
     def die_at_exit(self, name):
-        """Killed in the gap, after the last look of the run."""
-        self.simulation.nodes[name].doomed = "exit"
+        """Kill the agent after the last cycle of its run."""
+        self.simulation.nodes[name].dies_at = "exit"
 
     def die_in_start_up(self, name):
-        """Killed in the gap, before the first look of the next run."""
-        self.simulation.nodes[name].doomed = "start-up"
+        """Kill the next agent process before its first cycle."""
+        self.simulation.nodes[name].dies_at = "start-up"
 
     def start_late(self, name):
-        """The next run starts so late that the gap is longer than it should be."""
+        """Delay the start of the next agent process."""
         longest = self.random.choice([1, 3])
-        late_seconds = self.random.uniform(0, longest * self.simulation.times.look_seconds)
+        late_seconds = self.random.uniform(0, longest * self.simulation.timing.look_seconds)
         self.simulation.nodes[name].late_seconds = late_seconds
 
     def start_twice(self, name):
-        """Somebody starts the agent by hand, now, or when the next tick does."""
-        period = self.simulation.times.period_seconds
-        to_the_tick = period - self.simulation.now % period + self.random.uniform(-0.7, 0.7)
-        wait = self.random.choice([0.0, max(0.0, to_the_tick)])
+        """Start a second agent manually, either now or around the next period boundary."""
+        period = self.simulation.timing.period_seconds
+        to_boundary = period - self.simulation.now % period + self.random.uniform(-0.7, 0.7)
+        wait = self.random.choice([0.0, max(0.0, to_boundary)])
         self.simulation.at(self.simulation.now + wait, lambda: self.simulation.start(name))
 
     def stall(self, name):
-        """The process under way stands still, until its time limit or before."""
+        """Stop the current agent process until it is resumed or its watchdog expires."""
         self.simulation.stall(name)
-        self._undo(lambda: self._thaw(name))
+        self._schedule_repair(lambda: self._thaw(name))
 
-    def service_ails(self, name):
-        """One node's service is broken, for a while or for good: nobody mends it by hand."""
+    def break_service(self, name):
+        """Break one node's service, temporarily or permanently."""
         simulation = self.simulation
-        seconds = self.random.choice([0.5, 3, float("inf")]) * simulation.times.period_seconds
+        seconds = self.random.choice([0.5, 3, float("inf")]) * simulation.timing.period_seconds
         others = (simulation.nodes[other] for other in simulation.order if other != name)
-        if any(node.ails_until == float("inf") for node in others):
-            seconds = 10  # one node at least could serve in the end
-        simulation.ails([name], self.random.choice(AILMENTS), seconds)
+        if any(node.service_fault_until == float("inf") for node in others):
+            seconds = 10  # At least one node must be able to serve in the end.
+        simulation.set_service_fault([name], self.random.choice(SERVICE_FAULTS), seconds)
 
-    def work_on_service(self, name):
-        """Somebody stops it by hand, for a while."""
-        longest = 3 * self.simulation.times.period_seconds
-        self.simulation.work_on(name, self.random.uniform(1, longest))
+    def stop_service_manually(self, name):
+        """Stop the service manually for a while."""
+        longest = 3 * self.simulation.timing.period_seconds
+        self.simulation.stop_service_manually(name, self.random.uniform(1, longest))
 
-    def busy(self, name):
-        """systemd has much to do on one node, or on all, as while packages are upgraded."""
+    def slow_down_systemd(self, name):
+        """Slow down systemd on one node or on all, as a package upgrade does."""
         names = self.random.choice([[name], self.simulation.order])
-        seconds = self.random.uniform(0, 3 * self.simulation.times.period_seconds)
-        self.simulation.is_busy(names, self.random.choice([0.5, 1.5, 4.0, 60.0]), seconds)
+        seconds = self.random.uniform(0, 3 * self.simulation.timing.period_seconds)
+        self.simulation.slow_down_systemd(names, self.random.choice([0.5, 1.5, 4.0, 60.0]), seconds)
 
-    def need_is_away(self, _):
-        """What the service needs, such as its database: so it fails everywhere."""
+    def break_service_everywhere(self, _):
+        """Break the service on all nodes for a while, as an outage of its database does."""
         simulation = self.simulation
-        seconds = self.random.choice([0.5, 1, 3]) * simulation.times.period_seconds
-        well = [n for n in simulation.order if simulation.nodes[n].ails_until < float("inf")]
-        simulation.ails(well, self.random.choice(AILMENTS), seconds)
+        seconds = self.random.choice([0.5, 1, 3]) * simulation.timing.period_seconds
+        repairable = [
+            n for n in simulation.order if simulation.nodes[n].service_fault_until < float("inf")
+        ]
+        simulation.set_service_fault(repairable, self.random.choice(SERVICE_FAULTS), seconds)
 
-    def refuse(self, name):
-        """A wrong configuration reaches the Apache of one node, or of all."""
+    def refuse_probe(self, name):
+        """Make Apache refuse the probe on one node or on all, as a bad configuration does."""
         names = self.random.choice([[name], self.simulation.order])
-        longest = 3 * self.simulation.times.period_seconds
-        self.simulation.refuses(names, self.random.uniform(0, longest))
+        longest = 3 * self.simulation.timing.period_seconds
+        self.simulation.refuse_probe(names, self.random.uniform(0, longest))
 
     def stop_apache(self, name):
-        """Nobody gets an answer, the agent goes on."""
+        """Stop Apache for a while. The agent keeps running."""
         node = self.simulation.nodes[name]
-        node.apache = False
+        node.apache_up = False
 
         def start():
-            node.apache = True
-            self.simulation.note_served(node)
+            node.apache_up = True
+            self.simulation.check_single_active(node)
 
-        self._undo(start)
+        self._schedule_repair(start)
 
     def step_clock(self, name):
-        """The wall clock jumps a minute either way, the boot clock does not."""
+        """Step the wall clock by a minute in either direction. The boot clock is unaffected."""
         if self.simulation.nodes[name].frozen:
-            return  # what a host does to a frozen machine's clock is a known limit
+            return  # Stepping the clock of a frozen VM is a known limit.
         self.simulation.nodes[name].wall_offset += self.random.choice([-60, 60])
-        self.simulation.nodes[name].stepped = self.simulation.now
+        self.simulation.nodes[name].clock_stepped_at = self.simulation.now
 
     def lose_state(self, name):
-        """The promises vanish without a reboot, rarely."""
+        """Delete the election state without a reboot, in one call out of five."""
         if self.random.random() < 0.2:
             self.simulation.lose_state(name)

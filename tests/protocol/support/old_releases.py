@@ -20,24 +20,27 @@ import pytest
 from tests.protocol.simulator.agents import CHECKOUT
 from tests.protocol.simulator.simulation import Simulation
 
-FIRST, SECOND, THIRD, LAST = "fa09a4c", "eed2489", "771115e", "f3138a6"  # 0.2.0 to 0.5.0
-SEVENTH = "808af81b"  # 0.7.0
-EIGHTH = "d6d4057b"
+COMMIT_0_2 = "fa09a4c"
+COMMIT_0_3 = "eed2489"
+COMMIT_0_4 = "771115e"
+COMMIT_0_5 = "f3138a6"  # 0.2.0 to 0.5.0
+COMMIT_0_7 = "808af81b"  # 0.7.0
+COMMIT_D6D4057B = "d6d4057b"
 DEFAULT = object()  # Stands for the default of a field that has no counterpart today.
 
 
 @functools.cache
-def released(commit):
+def load_released_agent(commit):
     """The agent of that release, as its nodes run it; skips where the history does not have it."""
-    words = ["git", "-C", str(CHECKOUT), "archive", commit, "agent", "deploy", "systemd"]
-    archive = subprocess.run(words, capture_output=True, check=False)
+    argv = ["git", "-C", str(CHECKOUT), "archive", commit, "agent", "deploy", "systemd"]
+    archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs the repository's history: {commit}")
     module = types.ModuleType(f"loader_{commit}")
     files = tarfile.open(fileobj=io.BytesIO(archive.stdout))  # noqa: SIM115 - of memory alone
-    with tempfile.TemporaryDirectory() as folder:
-        files.extractall(folder, filter="data")
-        checkout = Path(folder)
+    with tempfile.TemporaryDirectory() as directory:
+        files.extractall(directory, filter="data")
+        checkout = Path(directory)
         join = checkout / "deploy/release/join.py"
         bundler = checkout / "deploy/release/one_file.py"
         if bundler.exists():
@@ -55,7 +58,7 @@ def get(old, name):
     return getattr(old, name)
 
 
-def fields_of(record):
+def get_fields(record):
     """Return the fields of a released agent's record by name."""
     return dict(vars(record)) if is_dataclass(record) else record._asdict()
 
@@ -68,32 +71,32 @@ def make_record(kind, fields):
 
 
 @functools.cache
-def state_class(today):
+def make_state_class(current_agent):
     """Return a subclass of today's state that carries the state of a released agent along."""
 
     @dataclass(frozen=True)
-    class StateOfRelease(today.ElectionState):
+    class StateOfRelease(current_agent.ElectionState):
         released_state: object = None
 
     return StateOfRelease
 
 
-class Last:
+class Agent05:
     """An adapter that gives the agent of 0.5.0 the interface of today's agent."""
 
-    commit = LAST
+    commit = COMMIT_0_5
     is_long_lived = False  # One process does run after run.
     leaves_by_itself = False  # No second process hands the role over at a planned stop.
     kill_delay_seconds = None  # How long after the deadline its service is killed, if it says so.
     absent_state = ("late_starts",)
-    renamed_condition = ()  # Pairs of its name for a field and that of the latest release.
+    renamed_status_fields = ()  # Pairs of its name for a field and that of the latest release.
 
-    def __init__(self, today):
-        self.today = today
-        self.old = released(self.commit)
+    def __init__(self, current_agent):
+        self.current_agent = current_agent
+        self.old = load_released_agent(self.commit)
         self.last_release = None, None  # Today's record, and its conversion.
-        self.derive_times = functools.cache(get(self.old, "timing"))
-        self.released_outcome = None  # The latest one, as the released agent made it.
+        self.derive_timing = functools.cache(get(self.old, "timing"))
+        self.released_result = None  # The latest one, as the released agent made it.
 
     def call_old(self, name, *args, **kwargs):
         """Call a function or class of the released agent."""
@@ -103,39 +106,44 @@ class Last:
         """Build the released agent's record of that name."""
         return make_record(get(self.old, kind), fields)
 
-    def old_times(self, times):
+    def old_timing(self, timing):
         """Derive the released agent's timing from the same settings."""
-        settings = times.period_seconds, times.look_seconds, times.pause_seconds, times.stop_seconds
-        return self.derive_times(*settings)
+        settings = (
+            timing.period_seconds,
+            timing.look_seconds,
+            timing.pause_seconds,
+            timing.stop_seconds,
+        )
+        return self.derive_timing(*settings)
 
-    def condition_fields(self, condition):
+    def local_status_fields(self, local_status):
         """Return today's condition under all the names that releases have had for its fields."""
-        pending = condition.pending_update
-        step = condition.rollout_step
+        pending = local_status.pending_update
+        step = local_status.rollout_step
         fields = {
-            "build": condition.build,
-            "proven": condition.is_proven,
-            "on_trial": condition.on_trial,
-            "patched": condition.patch_level,
-            "updating": condition.is_patching,
-            "unpatched": condition.patch_failed,
-            "overdue": " ".join(condition.overdue_tasks),
-            "application": condition.proven_version,
-            "ready": condition.installed_version,
-            "lacks": condition.application_error,
-            "tries": condition.is_canary,
-            "service": condition.service_units,
-            "enabled": condition.enabled_units,
-            "due": condition.job_due_times,
-            "start_seconds": condition.start_seconds,
-            "stops_unfit": condition.stop_when_unfit,
-            "unsaved": condition.has_unflushed_data,
-            "leaving": condition.is_leaving,
-            "alerted": condition.outage_alert_sent,
-            "unfit": str(condition.unfit_reason or ""),
-            "unhealthy": str(condition.unhealthy_reason or ""),
-            "better_elsewhere": str(condition.avoid_reason or ""),
-            "unreachable": str(condition.unreachable_reason or ""),
+            "build": local_status.build,
+            "proven": local_status.is_proven,
+            "on_trial": local_status.on_trial,
+            "patched": local_status.patch_level,
+            "updating": local_status.is_patching,
+            "unpatched": local_status.patch_failed,
+            "overdue": " ".join(local_status.overdue_tasks),
+            "application": local_status.proven_version,
+            "ready": local_status.installed_version,
+            "lacks": local_status.application_error,
+            "tries": local_status.is_canary,
+            "service": local_status.service_units,
+            "enabled": local_status.enabled_units,
+            "due": local_status.job_due_times,
+            "start_seconds": local_status.start_seconds,
+            "stops_unfit": local_status.stop_when_unfit,
+            "unsaved": local_status.has_unflushed_data,
+            "leaving": local_status.is_leaving,
+            "alerted": local_status.outage_alert_sent,
+            "unfit": str(local_status.unfit_reason or ""),
+            "unhealthy": str(local_status.unhealthy_reason or ""),
+            "better_elsewhere": str(local_status.avoid_reason or ""),
+            "unreachable": str(local_status.unreachable_reason or ""),
             "pending": pending
             and {
                 "kind": pending.kind,
@@ -163,9 +171,9 @@ class Last:
             "unserved": fields["unreachable"],
         }
 
-    def old_condition(self, condition):
+    def old_local_status(self, local_status):
         """Convert today's condition, for releases that have a record for it."""
-        fields = self.condition_fields(condition)
+        fields = self.local_status_fields(local_status)
         kind = get(self.old, "Condition")
         if "step" in kind._fields:
             fields["step"] = self.make_old("RolloutStep", fields["step"])
@@ -174,13 +182,13 @@ class Last:
                 fields[name] = self.make_old(record, fields[name])
         return make_record(kind, fields)
 
-    def todays_reason(self, message):
+    def current_reason(self, message):
         """Convert a reason, which is a string in all of these releases."""
-        return self.today.parse_reason(str(message))
+        return self.current_agent.parse_reason(str(message))
 
-    def todays_step(self, fields):
+    def current_step(self, fields):
         """Convert the fields of a rollout step."""
-        return self.today.RolloutStep(
+        return self.current_agent.RolloutStep(
             term=fields["term"],
             number=fields["number"],
             version=fields["version"],
@@ -192,21 +200,21 @@ class Last:
             switchover_until=fields["switchover"],
         )
 
-    def todays_condition(self, old, given):
+    def current_local_status(self, old, given):
         """Convert a condition back. What the release does not know stays as in `given`."""
-        fields = self.condition_fields(given) | fields_of(old)
-        fields |= {latest: fields[own] for own, latest in self.renamed_condition}
-        pending = fields["pending"] and {"without": ""} | fields_of(fields["pending"])
-        step = fields["step"] if isinstance(fields["step"], dict) else fields_of(fields["step"])
-        return self.today.LocalStatus(
+        fields = self.local_status_fields(given) | get_fields(old)
+        fields |= {latest: fields[own] for own, latest in self.renamed_status_fields}
+        pending = fields["pending"] and {"without": ""} | get_fields(fields["pending"])
+        step = fields["step"] if isinstance(fields["step"], dict) else get_fields(fields["step"])
+        return self.current_agent.LocalStatus(
             pending_update=pending
-            and self.today.PendingUpdate(
+            and self.current_agent.PendingUpdate(
                 kind=pending["kind"],
                 target=pending["value"],
-                reason=self.todays_reason(pending["why"]),
+                reason=self.current_reason(pending["why"]),
                 skipped_node=pending["without"] or None,
             ),
-            rollout_step=self.todays_step(step),
+            rollout_step=self.current_step(step),
             build=fields["build"],
             is_proven=fields["proven"],
             on_trial=fields["on_trial"],
@@ -226,36 +234,36 @@ class Last:
             has_unflushed_data=fields["unsaved"],
             is_leaving=fields["leaving"],
             outage_alert_sent=fields["alerted"],
-            unfit_reason=self.todays_reason(fields["unfit"]),
-            unhealthy_reason=self.todays_reason(fields["unhealthy"]),
-            avoid_reason=self.todays_reason(fields["better_elsewhere"]),
-            unreachable_reason=self.todays_reason(fields["unreachable"]),
+            unfit_reason=self.current_reason(fields["unfit"]),
+            unhealthy_reason=self.current_reason(fields["unhealthy"]),
+            avoid_reason=self.current_reason(fields["better_elsewhere"]),
+            unreachable_reason=self.current_reason(fields["unreachable"]),
         )
 
-    def member_fields(self, members):
+    def context_fields(self, context):
         """Return today's members under the release's names."""
-        return self.condition_fields(members.local) | {
-            "me": members.node_name,
-            "order": members.order,
-            "keys": members.keys,
-            "generation": members.generation,
-            "drained": members.drained,
-            "prefer": members.preferred_node,
-            "keeps_active": members.failback_disabled,
-            "failback_looks": members.failback_cycles,
-            "times": self.old_times(members.timing),
+        return self.local_status_fields(context.local) | {
+            "me": context.node_name,
+            "order": context.order,
+            "keys": context.keys,
+            "generation": context.generation,
+            "drained": context.drained,
+            "prefer": context.preferred_node,
+            "keeps_active": context.failback_disabled,
+            "failback_looks": context.failback_cycles,
+            "times": self.old_timing(context.timing),
             "replacement": DEFAULT,
             "replaced_for": DEFAULT,
             "patch": DEFAULT,
         }
 
-    def old_members(self, members):
+    def old_context(self, context):
         """Convert today's members."""
-        return self.make_old("Members", self.member_fields(members))
+        return self.make_old("Members", self.context_fields(context))
 
-    def old_node(self, members):
+    def old_node(self, context):
         """Return what the released agent is told before each look."""
-        return self.old_members(members)
+        return self.old_context(context)
 
     def old_service(self, status):
         """Convert a `ServiceStatus` to the release's `Service`, whose lists are strings."""
@@ -282,47 +290,49 @@ class Last:
         }
         return self.make_old("Service", fields)
 
-    def old_answer(self, answer):
+    def old_response(self, response):
         """Convert a peer's HTTP answer."""
         return self.make_old(
             "Answer",
             {
-                "status": answer.status,
-                "body": answer.body,
-                "headers": answer.headers,
-                "whole": answer.is_complete,
+                "status": response.status,
+                "body": response.body,
+                "headers": response.headers,
+                "whole": response.is_complete,
             },
         )
 
     def old_effect_result(self, effect, result):
         """Convert the result of one of today's effects."""
-        if isinstance(effect, self.today.PollPeers):
-            return {name: self.old_answer(answer) for name, answer in result.responses.items()}
-        if isinstance(effect, (self.today.Demote, self.today.RenewLease)):
+        if isinstance(effect, self.current_agent.PollPeers):
+            return {
+                name: self.old_response(response) for name, response in result.responses.items()
+            }
+        if isinstance(effect, (self.current_agent.Demote, self.current_agent.RenewLease)):
             return result.succeeded
         return None
 
-    def old_moment(self, moment, effect=None):
+    def old_observation(self, observation, effect=None):
         """Convert the moment after an effect. The two clocks of the first release are one here."""
-        value = self.old_effect_result(effect, moment.effect_result)
+        value = self.old_effect_result(effect, observation.effect_result)
         fields = {
-            "now_seconds": moment.now_seconds,
-            "wall_seconds": moment.wall_seconds,
-            "probe_there": moment.probe_exists,
-            "frozen": moment.frozen_disk_term,
+            "now_seconds": observation.now_seconds,
+            "wall_seconds": observation.wall_seconds,
+            "probe_there": observation.probe_exists,
+            "frozen": observation.frozen_disk_term,
             "value": value,
-            "service": self.old_service(moment.service),
-            "slow_seconds": moment.now_seconds,
+            "service": self.old_service(observation.service),
+            "slow_seconds": observation.now_seconds,
             "host_offset_seconds": None,
         }
         return self.make_old("Moment", fields)
 
-    def todays_state(self, old):
+    def current_state(self, old):
         """Convert the fields that the simulator reads. The rest travels along unconverted."""
         defaults = {"asks": False, "role": "", "failed_seconds": 0.0, "late_starts": 0}
-        fields = {name: defaults[name] for name in self.absent_state} | fields_of(old)
-        kept = fields_of(fields["kept"])
-        return state_class(self.today)(
+        fields = {name: defaults[name] for name in self.absent_state} | get_fields(old)
+        kept = get_fields(fields["kept"])
+        return make_state_class(self.current_agent)(
             incarnation_id=fields["epoch"],
             holdoff_ends_at=fields["hold_until_seconds"],
             request_ms=fields["stamp"],
@@ -335,7 +345,7 @@ class Last:
             last_failed_at=fields["failed_seconds"],
             late_starts=fields["late_starts"],
             wall_offset_seconds=fields["wall_offset_seconds"],
-            highest_voted_term=self.today.Term(
+            highest_voted_term=self.current_agent.Term(
                 number=kept["number"], candidate=kept["candidate"], incarnation_id=kept["epoch"]
             ),
             released_state=old,
@@ -354,149 +364,151 @@ class Last:
             "finished": state.cycle_finished,
             "began_seconds": state.cycle_started_at,
         }
-        return type(old)(**fields_of(old) | changes)
+        return type(old)(**get_fields(old) | changes)
 
-    def todays_effect(self, effect, members, moment):  # noqa: C901 - One case for each effect.
+    def current_effect(self, effect, context, observation):  # noqa: C901 - One case for each effect.
         """Convert an effect. `members` and `moment` are what the agent was last told."""
-        today = self.today
-        fields = fields_of(effect)
+        current_agent = self.current_agent
+        fields = get_fields(effect)
         match type(effect).__name__:
             case "Poll":
-                converted = today.PollPeers(wait_for=fields["wait_for"])
+                converted = current_agent.PollPeers(wait_for=fields["wait_for"])
             case "Save":
-                converted = today.SaveState(state=self.todays_state(fields["state"]))
+                converted = current_agent.SaveState(state=self.current_state(fields["state"]))
             case "Show":  # The simulator only hands the pages back to `format_marker`.
-                converted = today.Advertise(markers=fields["markers"])
+                converted = current_agent.Advertise(markers=fields["markers"])
             case "Drop":
-                converted = today.Demote(reason=self.todays_reason(fields["why"]))
+                converted = current_agent.Demote(reason=self.current_reason(fields["why"]))
             case "Serve":
-                converted = today.RenewLease(
+                converted = current_agent.RenewLease(
                     fence_at=fields["until_seconds"],
                     probe_expires_at=fields["limit_seconds"],
                     create_probe=fields["commit"],
                 )
             case "Start":
-                converted = today.StartService(
+                converted = current_agent.StartService(
                     term=fields["term"], fence_at=fields["until_seconds"]
                 )
             case "Retry":
-                converted = today.RetryUnits(units=fields["units"])
+                converted = current_agent.RetryUnits(units=fields["units"])
             case "Extend":
-                converted = today.ExtendLease(fence_at=fields["until_seconds"])
+                converted = current_agent.ExtendLease(fence_at=fields["until_seconds"])
             case "Pause":
-                converted = today.Sleep(seconds=fields["seconds"])
+                converted = current_agent.Sleep(seconds=fields["seconds"])
             case "Outcome":
-                converted = self.todays_outcome(effect, members, moment)
+                converted = self.current_result(effect, context, observation)
             case name:
                 raise LookupError(f"{self.commit} has an unknown effect: {name}")
         return converted
 
-    def todays_outcome(self, outcome, members, moment):
+    def current_result(self, cycle_result, context, observation):
         """Convert an outcome. Its markers are left out: only the release's own rules read them."""
-        self.released_outcome = outcome
-        had_quorum = get(get(outcome, "seen"), "had_quorum")
-        return self.today.CycleResult(
-            state=self.todays_state(get(outcome, "state")),
-            context=members,
-            view=self.today.CycleView(observation=moment, markers=None, had_quorum=had_quorum),
-            reason=self.todays_reason(get(outcome, "reason")),
+        self.released_result = cycle_result
+        had_quorum = get(get(cycle_result, "seen"), "had_quorum")
+        return self.current_agent.CycleResult(
+            state=self.current_state(get(cycle_result, "state")),
+            context=context,
+            view=self.current_agent.CycleView(
+                observation=observation, markers=None, had_quorum=had_quorum
+            ),
+            reason=self.current_reason(get(cycle_result, "reason")),
         )
 
-    def create_initial_state(self, epoch, start, times, promised_seconds):
+    def create_initial_state(self, epoch, start, timing, promised_seconds):
         """Return the state with which the released agent begins after a boot."""
-        old = self.call_old("first_state", epoch, start, self.old_times(times), promised_seconds)
-        return self.todays_state(old)
+        old = self.call_old("first_state", epoch, start, self.old_timing(timing), promised_seconds)
+        return self.current_state(old)
 
-    def begin_old(self, members_now, arguments, is_leaving):
+    def begin_old(self, get_context, arguments, is_leaving):
         """Start the released agent's generator of looks."""
         options = {} if self.leaves_by_itself else {"leaving": is_leaving}
-        return self.call_old("looks", lambda: self.old_node(members_now()), *arguments, **options)
+        return self.call_old("looks", lambda: self.old_node(get_context()), *arguments, **options)
 
-    def run_cycles(self, members_now, state, start, until_seconds, *, leaving=False):
+    def run_cycles(self, get_context, state, start, until_seconds, *, leaving=False):
         """Run the released agent's looks, and yield today's effects."""
-        members = None
+        context = None
 
-        def remember_members():
-            nonlocal members
-            members = members_now()
-            return members
+        def remember_context():
+            nonlocal context
+            context = get_context()
+            return context
 
-        moment = start
-        arguments = self.old_state(state), self.old_moment(start), until_seconds
-        steps = self.begin_old(remember_members, arguments, leaving)
+        observation = start
+        arguments = self.old_state(state), self.old_observation(start), until_seconds
+        steps = self.begin_old(remember_context, arguments, leaving)
         effect = next(steps)
         while True:
             try:
-                converted = self.todays_effect(effect, members, moment)
-                moment = yield converted
-                effect = steps.send(self.old_moment(moment, converted))
+                converted = self.current_effect(effect, context, observation)
+                observation = yield converted
+                effect = steps.send(self.old_observation(observation, converted))
             except OSError as error:
                 effect = steps.throw(error)
             except StopIteration:
                 return
 
-    def format_marker(self, members, marker, besides):
+    def format_marker(self, context, marker, besides):
         """Return the page for one of the released agent's markers."""
-        return self.call_old("format_marker", self.old_members(members), marker, besides)
+        return self.call_old("format_marker", self.old_context(context), marker, besides)
 
 
-class Sixth(Last):
+class Agent06(Agent05):
     """The agent of 0.6.0, whose members hold a record for the condition."""
 
     commit = "d55b3de"
     absent_state = ()
-    renamed_condition = (
+    renamed_status_fields = (
         ("new", "pending"),
         ("makes_way", "better_elsewhere"),
         ("unserved", "unreachable"),
     )
 
-    def member_fields(self, members):
-        condition = self.old_condition(members.local)
-        return super().member_fields(members) | {"here": condition, "condition": condition}
+    def context_fields(self, context):
+        local_status = self.old_local_status(context.local)
+        return super().context_fields(context) | {"here": local_status, "condition": local_status}
 
 
-class Seventh(Sixth):
+class Agent07(Agent06):
     """The agent of 0.7.0."""
 
-    commit = SEVENTH
+    commit = COMMIT_0_7
     is_long_lived = True
-    renamed_condition = ()
+    renamed_status_fields = ()
 
-    def __init__(self, today):
-        super().__init__(today)
+    def __init__(self, current_agent):
+        super().__init__(current_agent)
         self.kill_delay_seconds = get(self.old, "GONE_SECONDS")
 
 
-class Eighth(Seventh):
+class AgentD6d4057b(Agent07):
     """The agent of d6d4057b."""
 
-    commit = EIGHTH
+    commit = COMMIT_D6D4057B
     leaves_by_itself = True
 
 
-class Third(Last):
+class Agent04(Agent05):
     """The agent of 0.4.0, which knows no other drained nodes."""
 
-    commit = THIRD
+    commit = COMMIT_0_4
 
-    def member_fields(self, members):
-        own = {"release": members.generation, "drained": members.node_name in members.drained}
-        return super().member_fields(members) | own
+    def context_fields(self, context):
+        own = {"release": context.generation, "drained": context.node_name in context.drained}
+        return super().context_fields(context) | own
 
 
-class Second(Third):
+class Agent03(Agent04):
     """The agent of 0.3.0, which calls a build a generation, and is told its condition apart."""
 
-    commit = SECOND
+    commit = COMMIT_0_3
 
-    def member_fields(self, members):
-        return super().member_fields(members) | {"generation": members.local.build}
+    def context_fields(self, context):
+        return super().context_fields(context) | {"generation": context.local.build}
 
-    def old_node(self, members):
-        known = self.condition_fields(members.local)
+    def old_node(self, context):
+        known = self.local_status_fields(context.local)
         fields = {
-            "members": self.old_members(members),
+            "members": self.old_context(context),
             "unfit": known["unfit"] or known["unhealthy"],
             "goes": known["better_elsewhere"],
             "unserved": known["unreachable"],
@@ -504,62 +516,64 @@ class Second(Third):
         return self.make_old("Told", fields)
 
 
-class Before(Last):
+class Agent02(Agent05):
     """The agent of the first release."""
 
-    commit = FIRST
+    commit = COMMIT_0_2
     absent_state = ("asks", "role", "failed_seconds", "late_starts")
     wall_offset = 0.0
 
-    def member_fields(self, members):
-        key, *others = members.keys
-        return super().member_fields(members) | {
+    def context_fields(self, context):
+        key, *others = context.keys
+        return super().context_fields(context) | {
             "key": key,
             "other_keys": tuple(others),
-            "generation": members.local.build,
-            "release": members.generation,
-            "drained": frozenset(members.drained),
+            "generation": context.local.build,
+            "release": context.generation,
+            "drained": frozenset(context.drained),
             "in_effect": DEFAULT,
             "goes_by": DEFAULT,
         }
 
-    def old_answer(self, answer):
-        return self.call_old("Reply", super().old_answer(answer))
+    def old_response(self, response):
+        return self.call_old("Reply", super().old_response(response))
 
-    def begin_old(self, members_now, arguments, is_leaving):
-        def condition():
-            return members_now().local
+    def begin_old(self, get_context, arguments, is_leaving):
+        def local_status():
+            return get_context().local
 
         options = {
             "leaving": is_leaving,
-            "makes_way": lambda: str(condition().avoid_reason or ""),
-            "unfit": lambda: str(condition().unfit_reason or condition().unhealthy_reason or ""),
+            "makes_way": lambda: str(local_status().avoid_reason or ""),
+            "unfit": lambda: str(
+                local_status().unfit_reason or local_status().unhealthy_reason or ""
+            ),
         }
-        return self.call_old("looks", self.old_members(members_now()), *arguments, **options)
+        return self.call_old("looks", self.old_context(get_context()), *arguments, **options)
 
-    def todays_effect(self, effect, members, moment):
-        fields = fields_of(effect)
+    def current_effect(self, effect, context, observation):
+        fields = get_fields(effect)
         match type(effect).__name__:
             case "Serve":
                 until = fields["until_seconds"]
                 limit = self.wall_offset + until
-                return self.today.RenewLease(
+                return self.current_agent.RenewLease(
                     fence_at=until, probe_expires_at=limit, create_probe=fields["commit"]
                 )
             case "Drop":
-                return self.today.Demote()
+                return self.current_agent.Demote()
             case "Show":
                 pages = {name: page and (page, {}) for name, page in fields["markers"].items()}
-                return self.today.Advertise(markers=pages)
+                return self.current_agent.Advertise(markers=pages)
             case "Save":
                 self.wall_offset = get(fields["state"], "wall_offset_seconds") or 0.0
-        return super().todays_effect(effect, members, moment)
+        return super().current_effect(effect, context, observation)
 
-    def format_marker(self, members, marker, _):
-        return self.call_old("format_marker", self.old_members(members), marker)
+    def format_marker(self, context, marker, _):
+        return self.call_old("format_marker", self.old_context(context), marker)
 
 
-def cluster(conditions, seed, agent, *, old, release=Before):
+def make_mixed_cluster(conditions, seed, agent, *, old, release=Agent02):
     """A simulation of which these nodes run the agent of that release."""
     simulation = Simulation(replace(conditions, pages=True), seed, agent)
     for name in old:
@@ -567,22 +581,23 @@ def cluster(conditions, seed, agent, *, old, release=Before):
     return simulation
 
 
-def replaced(simulation, name, agent, *, apart=False):
+def replace_agent(simulation, name, agent, *, separate_files=False):
     """Another agent runs on a node from now on: neither reads what the other has promised.
 
     `apart`: each keeps that in a file of its own, and finds it again.
     """
-    node, before = simulation.nodes[name], type(simulation.agents[name])
+    node = simulation.nodes[name]
+    before = type(simulation.agents[name])
     simulation.kill_agent(name)
     # What the disk says: with a service, votes of earlier releases bind for longer.
-    times = simulation.members[name].timing
-    promise_seconds = times.promise_seconds
-    if isinstance(adapter := simulation.agents[name], Last):
-        promise_seconds = get(adapter.old_times(times), "promise_seconds")
+    timing = simulation.contexts[name].timing
+    promise_seconds = timing.promise_seconds
+    if isinstance(adapter := simulation.agents[name], Agent05):
+        promise_seconds = get(adapter.old_timing(timing), "promise_seconds")
     node.promised_seconds = max(node.promised_seconds, promise_seconds)
     kept = simulation.__dict__.setdefault("kept", {})
     kept[name, before] = node.state
     simulation.lose_state(name)
     simulation.agents[name] = agent
-    if apart:
+    if separate_files:
         node.state = kept.get((name, type(agent)))

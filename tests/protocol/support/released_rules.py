@@ -8,7 +8,7 @@ import json
 from types import SimpleNamespace
 
 from deploy.release.edit import serialize_release
-from tests.protocol.support.old_releases import fields_of, get
+from tests.protocol.support.old_releases import get, get_fields
 
 
 def namespace(fields):
@@ -29,7 +29,7 @@ class ReleasedRules:
         self.adapter = adapter
 
     def __getattr__(self, name):
-        return getattr(self.adapter.today, name)
+        return getattr(self.adapter.current_agent, name)
 
     def old_paths(self, paths):
         """Return the released agent's paths under the same root."""
@@ -44,12 +44,12 @@ class ReleasedRules:
             adapter.last_release = release, old
         return adapter.last_release[1]
 
-    def find_update_due_reason(self, members, _markers, *, is_active):
+    def find_update_due_reason(self, context, _markers, *, is_active):
         """Ask the released agent, with the markers that it saw last."""
         adapter = self.adapter
-        markers = get(get(adapter.released_outcome, "seen"), "markers")
+        markers = get(get(adapter.released_result, "seen"), "markers")
         options = {"active": is_active}
-        return adapter.call_old("why_next", adapter.old_members(members), markers, **options)
+        return adapter.call_old("why_next", adapter.old_context(context), markers, **options)
 
     def find_unfit_reason(self, _outcome):
         """Return nothing: only `patch` would use the answer."""
@@ -74,7 +74,7 @@ class ReleasedUpdateRules(ReleasedRules):
 
     def todays_members(self, old, given):
         """Convert members back. The rules change neither the name, the keys nor the times."""
-        fields = fields_of(old)
+        fields = get_fields(old)
         return given._replace(
             order=fields["order"],
             generation=fields["generation"],
@@ -82,24 +82,24 @@ class ReleasedUpdateRules(ReleasedRules):
             preferred_node=fields["prefer"],
             failback_disabled=fields["keeps_active"],
             failback_cycles=fields["failback_looks"],
-            local=self.adapter.todays_condition(fields["condition"], given.local),
+            local=self.adapter.current_local_status(fields["condition"], given.local),
         )
 
-    def apply_release_directives(self, release, members, wall_seconds):
-        arguments = self.old_release(release), self.adapter.old_members(members), wall_seconds
-        return self.todays_members(self.adapter.call_old("members_by", *arguments), members)
+    def apply_release_directives(self, release, context, wall_seconds):
+        arguments = self.old_release(release), self.adapter.old_context(context), wall_seconds
+        return self.todays_members(self.adapter.call_old("members_by", *arguments), context)
 
     def read_patch_progress(self, paths):
         old = self.adapter.call_old("patched_here", self.old_paths(paths))
-        fields = {"is_on_trial": False} | fields_of(old)  # 0.7.0 has no trial of updates.
-        return self.adapter.today.PatchProgress(
+        fields = {"is_on_trial": False} | get_fields(old)  # 0.7.0 has no trial of updates.
+        return self.adapter.current_agent.PatchProgress(
             due_at=fields["since"],
             step=fields["step"],
             detail=fields["detail"],
             is_on_trial=fields["is_on_trial"],
         )
 
-    def apply_patch_progress(self, members, updates, release):
+    def apply_patch_progress(self, context, updates, release):
         adapter = self.adapter
         patched = adapter.make_old(
             "Patched",
@@ -110,14 +110,14 @@ class ReleasedUpdateRules(ReleasedRules):
                 "is_on_trial": updates.is_on_trial,
             },
         )
-        arguments = adapter.old_members(members), patched, self.old_release(release)
-        return self.todays_members(adapter.call_old("with_updates", *arguments), members)
+        arguments = adapter.old_context(context), patched, self.old_release(release)
+        return self.todays_members(adapter.call_old("with_updates", *arguments), context)
 
     def find_unfit_reason(self, _outcome):
-        return self.adapter.call_old("why_unable", self.adapter.released_outcome)
+        return self.adapter.call_old("why_unable", self.adapter.released_result)
 
     def advance_patching(self, paths, release, _outcome, unable):
-        arguments = self.old_paths(paths), self.old_release(release), self.adapter.released_outcome
+        arguments = self.old_paths(paths), self.old_release(release), self.adapter.released_result
         self.adapter.call_old("patch", *arguments, unable)
 
 
@@ -131,7 +131,7 @@ class ReleasedApplications:
         self.old_machine = namespace(
             {
                 "paths": rules.old_paths(machine.paths),
-                "members": self.adapter.old_members(machine.context),
+                "members": self.adapter.old_context(machine.context),
                 "release": rules.old_release(machine.release),
                 "settings": rules.old_settings(),
             }
@@ -155,17 +155,19 @@ class ReleasedApplications:
     @property
     def state(self):
         """The step that the feature knows. 0.6.0 has none."""
-        step = fields_of(get(self.feature, "now")).get("step")
+        step = get_fields(get(self.feature, "now")).get("step")
         adapter = self.adapter
-        step = adapter.todays_step(fields_of(step)) if step else adapter.today.RolloutStep()
+        step = (
+            adapter.current_step(get_fields(step)) if step else adapter.current_agent.RolloutStep()
+        )
         return SimpleNamespace(rollout_step=step)
 
-    def before_cycle(self, condition):
-        changed = self.call_old("before", self.adapter.old_condition(condition))
-        return self.adapter.todays_condition(changed, condition)
+    def before_cycle(self, local_status):
+        changed = self.call_old("before", self.adapter.old_local_status(local_status))
+        return self.adapter.current_local_status(changed, local_status)
 
     def after_cycle(self, _outcome):
-        return self.call_old("after", self.adapter.released_outcome)
+        return self.call_old("after", self.adapter.released_result)
 
     def finish_run(self):
         return self.call_old("end")

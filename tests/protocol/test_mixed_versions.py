@@ -7,31 +7,33 @@ import pytest
 
 from deploy.release.edit import serialize_release
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.protocol.clusters import AGENT, OFTEN, seeds
-from tests.protocol.simulate import unrecovered
+from tests.protocol.simulate import find_recovery_failure
 from tests.protocol.simulator.conditions import conditions_of
 from tests.protocol.simulator.faults import Faults
-from tests.protocol.simulator.laws import TwoActive
+from tests.protocol.simulator.safety import TwoActive
+from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
 from tests.protocol.support.old_releases import (
-    FIRST,
-    LAST,
-    THIRD,
-    Before,
-    Eighth,
-    Last,
-    Second,
-    Seventh,
-    Third,
-    cluster,
+    COMMIT_0_2,
+    COMMIT_0_4,
+    COMMIT_0_5,
+    Agent02,
+    Agent03,
+    Agent04,
+    Agent05,
+    Agent07,
+    AgentD6d4057b,
     get,
+    load_released_agent,
+    make_mixed_cluster,
     make_record,
-    released,
-    replaced,
+    replace_agent,
 )
-from tests.protocol.test_releases import release
+from tests.protocol.support.releases import make_release
 
-PACE = replace(OFTEN, pause_seconds=5)
-RELEASES = pytest.mark.parametrize("release", [Before, Second, Third, Last, Seventh, Eighth])
+PACE = replace(DEFAULT_PACE, pause_seconds=5)
+RELEASES = pytest.mark.parametrize(
+    "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b]
+)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +46,7 @@ RELEASES = pytest.mark.parametrize("release", [Before, Second, Third, Last, Seve
 )
 @RELEASES
 def test_whoever_runs_which_agent_the_preferred_node_is_active_and_returns(old, release):
-    simulation = cluster(PACE, 1, AGENT, old=old, release=release)
+    simulation = make_mixed_cluster(PACE, 1, AGENT, old=old, release=release)
     simulation.run_for(80)
     assert simulation.active() == ["node1"]
     simulation.crash("node1")
@@ -53,12 +55,12 @@ def test_whoever_runs_which_agent_the_preferred_node_is_active_and_returns(old, 
     simulation.boot("node1")
     simulation.run_for(60)
     assert simulation.active() == ["node1"]
-    assert simulation.gaps()[-1] < 1
+    assert simulation.handover_gaps()[-1] < 1
 
 
 @seeds(1, 24)
 def test_nodes_go_over_one_after_another_and_the_role_moves_twice(seed):
-    simulation = cluster(PACE, seed, AGENT, old=("node1", "node2", "node3"))
+    simulation = make_mixed_cluster(PACE, seed, AGENT, old=("node1", "node2", "node3"))
     simulation.run_for(100)
     assert simulation.active() == ["node1"]
     simulation.losses.clear()
@@ -68,43 +70,46 @@ def test_nodes_go_over_one_after_another_and_the_role_moves_twice(seed):
             simulation.announced[name] = "its agent is to be replaced"
             simulation.run_for(10)
         simulation.run_until((simulation.now // 20 + 1) * 20 - 0.4)  # between two runs
-        replaced(simulation, name, AGENT)
+        replace_agent(simulation, name, AGENT)
         simulation.announced.clear()
         simulation.run_for(60)
-    assert simulation.roles() == ["node1", "node2", "node1"]
-    assert max(simulation.gaps()) < 4
+    assert simulation.active_history() == ["node1", "node2", "node1"]
+    assert max(simulation.handover_gaps()) < 4
 
 
 @pytest.mark.parametrize("old", ["node1", "node3"])
-@pytest.mark.parametrize("release", [Second, Third, Last])
+@pytest.mark.parametrize("release", [Agent03, Agent04, Agent05])
 def test_new_nodes_with_other_times_go_on_beside_one_of_an_earlier_release_and_without(
     old, release
 ):
-    simulation = cluster(PACE, 1, AGENT, old=(old,), release=release)
+    simulation = make_mixed_cluster(PACE, 1, AGENT, old=(old,), release=release)
     simulation.run_for(100)
     simulation.losses.clear()
     simulation.set_pace("node2", 20, 20)
     simulation.run_for(100)
-    assert (simulation.active(), simulation.losses) == (["node1"], [])
+    assert simulation.active() == ["node1"]
+    assert simulation.losses == []
     simulation.crash(old)
     simulation.run_for(100)
-    assert simulation.seconds_without(200) == 0
+    assert simulation.measure_longest_outage(200) == 0
 
 
-def mixed(seed, seconds, agent=AGENT, release=Before, stop_seconds=0):
+def mixed(seed, seconds, agent=AGENT, release=Agent02, stop_seconds=0):
     """For so long there are faults, and nodes take one agent or the other at any time."""
     conditions = replace(conditions_of(seed, (20, 2)), pause_seconds=5, stop_seconds=stop_seconds)
-    simulation = cluster(conditions, seed, agent, old=("node1", "node2"), release=release)
+    simulation = make_mixed_cluster(
+        conditions, seed, agent, old=("node1", "node2"), release=release
+    )
     simulation.checks_terms = agent is AGENT
     faults = Faults(simulation, every_seconds=14)
 
     def another():
-        if not faults.on:
+        if not faults.enabled:
             return
         name, node = simulation.random.choice([*simulation.nodes.items()])
         if node.up and not node.probe and node.service == "stopped":  # passive ones alone
             now = simulation.agents[name]
-            replaced(simulation, name, release(agent) if now is agent else agent)
+            replace_agent(simulation, name, release(agent) if now is agent else agent)
         simulation.at(simulation.now + simulation.random.expovariate(1 / 120), another)
 
     faults.start()
@@ -121,15 +126,15 @@ def mixed(seed, seconds, agent=AGENT, release=Before, stop_seconds=0):
 @pytest.mark.parametrize(
     ("release", "stop_seconds"),
     [
-        (Before, 0),
-        (Second, 0),
-        (Third, 0),
-        (Third, 10),
-        (Last, 0),
-        (Last, 10),
-        (Seventh, 10),
-        (Eighth, 0),
-        (Eighth, 10),
+        (Agent02, 0),
+        (Agent03, 0),
+        (Agent04, 0),
+        (Agent04, 10),
+        (Agent05, 0),
+        (Agent05, 10),
+        (Agent07, 10),
+        (AgentD6d4057b, 0),
+        (AgentD6d4057b, 10),
     ],
 )
 def test_under_faults_never_two_are_active_and_always_one_is_again(
@@ -137,36 +142,38 @@ def test_under_faults_never_two_are_active_and_always_one_is_again(
 ):
     simulation = mixed(seed, seconds, release=release, stop_seconds=stop_seconds)
     for name in simulation.order:
-        replaced(simulation, name, AGENT)
-    simulation.run_for(2 * simulation.times.promise_seconds)
-    assert unrecovered(simulation) == ""
+        replace_agent(simulation, name, AGENT)
+    simulation.run_for(2 * simulation.timing.promise_seconds)
+    assert find_recovery_failure(simulation) == ""
     assert len(simulation.elections) > 2  # else nothing has happened in it
 
 
 def test_the_agent_that_is_brought_back_does_not_read_what_was_promised_since(tmp_path):
     """It takes the state for none, and votes for nobody until all of that is over."""
-    paths, now = AGENT.Paths(str(tmp_path)), 1000.0
+    paths = AGENT.Paths(str(tmp_path))
+    now = 1000.0
     paths.runtime_dir.mkdir(parents=True)
     vote = AGENT.Vote("node1", "an epoch", 1, now + 9, 10.25, 7)
     state = AGENT.ElectionState(incarnation_id="mine", holdoff_ends_at=0.0, vote=vote)
     paths.state.write_text(json.dumps(AGENT.to_json(state)))
-    old = released(FIRST)
+    old = load_released_agent(COMMIT_0_2)
     old_paths = get(old, "Paths")(str(tmp_path))
     found = get(old, "load_state")(old_paths, get(old, "timing")(20, 2, 5))
-    assert (get(found, "epoch") != "mine", get(found, "vote")) == (True, None)
+    assert get(found, "epoch") != "mine"
+    assert get(found, "vote") is None
     assert get(found, "hold_until_seconds") - get(get(found, "clocks"), "slow_seconds") > 10
 
 
 def node3_votes_and_is_brought_back(seed, **how):
     """It votes for node2 with the new agent, and then reaches node1 alone, which asks."""
-    simulation = cluster(PACE, seed, AGENT, old=("node3",))
+    simulation = make_mixed_cluster(PACE, seed, AGENT, old=("node3",))
     simulation.run_for(100)
-    replaced(simulation, "node3", AGENT, **how)
+    replace_agent(simulation, "node3", AGENT, **how)
     simulation.run_for(20)
     simulation.isolate("node1")
     while simulation.active() != ["node2"]:
         simulation.run_for(0.01)
-    replaced(simulation, "node3", Before(AGENT), **how)
+    replace_agent(simulation, "node3", Agent02(AGENT), **how)
     simulation.cuts = {("node2", "node3"), ("node3", "node2"), ("node1", "node2")}
     simulation.run_for(20)
 
@@ -175,13 +182,14 @@ def test_were_there_two_files_two_nodes_would_be_active():
     node3_votes_and_is_brought_back(1)
     with pytest.raises(TwoActive):
         for seed in range(1, 20):
-            node3_votes_and_is_brought_back(seed, apart=True)
+            node3_votes_and_is_brought_back(seed, separate_files=True)
 
 
-@pytest.mark.parametrize("commit", [THIRD, LAST])
+@pytest.mark.parametrize("commit", [COMMIT_0_4, COMMIT_0_5])
 def test_earlier_nodes_take_a_release_with_an_application_and_what_nodes_say_of_it(commit):
-    old, nodes = released(commit), json.loads((CHECKOUT_DIR / "nodes_info.json").read_text())
-    newest = release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))
+    old = load_released_agent(commit)
+    nodes = json.loads((CHECKOUT_DIR / "nodes_info.json").read_text())
+    newest = make_release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))
     settings = newest.settings._replace(start_seconds=120, unhealthy="stop")
     text = serialize_release(newest._replace(nodes=nodes, settings=settings))
     assert get(get(old, "parse_release")(text), "generation") == 7
@@ -202,4 +210,4 @@ def test_earlier_nodes_take_a_release_with_an_application_and_what_nodes_say_of_
 
 def test_a_field_of_an_earlier_release_that_is_not_supplied_is_an_error():
     with pytest.raises(LookupError, match="needs candidate, epoch"):
-        make_record(get(released(LAST), "Term"), {"number": 1})
+        make_record(get(load_released_agent(COMMIT_0_5), "Term"), {"number": 1})

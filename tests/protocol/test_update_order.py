@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.protocol.clusters import AGENT
-from tests.protocol.test_steps import marker
+from tests.protocol.support.clusters import AGENT
+from tests.protocol.support.markers import make_marker
 
 ORDER = ("node1", "node2", "node3")
 DUE = 1_800_000_000
@@ -19,21 +19,23 @@ def turns(kinds):
     )
     at_it = next((name for name, kind in kinds.items() if "application" in kind), "")
     state = "failed" if "failed" in kinds.get(at_it, "") else "tries"
-    step, markers, may = AGENT.RolloutStep(state=state, node=at_it), {}, []
+    step = AGENT.RolloutStep(state=state, node=at_it)
+    markers = {}
+    may = []
     for name, kind in kinds.items():
         if kind != "away":
             fields = {"is_active": "active" in kind, "patch_level": DUE * ("done" in kind)}
             proven = not any(word in kind for word in ("installs", "has begun", "lacks settings"))
             updating = "has restarted" in kind
-            markers[name] = marker(name, is_proven=proven, is_patching=updating, **fields)
+            markers[name] = make_marker(name, is_proven=proven, is_patching=updating, **fields)
     for name, kind in kinds.items():
         pending = UPDATES._replace(kind="restarts") if "has begun" in kind else UPDATES
-        members = cluster.with_local_status(pending_update=pending, rollout_step=step)._replace(
+        context = cluster.with_local_status(pending_update=pending, rollout_step=step)._replace(
             node_name=name
         )
         peers = {peer: fields for peer, fields in markers.items() if peer != name}
         waits = "waits" in kind and "drained" not in kind
-        if waits and AGENT.find_update_due_reason(members, peers, is_active="active" in kind):
+        if waits and AGENT.find_update_due_reason(context, peers, is_active="active" in kind):
             may.append(name)
     return may
 

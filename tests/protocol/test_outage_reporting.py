@@ -12,11 +12,11 @@ import pytest
 from deploy.status.cluster_view import build_cluster_view
 from deploy.status.fetch import ClusterEndpoints, FetchResult
 from deploy.status.node_view import NodeView
-from tests.protocol import clusters
-from tests.protocol.clusters import AGENT, OFTEN, seeds
 from tests.protocol.simulator.faults import Faults
+from tests.protocol.support import clusters
+from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
 
-SERVICE = replace(OFTEN, pause_seconds=5, stop_seconds=10)
+SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10)
 SOON_SECONDS = 60.0
 """Within so long every node knows: a run asks its own Apache, then votes for a lost node expire."""
 
@@ -25,41 +25,49 @@ class Told:
     """Listens to each look of each node, and gets its messages at once."""
 
     def __init__(self, simulation):
-        self.simulation, self.agent = simulation, simulation.agent
-        self.news, self.messages, self.outcomes = {}, [], {}
-        self.seemed, self.since = True, simulation.now
-        self.look, simulation._do[simulation.agent.CycleResult] = (
-            simulation._do[simulation.agent.CycleResult],
-            self.hears,
-        )
+        self.simulation = simulation
+        self.agent = simulation.agent
+        self.news = {}
+        self.messages = []
+        self.outcomes = {}
+        self.seemed = True
+        self.since = simulation.now
+        self.next_handler = simulation._handlers[simulation.agent.CycleResult]
+        simulation._handlers[simulation.agent.CycleResult] = self.hears
 
-    def hears(self, process, outcome):
+    def hears(self, process, cycle_result):
         """A node has looked: it knows whether clients are served, unless that is quite new."""
-        simulation, name = self.simulation, process.node.name
+        simulation = self.simulation
+        name = process.node.name
         # A service that hangs seems to run, until a unit that asks it ends with an error.
-        whole = [n for n in simulation.nodes.values() if not n.lacks_part and n.part_began is None]
-        seems = any(simulation.served(node) and node.service == "running" for node in whole)
+        whole = [
+            n for n in simulation.nodes.values() if not n.part_failed and n.part_started_at is None
+        ]
+        seems = any(simulation.answers_probe(node) and node.service == "running" for node in whole)
         if seems != self.seemed:
-            self.seemed, self.since = seems, simulation.now
-        if simulation.now - self.since > SOON_SECONDS and outcome.view.had_quorum:
-            said = f"{name} at {simulation.now:.0f} s: {outcome.cluster_outage or 'all is well'}"
-            assert seems == (not outcome.cluster_outage), said
+            self.seemed = seems
+            self.since = simulation.now
+        if simulation.now - self.since > SOON_SECONDS and cycle_result.view.had_quorum:
+            said = (
+                f"{name} at {simulation.now:.0f} s: {cycle_result.cluster_outage or 'all is well'}"
+            )
+            assert seems == (not cycle_result.cluster_outage), said
             self.is_shown_right(seems)
-        self.outcomes[name] = simulation.now, outcome
-        self.gets_messages(name, outcome)
-        return self.look(process, outcome)
+        self.outcomes[name] = simulation.now, cycle_result
+        self.gets_messages(name, cycle_result)
+        return self.next_handler(process, cycle_result)
 
     def is_shown_right(self, seems):
         """`status` asks all nodes, if each has looked just now, and the load balancer."""
         simulation = self.simulation
         looks = [at for at, _ in self.outcomes.values() if simulation.now - at < 5]
-        served = [name for name, node in simulation.nodes.items() if simulation.served(node)]
+        served = [name for name, node in simulation.nodes.items() if simulation.answers_probe(node)]
         if len(looks) < len(simulation.order) or len(served) > 1:
             return
         views = []
-        for name, (_, outcome) in self.outcomes.items():
+        for name, (_, cycle_result) in self.outcomes.items():
             role, code = ("active", 200) if name in served else ("passive", 403)
-            fields = {"reason": outcome.reason, "outage": outcome.cluster_outage or None}
+            fields = {"reason": cycle_result.reason, "outage": cycle_result.cluster_outage or None}
             fields |= {
                 "codes": self.agent.collect_reason_fields(fields),
                 "probe_code": code,
@@ -71,10 +79,10 @@ class Told:
         view = build_cluster_view(cluster, tuple(views), balancer)
         assert seems == (view.verdict == "served"), view.summary
 
-    def gets_messages(self, name, outcome):
+    def gets_messages(self, name, cycle_result):
         empty = self.agent.NotificationState("", {}, [], {})
         news = self.agent.update_notification_state(
-            self.news.get(name, empty), outcome, self.simulation.now
+            self.news.get(name, empty), cycle_result, self.simulation.now
         )
         if news.pending_messages:
             self.messages.append(" ".join(news.pending_messages.values()))
@@ -82,18 +90,18 @@ class Told:
                 notified_topics=[*news.notified_topics, *news.pending_messages], pending_messages={}
             )
         self.news[name] = news
-        members = self.simulation.members[name]
-        self.simulation.members[name] = members.with_local_status(
+        context = self.simulation.contexts[name]
+        self.simulation.contexts[name] = context.with_local_status(
             outage_alert_sent=self.agent.OUTAGE_TOPIC in news.notified_topics
         )
 
 
 @pytest.mark.parametrize("how", ["ends", "fails", "waits", "hangs"])
 def test_a_service_that_is_broken_everywhere_is_told_once_and_so_is_its_end(how):
-    simulation = clusters.started(SERVICE, agent=AGENT)
+    simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     people = Told(simulation)
     simulation.run_for(30)
-    simulation.ails(simulation.order, how, 600)
+    simulation.set_service_fault(simulation.order, how, 600)
     simulation.fail_service("node1")
     simulation.run_for(600)
     first, *moves, outage = people.messages
@@ -102,8 +110,8 @@ def test_a_service_that_is_broken_everywhere_is_told_once_and_so_is_its_end(how)
     back = ["node1 is active, after node2."] * (how == "hangs")
     known = ["node2 is active, after node1.", *back]
     assert [one[:29] for one in moves] == known[: len(moves)]
-    why = "was not there after" if how == "waits" else "failed: writer.service"
-    assert f"its service {why}" in outage
+    reason = "was not there after" if how == "waits" else "failed: writer.service"
+    assert f"its service {reason}" in outage
     people.messages.clear()
     # A hang lasts up to 35 s. Then a minute each: the last try, the end of the outage, its message.
     simulation.run_for(400 if how == "waits" else 240)  # late starts have more time
@@ -112,7 +120,7 @@ def test_a_service_that_is_broken_everywhere_is_told_once_and_so_is_its_end(how)
 
 
 def test_a_node_that_does_not_see_the_active_one_is_no_alarm():
-    simulation = clusters.started(SERVICE, agent=AGENT)
+    simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     people = Told(simulation)
     simulation.run_for(30)
     simulation.cut("node1", "node2")
@@ -123,7 +131,7 @@ def test_a_node_that_does_not_see_the_active_one_is_no_alarm():
 
 @seeds(2, 10)
 def test_whatever_happens_nodes_know_whether_clients_are_served(seed):
-    simulation = clusters.started(SERVICE, seed=seed, agent=AGENT)
+    simulation = clusters.start_cluster(SERVICE, seed=seed, agent=AGENT)
     Told(simulation)
     faults = Faults(simulation, every_seconds=60)
     faults.start()

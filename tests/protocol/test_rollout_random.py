@@ -5,12 +5,12 @@ A good one reaches all nodes, a bad one never a second node, and nothing waits f
 
 import random
 
-from tests.protocol.clusters import AGENT, seeds
-from tests.protocol.simulate import rests
-from tests.protocol.test_applications import OUTAGE_SECONDS, cluster
-from tests.protocol.test_releases import OLD
+from tests.protocol.simulate import is_backing_off
+from tests.protocol.support.clusters import AGENT, seeds
+from tests.protocol.support.releases import OLD_BUILD
+from tests.protocol.support.rollouts import OUTAGE_SECONDS, make_rollout_cluster
 
-__all__ = ["cluster"]  # the fixture
+__all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
 MOST_SECONDS = 600
 """So long each node may take for an agent, settings, an application and updates together."""
@@ -24,12 +24,15 @@ class Night:
     """Somebody gives orders, and machines fail."""
 
     def __init__(self, simulation, seed):
-        self.simulation, self.draw = simulation, random.Random(seed)
-        self.text, self.generation, self.log = "one", 1, []
+        self.simulation = simulation
+        self.draw = random.Random(seed)
+        self.text = "one"
+        self.generation = 1
+        self.log = []
         self.told = {
             **USUAL,
             "patch_requested_at": 0,
-            "build": OLD,
+            "build": OLD_BUILD,
             "order": list(simulation.order),
         }
         self.told["start_seconds"] = None
@@ -46,7 +49,9 @@ class Night:
 
     def orders(self):
         """An order, another agent, or updates."""
-        draw, now, names = self.draw, int(self.simulation.now), self.simulation.order
+        draw = self.draw
+        now = int(self.simulation.now)
+        names = self.simulation.order
         prefer = AGENT.PreferredNode(draw.choice(names), now + draw.choice([60, 300, 3600]))
         wishes = [{"drained": [draw.choice(names)]}, {"drained": []}, {"preferred": prefer}]
         wishes += [{"order": draw.sample(names, len(names))}, {"failback": "never"}]
@@ -61,9 +66,11 @@ class Night:
 
     def fails(self):
         """A machine is lost, cut off, hangs, has a wrong clock, or is made anew."""
-        simulation, draw = self.simulation, self.draw
+        simulation = self.simulation
+        draw = self.draw
         name, other = draw.sample(simulation.order, 2)
-        node, later = simulation.nodes[name], simulation.now + draw.choice([30, 60, 200, 500])
+        node = simulation.nodes[name]
+        later = simulation.now + draw.choice([30, 60, 200, 500])
         what = draw.choice(["crash", "crash", "cut", "hang", "clock", "anew"])
         self.log.append((round(simulation.now), what, name, other, self.text))
         if what == "crash" and node.up:
@@ -77,9 +84,9 @@ class Night:
             simulation.at(simulation.now + 30, lambda: node.up and simulation.thaw(name))
         elif what == "clock":
             node.wall_offset += draw.choice([3600, 7200, -60, 60])
-            node.stepped = simulation.now
-        elif what == "anew" and all(map(simulation.is_well, simulation.order)):
-            simulation.make_anew(name, self.text)
+            node.clock_stepped_at = simulation.now
+        elif what == "anew" and all(map(simulation.is_healthy, simulation.order)):
+            simulation.replace_vm(name, self.text)
 
     def goes_on(self, most):
         """So many things happen at most."""
@@ -103,18 +110,22 @@ class Night:
 
 def has_failed(simulation):
     """Whether `publish` has ended with that."""
-    return any(room.state.rollout_step.state == "failed" for _, room in simulation.rooms.values())
+    return any(
+        feature.state.rollout_step.state == "failed" for _, feature in simulation.features.values()
+    )
 
 
 def missing(simulation, told, text):
     """What was ordered, and is not on all nodes that are there. Updates need all nodes."""
     names = [name for name in simulation.order if simulation.nodes[name].up]
     lacking = {
-        "application": [name for name in names if simulation.has(name) != text],
+        "application": [name for name in names if simulation.installed_version(name) != text],
         "agent": [name for name in names if simulation.nodes[name].build != told["build"]],
         "settings": [n for n in names if simulation.start_seconds[n] != told["start_seconds"]],
         "updates": [
-            n for n in names if simulation.step_of(n)[:2] != (told["patch_requested_at"], "done")
+            n
+            for n in names
+            if simulation.read_progress(n)[:2] != (told["patch_requested_at"], "done")
         ],
     }
     lacking["updates"] *= bool(told["patch_requested_at"]) and not simulation.off
@@ -124,7 +135,7 @@ def missing(simulation, told, text):
 def has_given_up(simulation, text):
     """Whether the version has failed since it was last published."""
     wanted = simulation.application(text)
-    steps = [room.state.rollout_step for _, room in simulation.rooms.values()]
+    steps = [feature.state.rollout_step for _, feature in simulation.features.values()]
     return ("failed", wanted.version, wanted.publication) in {
         (step.state, step.version, step.publication) for step in steps
     }
@@ -134,14 +145,15 @@ def first_able(simulation):
     """The node that should have the role."""
     there = [name for name in simulation.order if simulation.nodes[name].up]
     active = simulation.active()
-    return [name for name in there if name in active or not rests(simulation, name)][:1]
+    return [name for name in there if name in active or not is_backing_off(simulation, name)][:1]
 
 
 def play(seed, opened):
     """A night of orders and faults. So long it then takes until all is done, and the role home."""
     simulation = opened(seed, look_seconds=5)
-    night, names = Night(simulation, seed), simulation.order
-    simulation.broken["bad"] = night.draw.choice([*OUTAGE_SECONDS])
+    night = Night(simulation, seed)
+    names = simulation.order
+    simulation.version_faults["bad"] = night.draw.choice([*OUTAGE_SECONDS])
     for _ in range(night.draw.randrange(2, 12)):
         night.draw.choice([night.orders, night.orders, night.version, night.fails])()
         simulation.run_for(night.draw.choice([3, 20, 20, 250]) * night.draw.random())
@@ -152,7 +164,7 @@ def play(seed, opened):
         night.told["start_seconds"],
         night.told["patch_requested_at"],
     ) != (
-        OLD,
+        OLD_BUILD,
         None,
         0,
     )
@@ -163,27 +175,29 @@ def play(seed, opened):
         if has_given_up(simulation, "last"):  # as after a node was lost twice with it
             simulation.publish_again("last")
             night.publish()
-        seen = lacking, night.log, simulation.story, simulation.log
+        seen = lacking, night.log, simulation.rollout_log, simulation.log
         assert simulation.now < ended + MOST_SECONDS * len(names), seen
     arrived = simulation.now
     while simulation.active() != first_able(simulation):
         simulation.run_for(5)
-        seen = simulation.active(), night.log, simulation.story, simulation.log
+        seen = simulation.active(), night.log, simulation.rollout_log, simulation.log
         assert simulation.now < arrived + HOME_SECONDS, seen
     return arrived - ended, simulation.now - arrived
 
 
 @seeds(3, 600)
-def test_all_that_was_ordered_is_everywhere_in_time_once_faults_have_ended(seed, cluster):
-    play(seed, cluster)
+def test_all_that_was_ordered_is_everywhere_in_time_once_faults_have_ended(
+    seed, make_rollout_cluster
+):
+    play(seed, make_rollout_cluster)
 
 
 @seeds(2, 400)
-def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, cluster):
-    simulation = cluster(seed, look_seconds=5)
+def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed, look_seconds=5)
     night = Night(simulation, seed)
     how = night.draw.choice(["", "", "", *OUTAGE_SECONDS])
-    simulation.broken["new"] = how
+    simulation.version_faults["new"] = how
     night.goes_on(3)
     night.text = "new"
     night.publish()
@@ -198,27 +212,31 @@ def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, clu
             night.publish()
             simulation.run_for(1000)
     simulation.run_for(500)
-    simulation.longest_unserved = simulation.without_service = 0.0
+    simulation.longest_outage_seconds = simulation.outage_seconds = 0.0
     simulation.run_for(100)
 
-    seen = night.log, simulation.story
+    seen = night.log, simulation.rollout_log
     # A new machine installs what the operator has by then, as its first version.
     anew = {told[2]: told[0] for told in night.log if "anew" in told and "new" in told}
-    setups = [told[:2] for told in simulation.story if told[2:] == ("sets up", "new")]
+    setups = [told[:2] for told in simulation.rollout_log if told[2:] == ("sets up", "new")]
     begun = {name for when, name in setups if when < anew.get(name, simulation.now)}
     active = simulation.active()
-    able = [name for name in simulation.order if name in active or not rests(simulation, name)]
-    assert simulation.longest_unserved == 0 or (how and "one" not in simulation.all_have()), seen
+    able = [
+        name for name in simulation.order if name in active or not is_backing_off(simulation, name)
+    ]
+    assert simulation.longest_outage_seconds == 0 or (
+        how and "one" not in simulation.installed_versions()
+    ), seen
     if how:
         assert len(begun) <= 1, seen
     else:
-        assert simulation.all_have() == ["new"] * len(simulation.order), seen
+        assert simulation.installed_versions() == ["new"] * len(simulation.order), seen
         assert active == able[:1], seen
     others = [name for name in simulation.order if name not in active]
     # Nobody takes the role from the only node that serves: what is new for it waits for a repair.
     states = [simulation.nodes[name].state for name in others]
     is_spared = all(state.node_outage or state.rank.tier >= AGENT.Tier.UNFIT for state in states)
     reached = others if is_spared else simulation.order
-    updates = {simulation.step_of(name).step for name in reached}
+    updates = {simulation.read_progress(name).step for name in reached}
     assert updates == {"done"} or not night.told["patch_requested_at"], seen
     assert {simulation.nodes[name].build for name in reached} == {night.told["build"]}, seen

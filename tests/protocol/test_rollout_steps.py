@@ -7,12 +7,14 @@ import re
 
 import pytest
 
-from tests.protocol.clusters import AGENT
 from tests.protocol.simulator.agents import load_agent
+from tests.protocol.support.clusters import AGENT
+from tests.protocol.support.markers import make_marker
 from tests.protocol.support.mutations import CONTROL, ROLLOUT_STEPS
-from tests.protocol.test_releases import OLD, release
+from tests.protocol.support.releases import OLD_BUILD, make_release
 
-TERM, SWITCHOVER = 50, 3600
+TERM = 50
+SWITCHOVER = 3600
 ORDER = ("node1", "node2", "node3")
 
 NODES = {  # what is known of a node besides
@@ -35,7 +37,7 @@ NODES = {  # what is known of a node besides
     "is on trial with its agent": {"is_proven": False},
     "has an old agent": {"installed_version": None},
     "has another agent": {"build": "another"},
-    "has the new agent": {"build": OLD[:12]},
+    "has the new agent": {"build": OLD_BUILD[:12]},
     "is to get a new agent": {
         "pending_update": AGENT.PendingUpdate("build", "new", AGENT.AGENT_UPDATE_REASON)
     },
@@ -45,31 +47,6 @@ SERVICES = {
     "is stopped by hand": {"stopped_units": ("web.service",)},
     "runs here": {"running_job": "backup.service"},
 }
-
-
-def marker(name, **fields):
-    """What a node tells me."""
-    known = {
-        "sender": name,
-        "receiver": "node1",
-        "incarnation_id": "",
-        "request_ms": 1,
-        "acked_ms": {},
-    }
-    known |= {
-        "rank": AGENT.Rank(AGENT.Tier.NORMAL, 0, 0),
-        "is_candidate": False,
-        "is_active": False,
-        "vote": None,
-    }
-    known |= {
-        "in_vote_holdoff": False,
-        "relinquished_ms": 0,
-        "build": "",
-        "installed_version": "",
-        "enabled_units": ("web.service",),
-    }
-    return AGENT.Marker(**known | {"proven_version": "one"} | fields)
 
 
 def step_of(text):
@@ -83,10 +60,10 @@ def step_of(text):
     }
     whys["the job"] = "backup.service ends first"
     whys["late"] = f"{AGENT.ROLLOUT_SETUP_HUNG_PREFIX} node2"
-    why = next((why for word, why in whys.items() if word in (more or "")), "")
+    reason = next((reason for word, reason in whys.items() if word in (more or "")), "")
     switchover = SWITCHOVER * ("switchover" in text)
     version = "three" if "another version" in (more or "") else "two"
-    step = AGENT.RolloutStep(term, 4, version, 0, state, node or "", why, 1, switchover)
+    step = AGENT.RolloutStep(term, 4, version, 0, state, node or "", reason, 1, switchover)
     return step, 10_000.0 if "long ago" in text else 70.0 if "a minute ago" in text else 5.0
 
 
@@ -97,7 +74,9 @@ def decided(last, situation, agent=AGENT):
         step = AGENT.RolloutStep(TERM, 4, "two", 1, "failed", "node3", "why", 1, 0)
     own = {"proven_version": "one", "enabled_units": ("web.service",), "rollout_step": step}
     nodes = {name: {"rollout_step": step} for name in ORDER[1:]}
-    of_release, service, drained = {}, AGENT.ServiceStatus("running"), ()
+    of_release = {}
+    service = AGENT.ServiceStatus("running")
+    drained = ()
     for name, what in (one.split(" ", 1) for one in situation.split(", ") if one):
         if what == "is away":
             del nodes[name]
@@ -114,21 +93,23 @@ def decided(last, situation, agent=AGENT):
         else:
             nodes[name] |= NODES[what]
     prefer = of_release.get("preferred")
-    members = AGENT.ClusterContext(
+    context = AGENT.ClusterContext(
         "node1", ORDER, (), AGENT.derive_timing(20, 2, 5), drained=drained
     )
-    members = members._replace(
+    context = context._replace(
         preferred_node=prefer and prefer.node, local=AGENT.LocalStatus(**own)
     )
     view = AGENT.CycleView(
         AGENT.Observation(9.0, 1000.0, True, service=service),
-        {name: marker(name, **what) for name, what in nodes.items()},
+        {name: make_marker(name, **what) for name, what in nodes.items()},
     )
     state = AGENT.ElectionState("", 0.0, role="serving", term=TERM)
     wanted = AGENT.Application("two", "")
-    known = release(2, application=wanted, **of_release)
-    outcome = AGENT.CycleResult(state, members, view, AGENT.parse_reason("it is active"))
-    after = agent.decide_rollout_step(AGENT.RolloutContext(step, seconds, known, wanted, outcome))
+    known = make_release(2, application=wanted, **of_release)
+    cycle_result = AGENT.CycleResult(state, context, view, AGENT.parse_reason("it is active"))
+    after = agent.decide_rollout_step(
+        AGENT.RolloutContext(step, seconds, known, wanted, cycle_result)
+    )
     if after == step:
         return "-"
     assert after[:2] == ((TERM, step.number + 1) if step.term == TERM else (TERM, 1))
@@ -154,21 +135,25 @@ ROWS = [
     ("nothing", "node3 has another agent", "waits: all nodes get the new agent first"),
     ("nothing", "I am to get a new agent", "waits: all nodes get the new agent first"),
     (
-        *("nothing", "I am to get a new agent, node2 has the new agent, node3 has the new agent"),
+        "nothing",
+        "I am to get a new agent, node2 has the new agent, node3 has the new agent",
         "sets up node2",  # which may take the role only for that
     ),
     (
-        *("nothing", "node2 is on trial with its agent"),
+        "nothing",
+        "node2 is on trial with its agent",
         "waits: node2 first proves its new agent, or its updates",
     ),
     ("nothing", "service is stopped by hand", "waits: somebody has stopped the service"),
     ("nothing", "maintenance is on", "waits: the maintenance ends first"),
     (
-        *("nothing", "node1 is preferred"),
+        "nothing",
+        "node1 is preferred",
         "waits: node1 is preferred: `switchover off` ends that",
     ),
     (
-        *("nothing", "node2 is drained, node3 is drained"),
+        "nothing",
+        "node2 is drained, node3 is drained",
         "waits: no other node is there that could try it",
     ),
     ("waits node3", "", "sets up node3"),
@@ -191,25 +176,30 @@ ROWS = [
     ("sets up node2", "node2 is ready, node2 has not read that", "-"),
     ("sets up node2", "node2 is ready, node2 is on trial with its agent", "-"),
     (
-        *("sets up node2", "node2 is ready, node2 has no unit"),
+        "sets up node2",
+        "node2 is ready, node2 has no unit",
         "failed node2: no unit of it runs with the role",
     ),
     (
-        *("sets up node2", "node2 failed with it"),  # a unit that nothing starts, for example
+        "sets up node2",
+        "node2 failed with it",  # a unit that nothing starts, for example
         "sets up node2: web.service failed",
     ),
     (
-        *("sets up node2", "node2 is ready, service is stopped by hand"),
+        "sets up node2",
+        "node2 is ready, service is stopped by hand",
         "waits node2: somebody has stopped the service",
     ),
     ("sets up node2", "node2 is drained", f"failed node2: {AGENT.ROLLOUT_NODE_DRAINED}"),
     (
-        *("sets up node2", "node2 fails to set it up"),
+        "sets up node2",
+        "node2 fails to set it up",
         "sets up node2: setup.sh failed (exit code 1)",
     ),
     ("sets up node2, failing", "node2 fails to set it up", "-"),
     (
-        *("sets up node2, failing a minute ago", "node2 fails to set it up"),
+        "sets up node2, failing a minute ago",
+        "node2 fails to set it up",
         "failed node2: setup.sh failed (exit code 1)",
     ),
     ("sets up node2, failing", "node2 is at it", "sets up node2"),
@@ -218,7 +208,8 @@ ROWS = [
     ("sets up node2, away a minute ago", "node2 is away", "-"),
     ("sets up node2, away long ago", "node2 is away", "failed node2: it does not answer"),
     (
-        *("sets up node2, long ago", "node2 is at it"),
+        "sets up node2, long ago",
+        "node2 is at it",
         "failed node2: its setup.sh has not ended within 60 minutes",
     ),
     ("sets up node1", "", "sets up node2"),  # I had to serve meanwhile
@@ -234,24 +225,28 @@ ROWS = [
     ("tries node1, long ago", "I am ready", "failed node1: it never served for long enough"),
     ("moves node2, long ago", "node2 is ready", "failed node2: it has not taken the role"),
     (
-        *("moves node2", "node2 is ready, service is stopped by hand"),
+        "moves node2",
+        "node2 is ready, service is stopped by hand",
         "waits node2: somebody has stopped the service",
     ),
     # Its node has lost the role: what that says of the version counts.
     ("tries node2, in an earlier term", "node2 has two", "proven node3"),
     (
-        *("tries node2, in an earlier term", "node2 failed with it"),
+        "tries node2, in an earlier term",
+        "node2 failed with it",
         "failed node2: web.service failed",
     ),
     ("tries node2, in an earlier term", "node2 is ready", f"moves node2: {LOST}"),
     ("tries node2, in an earlier term", "node2 is away", f"moves node2: {LOST}"),
     ("tries node1, in an earlier term", "I am ready", f"tries node1: {LOST}"),
     (
-        *("tries node2 again, in an earlier term", "node2 is ready"),
+        "tries node2 again, in an earlier term",
+        "node2 is ready",
         f"failed node2: {LOST}, twice",
     ),
     (
-        *("tries node2, in an earlier term", "node2 is drained"),
+        "tries node2, in an earlier term",
+        "node2 is drained",
         f"failed node2: {AGENT.ROLLOUT_NODE_DRAINED}",
     ),
     # The others get it.
@@ -260,7 +255,8 @@ ROWS = [
     ("proven node2", "I have two, node2 fails to set it up", "proven node3"),
     ("proven node2", "I have two, node2 is away", "proven node3"),
     (
-        *("proven node2, long ago", "I have two, node2 is at it"),
+        "proven node2, long ago",
+        "I have two, node2 is at it",
         "proven node3: setup.sh has not ended on node2",
     ),
     ("proven node2, another version", "node3 has two", "proven node2"),  # the way back

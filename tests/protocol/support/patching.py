@@ -1,0 +1,147 @@
+"""A simulated cluster that installs OS updates.
+
+The agent decides, and works on real files. apt and patch.sh are simulated.
+"""
+
+from tests.protocol.simulator.simulation import Simulation
+from tests.protocol.support.clusters import (
+    AGENT,
+)
+from tests.protocol.support.releases import OLD_BUILD, make_release
+
+IN_PROGRESS_STEPS = ("installs", "restarts")
+
+
+class PatchingCluster(Simulation):
+    """A cluster whose nodes have updates to install."""
+
+    def __init__(self, conditions, seed, root):
+        names = [f"node{number + 1}" for number in range(conditions.nodes)]
+        self.paths = {name: AGENT.Paths(str(root / name)) for name in names}
+        for paths in self.paths.values():
+            for directory in (paths.config_dir, paths.boot_id.parent, paths.document_root):
+                directory.mkdir(parents=True)
+        self.current = None
+        self.working = {}
+        self.log = []
+        self.start_seconds = dict.fromkeys(names)  # a setting, as `loader.conf` of each node has it
+        super().__init__(conditions, seed, AGENT)
+        for node in self.nodes.values():
+            node.build = OLD_BUILD
+            node.published_release = make_release(1, " ".join(names))
+
+    def wall_seconds(self):
+        """The clock of the node whose turn it is in the simulation."""
+        return self.current.wall_clock(self.now)
+
+    def read_progress(self, name):
+        """How far a node is, as its own agent reads that."""
+        self.current = self.nodes[name]
+        return self.get_rules(name).read_patch_progress(self.paths[name])
+
+    def boot(self, name, booted=None):
+        super().boot(name, booted)
+        self.working[name] = False
+        self.paths[name].boot_id.write_text(f"boot{self.nodes[name].lifetime_id}\n")
+
+    def _build_context(self, node):
+        context = super()._build_context(node)
+        if not node.current_release:
+            return context
+        rules = self.get_rules(node.name)
+        updates = self.read_progress(node.name)
+        agent = context.local.pending_update
+        lacks_settings = (
+            self.start_seconds[node.name] != node.current_release.settings.start_seconds
+        )
+        if lacks_settings and not agent:
+            reason = AGENT.parse_reason("to change its settings")
+            agent = rules.PendingUpdate("build", node.current_release.build, reason)
+        asked = rules.apply_patch_progress(context, updates, node.current_release)
+        if agent and not updates.is_in_progress:
+            asked = asked.with_local_status(pending_update=agent)
+        asked = rules.apply_release_directives(
+            node.current_release, asked, node.wall_clock(self.now)
+        )
+        is_behind = lacks_settings or updates.is_in_progress
+        asked = asked.with_local_status(is_proven=asked.local.is_proven and not is_behind)
+        self.contexts[node.name] = asked.with_local_status(
+            unfit_reason=None, unhealthy_reason=None, avoid_reason=None, unreachable_reason=None
+        )
+        return asked
+
+    def _finish_run(self, process):
+        node = process.node
+        cycle_result = process.cycle_result
+        pending = cycle_result and cycle_result.context.local.pending_update
+        if (
+            not (node.current_release and cycle_result)
+            or node.leaving
+            or (pending and pending.kind == "build")
+        ):
+            super()._finish_run(process)
+            if (
+                node.current_release and not node.good_runs
+            ):  # it has just replaced its agent and files
+                self.start_seconds[node.name] = node.current_release.settings.start_seconds
+            return
+        node.good_runs += 1
+        before = self.read_progress(node.name)
+        rules = self.get_rules(node.name)
+        unable = rules.find_unfit_reason(cycle_result)
+        rules.advance_patching(self.paths[node.name], node.current_release, cycle_result, unable)
+        self.note(node.name, before)
+
+    def note(self, name, before):
+        """Keep each step; raise `AssertionError` where two nodes are at it at once."""
+        if (now := self.read_progress(name)) != before:
+            self.log.append((round(self.now), name, now.step))
+            busy = [
+                each for each in self.order if self.read_progress(each).step in IN_PROGRESS_STEPS
+            ]
+            assert len(busy) < 2, f"{busy} are at it at once: {self.log}"
+
+    def ask_systemd(self, *argv):
+        """What the node's systemd does for its agent."""
+        node = self.current
+        if argv == ("systemctl", "reboot"):
+            if node.name not in self.stopped_timers:
+                self.leave(node.name)
+                self.at(self.now + self.random.uniform(4, 8), lambda: self.restart(node), node)
+        elif not self.working[node.name]:
+            self.working[node.name] = True
+            self.run_patch_script(node)
+        return ""
+
+    def restart(self, node):
+        self.crash(node.name)
+        again = self.now + self.random.uniform(15, 60)
+        self.at(again, lambda: None if node.up else self.boot(node.name))
+
+    def run_patch_script(self, node):
+        """What patch.sh writes, and when; it restarts Apache."""
+        now = self.read_progress(node.name)
+        file = self.paths[node.name].config_dir / "patched"
+        installs = now.step == "installs"
+        seconds = self.random.uniform(*((30, 200) if installs else (3, 40)))
+        boot = (AGENT.read_optional_text(self.paths[node.name].boot_id) or "").strip()
+        ends = {"tells": f"done {now.detail}", "installs": f"restarts {boot}"}
+
+        def ended():
+            self.working[node.name] = False
+            file.write_text(f"{now.due_at} {ends.get(now.step, 'waits')}\n")
+            self.note(node.name, now)
+
+        if installs:
+            self.at(self.now + seconds - 3, lambda: setattr(node, "apache_up", False), node)
+            self.at(self.now + seconds - 1, lambda: setattr(node, "apache_up", True), node)
+        self.at(self.now + seconds, ended, node)
+
+
+def with_start_seconds(base, start_seconds):
+    """The same release with another setting."""
+    return base._replace(settings=base.settings._replace(start_seconds=start_seconds))
+
+
+def is_fully_patched(simulation, since):
+    return all(simulation.read_progress(name)[:2] == (since, "done") for name in simulation.order)

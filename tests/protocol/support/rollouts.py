@@ -1,0 +1,225 @@
+"""A simulated cluster that rolls out application versions.
+
+The agent decides, and works on real files. setup.sh and the service are simulated.
+"""
+
+import time
+from dataclasses import replace
+from hashlib import sha256
+from types import SimpleNamespace
+
+import pytest
+
+from deploy.release.signing import encrypt_text
+from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, patch_clock_and_systemd
+from tests.protocol.support.patching import PatchingCluster, with_start_seconds
+from tests.protocol.support.releases import make_release
+
+SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_seconds=0.5)
+
+
+class ImmediateWorker:
+    """Stands in for a `BackgroundWorker`, and runs each task at once."""
+
+    is_pending = False
+
+    def submit(self, task):
+        self.is_pending = True
+        self.value = task(None)
+
+    def result(self, _):
+        if not self.is_pending:
+            return None
+        self.is_pending = False
+        return self.value
+
+
+class RolloutCluster(PatchingCluster):
+    """A cluster whose nodes have an application, each at first the one of its first boot."""
+
+    def __init__(self, conditions, seed, root, first):
+        self.key = root / "key"
+        self.versions = {}
+        self.key.write_text("5e" * 32 + "\n")
+        self.features = {}
+        self.rollout_log = []
+        self.version_faults = {}  # text -> how it fails
+        self.due_messages = set()  # what nodes have said of a version
+        self.outage_seconds = self.longest_outage_seconds = 0.0
+        super().__init__(conditions, seed, root)
+        known = first and self.application(first)
+        for node in self.nodes.values():
+            node.published_release = node.published_release._replace(application=known)
+
+    def settle(self):
+        """Until node1 has been active for a while."""
+        self.run_until(81)
+        assert self.active() == ["node1"]
+        self.longest_outage_seconds = 0.0
+        self.rollout_log.clear()
+
+    def application(self, text):
+        """What a release says of an application."""
+        if text not in self.versions:
+            digest = sha256(text.encode()).hexdigest()
+            secret = encrypt_text(f"# salt\n{digest}  setup.sh", self.key)
+            self.versions[text] = AGENT.Application(digest[:8], secret)
+        return self.versions[text]
+
+    def publish_again(self, text):
+        """The operator publishes the same files once more, as `publish --config` does."""
+        known = self.application(text)
+        self.versions[text] = known._replace(publication=known.publication + 1)
+
+    def install(self, name, text):
+        """What the first boot of a new machine leaves, once it has succeeded."""
+        paths = self.paths[name]
+        for path in (
+            paths.application_state,
+            paths.config_dir / "setup.failed",
+            paths.config_dir / "patched",
+        ):
+            path.unlink(missing_ok=True)
+        paths.cluster_key.write_text(self.key.read_text())
+        paths.setup_checksums.write_text(f"{sha256(text.encode()).hexdigest()}  setup.sh\n")
+        (paths.config_dir / "setup.done").touch()
+        joined = paths.agent_unit.parent / "active.target.wants"
+        joined.mkdir(parents=True, exist_ok=True)
+        (joined / "writer.service").touch()
+
+    def replace_vm(self, name, text):
+        """Another machine gets the name, and the files that the operator has now."""
+        self.crash(name)
+        self.install(name, text)
+        if self.version_faults.get(text) == "setup":
+            (self.paths[name].config_dir / "setup.done").unlink()
+        self.nodes[name].current_release = None
+        self.at(self.now + 60, lambda: self.boot(name))
+        self.set_service_fault([name], self.version_faults.get(text, ""))
+
+    def boot(self, name, booted=None):
+        if not self.paths[name].setup_checksums.exists():
+            self.install(name, "one")
+        super().boot(name, booted)
+        if not (self.paths[name].config_dir / "setup.done").exists():
+            self.run_setup_script(self.nodes[name])
+
+    def get_feature(self, node):
+        """The feature of a run."""
+        self.current = node
+        known = self.features.get(node.name)
+        if not known or known[0] is not node.run:
+            facts = {"release": node.current_release, "context": self.contexts[node.name]}
+            facts["settings"] = AGENT.AgentSettings()
+            machine = SimpleNamespace(paths=self.paths[node.name], **facts)
+            background = SimpleNamespace(create_worker=ImmediateWorker)
+            until = time.monotonic() + 60
+            feature = self.get_rules(node.name).ApplicationUpdateFeature(machine, background, until)
+            known = self.features[node.name] = node.run, feature
+        known[1].executor.role = node.state.role if node.state else ""
+        return known[1]
+
+    def _build_context(self, node):
+        context = super()._build_context(node)
+        reason = AGENT.find_setup_problem(self.paths[node.name])
+        unfit = reason and AGENT.parse_reason(f"its application is not set up: {reason}")
+        condition = context.local._replace(
+            unfit_reason=unfit, is_canary=False, rollout_step=AGENT.RolloutStep()
+        )
+        self.get_feature(node).executor.release = node.current_release
+        condition = self.get_feature(node).before_cycle(condition)
+        self.contexts[node.name] = context._replace(local=condition)
+        return self.contexts[node.name]
+
+    def _do_report(self, process, cycle_result):
+        feature = self.get_feature(process.node)
+        before = feature.state
+        self.due_messages.add(str(feature.after_cycle(cycle_result)["application_due"]))
+        if feature.state.rollout_step != before.rollout_step:
+            self.rollout_log.append(
+                (round(self.now), process.node.name, *feature.state.rollout_step)
+            )
+        yield from super()._do_report(process, cycle_result)
+
+    def _finish_run(self, process):
+        self.get_feature(process.node).finish_run()
+        super()._finish_run(process)
+
+    def _check_liveness(self):
+        served = any(map(self.serves_clients, self.nodes.values()))
+        self.outage_seconds = 0.0 if served else self.outage_seconds + 0.5
+        self.longest_outage_seconds = max(self.outage_seconds, self.longest_outage_seconds)
+        super()._check_liveness()
+
+    def ask_systemd(self, *argv):
+        """What the node's systemd does for its agent."""
+        if argv[1] == "reset-failed":
+            self.current.service_failed = False
+            self.current.service_starts.clear()
+            if self.current.service == "failed":
+                self.current.service = "stopped"
+        elif argv[-1] != "setup.service":
+            super().ask_systemd(*argv)
+        elif argv[1] == "start":
+            self.run_setup_script(self.current)
+        return ""
+
+    def installed_version(self, name):
+        """The text of the version that a node has."""
+        files = self.paths[name].setup_checksums.read_text()
+        texts = {text: sha256(text.encode()).hexdigest() for text in (*self.versions, "one")}
+        return next(text for text, digest in texts.items() if files.startswith(digest))
+
+    def installed_versions(self):
+        return [self.installed_version(name) for name in self.order]
+
+    def run_setup_script(self, node):
+        """It takes its time, and succeeds or fails as this version does."""
+        paths = self.paths[node.name]
+        text = self.installed_version(node.name)
+        how = self.version_faults.get(text, "")
+        self.rollout_log.append((round(self.now), node.name, "sets up", text))
+
+        def ended():
+            if self.installed_version(node.name) != text:
+                return
+            if how == "setup":
+                (paths.config_dir / "setup.failed").write_text("setup.sh failed (exit code 1)\n")
+            elif not (paths.config_dir / "setup.done").exists():
+                self.set_service_fault([node.name], how)
+                (paths.config_dir / "setup.done").touch()
+
+        self.at(self.now + self.random.uniform(3, 60), ended, node)
+
+    def publish_all(self, generation, text, start_seconds=None, **orders):
+        """A release with this application reaches all nodes."""
+        order = " ".join(orders.pop("order", self.order))
+        newest = make_release(generation, order, application=self.application(text), **orders)
+        newest = with_start_seconds(newest, start_seconds)
+        for name in self.order:
+            self.publish(name, newest)
+
+
+@pytest.fixture
+def make_rollout_cluster(tmp_path, monkeypatch):
+    """A cluster of a seed's size, with its agent's clock and systemd."""
+
+    def opened(seed, first="one", kind=RolloutCluster, **more):
+        conditions = replace(SERVICE, nodes=5 if seed % 5 == 0 else 3, **more)
+        made = kind(conditions, seed, tmp_path, first)
+        patch_clock_and_systemd(monkeypatch, made)
+        made.settle()
+        return made
+
+    return opened
+
+
+OUTAGE_SECONDS = {
+    "setup": 1,
+    "fails": 15,
+    "ends": 15,
+    "ends after a minute": 15,
+    "waits": 620,
+    "hangs": 60,
+}
+"""How long clients get nothing at most, by what a bad version does."""

@@ -1,0 +1,244 @@
+"""New versions of the application in whole clusters: the agent's feature decides, on real files.
+
+`setup.sh` and the service are made up.
+"""
+
+import pytest
+
+from tests.protocol.simulate import is_backing_off
+from tests.protocol.simulator.faults import Faults
+from tests.protocol.simulator.services import MIGRATES
+from tests.protocol.support.clusters import AGENT, seeds
+from tests.protocol.support.releases import NEW_BUILD
+from tests.protocol.support.rollouts import (
+    OUTAGE_SECONDS,
+    make_rollout_cluster,
+)
+
+__all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
+
+
+@seeds(1, 40)
+def test_one_node_tries_a_new_version_before_any_other_has_it(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    simulation.publish_all(2, "two")
+    simulation.run_for(600)
+    assert simulation.installed_versions() == ["two"] * len(simulation.order), (
+        simulation.rollout_log
+    )
+    last, first, *rest = simulation.order
+    began = {name: at for at, name, what, *_ in simulation.rollout_log if what == "sets up"}
+    assert [*began] == [first, last, *rest]
+    assert began[last] - began[first] > AGENT.APPLICATION_TRIAL_SECONDS
+    assert simulation.active_history() == ["node1", first, "node1"], simulation.rollout_log
+
+
+RARE = [pytest.param(how, marks=pytest.mark.long) for how in ("fails", "ends", "hangs")]
+
+
+@pytest.mark.parametrize("how", ["setup", "ends after a minute", "waits", *RARE])
+@seeds(1, 20)
+def test_a_bad_version_costs_one_failover_at_most_and_stays_on_one_node(
+    how, seed, make_rollout_cluster
+):
+    simulation = make_rollout_cluster(seed)
+    others = ["one"] * (len(simulation.order) - 1)
+    simulation.version_faults["bad"] = how
+    simulation.publish_all(2, "bad")
+    simulation.run_for(400 + OUTAGE_SECONDS[how])
+    assert simulation.installed_versions() == ["one", "bad", *others[1:]]
+    assert simulation.active() == ["node1"], simulation.rollout_log
+    assert simulation.longest_outage_seconds < OUTAGE_SECONDS[how]
+    moves = len(simulation.terms)
+    simulation.publish_all(3, "one")  # back to the old files
+    simulation.run_for(100)
+    assert simulation.installed_versions() == ["one", *others]
+    assert simulation.active() == ["node1"]
+    assert len(simulation.terms) == moves
+
+
+@seeds(1, 10)
+def test_a_new_version_may_change_its_data_for_minutes_before_it_serves(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    simulation.version_faults["two"] = MIGRATES
+    simulation.publish_all(2, "two")
+    simulation.run_for(1200)
+    assert simulation.installed_versions() == ["two"] * len(simulation.order), (
+        simulation.rollout_log
+    )
+    assert simulation.active_history() == ["node1", "node2", "node1"], simulation.rollout_log
+    assert any("first start, which may take 10 minutes" in due for due in simulation.due_messages)
+
+
+@seeds(1, 10)
+def test_a_new_version_waits_for_a_job_and_says_so(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    simulation.at(
+        simulation.now + 1800, lambda: setattr(simulation.nodes["node1"], "job_started_at", None)
+    )
+    simulation.nodes["node1"].job_started_at = simulation.now
+    simulation.publish_all(2, "two")
+    simulation.run_for(1790)
+    assert simulation.active_history() == ["node1"], simulation.rollout_log
+    assert any("backup.service ends first" in due for due in simulation.due_messages)
+    simulation.run_for(600)
+    assert simulation.installed_versions() == ["two"] * len(simulation.order), (
+        simulation.rollout_log
+    )
+
+
+@seeds(1, 10)
+def test_a_repaired_version_is_tried_where_the_bad_one_has_failed(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    simulation.version_faults["bad"] = "fails"
+    simulation.publish_all(2, "bad")
+    simulation.run_for(200)
+    simulation.publish_all(3, "two")
+    simulation.run_for(700)
+    assert simulation.installed_versions() == ["two"] * len(simulation.order), (
+        simulation.rollout_log
+    )
+    assert simulation.active() == ["node1"]
+
+
+@pytest.mark.parametrize("name", ["node1", pytest.param("node3", marks=pytest.mark.long)])
+@seeds(1, 10)
+def test_a_machine_made_anew_does_not_serve_with_the_version_that_has_failed(
+    seed, name, make_rollout_cluster
+):
+    simulation = make_rollout_cluster(seed)
+    simulation.version_faults["bad"] = "ends"
+    simulation.publish_all(2, "bad")
+    simulation.run_for(200)
+    simulation.replace_vm(name, "bad")
+    simulation.run_for(300)
+    (other,) = {"node1", "node3"} - {name}
+    assert simulation.active() == [other], simulation.rollout_log
+    assert simulation.longest_outage_seconds < 20
+
+
+@seeds(1, 10)
+def test_the_application_waits_for_no_node_that_is_away_unless_that_was_at_it(
+    seed, make_rollout_cluster
+):
+    simulation = make_rollout_cluster(seed)
+    simulation.crash("node2")
+    simulation.run_for(60)
+    simulation.publish_all(2, "two")
+    simulation.run_for(500)
+    assert [simulation.installed_version(name) for name in simulation.order] == [
+        "two",
+        "one",
+        "two",
+    ]
+    assert simulation.active() == ["node1"]
+    simulation.boot("node2")
+    simulation.run_for(200)
+    assert simulation.installed_versions() == ["two"] * 3
+    assert simulation.active() == ["node1"]
+    simulation.publish_all(3, "bad")  # it breaks the machine
+    while simulation.active() != ["node2"]:
+        simulation.run_for(5)
+    simulation.run_for(20)
+    simulation.crash("node2")
+    simulation.run_for(700)
+    assert simulation.installed_versions() == ["two", "bad", "two"], simulation.rollout_log
+    simulation.boot("node2")
+    simulation.run_for(100)
+    assert simulation.installed_versions() == ["two", "bad", "two"], simulation.rollout_log
+    assert simulation.active() == ["node1"]
+
+
+@seeds(1, 10)
+def test_while_somebody_works_on_the_service_no_new_version_comes(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    simulation.stop_service_manually("node1", 300)
+    simulation.run_for(10)
+    simulation.publish_all(2, "two")
+    simulation.run_for(280)
+    assert simulation.installed_versions() == ["one"] * len(simulation.order)
+    simulation.run_for(100)
+    assert simulation.installed_version("node2") == "two"
+
+
+@seeds(1, 10)
+def test_a_first_release_with_an_application_is_tried_though_nobody_knows_the_old_one(
+    seed, make_rollout_cluster
+):
+    simulation = make_rollout_cluster(seed, first=None)
+    simulation.install("node2", "two")  # made anew since the files have changed
+    simulation.run_for(60)
+    shown = [node.markers["node1"].proven_version for node in [*simulation.nodes.values()][1:]]
+    assert {*shown} == {None}  # the files differ, and no release names any
+    simulation.version_faults["two"] = "ends"
+    simulation.set_service_fault(["node2"], "ends")  # which has it already
+    simulation.publish_all(2, "two")
+    simulation.run_for(300)
+    assert simulation.active() == ["node1"], simulation.rollout_log
+    assert simulation.installed_versions() == ["one", "two", "one"]
+
+
+class Operators:
+    """They publish good and bad versions, give orders, install updates and replace machines."""
+
+    def __init__(self, simulation):
+        self.simulation = simulation
+        self.draw = simulation.random
+        self.generation = 1
+        self.text = "one"
+        self.patch = 0
+        self.enabled = True
+        simulation.version_faults |= {f"bad {how}": how for how in OUTAGE_SECONDS}
+        simulation.version_faults["three"] = MIGRATES
+        self.strike()
+
+    def strike(self):
+        if not self.enabled:
+            return
+        simulation = self.simulation
+        draw = self.draw
+        now = int(self.simulation.now)
+        names = draw.sample(simulation.order, len(simulation.order))
+        kind = draw.choice(["version", "version", "version", "order", "updates", "machine"])
+        if kind == "version":
+            self.text = draw.choice(["one", "two", *simulation.version_faults])
+        elif kind == "updates":
+            self.patch = now
+        elif kind == "machine" and all(map(simulation.is_healthy, names)):
+            simulation.replace_vm(names[0], self.text)
+        orders = [
+            {},
+            {"drained": names[:1]},
+            {"preferred": AGENT.PreferredNode(names[1], now + 200)},
+        ]
+        orders += [{"maintenance_until": now + 200}, {"build": NEW_BUILD}, {"failback": "never"}]
+        self.publish(**draw.choice(orders) if kind == "order" else {})
+        simulation.at(simulation.now + draw.choice([20, 150, 300]), self.strike)
+
+    def publish(self, **orders):
+        self.generation += 1
+        self.simulation.publish_all(
+            self.generation, self.text, patch_requested_at=self.patch, **orders
+        )
+
+
+@seeds(1, 60)
+def test_whatever_happens_meanwhile_the_last_version_comes_to_all_nodes(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    faults = Faults(simulation, every_seconds=60)
+    operators = Operators(simulation)
+    faults.start()
+    simulation.run_for(900)
+    faults.stop()
+    operators.enabled = False
+    operators.text = "last"
+    operators.publish()
+    simulation.run_for(1500)
+    assert simulation.installed_versions() == ["last"] * len(simulation.order), (
+        simulation.rollout_log
+    )
+    active = simulation.active()
+    able = [
+        name for name in simulation.order if name in active or not is_backing_off(simulation, name)
+    ]
+    assert active == able[:1]
