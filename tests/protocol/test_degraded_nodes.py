@@ -384,7 +384,7 @@ def with_pauses(pauses, cycle_seconds=2):
 
 
 @pytest.mark.parametrize(
-    ("pauses", "look"),
+    ("pauses", "cycle_seconds"),
     [
         ((5, 0, 0), 2),
         ((2, 0, 0), 2),
