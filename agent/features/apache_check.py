@@ -1,6 +1,7 @@
-"""Whether this node's Apache serves the agent's pages."""
+"""Checks that the local Apache serves the agent's pages and refuses an expired probe."""
 
 import contextlib
+import stat
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -28,7 +29,7 @@ LEASE_IGNORED_REASON = Reason(
     "Apache would serve probe.html after its lease: apache.conf is overridden or missing, or its"
     " time zone is not UTC",
 )
-# the cause of a wrong answer, by its status; docs/operate.md has the remedies
+# These are the usual causes of each unexpected HTTP status. docs/operate.md has the fixes.
 LIKELY_CAUSE_BY_STATUS = {
     200: "a cache or an application answers for it",
     301: "a redirect of all paths",
@@ -38,128 +39,139 @@ LIKELY_CAUSE_BY_STATUS = {
 }
 
 
-def is_expired_probe_refused(session: requests.Session, site: str, times: Timing) -> bool:
-    """Whether Apache would refuse a probe whose lease is over. Raises `Unanswered`."""
-    # Apache reads the end of the lease from this query, too (apache.conf). A 404 is no refusal.
-    over = time.strftime("%Y%m%d%H%M%S", time.gmtime(time.time() - 5))
-    url = f"{site}/probe.html?{over}"
-    return http_request(session, url, timeout_seconds=times.request_timeout_seconds).status not in (
-        200,
-        404,
-    )
+def is_expired_probe_refused(session: requests.Session, base_url: str, timing: Timing) -> bool:
+    """Return whether Apache refuses to serve the health probe page once its lease has expired."""
+    # apache.conf also reads the lease's expiry time from the query string.
+    expired_at = time.strftime("%Y%m%d%H%M%S", time.gmtime(time.time() - 5))
+    url = f"{base_url}/probe.html?{expired_at}"
+    response = http_request(session, url, timeout_seconds=timing.request_timeout_seconds)
+    # A 404 only means that the page is missing, not that Apache enforces the lease.
+    return response.status not in (200, 404)
 
 
 def read_expected_page(paths: Paths, path: Path) -> str | None:
-    """The page that Apache should serve at this path, or None. An expired probe has no page."""
-    return read_optional_text(path) if path != paths.probe or is_lease_valid(paths) else None
+    """Return the text that Apache should serve for a file, or None if it should serve nothing."""
+    if path == paths.probe and not is_lease_valid(paths):
+        return None
+    return read_optional_text(path)
 
 
 def find_inaccessible_directory(folder: Path) -> str:
-    """Which folder on the way to this one Apache may not enter, or ""."""
+    """Describe the nearest directory in a path that other users can't enter, or return ""."""
     with contextlib.suppress(FileNotFoundError):
         for path in (folder, *folder.parents):
-            if not (mode := path.stat().st_mode) & 1:
-                return f"{path} has the mode {mode & 0o7777:o}"
+            mode = path.stat().st_mode
+            if not mode & stat.S_IXOTH:
+                return f"{path} has the mode {stat.S_IMODE(mode):o}"
     return ""
 
 
 def extract_page_timestamp(page: str) -> str:
-    """The time in a marker or a status, "" for other pages."""
+    """Return the "at" timestamp of a heartbeat or status page, or "" for any other page."""
     return page.partition('"at": "')[2].partition('"')[0]
 
 
 class ApacheCheckFeature(Feature):
-    """Whether this node's Apache serves the agent's pages, as peers and load balancer see them.
+    """Checks that Apache serves the pages that peers and the load balancer request.
 
-    It is asked once in each run and each role. After a wrong answer it is asked at each look, and a
-    second wrong answer counts. Silence does not count: the peers notice that themselves.
+    The check runs once per run and after each role change. A failed check is repeated in the next
+    cycle, and only a second failure counts. Unanswered requests don't count, because peers notice
+    an unreachable node themselves.
     """
 
     def start_run(self) -> None:
-        """Read what was wrong."""
+        """Load the Apache problem that the previous run confirmed, if any."""
         self.base_url = format_node_url(
             self.executor.identity.private_ip, self.settings.cluster_port
         )
         self.checker: BackgroundWorker[str] = self.background.create_worker()
-        self.state_path = self.paths.runtime_dir / "unserved"  # for the next run
+        self.state_path = self.paths.runtime_dir / "unserved"  # The next run reads this file.
         self.confirmed_problem = read_optional_text(self.state_path) or ""
-        self.probe_expires: bool | None = None  # whether the probe does, None if unknown
+        self.probe_expires: bool | None = None  # This is None until Apache has answered.
         self.last_check_failed = bool(self.confirmed_problem)
         # The role phase at the last check, or None if another check is due.
         self.checked_role: RolePhase | str | None = None
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """Say what is wrong, and ask again if it is time."""
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Start a check of Apache if one is due, and add any confirmed problem to the status."""
         if self.executor.role != self.checked_role and not self.checker.is_pending:
             self.checked_role = self.executor.role
             self.checker.submit(self.check_pages_and_index)
-        if self.confirmed_problem == LEASE_IGNORED_REASON.message:  # clients are still served
-            return condition._replace(avoid_reason=condition.avoid_reason or LEASE_IGNORED_REASON)
-        why = Reason("pages_unserved", self.confirmed_problem) if self.confirmed_problem else None
-        return condition._replace(unreachable_reason=condition.unreachable_reason or why)
+        if self.confirmed_problem == LEASE_IGNORED_REASON.message:
+            # Clients are still served, so the node only ranks lower.
+            return local._replace(avoid_reason=local.avoid_reason or LEASE_IGNORED_REASON)
+        if local.unreachable_reason or not self.confirmed_problem:
+            return local
+        return local._replace(unreachable_reason=Reason("pages_unserved", self.confirmed_problem))
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
-        """Read the answer, and show whether Apache ends a lease."""
-        answer = self.checker.result(0)
-        if isinstance(answer, str):
-            self.confirmed_problem, self.last_check_failed = (
-                answer if self.last_check_failed else "",
-                bool(answer),
-            )
+        """Record the result of a finished check, and return `probe_expires` for status.json."""
+        result = self.checker.result(0)
+        if isinstance(result, str):
+            # A problem is confirmed by the second failed check in a row.
+            self.confirmed_problem = result if self.last_check_failed else ""
+            self.last_check_failed = bool(result)
             try_write_atomic(self.state_path, self.confirmed_problem)
-        if answer:
+        if result:  # After a problem or a failed request, the next cycle checks again.
             self.checked_role = None
         self.warning = LEASE_IGNORED_REASON.message if self.probe_expires is False else ""
         return {"probe_expires": self.probe_expires}
 
     def finish_run(self) -> bool:
-        """New files of Apache are proven once it refuses an expired probe."""
-        return bool(self.probe_expires) or "apache2" not in (
-            read_optional_text(self.paths.rollback_list) or ""
-        )
+        """Return False if newly installed Apache files have yet to refuse an expired probe."""
+        if self.probe_expires:
+            return True
+        files_on_trial = read_optional_text(self.paths.rollback_list) or ""
+        return "apache2" not in files_on_trial
 
     def find_problem(self) -> Reason | None:
-        """Ask Apache now."""
+        """Check Apache immediately, and return what is wrong with it, or None."""
         try:
             return parse_reason(self.check_pages(create_session()))
-        except RequestError as silence:
-            return Reason(None, f"its Apache: {silence}")
+        except RequestError as error:
+            return Reason(None, f"its Apache: {error}")
 
     def check_pages_and_index(self, session: requests.Session) -> str:
-        """As `why_not`. A web site without a front page gets ours."""
-        why, times = self.check_pages(session), self.settings.timing
-        # An agent of 0.3.0 ignores peers that have none.
-        front = http_request(
-            session, f"{self.base_url}/", timeout_seconds=times.request_timeout_seconds
-        )
-        if front.status in (403, 404):
+        """Return the result of `check_pages`, and write an index page if the site has none."""
+        problem = self.check_pages(session)
+        # Agents of version 0.3.0 ignore peers that have no index page.
+        timeout = self.settings.timing.request_timeout_seconds
+        response = http_request(session, f"{self.base_url}/", timeout_seconds=timeout)
+        if response.status in (403, 404):
             with contextlib.suppress(OSError):
                 write_index_page(self.paths)
-        return why
+        return problem
 
     def check_pages(self, session: requests.Session) -> str:
-        """What is wrong with this node's Apache, or "". Raises `Unanswered`."""
-        paths, times = self.paths, self.settings.timing
-        self.probe_expires = is_expired_probe_refused(session, self.base_url, times)
-        session.headers["Cache-Control"] = "no-cache"  # as for a peer's marker
-        known = sorted(self.executor.peer_client.peers_with_marker)
-        markers = [paths.document_root / f"{name}.html" for name in known[:1]]
+        """Request the agent's pages from Apache, and describe the first problem, or return "".
+
+        Raises `RequestError` if Apache does not answer.
+        """
+        paths = self.paths
+        timing = self.settings.timing
+        self.probe_expires = is_expired_probe_refused(session, self.base_url, timing)
+        session.headers["Cache-Control"] = "no-cache"  # Peers send this header too.
+        peers = sorted(self.executor.peer_client.peers_with_marker)
+        markers = [paths.document_root / f"{name}.html" for name in peers[:1]]
         for path in (paths.status, *markers, paths.probe):
-            if (page := read_expected_page(paths, path)) is None:
+            expected = read_expected_page(paths, path)
+            if expected is None:
                 continue
             url = f"{self.base_url}/{path.name}"
-            status, body, *_ = http_request(
-                session, url, timeout_seconds=times.request_timeout_seconds
-            )
-            is_new = extract_page_timestamp(
-                body.decode("utf-8", "replace")
-            ) >= extract_page_timestamp(page)
-            if (status == 200 and is_new) or read_expected_page(
-                paths, path
-            ) is None:  # removed meanwhile
+            response = http_request(session, url, timeout_seconds=timing.request_timeout_seconds)
+            served = response.body.decode("utf-8", "replace")
+            is_fresh = extract_page_timestamp(served) >= extract_page_timestamp(expected)
+            if response.status == 200 and is_fresh:
                 continue
-            other = " with another page" if status == 200 else ""
-            usual = LIKELY_CAUSE_BY_STATUS.get(status, "its error log has the cause")
-            usual = (status == 403 and find_inaccessible_directory(paths.document_root)) or usual
-            return f"its Apache answers {status}{other} for /{path.name} (usually: {usual})"
+            # The page may have been removed during the request.
+            if read_expected_page(paths, path) is not None:
+                return self.describe_bad_response(response.status, path.name)
         return "" if self.probe_expires else LEASE_IGNORED_REASON.message
+
+    def describe_bad_response(self, status: int, page_name: str) -> str:
+        """Return a message about Apache's unexpected response for a page, with its usual cause."""
+        detail = " with another page" if status == 200 else ""
+        cause = LIKELY_CAUSE_BY_STATUS.get(status, "its error log has the cause")
+        if status == 403:
+            cause = find_inaccessible_directory(self.paths.document_root) or cause
+        return f"its Apache answers {status}{detail} for /{page_name} (usually: {cause})"

@@ -1,8 +1,8 @@
-"""The application (the setting `setup`) as releases bring it: to one node after the other.
+"""Rolls out new versions of the operator's application (the `setup` setting) node by node.
 
-The active node decides who gets it, and who tries it (agent/rules/application_rollout.py).
-The others obey. Each node says for itself what it has, and what has failed here. `setup.sh`
-installs a version.
+The active node coordinates: it issues rollout steps that say which node installs a version and
+which one, the canary, serves with it first (agent/rules/application_rollout.py). Each node follows
+these steps, and reports its own version and failures. `setup.sh` does the installation.
 """
 
 import contextlib
@@ -27,7 +27,7 @@ from agent.rules.effects import CycleResult
 from agent.rules.update_order import find_peer_with_newer_release
 from agent.runtime.feature import Feature
 from agent.service.records import known_units, linked_units
-from agent.service.status import ServiceState, format_units
+from agent.service.status import ServiceState, ServiceStatus, format_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundWorker
@@ -39,27 +39,28 @@ from agent.util.string_enum import StringEnum
 from agent.util.systemctl import run_systemd_command, try_systemctl
 
 APPLICATION_TRIAL_SECONDS = 100.0
-"""So long a new version has to serve. A service that crashes again and again has failed by then."""
+"""How long a new version must serve to be proven. A crash loop shows within this time."""
 
 APPLICATION_FAULT_CODES = (
-    *("service_not_started", "service_failed", "service_stopped", "service_late"),
-    *("health_check_failed", "health_checks_silent"),
+    "service_not_started",
+    "service_failed",
+    "service_stopped",
+    "service_late",
+    "health_check_failed",
+    "health_checks_silent",
 )
-"""For these reasons a node gives the role up because of what it serves."""
+"""The reasons for giving up the active role that are blamed on the application."""
 
 SETUP_GRACE_SECONDS = 600.0
-"""So long `setup.sh` of another version may go on: apt would leave half a package behind."""
+"""How long `setup.sh` may continue for another version. Stopping apt leaves broken packages."""
 
-SETUP_STEP_STATES = (
-    RolloutState.SETTING_UP,
-    RolloutState.PROVEN,
-)  # The node that the step names installs the version.
-CANARY_STEP_STATES = (
-    RolloutState.MOVING,
-    RolloutState.ON_TRIAL,
-)  # The node that the step names tries the version.
+# In these states, the node that the step names installs the version.
+SETUP_STEP_STATES = (RolloutState.SETTING_UP, RolloutState.PROVEN)
+# In these states, the node that the step names is the canary.
+CANARY_STEP_STATES = (RolloutState.MOVING, RolloutState.ON_TRIAL)
 SETUP_MANIFEST_PATTERN = re.compile(r"# \S+(\n[0-9a-f]{64}  [\w.@+~-]+)+")
-UNKNOWN_VERSION = "unknown"  # the version that a machine had before any release named one
+SETUP_FILE_NAME_COLUMN = 66  # `sha256sum` prints 64 digits and two spaces before the name.
+UNKNOWN_VERSION = "unknown"  # This stands for whatever was installed before releases had versions.
 
 
 class ApplicationStage(StringEnum):
@@ -73,35 +74,40 @@ class ApplicationStage(StringEnum):
 
 
 class ApplicationState(NamedTuple):
-    """How far this node is with the application of a release, kept in application.json.
+    """A node's progress with an application version, stored in application.json.
 
-    An agent of 0.6.0, which a node may go back to, reads the first four fields.
+    Agents of version 0.6.0, to which a node may be rolled back, read the first four fields.
     """
 
-    version: Annotated[str, "version"] = ""  # of the release
-    checksums: Annotated[str, "files"] = ""  # its `setup.sha256`
-    # the version that has served, as in `Marker.application`
+    # The version that the release asks for, and the content of its `setup.sha256`.
+    version: Annotated[str, "version"] = ""
+    checksums: Annotated[str, "files"] = ""
+    # The version that has served successfully: None if none ever has, "" during an update.
     proven_version: Annotated[str | None, "runs"] = None
-    failure_reason: Annotated[str, "why"] = ""  # it has failed here
-    rollout_step: Annotated[RolloutStep, "step"] = RolloutStep()  # the newest that this node knows
-    started_attempt: Annotated[int, "begun"] = 0  # the last attempt that this node has begun
-    failed_unit: Annotated[str, "unit"] = ""  # the one that failed, if it was one
-    # While it is active:
-    term: Annotated[int, "term"] = 0  # of its tenure, 0 for none
-    step_started_at: Annotated[float, "since_seconds"] = 0.0  # when it first led with that step
-    # Before that: for how long each reason has held up this state of the attempt.
+    # Why the version failed on this node, or "" if it has not.
+    failure_reason: Annotated[str, "why"] = ""
+    # The newest rollout step that this node knows, and the last attempt that it has started.
+    rollout_step: Annotated[RolloutStep, "step"] = RolloutStep()
+    started_attempt: Annotated[int, "begun"] = 0
+    # The unit that caused the failure, if any.
+    failed_unit: Annotated[str, "unit"] = ""
+
+    # The remaining fields only matter on the active node. The term is 0 on a passive one.
+    term: Annotated[int, "term"] = 0
+    # When this node began to coordinate the current step.
+    step_started_at: Annotated[float, "since_seconds"] = 0.0
+    # How long each reason had blocked this state of the attempt before that time.
     blocked_seconds: Annotated[Mapping[str, float], "held_seconds"] = {}
-    # since when clients get all of this version; 0: they don't
+    # Since when this version has fully served clients, or 0 if it does not.
     serving_since: Annotated[float, "serves_seconds"] = 0.0
-    baseline_restarts: Annotated[int | None, "restarts"] = (
-        None  # of its units, until clients first did
-    )
-    # health checks have had the time to succeed since then
+    # How often the units had restarted when clients were first served.
+    baseline_restarts: Annotated[int | None, "restarts"] = None
+    # Whether the health checks have had enough time to pass since then.
     is_warmed_up: Annotated[bool, "is_warm"] = False
 
     @property
     def stage(self) -> ApplicationStage:
-        """What `runs` and `why` say of `version`. The step says whether it is set up or tried."""
+        """Return how far this node has got with the application version of the release."""
         if self.failure_reason:
             return ApplicationStage.FAILED
         if self.proven_version is None:
@@ -112,11 +118,11 @@ class ApplicationState(NamedTuple):
 
     @property
     def is_current_attempt(self) -> bool:
-        """Whether all this is about the newest attempt with the version."""
+        """Return whether this node has started the latest attempt to roll out the version."""
         return self.started_attempt == self.rollout_step.attempt
 
     def total_blocked_seconds(self, now_seconds: float) -> float:
-        """For how long the reason of the last step has held it up, all times together."""
+        """Return how long, in total, the current step's reason has delayed the rollout."""
         return (
             now_seconds
             - self.step_started_at
@@ -125,112 +131,142 @@ class ApplicationState(NamedTuple):
 
 
 def adopt_rollout_step(
-    now: ApplicationState, step: RolloutStep, term: int, seconds: float
+    state: ApplicationState, step: RolloutStep, term: int, now_seconds: float
 ) -> ApplicationState:
-    """Begin to lead with another step. Each reason for a delay has a clock of its own."""
-    last, held_seconds = now.rollout_step, dict[str, float]()
-    is_same = (step.attempt, step.state, step.node) == (last.attempt, last.state, last.node)
-    if is_same and term == now.term:
-        held_seconds = {**now.blocked_seconds, last.reason: now.total_blocked_seconds(seconds)}
-    return now._replace(
-        rollout_step=step, term=term, step_started_at=seconds, blocked_seconds=held_seconds
+    """Return the state with a new current rollout step, which starts at `now_seconds`.
+
+    If only the reason for a delay has changed, the time spent on each reason is carried over.
+    """
+    previous = state.rollout_step
+    blocked_seconds: dict[str, float] = {}
+    is_same_step = (
+        step.attempt == previous.attempt
+        and step.state == previous.state
+        and step.node == previous.node
+    )
+    if is_same_step and term == state.term:
+        blocked_seconds = dict(state.blocked_seconds)
+        blocked_seconds[previous.reason] = state.total_blocked_seconds(now_seconds)
+    return state._replace(
+        rollout_step=step, term=term, step_started_at=now_seconds, blocked_seconds=blocked_seconds
     )
 
 
 def init_application_state(
-    wanted: Application, files: str, here: str, last: ApplicationState
+    application: Application, checksums: str, installed_checksums: str, previous: ApplicationState
 ) -> ApplicationState:
-    """How far this node is with a version that it has not heard of. `here`: the files it has."""
-    runs = last.proven_version or (None if last.version or files == here else UNKNOWN_VERSION)
-    if files == here and runs != wanted.version:  # as on a machine that was made anew
-        runs = None
+    """Return the initial state for an application version that is new to this node."""
+    has_files = checksums == installed_checksums
+    proven_version = previous.proven_version or None
+    if not proven_version and not previous.version and not has_files:
+        proven_version = UNKNOWN_VERSION
+    if has_files and proven_version != application.version:
+        # A recreated VM starts with the version's files, but has never served with them.
+        proven_version = None
     return ApplicationState(
-        wanted.version,
-        files,
-        runs,
-        rollout_step=last.rollout_step,
-        started_attempt=last.started_attempt,
+        application.version,
+        checksums,
+        proven_version,
+        rollout_step=previous.rollout_step,
+        started_attempt=previous.started_attempt,
     )
+
+
+def detect_unit_failure(state: ApplicationState, service: ServiceStatus) -> ApplicationState | None:
+    """Return the state marked as failed if a unit has failed, stopped or crashed, or else None."""
+    down_units = service.failed_units
+    # Once the version is proven, a stopped unit may be the operator's doing.
+    if not down_units and state.stage != ApplicationStage.PROVEN:
+        down_units = service.stopped_units
+    if service.state in (ServiceState.RUNNING, ServiceState.FAILED) and down_units:
+        reason = f"{format_units(down_units)} failed, or has ended"
+        return state._replace(failure_reason=reason, failed_unit=down_units[0])
+    # A unit may restart while it waits for its database, but not once clients are served.
+    if state.baseline_restarts is not None and service.restart_count > state.baseline_restarts:
+        reason = f"{format_units(service.restarted_units)} has crashed, and was started again"
+        return state._replace(failure_reason=reason, failed_unit=service.restarted_units[0])
+    return None
 
 
 def evaluate_application_trial(
-    now: ApplicationState, outcome: CycleResult, check_seconds: float
+    state: ApplicationState, result: CycleResult, warmup_seconds: float
 ) -> ApplicationState:
-    """What a look says of a version that this node tries: what clients get from it counts."""
-    state, moment = outcome.state, outcome.view.observation
-    service, seconds = moment.service, moment.now_seconds
-    if state.role not in STARTING_OR_SERVING:
-        # If only its lease was lost in this look, that says nothing of the version.
-        fault = state.last_fault
-        is_new = state.last_failed_at >= state.cycle_started_at
-        if fault and fault.code in APPLICATION_FAULT_CODES and is_new:
-            now = now._replace(
+    """Return the state of a new application version, updated with how it served in one cycle.
+
+    The version fails if its service fails, stops or crashes. It is proven once it has served
+    clients without interruption for `APPLICATION_TRIAL_SECONDS`.
+    """
+    node = result.state
+    service = result.view.observation.service
+    now_seconds = result.view.observation.now_seconds
+    if node.role not in STARTING_OR_SERVING:
+        # Losing the role for another reason, such as an expired lease, is not the version's fault.
+        fault = node.last_fault
+        failed_in_this_cycle = node.last_failed_at >= node.cycle_started_at
+        if fault and fault.code in APPLICATION_FAULT_CODES and failed_in_this_cycle:
+            return state._replace(
                 failure_reason=fault.message, failed_unit=fault.fields.get("unit", "")
             )
-        return now
-    # What ends once the version is proven was perhaps stopped by somebody.
-    ended = service.failed_units or (
-        () if now.stage == ApplicationStage.PROVEN else service.stopped_units
-    )
-    if service.state in (ServiceState.RUNNING, ServiceState.FAILED) and ended:
-        return now._replace(
-            failure_reason=f"{format_units(ended)} failed, or has ended", failed_unit=ended[0]
-        )
-    # A unit may need several starts until its database is there, but none once clients are served.
-    if now.baseline_restarts is not None and service.restart_count > now.baseline_restarts:
-        why = f"{format_units(service.restarted_units)} has crashed, and was started again"
-        return now._replace(failure_reason=why, failed_unit=service.restarted_units[0])
+        return state
+
+    if failed_state := detect_unit_failure(state, service):
+        return failed_state
+
     if (
-        state.role != RolePhase.SERVING
-        or outcome.cluster_outage
-        or outcome.context.local.unhealthy_reason
+        node.role != RolePhase.SERVING
+        or result.cluster_outage
+        or result.context.local.unhealthy_reason
     ):
-        return now._replace(serving_since=0.0)
-    if not now.serving_since:
-        restarts = service.restart_count if now.baseline_restarts is None else now.baseline_restarts
-        return now._replace(serving_since=seconds, baseline_restarts=restarts)
-    served_seconds = seconds - now.serving_since
-    is_warm = now.is_warmed_up or served_seconds >= check_seconds
-    has_served = is_warm and served_seconds >= APPLICATION_TRIAL_SECONDS
-    return now._replace(
-        is_warmed_up=is_warm, proven_version=now.version if has_served else now.proven_version
-    )
+        return state._replace(serving_since=0.0)
+    if not state.serving_since:
+        if state.baseline_restarts is None:
+            state = state._replace(baseline_restarts=service.restart_count)
+        return state._replace(serving_since=now_seconds)
+    served_seconds = now_seconds - state.serving_since
+    if served_seconds >= warmup_seconds:
+        state = state._replace(is_warmed_up=True)
+    if state.is_warmed_up and served_seconds >= APPLICATION_TRIAL_SECONDS:
+        state = state._replace(proven_version=state.version)
+    return state
 
 
 def is_unit_missing_enablement(paths: Paths, unit: str) -> bool:
-    """Whether systemd stops this unit of a version with the role, and nothing starts it."""
-    stops = (
-        f"{unit} {ACTIVE_TARGET}" in (read_optional_text(paths.managed_units) or "").splitlines()
-    )
-    if not stops or unit in linked_units(paths):
+    """Return whether a unit is meant to start with active.target, but has not been enabled."""
+    # ServiceReadinessFeature writes this file.
+    managed_lines = (read_optional_text(paths.managed_units) or "").splitlines()
+    stops_with_role = f"{unit} {ACTIVE_TARGET}" in managed_lines
+    if not stops_with_role or unit in linked_units(paths):
         return False
-    text = read_optional_text(paths.agent_unit.parent / unit) or ""  # else another unit may want it
-    return re.search(rf"^WantedBy=(.* )?{ACTIVE_TARGET}\b", text, re.MULTILINE) is not None
+    # A unit without this WantedBy= line may be pulled in by another unit instead.
+    unit_text = read_optional_text(paths.agent_unit.parent / unit) or ""
+    return re.search(rf"^WantedBy=(.* )?{ACTIVE_TARGET}\b", unit_text, re.MULTILINE) is not None
 
 
-def describe_rollout_wait(version: str, step: RolloutStep, members: ClusterContext) -> str:
-    """What this node waits for until it gets a version."""
+def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterContext) -> str:
+    """Return a status message that says what this node waits for before installing a version."""
     if step.state == RolloutState.WAITING:
         return f"waits with {version}: {step.reason}"
-    if members.node_name in members.drained:
+    if context.node_name in context.drained:
         return f"gets {version} once it is undrained"
-    after = f"after {step.node}{step.reason and f': {step.reason}'}"
-    return f"gets {version} {after if step.node else 'next'}"
+    if not step.node:
+        return f"gets {version} next"
+    detail = f": {step.reason}" if step.reason else ""
+    return f"gets {version} after {step.node}{detail}"
 
 
-def format_trial_suffix(outcome: CycleResult) -> str:
-    """The end of the sentence that this node tries a version."""
-    if outcome.state.role == RolePhase.STARTING:
-        minutes = outcome.context.local.start_timeout_seconds / 60
+def format_trial_suffix(result: CycleResult) -> str:
+    """Return the text to append to the status message "tries VERSION", or "" for none."""
+    if result.state.role == RolePhase.STARTING:
+        minutes = result.context.local.start_timeout_seconds / 60
         return f": clients wait for its first start, which may take {minutes:.0f} minutes"
-    return "" if outcome.state.has_role else " once it gets the role"
+    return "" if result.state.has_role else " once it gets the role"
 
 
 class ApplicationUpdateFeature(Feature):
-    """Obeys the active node's steps, and decides about them while this node is active."""
+    """Follows the steps of an application rollout, and issues them while this node is active."""
 
     def start_run(self) -> None:
-        """Read how far this node is."""
+        """Load this node's rollout progress from application.json."""
         self.state: ApplicationState = (
             read_json(self.paths.application_state, ApplicationState) or ApplicationState()
         )
@@ -241,17 +277,17 @@ class ApplicationUpdateFeature(Feature):
 
     @property
     def has_files(self) -> bool:
-        """Whether this machine has the files of this version, set up or not."""
+        """Return whether `setup.sha256` lists the wanted version's files, installed or not."""
         return read_optional_text(self.paths.setup_checksums) == self.state.checksums
 
     @property
     def is_set_up(self) -> bool:
-        """Whether this version is installed here."""
+        """Return whether the wanted application version is fully installed on this node."""
         return self.has_files and not find_setup_problem(self.paths)
 
     @property
     def step(self) -> RolloutStep:
-        """The last step, if it is about this version."""
+        """Return the newest rollout step, or an empty step if it is for another version."""
         return (
             self.state.rollout_step
             if self.state.rollout_step.version == self.state.version
@@ -260,251 +296,279 @@ class ApplicationUpdateFeature(Feature):
 
     @property
     def own_step_state(self) -> RolloutState | str | None:
-        """The state of that step if it names this node, else None."""
+        """Return the state of the current rollout step if it names this node, or else None."""
         return self.step.state if self.step.node == self.executor.context.node_name else None
 
     @property
     def should_start_setup(self) -> bool:
-        """Whether this node has begun, and setup.sh is still to be started."""
-        goes_on = self.has_files and (self.paths.config_dir / "setup.failed").exists()
-        is_mine = (
+        """Return whether it is this node's turn to install, and setup.sh has yet to be started."""
+        is_retrying = self.has_files and (self.paths.config_dir / "setup.failed").exists()
+        is_own_turn = (
             self.own_step_state in SETUP_STEP_STATES or self.step.state == RolloutState.NOT_STARTED
-        )  # else another node does it
-        return (
-            self.state.stage == ApplicationStage.IN_PROGRESS
-            and is_mine
-            and not (self.is_set_up or goes_on)
         )
+        if self.state.stage != ApplicationStage.IN_PROGRESS or not is_own_turn:
+            return False
+        return not self.is_set_up and not is_retrying
 
-    def save_state(self, now: ApplicationState) -> None:
-        """Keep this for the next run, and the next boot. Raises `OSError`."""
-        if now != self.state:
-            write_atomic(self.paths.application_state, json.dumps(to_json(now)), sync=True)
-            self.state = now
+    def save_state(self, state: ApplicationState) -> None:
+        """Write the rollout progress durably to disk if it has changed. Raises `OSError`."""
+        if state != self.state:
+            write_atomic(self.paths.application_state, json.dumps(to_json(state)), sync=True)
+            self.state = state
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """Say what this node has, and what counts against that."""
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Add this node's application version and rollout progress to its local status."""
         release = self.executor.release
         if not (release and release.application):
-            return condition
-        with contextlib.suppress(OSError):  # the next look tries again
+            return local
+        with contextlib.suppress(OSError):  # The next cycle tries again.
             self.load_version_manifest(release.application, 0)
-        now, step, role = self.state, self.step, self.executor.role
-        condition = condition._replace(
-            proven_version=now.proven_version,
+        state = self.state
+        local = local._replace(
+            proven_version=state.proven_version,
             installed_version="",
             application_error="",
-            rollout_step=now.rollout_step,
+            rollout_step=state.rollout_step,
         )
-        if now.version != release.application.version:
-            return condition
-        if now.is_current_attempt:
-            ready = now.version * self.is_set_up
-            condition = condition._replace(
-                installed_version=ready, application_error=self.find_application_error()
+        if state.version != release.application.version:
+            return local
+        if state.is_current_attempt:
+            local = local._replace(
+                installed_version=state.version if self.is_set_up else "",
+                application_error=self.find_application_error(),
             )
-        if (
-            self.own_step_state in CANARY_STEP_STATES
-            and now.stage != ApplicationStage.FAILED
-            and (role or step.state == RolloutState.MOVING)
+        return self.adjust_ranking(local)
+
+    def adjust_ranking(self, local: LocalStatus) -> LocalStatus:
+        """Return the local status with the rollout's effect on this node's election rank.
+
+        The node that tests a new version (the canary) is favored. A node with a failed, outdated
+        or untested version is avoided.
+        """
+        state = self.state
+        role = self.executor.role
+        if state.stage == ApplicationStage.FAILED:
+            message = f"its new application failed: {state.failure_reason}"
+            failure = Reason(
+                "application_failed", message, version=state.version, unit=state.failed_unit
+            )
+            return local._replace(unhealthy_reason=failure)
+        if self.own_step_state in CANARY_STEP_STATES and (
+            role or self.step.state == RolloutState.MOVING
         ):
-            # A check that asks the service fails on every passive node.
-            unhealthy = condition.unhealthy_reason if now.is_warmed_up else None
-            return condition._replace(
-                is_canary=True, pending_update=None, unhealthy_reason=unhealthy
-            )
-        if now.stage == ApplicationStage.FAILED:
-            sentence = f"its new application failed: {now.failure_reason}"
-            failed = Reason(
-                "application_failed", sentence, version=now.version, unit=now.failed_unit
-            )
-            return condition._replace(unhealthy_reason=failed)
-        why = condition.avoid_reason
-        if step.state == RolloutState.PROVEN and now.stage != ApplicationStage.PROVEN:
-            newer = "another node has served with a newer application"
-            why = why or Reason("older_application", newer)
-        elif now.stage == ApplicationStage.IN_PROGRESS or (
-            now.stage == ApplicationStage.FIRST_VERSION and not role
-        ):
-            why = why or Reason("application_untried", "its application has not served yet")
-        return condition._replace(avoid_reason=why)
+            # Health checks that query the service fail until it has been running for a while.
+            unhealthy = local.unhealthy_reason if state.is_warmed_up else None
+            return local._replace(is_canary=True, pending_update=None, unhealthy_reason=unhealthy)
+        if local.avoid_reason:
+            return local
+        if self.step.state == RolloutState.PROVEN and state.stage != ApplicationStage.PROVEN:
+            message = "another node has served with a newer application"
+            return local._replace(avoid_reason=Reason("older_application", message))
+        has_never_served = state.stage == ApplicationStage.FIRST_VERSION and not role
+        if state.stage == ApplicationStage.IN_PROGRESS or has_never_served:
+            message = "its application has not served yet"
+            return local._replace(avoid_reason=Reason("application_untried", message))
+        return local
 
     def find_application_error(self) -> str:
-        """Why this version can't be set up here, or has failed."""
+        """Return why the wanted version has failed or can't be installed on this node, or ""."""
         if self.state.stage == ApplicationStage.FAILED:
             return self.state.failure_reason
-        why = find_setup_problem(self.paths) if self.has_files else None
-        if why or self.state.stage != ApplicationStage.IN_PROGRESS:
-            return why.message if why and why.code == "setup_failed" else ""
-        names = [line[66:] for line in self.state.checksums.splitlines()]
-        unit = next((name for name in names if is_unit_missing_enablement(self.paths, name)), "")
-        return unit and f"{unit} is not enabled, and nothing else starts it"
+        problem = find_setup_problem(self.paths) if self.has_files else None
+        if problem:
+            return problem.message if problem.code == "setup_failed" else ""
+        if self.state.stage == ApplicationStage.IN_PROGRESS:
+            for line in self.state.checksums.splitlines():
+                name = line[SETUP_FILE_NAME_COLUMN:]
+                if name and is_unit_missing_enablement(self.paths, name):
+                    return f"{name} is not enabled, and nothing else starts it"
+        return ""
 
-    def after_cycle(self, outcome: CycleResult) -> Mapping[str, Any]:
-        """Take in the newest step, and go on to the next one while this node is active."""
-        self.last_result, release = outcome, self.executor.release
-        wanted = release and release.application
-        if not (release and wanted):
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Advance the rollout, and return the application's entries for status.json."""
+        self.last_result = result
+        release = self.executor.release
+        if not (release and release.application):
             return {"application": None, "application_due": ""}
-        with contextlib.suppress(OSError):  # the next look tries again
-            self.load_version_manifest(wanted, 0)
-            if self.state.version == wanted.version:
-                self.advance_rollout(outcome, release, wanted)
-        due = (
-            ""
-            if self.state.proven_version == wanted.version
-            else self.describe_progress(wanted, outcome)
-        )
-        return {"application": self.state.proven_version or "", "application_due": due}
+        application = release.application
+        with contextlib.suppress(OSError):  # The next cycle tries again.
+            self.load_version_manifest(application, 0)
+            if self.state.version == application.version:
+                self.advance_rollout(result, release, application)
+        progress: Reason | str = ""
+        if self.state.proven_version != application.version:
+            progress = self.describe_progress(application, result)
+        return {"application": self.state.proven_version or "", "application_due": progress}
 
-    def load_version_manifest(self, wanted: Application, patience_seconds: float) -> None:
-        """Read which files a version has that this node has not heard of. Raises `OSError`."""
-        if wanted.version == self.state.version or wanted == self.undecryptable_application:
+    def load_version_manifest(self, application: Application, timeout_seconds: float) -> None:
+        """Decrypt the file list of a new application version, and start tracking that version.
+
+        Decryption runs in the background. If it takes longer than the timeout, a later call picks
+        up the result. Raises `OSError`.
+        """
+        if (
+            application.version == self.state.version
+            or application == self.undecryptable_application
+        ):
             return
-        ciphertext = wanted.encrypted_checksums
+        ciphertext = application.encrypted_checksums
         if ciphertext not in self.decrypters:
             self.decrypters[ciphertext] = self.background.create_worker()
         decrypter = self.decrypters[ciphertext]
         if not decrypter.is_pending:
             keys = read_keys(self.paths)
             decrypter.submit(lambda _: decrypt_with_keys(ciphertext, keys, SETUP_MANIFEST_PATTERN))
-        if (text := decrypter.result(patience_seconds)) is None:
+        text = decrypter.result(timeout_seconds)
+        if text is None:
             return
         if not isinstance(text, str) or not text:
-            self.undecryptable_application = wanted
+            self.undecryptable_application = application
             return
-        files = text.partition("\n")[2] + "\n"
-        now = init_application_state(
-            wanted, files, read_optional_text(self.paths.setup_checksums) or "", self.state
+        checksums = text.partition("\n")[2] + "\n"  # The first line is a comment.
+        state = init_application_state(
+            application, checksums, read_optional_text(self.paths.setup_checksums) or "", self.state
         )
-        if wanted.is_preinstalled and now.proven_version != wanted.version:
+        if application.is_preinstalled and state.proven_version != application.version:
             (self.paths.config_dir / "setup.done").touch()
-            write_atomic(self.paths.setup_checksums, files, sync=True)
-            now = now._replace(proven_version=wanted.version)
-        self.save_state(now)
+            write_atomic(self.paths.setup_checksums, checksums, sync=True)
+            state = state._replace(proven_version=application.version)
+        self.save_state(state)
 
-    def advance_rollout(self, outcome: CycleResult, release: Release, wanted: Application) -> None:
-        """Judge this version, note the newest step, and lead. Raises `OSError`."""
-        now, state, seconds = self.state, outcome.state, outcome.view.observation.now_seconds
-        term = state.term if state.role in STARTING_OR_SERVING else 0
-        if term != now.term:  # its service begins anew, and so does what clients get
-            now = now._replace(serving_since=0.0, baseline_restarts=None, is_warmed_up=False)
+    def advance_rollout(
+        self, result: CycleResult, release: Release, application: Application
+    ) -> None:
+        """Evaluate the new version, adopt the newest rollout step, and save the progress.
+
+        The active node also decides the next step. Raises `OSError`.
+        """
+        state = self.state
+        markers = result.view.markers
+        now_seconds = result.view.observation.now_seconds
+        term = result.state.term if result.state.role in STARTING_OR_SERVING else 0
+        if term != state.term:  # The service restarts with each term, and so does the trial.
+            state = state._replace(serving_since=0.0, baseline_restarts=None, is_warmed_up=False)
+        # A proven version stays under observation while other nodes are still installing it.
         is_spreading = (
             self.step.state == RolloutState.PROVEN
             and self.step.node
-            and now.stage == ApplicationStage.PROVEN
+            and state.stage == ApplicationStage.PROVEN
         )
-        if (
-            now.is_current_attempt
-            and now.stage != ApplicationStage.FAILED
-            and (self.own_step_state in CANARY_STEP_STATES or is_spreading)
-        ):
-            rounds = self.settings.healthy_after
-            now = evaluate_application_trial(
-                now, outcome, rounds * (self.settings.health_seconds + 6)
-            )
-        step = find_newest_rollout_step(now.rollout_step, outcome.view.markers)
-        # A new leader first sees a whole look: it may not know the newest step.
-        leads = term and (step, term) == (now.rollout_step, now.term)
-        if leads and not find_peer_with_newer_release(outcome.context, outcome.view.markers):
-            lead = RolloutContext(
-                step, now.total_blocked_seconds(seconds), release, wanted, outcome
-            )
-            step = decide_rollout_step(lead)
-        if (step, term) != (now.rollout_step, now.term):
-            now = adopt_rollout_step(now, step, term, seconds)
-        self.save_state(self.apply_step(now))
+        is_observed = self.own_step_state in CANARY_STEP_STATES or is_spreading
+        if is_observed and state.is_current_attempt and state.stage != ApplicationStage.FAILED:
+            round_seconds = (
+                self.settings.health_seconds + 6
+            )  # This includes the gap between rounds.
+            warmup_seconds = self.settings.healthy_after * round_seconds
+            state = evaluate_application_trial(state, result, warmup_seconds)
 
-    def apply_step(self, now: ApplicationState) -> ApplicationState:
-        """With what the newest step says of the version that this node has."""
-        step, is_here = now.rollout_step, now.rollout_step.node == self.executor.context.node_name
-        if step.version != now.version:
-            return now
-        if (
-            step.state == RolloutState.ON_TRIAL and is_here and not now.is_current_attempt
-        ):  # it had it already
-            return now._replace(
+        step = find_newest_rollout_step(state.rollout_step, markers)
+        # A newly active node may not know the newest step, so it waits a cycle before deciding.
+        is_coordinator = term and term == state.term and step == state.rollout_step
+        if is_coordinator and not find_peer_with_newer_release(result.context, markers):
+            blocked_seconds = state.total_blocked_seconds(now_seconds)
+            rollout = RolloutContext(step, blocked_seconds, release, application, result)
+            step = decide_rollout_step(rollout)
+        if step != state.rollout_step or term != state.term:
+            state = adopt_rollout_step(state, step, term, now_seconds)
+        self.save_state(self.apply_step(state))
+
+    def apply_step(self, state: ApplicationState) -> ApplicationState:
+        """Return the state with the version marked on trial, proven or failed, as its step says."""
+        step = state.rollout_step
+        if step.version != state.version:
+            return state
+        is_own_step = step.node == self.executor.context.node_name
+        if step.state == RolloutState.ON_TRIAL and is_own_step and not state.is_current_attempt:
+            # The version was already installed here, so this attempt had no setup step.
+            return state._replace(
                 started_attempt=step.attempt, proven_version="", failure_reason="", failed_unit=""
             )
-        has_it = now.proven_version == now.version and now.is_current_attempt
-        if step.state == RolloutState.PROVEN and self.is_set_up and not has_it:
-            return now._replace(
+        is_proven_here = state.proven_version == state.version and state.is_current_attempt
+        if step.state == RolloutState.PROVEN and self.is_set_up and not is_proven_here:
+            return state._replace(
                 started_attempt=step.attempt,
-                proven_version=now.version,
+                proven_version=state.version,
                 failure_reason="",
                 failed_unit="",
             )
         if step.state == RolloutState.FAILED and self.is_set_up:
-            return now._replace(proven_version="", failure_reason=now.failure_reason or step.reason)
-        return now
+            return state._replace(
+                proven_version="", failure_reason=state.failure_reason or step.reason
+            )
+        return state
 
     def finish_run(self) -> bool:
-        """Begin, if the last step names this node, or go on after a power cut."""
-        outcome, release = self.last_result, self.executor.release
-        if not (outcome and release and release.application):
+        """Start installing the version if it is this node's turn, or resume after a power cut."""
+        result = self.last_result
+        release = self.executor.release
+        if not (result and release and release.application):
             return True
-        members, seen = outcome.context, outcome.view
-        with contextlib.suppress(OSError):  # the next run tries again
+        is_passive = not result.state.has_role
+        with contextlib.suppress(OSError):  # The next run tries again.
             self.load_version_manifest(release.application, self.run_deadline - time.monotonic())
             is_due = self.own_step_state in SETUP_STEP_STATES and not self.state.is_current_attempt
-            is_due = is_due and members.local.is_proven and not outcome.state.has_role
-            if is_due and is_step_committed(self.state.rollout_step, members, seen.markers):
+            is_ready = is_passive and result.context.local.is_proven
+            if (
+                is_due
+                and is_ready
+                and is_step_committed(self.state.rollout_step, result.context, result.view.markers)
+            ):
                 self.begin_attempt()
-            if self.should_start_setup and not outcome.state.has_role:
+            if self.should_start_setup and is_passive:
                 self.start_setup()
         return True
 
     def begin_attempt(self) -> None:
-        """Note that this node is at it. It may die at any line. Raises `OSError`."""
-        now = ApplicationState(
+        """Record that this node has started to install the version, and clear old failures.
+
+        The state is saved first, because the node may crash at any point. Raises `OSError`.
+        """
+        state = ApplicationState(
             self.state.version, self.state.checksums, "", rollout_step=self.state.rollout_step
         )
-        self.save_state(now._replace(started_attempt=now.rollout_step.attempt))
+        self.save_state(state._replace(started_attempt=state.rollout_step.attempt))
         (self.paths.config_dir / "setup.failed").unlink(missing_ok=True)
-        # What failed with the version before says nothing of this one.
+        # Units that failed under the previous version must not count against this one.
         if units := known_units(self.paths):
             try_systemctl("reset-failed", *units)
 
     def start_setup(self) -> None:
-        """Have systemd run `setup.sh` with this version's files. Raises `OSError`."""
+        """Start setup.service to install the wanted application version. Raises `OSError`."""
+        config_dir = self.paths.config_dir
         if not self.has_files:
-            tries = self.paths.config_dir / "setup.tries"
+            # A recent `setup.tries` means that setup.sh is still installing another version.
+            tries = config_dir / "setup.tries"
             if tries.exists() and abs(time.time() - tries.stat().st_mtime) < SETUP_GRACE_SECONDS:
-                return  # the next run asks again
-            run_systemd_command(
-                "systemctl", "stop", "setup.service"
-            )  # it may still try another version
-            before = self.paths.config_dir / "setup.before"  # what these lists name goes with them
-            lists = [
-                read_optional_text(path) or "" for path in (before, self.paths.setup_checksums)
-            ]
-            write_atomic(before, "".join(lists), sync=True)
-            # The list first: without it, nothing is set up at boot.
+                return  # The next run tries again.
+            run_systemd_command("systemctl", "stop", "setup.service")
+            # setup.sh removes the files of earlier versions, which `setup.before` lists.
+            old_files = read_optional_text(config_dir / "setup.before") or ""
+            old_files += read_optional_text(self.paths.setup_checksums) or ""
+            write_atomic(config_dir / "setup.before", old_files, sync=True)
+            # The file list goes first: without it, a reboot at this point installs nothing.
             for name in ("setup.sha256", "setup.done", "setup.failed"):
-                (self.paths.config_dir / name).unlink(missing_ok=True)
-            digits = self.state.version[-8:]
-            write_atomic(self.paths.config_dir / "setup.version", f"{digits}\n", sync=True)
+                (config_dir / name).unlink(missing_ok=True)
+            version_hash = self.state.version[-8:]
+            write_atomic(config_dir / "setup.version", f"{version_hash}\n", sync=True)
             write_atomic(self.paths.setup_checksums, self.state.checksums, sync=True)
         run_systemd_command("systemctl", "start", "--no-block", "setup.service")
 
-    def describe_progress(self, wanted: Application, outcome: CycleResult) -> Reason:
-        """What this node does about a version that it lacks, or waits for."""
-        version = wanted.version
-        step = self.step if self.step.publication == wanted.publication else RolloutStep()
-        if wanted == self.undecryptable_application:
-            why = f"the list of files of {version} failed to be decrypted"
-            return Reason("application_unreadable", why, version=version)
+    def describe_progress(self, application: Application, result: CycleResult) -> Reason:
+        """Return a status that says how far this node is with a version not yet proven here."""
+        version = application.version
+        step = self.step if self.step.publication == application.publication else RolloutStep()
+        if application == self.undecryptable_application:
+            message = f"the list of files of {version} failed to be decrypted"
+            return Reason("application_unreadable", message, version=version)
         if self.state.version != version:
             return Reason("application_heard_of", f"hears of {version}")
         if step.state == RolloutState.FAILED:
-            why = f"{version} failed on {step.node}: {step.reason}"
-            return Reason("application_failed", why, node=step.node, version=version)
-        if step.state == RolloutState.WAITING or step.node != outcome.context.node_name:
-            return Reason(
-                "application_waits", describe_rollout_wait(version, step, outcome.context)
-            )
+            message = f"{version} failed on {step.node}: {step.reason}"
+            return Reason("application_failed", message, node=step.node, version=version)
+        if step.state == RolloutState.WAITING or step.node != result.context.node_name:
+            return Reason("application_waits", describe_rollout_wait(version, step, result.context))
         if self.is_set_up:
-            return Reason("application_on_trial", f"tries {version}{format_trial_suffix(outcome)}")
+            return Reason("application_on_trial", f"tries {version}{format_trial_suffix(result)}")
         problem = find_setup_problem(self.paths) if self.has_files else None
         failure = f": {problem}" if problem and problem.code == "setup_failed" else ""
         return Reason("application_set_up", f"sets {version} up{failure}", cause=problem)

@@ -1,6 +1,6 @@
-"""The operator's health checks: a node that fails them leaves the role to others.
+"""Reports the results of the operator's health checks, so that an unhealthy node ranks lower.
 
-`health.sh` runs the checks, and writes what they find.
+`health.sh` runs the checks and writes their result to a file, which this module reads.
 """
 
 import os
@@ -18,65 +18,71 @@ from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 from agent.util.reason import Reason, format_reason
 
-BACKUP_FILE_PATTERN = re.compile(
-    r"~$|\.(bak|old|new|swp|(dpkg|ucf|rpm).*)$"
-)  # as for systemd and health.sh
+# systemd and health.sh ignore such files too.
+BACKUP_FILE_PATTERN = re.compile(r"~$|\.(bak|old|new|swp|(dpkg|ucf|rpm).*)$")
+HEALTH_SERVICE_TIMEOUT_SECONDS = 1200  # health.service allows this long for a round of checks.
 
 
 def list_health_checks(paths: Paths) -> list[Path]:
-    """The files of the operator's checks, without those that were set aside."""
+    """Return the files in health.d, except for hidden files and backups."""
     files = sorted(paths.config_dir.glob("health.d/[!.]*"))
     return [path for path in files if path.is_file() and not BACKUP_FILE_PATTERN.search(path.name)]
 
 
 def find_non_executable_check(paths: Paths) -> Reason | None:
-    """Which check was copied without its mode, or None. Notes may lie there, too."""
+    """Return a warning about a health check script that is not executable, or None.
+
+    Only files with a shebang count, because the directory may also contain notes.
+    """
     for path in list_health_checks(paths):
         if not os.access(path, os.X_OK) and (read_optional_text(path) or "").startswith("#!"):
-            why = f"its health check {path.name} does not run: give it mode 755"
-            return Reason("health_check_not_run", why, check=path.name)
+            reason = f"its health check {path.name} does not run: give it mode 755"
+            return Reason("health_check_not_run", reason, check=path.name)
     return None
 
 
 def find_health_failure(paths: Paths, settings: AgentSettings) -> Reason | None:
-    """Which of the operator's health checks failed (health.sh), or None."""
-    checks = sum(os.access(path, os.X_OK) for path in list_health_checks(paths))
-    if not checks:
+    """Return why the last result of health.sh makes this node unhealthy, or None if it doesn't."""
+    check_count = sum(os.access(path, os.X_OK) for path in list_health_checks(paths))
+    if not check_count:
         return None
     result = re.match(r"(\d+\.?\d*) \d+ \d+ ([01])\n(.*)", read_optional_text(paths.health) or "")
     if not result:
         return Reason("health_unknown", "its health is not known yet")
-    at_seconds, is_unhealthy, failure = result.groups()
-    # The longest time that the checks take to find a node unhealthy.
-    known_seconds = settings.unhealthy_after * (checks * settings.health_seconds + 6)
-    if read_boot_clock() - float(at_seconds) > known_seconds:
-        why = f"its health checks have told nothing for {known_seconds} s"
-        return Reason("health_checks_silent", why)
-    # As above: an old health.sh has the check's output behind these words.
-    name, output, _ = failure.partition(" says: ")
-    why, check = f"its health check {name}{output and ' failed'}", name.partition(" failed (")[0]
-    return Reason("health_check_failed", why, check=check) if is_unhealthy == "1" else None
+    checked_at, unhealthy_flag, failure = result.groups()
+    # This is the longest time that the checks can take to declare a node unhealthy.
+    max_age_seconds = settings.unhealthy_after * (check_count * settings.health_seconds + 6)
+    if read_boot_clock() - float(checked_at) > max_age_seconds:
+        message = f"its health checks have told nothing for {max_age_seconds} s"
+        return Reason("health_checks_silent", message)
+    if unhealthy_flag != "1":
+        return None
+    # Old versions of health.sh append the check's output, which must not be published.
+    summary, separator, _ = failure.partition(" says: ")
+    suffix = " failed" if separator else ""
+    check_name = summary.partition(" failed (")[0]
+    return Reason("health_check_failed", f"its health check {summary}{suffix}", check=check_name)
 
 
 class HealthCheckFeature(Feature):
-    """The last result of the checks."""
+    """Marks this node as unhealthy while the operator's health checks fail."""
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """Say which check fails."""
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Add the failing health check, if there is one, to the local status."""
         self.warning = format_reason(find_non_executable_check(self.paths))
-        why = condition.unhealthy_reason or find_health_failure(self.paths, self.settings)
-        return condition._replace(unhealthy_reason=why)
+        reason = local.unhealthy_reason or find_health_failure(self.paths, self.settings)
+        return local._replace(unhealthy_reason=reason)
 
     def find_problem(self) -> Reason | None:
-        """Run all checks once. Raises `Unanswered`."""
+        """Run all health checks once, and return the failure, or None. Raises `RequestError`."""
         with tempfile.TemporaryDirectory() as folder:
             health = Path(folder, "health")
-            health.write_text("0 999 0 0\n\n", encoding="ascii")  # so one failure is enough
+            # Starting from a high failure count makes a single failure decisive.
+            health.write_text("0 999 0 0\n\n", encoding="ascii")
+            # These paths must match the literal text of health.sh.
             script = EMBEDDED_FILES["health.sh"].replace("/run/bootstrap/health", str(health))
             script = script.replace("/etc/bootstrap", str(self.paths.config_dir))
-            run_command(
-                ["/bin/sh", "-c", script], timeout_seconds=1200
-            )  # as health.service gives a round
+            run_command(["/bin/sh", "-c", script], timeout_seconds=HEALTH_SERVICE_TIMEOUT_SECONDS)
             paths = Paths(self.paths.root)
             paths.health = health
             return find_health_failure(paths, self.settings) or find_non_executable_check(paths)

@@ -1,4 +1,4 @@
-"""Messages to people: a web hook is told who is active, and when somebody has to look."""
+"""Notifies operators through a webhook when the active node changes or something is wrong."""
 
 import json
 import logging
@@ -26,41 +26,45 @@ from agent.util.http_types import RequestError
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
 
-ALERT_DELAY_SECONDS = 60.0  # a failover or the restart of a node is over by then
-MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0  # at the latest, after it was refused
+ALERT_DELAY_SECONDS = 60.0  # A failover or a reboot is over within this time.
+MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0
 WEBHOOK_TIMEOUT_SECONDS = 4.0
 
 WEBHOOK_URL_PATTERN = re.compile(r"https?://\S+")
 TEAMS_URL_PATTERN = re.compile(
     r"https://[^/]+\.(logic\.azure|api\.powerplatform|webhook\.office)\.com[:/]"
 )
-"""Its web hooks take cards: https://learn.microsoft.com/connectors/teams/#microsoft-teams-webhook."""
+"""Teams requires cards: https://learn.microsoft.com/connectors/teams/#microsoft-teams-webhook."""
 
-OUTAGE_TOPIC, NO_REDUNDANCY_TOPIC, UNPATCHED_TOPIC = "outage", "weak", "unpatched"
+# A topic identifies the subject of a message, so that it is sent only once.
+OUTAGE_TOPIC = "outage"
+NO_REDUNDANCY_TOPIC = "weak"
+UNPATCHED_TOPIC = "unpatched"
 
 
 class NotificationState(NamedTuple):
-    """What this node has seen and said, from run to run."""
+    """The notifications that this node has sent or has yet to send. Times are Unix times."""
 
-    last_active_node: Annotated[str, "active"]  # who was active last
-    first_seen_at: Annotated[
-        dict[str, float], "since"
-    ]  # what is so, and since when by the wall clock
-    notified_topics: Annotated[list[str], "told"]  # what of that people know
-    pending_messages: Annotated[dict[str, str], "due"]  # what they are to know now, in words
-    failed_messages: Annotated[Mapping[str, str], "refused"] = {}  # what the web hook did not take,
-    failure_count: Annotated[int, "refusals"] = 0  # how often in a row,
-    retry_at: Annotated[float, "again"] = 0.0  # and when it gets that again, by the wall clock
-    # when clients got nothing last, by the same
+    last_active_node: Annotated[str, "active"]
+    # The topics that currently apply, and when each began to.
+    first_seen_at: Annotated[dict[str, float], "since"]
+    # Those of them that operators have been told about.
+    notified_topics: Annotated[list[str], "told"]
+    # The messages that are due, by topic.
+    pending_messages: Annotated[dict[str, str], "due"]
+    # The messages that the webhook rejected, how often in a row, and when to retry.
+    failed_messages: Annotated[Mapping[str, str], "refused"] = {}
+    failure_count: Annotated[int, "refusals"] = 0
+    retry_at: Annotated[float, "again"] = 0.0
+    # The last time at which no node served clients.
     last_outage_at: Annotated[float, "outage_seconds"] = 0.0
-    encrypted_webhook_url: Annotated[str, "hook"] = (
-        ""  # the web hook that all this is about, encrypted
-    )
+    # The webhook to which this state belongs.
+    encrypted_webhook_url: Annotated[str, "hook"] = ""
 
 
-def format_webhook_payload(address: str, text: str) -> str:
-    """The message as that web hook takes it. Slack's form is also that of most others."""
-    if not TEAMS_URL_PATTERN.match(address):
+def format_webhook_payload(url: str, text: str) -> str:
+    """Return the JSON body for a message: a card for Teams, and Slack's format for all others."""
+    if not TEAMS_URL_PATTERN.match(url):
         return json.dumps({"text": text})
     block = {"type": "TextBlock", "text": text, "wrap": True}
     card = {"type": "AdaptiveCard", "version": "1.4", "body": [block]}
@@ -69,193 +73,206 @@ def format_webhook_payload(address: str, text: str) -> str:
 
 
 def send_notification(
-    session: requests.Session, secret: str, paths: Paths, text: str, timeout_seconds: float
+    session: requests.Session, encrypted_url: str, paths: Paths, text: str, timeout_seconds: float
 ) -> bool:
-    """Send it. Raises `Unanswered` if nobody got it."""
-    address = decrypt_with_keys(secret, read_keys(paths), WEBHOOK_URL_PATTERN)
-    if not address:
+    """Send a message to the webhook and return True. Raises `RequestError` if not delivered."""
+    url = decrypt_with_keys(encrypted_url, read_keys(paths), WEBHOOK_URL_PATTERN)
+    if not url:
         raise RequestError("the web hook's address is encrypted under another key")
-    content = format_webhook_payload(address, text)
+    content = format_webhook_payload(url, text)
     request_with_proxy_fallback(
-        session, address, lambda: post_to_webhook(session, address, content, timeout_seconds)
+        session, url, lambda: post_to_webhook(session, url, content, timeout_seconds)
     )
     return True
 
 
 def post_to_webhook(
-    session: requests.Session, address: str, content: str, timeout_seconds: float
+    session: requests.Session, url: str, content: str, timeout_seconds: float
 ) -> None:
-    """Send the content. Raises `Unanswered` if nobody got it."""
+    """POST a JSON body to the webhook. Raises `RequestError` if it was not delivered."""
     headers = {"Content-Type": "application/json"}
     try:
-        answer = http_request(
+        response = http_request(
             session,
-            address,
+            url,
             timeout_seconds=timeout_seconds,
             max_body_bytes=0,
             headers=headers,
             content=content,
         )
-    except RequestError as silence:
-        if isinstance(silence.__cause__, requests.ReadTimeout):
-            return  # it has the message, and would get it twice
+    except RequestError as error:
+        if isinstance(error.__cause__, requests.ReadTimeout):
+            return  # The webhook has received the message, so a retry would duplicate it.
         raise
-    if not 200 <= answer.status < 300:
-        raise RequestError(f"status {answer.status}")
+    if not 200 <= response.status < 300:
+        raise RequestError(f"status {response.status}")
 
 
-def describe_lost_redundancy(members: ClusterContext, markers: Mapping[str, Marker]) -> str:
-    """Why the next failure would leave nobody active, "" where it would not."""
-    if len(markers) < members.majority:
-        away = [name for name in members.peers if name not in markers]
-        return f"{members.node_name} does not see {' and '.join(away)}"
+def describe_lost_redundancy(context: ClusterContext, markers: Mapping[str, Marker]) -> str:
+    """Return why the cluster would not survive another node failure, or "" if it would."""
+    if len(markers) < context.majority:
+        unreachable = [name for name in context.peers if name not in markers]
+        return f"{context.node_name} does not see {' and '.join(unreachable)}"
     if any(marker.rank.tier < Tier.UNFIT and not marker.node_outage for marker in markers.values()):
         return ""
-    failed = format_node_outages({name: marker.node_outage for name, marker in markers.items()})
-    return failed or "no other node could take the role"
+    outages = format_node_outages({name: marker.node_outage for name, marker in markers.items()})
+    return outages or "no other node could take the role"
 
 
-def describe_unpatched_nodes(members: ClusterContext, markers: Mapping[str, Marker]) -> str:
-    """Which nodes lack updates, "" for none. The active node says it for all, and so once."""
-    lacking = {members.node_name} if members.local.patch_failed else set()
-    lacking |= {name for name, marker in markers.items() if marker.patch_failed}
-    names = " and ".join(name for name in members.order if name in lacking)
-    return names and f"Updates of the operating system are missing on {names}: `status` says why."
+def describe_unpatched_nodes(context: ClusterContext, markers: Mapping[str, Marker]) -> str:
+    """Return a message that names the nodes whose OS patching failed, or "" if there are none."""
+    unpatched = {context.node_name} if context.local.patch_failed else set()
+    unpatched |= {name for name, marker in markers.items() if marker.patch_failed}
+    names = " and ".join(name for name in context.order if name in unpatched)
+    if not names:
+        return ""
+    return f"Updates of the operating system are missing on {names}: `status` says why."
 
 
 def describe_overdue_tasks(
-    members: ClusterContext, markers: Mapping[str, Marker]
+    context: ClusterContext, markers: Mapping[str, Marker]
 ) -> dict[str, str]:
-    """What should have happened long ago, and on which nodes: a sentence for each."""
-    lacking = {members.node_name: members.local.overdue_tasks}
-    lacking |= {name: marker.overdue_tasks for name, marker in markers.items()}
-    sentences = {}
-    for what in sorted({*chain(*lacking.values())} - {"messages"}):
-        names = " and ".join(name for name in members.order if what in lacking.get(name, ()))
-        sentences[f"overdue {what}"] = f"Overdue on {names}: {what}. `status` says what to do."
-    return sentences
+    """Return a message, keyed by topic, for each recurring task that is overdue on any node."""
+    tasks_by_node = {context.node_name: context.local.overdue_tasks}
+    tasks_by_node |= {name: marker.overdue_tasks for name, marker in markers.items()}
+    tasks = set(chain.from_iterable(tasks_by_node.values()))
+    tasks.discard("messages")  # A broken webhook can't be reported through the webhook.
+    messages = {}
+    for task in sorted(tasks):
+        names = " and ".join(name for name in context.order if task in tasks_by_node.get(name, ()))
+        messages[f"overdue {task}"] = f"Overdue on {names}: {task}. `status` says what to do."
+    return messages
 
 
 def build_notification_messages(
-    members: ClusterContext, outcome: CycleResult, last: str
+    context: ClusterContext, result: CycleResult, last_active_node: str
 ) -> dict[str, str]:
-    """What is so at this moment, by a name for each; `last`: who was active before."""
-    me, state, markers = members.node_name, outcome.state, outcome.view.markers
-    outage = outcome.cluster_outage
-    so = {OUTAGE_TOPIC: f"{outage}." if outage else ""}
-    if state.role == RolePhase.SERVING:
-        before = f", after {last}" if last not in ("", me) else ""
-        weak = describe_lost_redundancy(members, markers)
-        so |= {
-            f"term {state.term}": f"{me} is active{before}.",
-            NO_REDUNDANCY_TOPIC: weak and f"The cluster can't bear another failure: {weak}.",
-            UNPATCHED_TOPIC: describe_unpatched_nodes(members, markers),
-            **describe_overdue_tasks(members, markers),
-        }
-    return {name: sentence for name, sentence in so.items() if sentence}
+    """Return a message, keyed by topic, for everything that is currently worth reporting.
+
+    Any node reports an outage. Only the serving node reports the rest, to avoid duplicates.
+    """
+    markers = result.view.markers
+    messages = {}
+    if result.cluster_outage:
+        messages[OUTAGE_TOPIC] = f"{result.cluster_outage}."
+    if result.state.role != RolePhase.SERVING:
+        return messages
+    suffix = "" if last_active_node in ("", context.node_name) else f", after {last_active_node}"
+    messages[f"term {result.state.term}"] = f"{context.node_name} is active{suffix}."
+    if cause := describe_lost_redundancy(context, markers):
+        messages[NO_REDUNDANCY_TOPIC] = f"The cluster can't bear another failure: {cause}."
+    if unpatched := describe_unpatched_nodes(context, markers):
+        messages[UNPATCHED_TOPIC] = unpatched
+    return messages | describe_overdue_tasks(context, markers)
 
 
 def compute_notification_delay(
-    name: str, members: ClusterContext, markers: Mapping[str, Marker]
+    topic: str, context: ClusterContext, markers: Mapping[str, Marker]
 ) -> float:
-    """How long something has to be so before this node says it.
-
-    Each node has its turn to say that clients get nothing, if it has not heard that another did.
-    """
-    if name != OUTAGE_TOPIC:
-        # Where all others have failed, this node may soon do so, too.
-        is_last = bool(markers) and all(marker.node_outage for marker in markers.values())
-        return ALERT_DELAY_SECONDS if name == NO_REDUNDANCY_TOPIC or is_last else 0.0
-    present = [one for one in members.order if one == members.node_name or one in markers]
-    return ALERT_DELAY_SECONDS + 2 * members.timing.period_seconds * present.index(
-        members.node_name
-    )
+    """Return how many seconds a topic must persist before this node sends a message about it."""
+    if topic == OUTAGE_TOPIC:
+        # The delays are staggered, so that a node can hear that another one has sent the alert.
+        reachable = [name for name in context.order if name == context.node_name or name in markers]
+        position = reachable.index(context.node_name)
+        return ALERT_DELAY_SECONDS + 2 * context.timing.period_seconds * position
+    # If the service has failed on all peers, it may be about to fail here too.
+    all_peers_failed = bool(markers) and all(marker.node_outage for marker in markers.values())
+    if topic == NO_REDUNDANCY_TOPIC or all_peers_failed:
+        return ALERT_DELAY_SECONDS
+    return 0.0
 
 
 def update_notification_state(
-    news: NotificationState, outcome: CycleResult, wall: float
+    state: NotificationState, result: CycleResult, now: float
 ) -> NotificationState:
-    """What is so after a look, and what of that people are to know."""
-    members, markers = outcome.context, outcome.view.markers
-    so = build_notification_messages(members, outcome, news.last_active_node)
-    if OUTAGE_TOPIC in so:
-        news = news._replace(last_outage_at=wall)
-    elif OUTAGE_TOPIC in news.first_seen_at and wall - news.last_outage_at < ALERT_DELAY_SECONDS:
-        so[OUTAGE_TOPIC] = ""  # not over yet: a service may fail again and again
-    since = {name: news.first_seen_at.get(name, wall) for name in so}
-    lasts = {
-        name
-        for name in so
-        if wall - since[name] >= compute_notification_delay(name, members, markers)
-    }
-    alerted = OUTAGE_TOPIC in news.notified_topics or any(
-        marker.outage_alert_sent for marker in markers.values()
-    )
-    if OUTAGE_TOPIC in so and (
-        alerted or OUTAGE_TOPIC in lasts
-    ):  # then each try to serve is no news
-        so = {name: so[name] for name in (OUTAGE_TOPIC, UNPATCHED_TOPIC) if name in so}
-    known = [name for name in news.notified_topics if name in so and name != OUTAGE_TOPIC]
-    known += [OUTAGE_TOPIC] * (alerted and OUTAGE_TOPIC in so)
-    active = [name for name, one in markers.items() if one.is_active and one.is_serving]
-    active += [members.node_name for name in known if name == f"term {outcome.state.term}"]
-    due = {name: so[name] for name in so if so[name] and name not in known}
-    return news._replace(
-        last_active_node=next(iter(active), news.last_active_node),
-        first_seen_at={name: since[name] for name in so},
-        notified_topics=known,
-        pending_messages=due if lasts & due.keys() else {},
+    """Return the notification state after a cycle, including the messages that are due."""
+    context = result.context
+    markers = result.view.markers
+    messages = build_notification_messages(context, result, state.last_active_node)
+    if OUTAGE_TOPIC in messages:
+        state = state._replace(last_outage_at=now)
+    elif OUTAGE_TOPIC in state.first_seen_at and now - state.last_outage_at < ALERT_DELAY_SECONDS:
+        # The service may fail again, so the outage stays open for a while, without a message.
+        messages[OUTAGE_TOPIC] = ""
+    first_seen_at = {topic: state.first_seen_at.get(topic, now) for topic in messages}
+    persistent_topics = set()
+    for topic in messages:
+        if now - first_seen_at[topic] >= compute_notification_delay(topic, context, markers):
+            persistent_topics.add(topic)
+
+    peer_has_alerted = any(marker.outage_alert_sent for marker in markers.values())
+    outage_alerted = OUTAGE_TOPIC in state.notified_topics or peer_has_alerted
+    if OUTAGE_TOPIC in messages and (outage_alerted or OUTAGE_TOPIC in persistent_topics):
+        # During a lasting outage, each new attempt to serve is not worth a message.
+        messages = {
+            topic: messages[topic] for topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC) if topic in messages
+        }
+    notified = [
+        topic for topic in state.notified_topics if topic in messages and topic != OUTAGE_TOPIC
+    ]
+    if outage_alerted and OUTAGE_TOPIC in messages:
+        notified.append(OUTAGE_TOPIC)
+
+    serving = [name for name, marker in markers.items() if marker.is_active and marker.is_serving]
+    if f"term {result.state.term}" in notified:
+        serving.append(context.node_name)
+    unsent = {topic: text for topic, text in messages.items() if text and topic not in notified}
+    return state._replace(
+        last_active_node=serving[0] if serving else state.last_active_node,
+        first_seen_at={topic: first_seen_at[topic] for topic in messages},
+        notified_topics=notified,
+        # As soon as one message is due, all unsent ones go out with it.
+        pending_messages=unsent if persistent_topics & unsent.keys() else {},
     )
 
 
 def schedule_notification_retry(
-    news: NotificationState, period_seconds: float
+    state: NotificationState, period_seconds: float
 ) -> NotificationState:
-    """Send it again in the next run, and then after pauses that grow fourfold.
+    """Return the state after a failed delivery, with a retry scheduled by exponential backoff.
 
-    A web hook may have passed a message on though it refuses it: it would come in each run.
-    All that is so gets due again. Else nothing would be, once what was refused is over.
+    The backoff limits duplicates from a webhook that delivers a message but reports an error. All
+    topics except an outage become due again, so that there is still something to retry once the
+    rejected message no longer applies.
     """
-    pause_seconds = min(period_seconds * (4.0**news.failure_count - 1), MAX_WEBHOOK_BACKOFF_SECONDS)
-    again, known = (
-        time.time() + pause_seconds,
-        [name for name in news.notified_topics if name == OUTAGE_TOPIC],
+    delay_seconds = min(
+        period_seconds * (4.0**state.failure_count - 1), MAX_WEBHOOK_BACKOFF_SECONDS
     )
-    return news._replace(
-        failed_messages=news.pending_messages,
-        failure_count=news.failure_count + 1,
-        retry_at=again,
-        notified_topics=known,
+    return state._replace(
+        failed_messages=state.pending_messages,
+        failure_count=state.failure_count + 1,
+        retry_at=time.time() + delay_seconds,
+        notified_topics=[topic for topic in state.notified_topics if topic == OUTAGE_TOPIC],
     )
 
 
 class NotificationFeature(Feature):
-    """Sees after each look whether there is news. A thread sends it: no look waits for that."""
+    """Sends webhook notifications from a background thread, so that no cycle waits for them."""
 
     def start_run(self) -> None:
-        """Read the news, and send what is still due."""
+        """Load the notification state, and send any messages left over from the previous run."""
         self.state_path = self.paths.notification_state
         self.state: NotificationState = read_json(
             self.state_path, NotificationState
         ) or NotificationState("", {}, [], {})
         self.sender: BackgroundWorker[bool] = self.background.create_worker()
-        self.topics_in_flight: list[str] = []  # what the message on its way says
-        self.has_delivery_failed = False  # in this run: a later one tries again
+        self.topics_in_flight: list[str] = []
+        self.has_delivery_failed = False  # After a failure, only a later run tries again.
         self.send_pending()
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """Other nodes hear in our markers that people know."""
-        return condition._replace(outage_alert_sent=OUTAGE_TOPIC in self.state.notified_topics)
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Record in the local status, which peers see, whether an outage alert was sent."""
+        return local._replace(outage_alert_sent=OUTAGE_TOPIC in self.state.notified_topics)
 
-    def after_cycle(self, outcome: CycleResult) -> Mapping[str, Any]:
-        """Send what people should know."""
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Work out which notifications are due, and start sending them."""
         release = self.executor.release
         if release and release.encrypted_webhook_url:
             self.collect_delivery_result(0)
             if (
                 release.encrypted_webhook_url != self.state.encrypted_webhook_url
                 and not self.topics_in_flight
-            ):  # a new one gets a message
+            ):  # A new webhook starts from an empty state, so that it gets a first message.
                 self.state = NotificationState(
                     self.state.last_active_node,
                     {},
@@ -263,46 +280,54 @@ class NotificationFeature(Feature):
                     {},
                     encrypted_webhook_url=release.encrypted_webhook_url,
                 )
-            self.save_state(update_notification_state(self.state, outcome, time.time()))
+            self.save_state(update_notification_state(self.state, result, time.time()))
             self.send_pending()
         return {}
 
     def finish_run(self) -> bool:
-        """Wait for the web hook's answer as long as there is time."""
+        """Wait for a delivery in progress until the run's deadline, and return True."""
         brief_seconds = self.settings.timing.optional_wait_seconds
         self.collect_delivery_result(max(brief_seconds, self.run_deadline - time.monotonic()))
         return True
 
     def send_pending(self) -> None:
-        """Begin to send what is due. The next run does it if this one ends too soon for that."""
-        release, due = self.executor.release, self.state.pending_messages
-        left_seconds = self.run_deadline - time.monotonic()
-        enough_seconds = min(WEBHOOK_TIMEOUT_SECONDS, self.settings.timing.period_seconds / 4)
-        if (
-            not (release and release.encrypted_webhook_url and due)
-            or self.topics_in_flight
-            or self.has_delivery_failed
+        """Start sending the pending messages, unless a delivery is in progress or backing off."""
+        release = self.executor.release
+        pending = self.state.pending_messages
+        if not (release and release.encrypted_webhook_url and pending):
+            return
+        if self.topics_in_flight or self.has_delivery_failed:
+            return
+        remaining_seconds = self.run_deadline - time.monotonic()
+        if remaining_seconds < min(
+            WEBHOOK_TIMEOUT_SECONDS, self.settings.timing.period_seconds / 4
         ):
+            return  # The next run sends them.
+        is_retry = pending.keys() <= self.state.failed_messages.keys()
+        if is_retry and time.time() < self.state.retry_at:
             return
-        is_new = not due.keys() <= self.state.failed_messages.keys()
-        if left_seconds < enough_seconds or not (is_new or time.time() >= self.state.retry_at):
-            return
-        text = f"{release.cluster}: {' '.join(due.values())}"
-        self.topics_in_flight, words = [*due], (release.encrypted_webhook_url, self.paths, text)
-        # To connect, and again for the answer; by a proxy, and again without.
-        seconds = min(WEBHOOK_TIMEOUT_SECONDS, left_seconds / 4)
-        self.sender.submit(lambda link: send_notification(link, *words, seconds))
+        text = f"{release.cluster}: {' '.join(pending.values())}"
+        encrypted_url = release.encrypted_webhook_url
+        self.topics_in_flight = list(pending)
+        # The timeout can apply four times: to connect and to read, with and without a proxy.
+        timeout = min(WEBHOOK_TIMEOUT_SECONDS, remaining_seconds / 4)
+        self.sender.submit(
+            lambda session: send_notification(session, encrypted_url, self.paths, text, timeout)
+        )
 
-    def collect_delivery_result(self, patience_seconds: float) -> None:
-        """Note what came of a message, if that is known by then."""
-        outcome = self.sender.result(patience_seconds)
-        if outcome is None:
+    def collect_delivery_result(self, timeout_seconds: float) -> None:
+        """Record the success or failure of a delivery, if it finishes within the timeout."""
+        result = self.sender.result(timeout_seconds)
+        if result is None:
             return
-        if outcome is True:
-            known = [*self.state.notified_topics, *self.topics_in_flight]
+        if result is True:
+            notified = [*self.state.notified_topics, *self.topics_in_flight]
             self.save_state(
                 self.state._replace(
-                    notified_topics=known, pending_messages={}, failed_messages={}, failure_count=0
+                    notified_topics=notified,
+                    pending_messages={},
+                    failed_messages={},
+                    failure_count=0,
                 )
             )
             logging.info("Message sent")
@@ -311,15 +336,15 @@ class NotificationFeature(Feature):
             self.save_state(
                 schedule_notification_retry(self.state, self.settings.timing.period_seconds)
             )
-            logging.warning("Message not sent: %s", outcome)
+            logging.warning("Message not sent: %s", result)
         self.topics_in_flight = []
 
-    def save_state(self, news: NotificationState) -> None:
-        """Keep this for the next run."""
-        if news == self.state:
+    def save_state(self, state: NotificationState) -> None:
+        """Save the notification state for the next run, and log an error if that fails."""
+        if state == self.state:
             return
-        self.state = news
+        self.state = state
         try:
-            write_atomic(self.state_path, json.dumps(to_json(news)))
+            write_atomic(self.state_path, json.dumps(to_json(state)))
         except OSError as error:
             logging.error("Can't write %s: %s", error.filename, error.strerror)

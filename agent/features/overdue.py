@@ -1,4 +1,4 @@
-"""What should happen again and again, and has not for too long: people are told."""
+"""Reports recurring tasks, such as OS patching, that have been failing for too long."""
 
 import json
 import re
@@ -18,7 +18,9 @@ from agent.util.clocks import format_utc
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.json_codec import json_array, read_json, to_json
 
-HOUR_SECONDS, DAY_SECONDS = 3600.0, 86_400.0
+HOUR_SECONDS = 3600.0
+DAY_SECONDS = 86_400.0
+UBUNTU_PRO_EXTRA_YEARS = 5
 OS_END_OF_SUPPORT = {
     "jammy": "2027-06-01",
     "bookworm": "2028-06-30",
@@ -28,63 +30,79 @@ OS_END_OF_SUPPORT = {
 """The last day of free security updates; the package `distro-info-data` has these dates."""
 
 UBUNTU_PRO_ATTACHMENT_PATH = "var/lib/ubuntu-advantage/private/machine-token.json"
-"""Exists with a subscription, which adds five years."""
+"""This file exists if the machine has an Ubuntu Pro subscription, which extends its support."""
 
 
 @json_array
 class TaskFailures(NamedTuple):
-    """What fails, and since when, by the wall clock."""
+    """The Unix time of the last check, and the time since which each task has been failing."""
 
-    checked_at: Annotated[float, "at"] = 0.0  # when that was so
+    checked_at: Annotated[float, "at"] = 0.0
     failing_since: Annotated[Mapping[str, float], "since"] = {}
 
 
 class RecurringTask(NamedTuple):
-    """Something that should happen again and again."""
+    """A task that should succeed regularly, and how to report that it does not."""
 
-    is_failing: Callable[[EffectExecutor], bool]  # False also where nobody expects it
-    grace_days: float  # how long it may fail before people are told
-    message_template: str  # what is wrong since {}, and what to do
-
-
-def is_release_check_stale(machine: EffectExecutor) -> bool:
-    """Whether the web site has not answered lately. Without a release, it may have none."""
-    answer = read_json(machine.paths.last_release_check) or {}
-    is_recent = 0 <= time.time() - answer.get("at", 0) < 2 * RELEASE_REFETCH_SECONDS
-    return bool(machine.settings.bootstrap_url and machine.release) and not is_recent
+    # This also returns False if the task is not expected on this node.
+    is_failing: Callable[[EffectExecutor], bool]
+    # How long the task may fail before it is reported as overdue.
+    grace_days: float
+    # The problem and its fix. `{}` stands for the date of the first failure.
+    message_template: str
 
 
-def has_undelivered_notifications(machine: EffectExecutor) -> bool:
-    """Whether the web hook has not taken what people should know."""
-    news = read_json(machine.paths.notification_state) or {}
-    return bool(machine.release and machine.release.encrypted_webhook_url and news.get("due"))
+def is_release_check_stale(executor: EffectExecutor) -> bool:
+    """Return whether the web site that hosts releases has not answered recently.
+
+    This is False on a node without a release, because the site may not have one.
+    """
+    last_check = read_json(executor.paths.last_release_check) or {}
+    is_recent = 0 <= time.time() - last_check.get("at", 0) < 2 * RELEASE_REFETCH_SECONDS
+    return bool(executor.settings.bootstrap_url and executor.release) and not is_recent
 
 
-def expects_weekly_patching(machine: EffectExecutor) -> bool:
-    """Whether this node should get updates each week."""
-    me, release = machine.context.node_name, machine.release
-    return bool(release and release.settings.patch_window and me not in release.drained)
+def has_undelivered_notifications(executor: EffectExecutor) -> bool:
+    """Return whether notifications are waiting that the webhook has not accepted."""
+    # NotificationFeature writes this file. "due" holds its pending messages.
+    notifications = read_json(executor.paths.notification_state) or {}
+    return bool(
+        executor.release and executor.release.encrypted_webhook_url and notifications.get("due")
+    )
 
 
-def has_missed_patch_window(machine: EffectExecutor) -> bool:
-    """Whether the last patch day brought nothing."""
-    last = read_patch_progress(machine.paths).last_install
+def expects_weekly_patching(executor: EffectExecutor) -> bool:
+    """Return whether a weekly patch window is configured and this node is not drained."""
+    release = executor.release
+    if not (release and release.settings.patch_window):
+        return False
+    return executor.context.node_name not in release.drained
+
+
+def has_missed_patch_window(executor: EffectExecutor) -> bool:
+    """Return whether the last weekly patch window passed without a completed OS update."""
+    last = read_patch_progress(executor.paths).last_install
     late_seconds = time.time() - last.due_at - 7 * DAY_SECONDS - PATCH_WINDOW_SECONDS
-    return expects_weekly_patching(machine) and (last.step != PatchStep.DONE or late_seconds > 0)
+    return expects_weekly_patching(executor) and (last.step != PatchStep.DONE or late_seconds > 0)
 
 
-def has_kept_back_packages(machine: EffectExecutor) -> bool:
-    """Whether apt would have to remove packages for some updates (patch.sh)."""
-    return expects_weekly_patching(machine) and (machine.paths.config_dir / "kept_back").exists()
+def has_kept_back_packages(executor: EffectExecutor) -> bool:
+    """Return whether weekly patching skipped updates for which apt would remove packages."""
+    return expects_weekly_patching(executor) and (executor.paths.config_dir / "kept_back").exists()
 
 
-def is_os_unsupported(machine: EffectExecutor) -> bool:
-    """Whether nobody makes updates for this operating system any more."""
-    release = read_optional_text(Path(machine.paths.root, "etc/os-release")) or ""
-    codename = re.search(r"^VERSION_CODENAME=\W*(\w+)", release, re.MULTILINE)
-    ends = OS_END_OF_SUPPORT.get(codename[1] if codename else "", "9999")
-    has_pro = Path(machine.paths.root, UBUNTU_PRO_ATTACHMENT_PATH).exists()
-    return format_utc(time.time())[:10] > (f"{int(ends[:4]) + 5}{ends[4:]}" if has_pro else ends)
+def is_os_unsupported(executor: EffectExecutor) -> bool:
+    """Return whether this operating system release has stopped getting security updates."""
+    os_release = read_optional_text(Path(executor.paths.root, "etc/os-release")) or ""
+    codename = re.search(r"^VERSION_CODENAME=\W*(\w+)", os_release, re.MULTILINE)
+    if not codename or codename[1] not in OS_END_OF_SUPPORT:
+        return False
+    end_date = OS_END_OF_SUPPORT[codename[1]]
+    if Path(executor.paths.root, UBUNTU_PRO_ATTACHMENT_PATH).exists():
+        year, month_and_day = end_date.split("-", 1)
+        end_date = f"{int(year) + UBUNTU_PRO_EXTRA_YEARS}-{month_and_day}"
+    today = format_utc(time.time())[:10]
+    return today > end_date
 
 
 RECURRING_TASKS = {
@@ -107,7 +125,7 @@ RECURRING_TASKS = {
     ),
     "packages": RecurringTask(
         has_kept_back_packages,
-        7.5,  # past the second patch day
+        7.5,  # This lasts until after the second patch window.
         "apt has kept back updates since {}, as they replace packages: run `sudo apt-get"
         " dist-upgrade` there, and then `patch`",
     ),
@@ -117,25 +135,30 @@ RECURRING_TASKS = {
         "its operating system gets no more updates: replace or upgrade one node after the other",
     ),
 }
-"""Each has a word for metrics and messages."""
+"""The keys are public: they appear in metrics and notifications."""
 
 
-def update_task_failures(last: TaskFailures, names: Iterable[str], now: float) -> TaskFailures:
-    """What fails now, and since when.
+def update_task_failures(
+    previous: TaskFailures, failing_tasks: Iterable[str], now: float
+) -> TaskFailures:
+    """Return the currently failing tasks, each with the time at which it began to fail.
 
-    Time does not count in which the node was off, or by which its clock was set.
+    A long or negative gap since the previous check means that the node was off or its clock was
+    set. Such a gap does not count as time spent failing.
     """
-    passed = now - last.checked_at
-    lost = 0.0 if 0 <= passed < 2 * HOUR_SECONDS else passed
-    since = {name: min(now, began + lost) for name, began in last.failing_since.items()}
-    return TaskFailures(now, {name: since.get(name, now) for name in names})
+    elapsed_seconds = now - previous.checked_at
+    skipped_seconds = 0.0 if 0 <= elapsed_seconds < 2 * HOUR_SECONDS else elapsed_seconds
+    failing_since = {
+        name: min(now, began + skipped_seconds) for name, began in previous.failing_since.items()
+    }
+    return TaskFailures(now, {name: failing_since.get(name, now) for name in failing_tasks})
 
 
 class OverdueTasksFeature(Feature):
-    """Looks at all duties once a run. Their times are on the disk: patch days restart nodes."""
+    """Checks the recurring tasks once per run, and remembers failures across reboots."""
 
     def start_run(self) -> None:
-        """Read since when what fails."""
+        """Load the recorded task failures, and prepare a message for each overdue task."""
         self.state_path = self.paths.runtime_dir / "overdue.json"
         self.persisted_failures: TaskFailures = (
             read_json(self.paths.overdue_state, TaskFailures) or TaskFailures()
@@ -144,23 +167,26 @@ class OverdueTasksFeature(Feature):
             read_json(self.state_path, TaskFailures) or self.persisted_failures
         )
         self.messages = dict.fromkeys(RECURRING_TASKS, "")
-        for name, duty in RECURRING_TASKS.items():
+        for name, task in RECURRING_TASKS.items():
             since = self.failures.failing_since.get(name, self.failures.checked_at)
-            if self.failures.checked_at - since >= duty.grace_days * DAY_SECONDS:
-                self.messages[name] = duty.message_template.format(format_utc(since)[:10])
+            if self.failures.checked_at - since >= task.grace_days * DAY_SECONDS:
+                self.messages[name] = task.message_template.format(format_utc(since)[:10])
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """The active node sends the message for all."""
-        late = tuple(name for name, sentence in self.messages.items() if sentence)
-        return condition._replace(overdue_tasks=late)
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Add the overdue tasks to the local status, so that the active node can report them."""
+        overdue = tuple(name for name, message in self.messages.items() if message)
+        return local._replace(overdue_tasks=overdue)
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
-        """Say what is wrong, and what to do."""
+        """Return the messages about overdue tasks for status.json."""
         return {"overdue": self.messages}
 
     def finish_run(self) -> bool:
-        """Look again, for the next run."""
-        names = [name for name, duty in RECURRING_TASKS.items() if duty.is_failing(self.executor)]
+        """Check which recurring tasks are failing, save that for the next run, and return True.
+
+        The copy in the runtime directory is written every run, and the one on disk once an hour.
+        """
+        names = [name for name, task in RECURRING_TASKS.items() if task.is_failing(self.executor)]
         failing = update_task_failures(self.failures, names, time.time())
         try_write_atomic(self.state_path, json.dumps(to_json(failing)))
         if not 0 <= failing.checked_at - self.persisted_failures.checked_at < HOUR_SECONDS:

@@ -1,4 +1,4 @@
-"""Azure's scheduled events: maintenance and reboots of this machine."""
+"""Hands over the active role before Azure's scheduled maintenance interrupts this VM."""
 
 import json
 import logging
@@ -27,117 +27,134 @@ DISRUPTIVE_EVENT_TYPES = ("Freeze", "Reboot", "Redeploy", "Preempt", "Terminate"
 
 
 class ScheduledEvent(NamedTuple):
-    """Something that Azure does to our machines, now or soon. The names are Azure's."""
+    """An entry of Azure's Scheduled Events document, with Azure's field names."""
 
     EventId: Annotated[str, "EventId"]
-    EventType: Annotated[Any, "EventType"]  # perhaps no text, if it is a new kind
-    # "Scheduled": it waits to be approved, or for its time
+    # A future kind of event might not use a string here.
+    EventType: Annotated[Any, "EventType"]
+    # "Scheduled" means that the event waits for approval or for its start time.
     EventStatus: Annotated[str, "EventStatus"]
-    Resources: Annotated[list[str], "Resources"]  # the machines
-    DurationInSeconds: Annotated[Any, "DurationInSeconds"] = None  # 0: it interrupts nothing
+    # The names of the affected VMs.
+    Resources: Annotated[list[str], "Resources"]
+    # A duration of 0 means that nothing is interrupted.
+    DurationInSeconds: Annotated[Any, "DurationInSeconds"] = None
 
 
 def fetch_scheduled_events(session: requests.Session) -> list[ScheduledEvent]:
-    """The scheduled events that will interrupt a machine. Raises `Unanswered`."""
-    document = fetch_metadata(
-        session, SCHEDULED_EVENTS_PATH, 10
-    )  # the first of all may take two minutes
+    """Return Azure's scheduled events that will interrupt a VM. Raises `RequestError`."""
+    # Azure may take two minutes to answer a VM's very first request.
+    document = fetch_metadata(session, SCHEDULED_EVENTS_PATH, timeout_seconds=10)
     try:
         events = from_json(list[ScheduledEvent], document["Events"] if document else [])
     except (KeyError, TypeError) as error:
         raise RequestError("no scheduled events in it") from error
-    return [e for e in events if e.EventType in DISRUPTIVE_EVENT_TYPES and e.DurationInSeconds != 0]
+    return [
+        event
+        for event in events
+        if event.EventType in DISRUPTIVE_EVENT_TYPES and event.DurationInSeconds != 0
+    ]
 
 
 def approve_scheduled_events(
-    session: requests.Session, events: list[ScheduledEvent], why: str, paths: Paths
+    session: requests.Session, events: list[ScheduledEvent], reason: str, paths: Paths
 ) -> None:
-    """Tell Azure not to wait any longer: once for each event, if the message arrives."""
-    file = paths.runtime_dir / "approved.json"  # the events that need no second word
-    known: list[str] = read_json(file) or []
-    ids = [event.EventId for event in events if event.EventId not in known]
-    kinds = ", ".join(event.EventType for event in events)
-    if not ids:
+    """Tell Azure to start scheduled events right away, skipping those already approved."""
+    approved_path = paths.runtime_dir / "approved.json"
+    approved_ids: list[str] = read_json(approved_path) or []
+    new_ids = [event.EventId for event in events if event.EventId not in approved_ids]
+    event_types = ", ".join(event.EventType for event in events)
+    if not new_ids:
         return
-    content = json.dumps({"StartRequests": [{"EventId": each} for each in ids]})
+    content = json.dumps({"StartRequests": [{"EventId": event_id} for event_id in new_ids]})
     try:
         fetch_metadata(session, SCHEDULED_EVENTS_PATH, 2, content)
-        write_atomic(file, json.dumps([*known, *ids][-100:]))
-        logging.warning("%s: approved, %s", kinds, why)
-        log_to_journal(f"Azure may go on with its {kinds}: {why}")
+        write_atomic(approved_path, json.dumps([*approved_ids, *new_ids][-100:]))
+        logging.warning("%s: approved, %s", event_types, reason)
+        log_to_journal(f"Azure may go on with its {event_types}: {reason}")
     except (RequestError, OSError) as error:
-        logging.warning("%s: not approved, tried again in the next run: %s", kinds, error)
+        logging.warning("%s: not approved, tried again in the next run: %s", event_types, error)
 
 
 class ScheduledEventsFeature(Feature):
     """Hands the role over before Azure stops this machine, and then lets Azure go on."""
 
     def start_run(self) -> None:
-        """Read what Azure has announced, and ask it again."""
+        """Load the last known Azure events, and request the current ones."""
         self.fetcher: BackgroundWorker[list[ScheduledEvent]] = self.background.create_worker()
         self.approver: BackgroundWorker[None] = self.background.create_worker()
         self.was_active = self.executor.role != RolePhase.PASSIVE
         self.events: list[ScheduledEvent] = []
-        self.state_path = (
-            self.paths.runtime_dir / "announced.json"
-        )  # the kinds of events, for the next run
+        # This file passes the announced event types on to the next run.
+        self.state_path = self.paths.runtime_dir / "announced.json"
         self.event_types = ""
         if self.settings.scheduled_events and self.run_deadline:
             self.event_types = str(read_json(self.state_path) or "")
             self.fetcher.submit(fetch_scheduled_events)
             self.collect_events(self.settings.timing.optional_wait_seconds)
 
-    def collect_events(self, patience_seconds: float) -> None:
-        """Take Azure's answer. A late one counts from the next look on."""
-        events, nodes = self.fetcher.result(patience_seconds), self.executor.nodes
+    def collect_events(self, timeout_seconds: float) -> None:
+        """Store the scheduled events that affect this VM, if Azure answers within the timeout."""
+        events = self.fetcher.result(timeout_seconds)
         if isinstance(events, RequestError):
             logging.info("Scheduled events: %s", events)
         elif events is not None:
-            me = self.executor.context.node_name
+            node_name = self.executor.context.node_name
             self.events = [
-                e for e in events if me in (find_node_by_vm_name(nodes, n) for n in e.Resources)
+                event for event in events if node_name in self.find_affected_nodes([event])
             ]
             self.event_types = ", ".join(sorted({event.EventType for event in self.events}))
             try_write_atomic(self.state_path, json.dumps(self.event_types))
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """Others should serve."""
-        self.collect_events(0)
-        if condition.avoid_reason or not self.event_types:
-            return condition
-        # The code is one of `URGENT_AVOID_CODES`, so the handover waits for no running job.
-        why = Reason("azure_event", f"Azure announces {self.event_types}", event=self.event_types)
-        return condition._replace(avoid_reason=why)
+    def find_affected_nodes(self, events: list[ScheduledEvent]) -> set[str]:
+        """Return the names of the nodes whose VMs the scheduled events will interrupt."""
+        vm_names = [name for event in events for name in event.Resources]
+        return {find_node_by_vm_name(self.executor.nodes, name) for name in vm_names}
 
-    def after_cycle(self, outcome: CycleResult) -> Mapping[str, Any]:
-        """Approve once a run, if another node serves and stays, or if no other node can serve.
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Lower this node's election rank while Azure has an event scheduled for its VM."""
+        self.collect_events(0)
+        if local.avoid_reason or not self.event_types:
+            return local
+        # The code is one of `URGENT_AVOID_CODES`, so the handover waits for no running job.
+        reason = Reason(
+            "azure_event", f"Azure announces {self.event_types}", event=self.event_types
+        )
+        return local._replace(avoid_reason=reason)
+
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Approve this VM's scheduled events once another node serves, or if none is able to.
 
         A node that was active when the run began waits for the next run, because the load balancer
-        needs time to notice the change. The nodes that stay must be a majority. If several nodes
+        needs time to notice the change. The remaining nodes must be a majority. If several nodes
         have events, the least preferred goes first, and the next one waits until it is back.
         """
+        context = result.context
+        markers = result.view.markers
         waiting = [event for event in self.events if event.EventStatus == "Scheduled"]
-        going = {
-            find_node_by_vm_name(self.executor.nodes, name)
-            for event in waiting
-            for name in event.Resources
-        }
-        members, markers = outcome.context, outcome.view.markers
-        well = [name for name, marker in markers.items() if marker.rank.tier <= Tier.NORMAL]
-        serving = [n for n, m in markers.items() if m.is_active and m.is_serving]
-        active = [name for name in serving if name not in going]
-        ahead = members.order[: members.order.index(members.node_name)]
-        stay = [n for n in {*well, *ahead} if n in markers and not markers[n].in_vote_holdoff]
-        served = active and not self.was_active and len(stay) >= members.majority
-        if waiting and (served or not well):
-            why = f"{active[0]} is active" if active else "no other node can be"
-            self.events = []
+        affected = self.find_affected_nodes(waiting)
+        healthy = [name for name, marker in markers.items() if marker.rank.tier <= Tier.NORMAL]
+        serving = [
+            name for name, marker in markers.items() if marker.is_active and marker.is_serving
+        ]
+        successors = [name for name in serving if name not in affected]
+        more_preferred = context.order[: context.order.index(context.node_name)]
+        remaining_voters = [
+            name
+            for name in {*healthy, *more_preferred}
+            if name in markers and not markers[name].in_vote_holdoff
+        ]
+        has_handed_over = (
+            successors and not self.was_active and len(remaining_voters) >= context.majority
+        )
+        if waiting and (has_handed_over or not healthy):
+            reason = f"{successors[0]} is active" if successors else "no other node can be"
+            self.events = []  # This limits approvals to one per run.
             self.approver.submit(
-                lambda link: approve_scheduled_events(link, waiting, why, self.paths)
+                lambda session: approve_scheduled_events(session, waiting, reason, self.paths)
             )
         return {}
 
     def finish_run(self) -> bool:
-        """Wait for Azure's answer in a run of one look."""
+        """Wait briefly for an approval that the run's last cycle started, and return True."""
         self.approver.result(self.settings.timing.optional_wait_seconds)
         return True

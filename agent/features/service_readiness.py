@@ -1,4 +1,4 @@
-"""Whether the application is set up, and its units run only with the role."""
+"""Keeps a node passive until its application is installed and can only run while active."""
 
 import contextlib
 import re
@@ -18,27 +18,27 @@ from agent.util.systemctl import try_systemctl
 
 
 def find_setup_problem(paths: Paths) -> Reason | None:
-    """Why the application is not set up (setup.sh), or None."""
+    """Return why setup.sh has not finished installing the application, or None if all is well."""
     if (
         not (paths.config_dir / "setup.sha256").exists()
         or (paths.config_dir / "setup.done").exists()
     ):
         return None
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
-    # An old setup.sh may have written a program's output there, but this answer is public.
-    ours = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
-    if not ours:
+    # The reason is published, and old versions of setup.sh wrote program output to this file.
+    failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
+    if not failure:
         return Reason("setup_unfinished", "it has not succeeded yet")
-    if ours[2] in ("3", "7"):  # of `systemctl is-active` and `curl`
+    if failure[2] in ("3", "7"):  # `systemctl is-active` and `curl` exit so if a service is down.
         reason += ": does it ask for the service? That runs on the active node only"
-    return Reason("setup_failed", reason, file=ours[1])
+    return Reason("setup_failed", reason, file=failure[1])
 
 
 class ServiceReadinessFeature(Feature):
-    """A node whose application is not ready can't serve."""
+    """Marks this node as unfit for the active role while its application is not ready."""
 
-    has_reloaded = False  # in this run
-    # Why one could run without the role.
+    has_reloaded = False  # This tells whether this run has requested a daemon-reload.
+    # Why a unit of the service could start on a passive node, or None if none could.
     unguarded_reason: Reason | None = Reason("units_unknown", "its units are not known yet")
 
     def start_run(self) -> None:
@@ -46,59 +46,66 @@ class ServiceReadinessFeature(Feature):
         self.reloader: BackgroundWorker[None] = self.executor.systemd_tasks.create_worker()
 
     def find_problem(self) -> Reason | None:
-        """Why this node could not serve, or None."""
-        # If all was well once in a run, that is enough. Otherwise systemd may have reloaded units.
-        service = self.executor.context.local.service_units
+        """Return why the application is not ready to run on this node, or None if it is."""
+        service_units = self.executor.context.local.service_units
+        # One good result per run is enough. A bad one is rechecked, as a reload may have fixed it.
         if self.unguarded_reason:
-            self.unguarded_reason = find_unguarded_unit(self.paths, service)
-        if why := find_setup_problem(self.paths):
-            return Reason("not_set_up", f"its application is not set up: {why}", cause=why)
-        joined = () if service else known_units(self.paths)  # only the next run would start them
-        if not joined:
+            self.unguarded_reason = find_unguarded_unit(self.paths, service_units)
+        if problem := find_setup_problem(self.paths):
+            return Reason("not_set_up", f"its application is not set up: {problem}", cause=problem)
+        # If this run began without a service, only the next run can start units added since.
+        new_units = () if service_units else known_units(self.paths)
+        if not new_units:
             return self.unguarded_reason
-        return Reason("unit_is_new", f"{joined[0]} has joined since its run began", unit=joined[0])
+        unit = new_units[0]
+        return Reason("unit_is_new", f"{unit} has joined since its run began", unit=unit)
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """Leave the role to others until it is ready."""
-        return condition._replace(unfit_reason=condition.unfit_reason or self.find_problem())
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Mark this node as unfit in the local status if its application is not ready."""
+        return local._replace(unfit_reason=local.unfit_reason or self.find_problem())
 
-    def after_cycle(self, outcome: CycleResult) -> Mapping[str, Any]:
-        """Write down what belongs to the service, and show what is odd about it."""
-        service = outcome.view.observation.service
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Save the service's units, and return any setup problem for status.json."""
+        service = result.view.observation.service
         self.warning = service.warning_text
         if service.managed_units is not None:
-            with contextlib.suppress(OSError):  # the next look tries again
+            with contextlib.suppress(OSError):  # The next cycle tries again.
                 self.save_managed_units(service.managed_units)
-                self.save_manually_stopped_units(list(service.manually_stopped_units), outcome)
+                self.save_manually_stopped_units(list(service.manually_stopped_units), result)
         return {"setup": find_setup_problem(self.paths) or ""}
 
     def finish_run(self) -> bool:
-        """Let systemd hear that it is to run generator.sh: this process may end with the run."""
+        """Wait briefly for a pending daemon-reload, since the process may exit after the run."""
         self.reloader.result(self.settings.timing.optional_wait_seconds)
         return True
 
     def save_managed_units(self, units: tuple[ManagedUnit, ...]) -> None:
-        """Keep what belongs to the service, though no link says so: generator.sh reads both."""
+        """Save the service's units that no symlink identifies, and reload systemd if needed.
+
+        The reload runs generator.sh, which reads both this list and the symlinks.
+        """
         linked = linked_units(self.paths)
         lines = [unit.to_line() for unit in units]
         text = "".join(f"{line}\n" for line in lines if line not in linked)
-        is_new = text != (read_optional_text(self.paths.managed_units) or "")
-        if is_new:
+        has_changed = text != (read_optional_text(self.paths.managed_units) or "")
+        if has_changed:
             write_atomic(self.paths.managed_units, text, sync=True)
-        if is_new or (self.unguarded_reason and not self.has_reloaded):
+        if has_changed or (self.unguarded_reason and not self.has_reloaded):
             self.has_reloaded = True
             self.reloader.submit(lambda _: try_systemctl("daemon-reload"))
 
-    def save_manually_stopped_units(self, names: list[str], outcome: CycleResult) -> None:
-        """Keep what somebody has stopped, until they start it, or want this node to serve again."""
-        members, release = outcome.context, self.executor.release
-        # Each `switchover` ends at another moment. Other orders forget nothing.
-        until = release.preferred.until if release and release.preferred else 0
-        known_until, *known = (read_optional_text(self.paths.manually_stopped_units) or "0").split()
-        if not outcome.state.has_role:
-            names = [name for name in names if name in known]
-        if members.preferred_node == members.node_name and until != int(known_until):
-            names = [name for name in names if name not in known]
-        if names != known:
-            text = " ".join([str(until), *names]) if names else ""
+    def save_manually_stopped_units(self, names: list[str], result: CycleResult) -> None:
+        """Remember manually stopped units until they restart or a switchover selects this node."""
+        context = result.context
+        release = self.executor.release
+        # The expiry time identifies a switchover, so that each one clears the list only once.
+        switchover_until = release.preferred.until if release and release.preferred else 0
+        saved_text = read_optional_text(self.paths.manually_stopped_units) or "0"
+        saved_until, *saved_names = saved_text.split()
+        if not result.state.has_role:
+            names = [name for name in names if name in saved_names]
+        if context.preferred_node == context.node_name and switchover_until != int(saved_until):
+            names = [name for name in names if name not in saved_names]
+        if names != saved_names:
+            text = " ".join([str(switchover_until), *names]) if names else ""
             write_atomic(self.paths.manually_stopped_units, text, sync=True)
