@@ -1,104 +1,118 @@
-"""Every length of time of the protocol (docs/protocol.md section 2)."""
+"""The durations of the election protocol, and how they follow from the operator's settings.
+
+Section 2 of docs/protocol.md explains them, using the letters given in the comments here.
+"""
 
 from typing import NamedTuple
 
 from agent import ConfigError
 
-MAX_CLOCK_DRIFT = 0.001  # rho: bound on the drift of two raw clocks
-MAX_CLOCK_SLEW = (
-    0.0834  # how much a time daemon may slow the keeper's clock down (chrony: 83,333 ppm)
-)
-MIN_READY_CYCLES = 2  # in a row with a majority: so long a node is not known to be well
-BACKOFF_STEPS_SECONDS = (30.0, 900.0, 3600.0)  # the first, second and every later time in two hours
-BACKOFF_RESET_SECONDS = 7200.0
-MAX_FAILURE_GRACE_SECONDS = 60.0  # that an active node whose service has failed keeps the role
-MAX_PROMISE_SECONDS = 207.0  # of any release: up to 0.4.0, D had all of `stop_seconds`
-CANARY_START_TIMEOUT_SECONDS = 600.0  # that the first start of a new application may take
-SERVICE_KILL_SECONDS = (
-    1.5  # after a lease has run out, nothing is left of the service: it was killed
-)
+MAX_CLOCK_DRIFT = 0.001  # The raw clocks of two nodes drift apart by at most this fraction (rho).
+# A time daemon slows the keeper's clock by at most this fraction. chrony's limit is 83,333 ppm.
+MAX_CLOCK_SLEW = 0.0834
+MIN_READY_CYCLES = 2  # A node counts as healthy after this many consecutive cycles with a quorum.
+BACKOFF_STEPS_SECONDS = (30.0, 900.0, 3600.0)  # For the first, second and any later failure.
+BACKOFF_RESET_SECONDS = 7200.0  # The failure count restarts after this long without a failure.
+MAX_FAILURE_GRACE_SECONDS = 60.0  # A node whose service has failed stays active at most this long.
+# No version of the agent promises for longer. Up to 0.4.0, a promise included `stop_seconds`.
+MAX_PROMISE_SECONDS = 207.0
+CANARY_START_TIMEOUT_SECONDS = 600.0  # The time allowed for the first start of a new application.
+SERVICE_KILL_SECONDS = 1.5  # The keeper needs at most this long to kill the whole service.
 
 
 def compute_backoff_seconds(failures: int) -> float:
-    """How long a node rests that has lost the role so often, if others can serve."""
-    return BACKOFF_STEPS_SECONDS[min(failures, len(BACKOFF_STEPS_SECONDS)) - 1] if failures else 0.0
+    """Return how long a node ranks last after this many failures in the active role."""
+    if not failures:
+        return 0.0
+    return BACKOFF_STEPS_SECONDS[min(failures, len(BACKOFF_STEPS_SECONDS)) - 1]
 
 
 def compute_failure_grace_seconds(failures: int) -> float:
-    """How long an active node that serves nobody keeps the role, if no better one is there."""
+    """Return how long a failing active node keeps its role if no better node can take over.
+
+    The time is 0 at first, and then doubles with each recorded failure.
+    """
     return 2.5 * 2.0 ** min(failures, 10) if failures else 0.0
 
 
 def compute_start_timeout_seconds(start_seconds: float, late_starts: int) -> float:
-    """How long a start may take if no better node is there, after so many that were late."""
+    """Return the service's start timeout, which doubles with each late start, up to 16-fold."""
     return start_seconds * 2.0 ** min(late_starts, 4)
 
 
 class Timing(NamedTuple):
-    """Every length of time of the protocol, in seconds; made by `timing`."""
+    """The durations of the election protocol, in seconds. `derive_timing` computes them."""
 
-    period_seconds: float  # from one run to the next
-    look_seconds: float  # T: from one look to the next, within a run
-    pause_seconds: float  # P: a candidate may stand still for so long
-    promise_seconds: float  # D: how long a vote binds the voter
-    lease_seconds: float  # L: how long a grant lasts for the candidate, from its stamp
-    fence_margin_seconds: float  # F: the keeper acts so long before the lease ends
-    poll_interval_seconds: float  # pause between two polls of a look
-    handover_wait_seconds: float  # a node that should go waits so long for the best one to ask
-    max_last_cycle_seconds: float  # longest look that ends a run
-    max_marker_age_seconds: float  # a node that has heard nothing newer of another is absent to it
-    request_timeout_seconds: float  # one request, and how long the first poll waits for an answer
-    connect_timeout_seconds: float  # the first request to a peer may take so long: nobody waits
-    stop_seconds: float  # the service may take so long to stop, 0 for no service
-    kill_seconds: float  # and only so long once the lease has run out
+    period_seconds: float  # The interval between runs.
+    look_seconds: float  # T: The interval between election cycles within a run.
+    pause_seconds: float  # P: The longest VM pause that is tolerated.
+    promise_seconds: float  # D: How long a vote binds the voter.
+    lease_seconds: float  # L: How long the candidate counts a vote, starting at its request.
+    fence_margin_seconds: float  # F: The keeper demotes its node this long before the lease ends.
+    poll_interval_seconds: float  # The sleep between two polls of a cycle.
+    handover_wait_seconds: float  # A penalized node waits this long for the best candidate.
+    max_last_cycle_seconds: float  # The longest time that the last cycle of a run may take.
+    max_marker_age_seconds: float  # A peer that acknowledges nothing newer counts as absent.
+    request_timeout_seconds: float  # The limit for one request, and for the first poll's wait.
+    connect_timeout_seconds: float  # The limit for the first request to a peer; no poll awaits it.
+    stop_seconds: float  # The time allowed for a planned stop, or 0 if there is no service.
+    kill_seconds: float  # The time allowed for killing the service when the lease runs out.
 
     @property
     def optional_wait_seconds(self) -> float:
-        """How long a run waits for answers that it can do without."""
+        """Return how long a run waits for a response that it can do without."""
         return max(0.1, self.look_seconds / 40)
 
 
 def compute_lease_seconds(promise_seconds: float, pause_seconds: float) -> float:
-    """L: it ends before the promise does, even after a pause of P (docs/protocol.md section 5)."""
+    """Return the longest lease that ends before the voter's promise, despite drift and pauses."""
     return promise_seconds * (1 - MAX_CLOCK_DRIFT) / (1 + MAX_CLOCK_DRIFT) - pause_seconds
 
 
 def compute_grant_validity_seconds(
-    times: Timing, promise_seconds: float, paused_seconds: float = 0.0
+    timing: Timing, promise_seconds: float, paused_seconds: float = 0.0
 ) -> float:
-    """How long a candidate counts a vote that binds for so long, after such a pause."""
-    lease_seconds = compute_lease_seconds(promise_seconds, max(times.pause_seconds, paused_seconds))
-    # F makes up for a slow clock during L. If a voter has other settings, its lease may be longer.
-    return lease_seconds - MAX_CLOCK_SLEW * max(0.0, lease_seconds - times.lease_seconds)
+    """Return for how long a candidate may count a vote that binds its voter for `promise_seconds`.
 
-
-def compute_max_marker_age_seconds(times: Timing, promise_seconds: float) -> float:
-    """How long a node with that D counts as present though it has heard nothing newer."""
-    # Its settings may differ. Then it may look less often, but not less often than its votes bind.
-    slower = promise_seconds if promise_seconds != times.promise_seconds else 0.0
-    return max(times.max_marker_age_seconds, slower)
-
-
-def compute_renewal_seconds(times: Timing) -> float:
-    """T + R: how long after one stamp the votes for the next are there, if all are on time."""
-    return times.look_seconds + times.request_timeout_seconds + times.poll_interval_seconds
-
-
-def compute_probe_grace_seconds(times: Timing, paused_seconds: float = 0.0) -> float:
-    """How much later than the keeper Apache ends a lease, after such pauses in it.
-
-    The wall clock is set right after a pause: what is left of P is still to come.
+    A detected VM pause shortens the time if it was longer than the configured `pause_seconds`.
     """
-    return (1 - MAX_CLOCK_SLEW) * max(0.0, times.pause_seconds - paused_seconds)
+    lease_seconds = compute_lease_seconds(
+        promise_seconds, max(timing.pause_seconds, paused_seconds)
+    )
+    # The fence margin covers a slewed clock only for this node's own lease length. A voter with
+    # other settings may grant a longer lease, so the slew is deducted from the excess.
+    return lease_seconds - MAX_CLOCK_SLEW * max(0.0, lease_seconds - timing.lease_seconds)
+
+
+def compute_max_marker_age_seconds(timing: Timing, promise_seconds: float) -> float:
+    """Return the age after which a peer's marker no longer shows that the peer is present."""
+    if promise_seconds == timing.promise_seconds:
+        return timing.max_marker_age_seconds
+    # A peer with other settings may run its cycles less often, but at least once per promise.
+    return max(timing.max_marker_age_seconds, promise_seconds)
+
+
+def compute_renewal_seconds(timing: Timing) -> float:
+    """Return the time from one vote request until the votes for the next one normally arrive."""
+    return timing.look_seconds + timing.request_timeout_seconds + timing.poll_interval_seconds
+
+
+def compute_probe_grace_seconds(timing: Timing, paused_seconds: float = 0.0) -> float:
+    """Return how much longer than the keeper's deadline Apache may serve the health probe.
+
+    Apache uses the wall clock, which jumps forward after a VM pause. The grace is the part of the
+    tolerated pause that `paused_seconds` has not used up.
+    """
+    return (1 - MAX_CLOCK_SLEW) * max(0.0, timing.pause_seconds - paused_seconds)
 
 
 def validate_timing(period: float, look: float, pause: float) -> None:
-    """Raises `BadInput` for settings, in seconds, for which the protocol has no times."""
+    """Raise `ConfigError` unless the period, cycle interval and pause (in seconds) are usable."""
     if not 2 <= period <= 60 or period % 1 or 60 % period:
         raise ConfigError(f"period_seconds = {period:g}: use a divisor of 60 between 2 and 60.")
     if not 2 <= look <= period or look % 1 or period % look:
-        right = f"a divisor of period_seconds = {period:g}, 2 or more"
-        raise ConfigError(f"look_seconds = {look:g}: use {right}.")
+        expected = f"a divisor of period_seconds = {period:g}, 2 or more"
+        raise ConfigError(f"look_seconds = {look:g}: use {expected}.")
     if not 0 <= pause <= 60:
         raise ConfigError(f"pause_seconds = {pause:g}: use 0 to 60.")
 
@@ -109,11 +123,12 @@ def derive_timing(
     pause_seconds: float,
     stop_seconds: float = 0,
 ) -> Timing:
-    """The times of docs/protocol.md section 2, all derived from those that the operator sets."""
+    """Validate the operator's timing settings, and derive all other protocol durations."""
     validate_timing(period_seconds, look_seconds, pause_seconds)
     promise_seconds = look_seconds + max(2.5, 0.35 * look_seconds) + pause_seconds
     kill_seconds = SERVICE_KILL_SECONDS if stop_seconds else 0.0
-    promise_seconds += kill_seconds / (1 - MAX_CLOCK_SLEW)  # so that L - F stays what it is
+    # The promise grows by the kill time, so that the usable part of the lease stays the same.
+    promise_seconds += kill_seconds / (1 - MAX_CLOCK_SLEW)
     lease_seconds = compute_lease_seconds(promise_seconds, pause_seconds)
     margin_seconds = max(0.2, 0.05 * look_seconds) + MAX_CLOCK_SLEW * lease_seconds + kill_seconds
     timeout_seconds = max(0.3, 0.05 * look_seconds)
@@ -138,54 +153,58 @@ def derive_timing(
 
 
 def choose_default_cycle_seconds(period_seconds: float) -> float:
-    """2, or the next number that divides a period that is not even."""
-    return next((n for n in (2, 3, 5) if period_seconds % n == 0), period_seconds)
+    """Return the default cycle interval: the first of 2, 3 and 5 s that divides the period.
+
+    If none does, there is one cycle per period.
+    """
+    return next((seconds for seconds in (2, 3, 5) if period_seconds % seconds == 0), period_seconds)
 
 
-def compute_max_failover_seconds(times: Timing) -> float:
-    """From the crash of the active node to its successor, at worst, if all look at one time."""
-    # The promises to the node that crashed run out D after its last stamp was read. Collecting the
-    # votes takes a round of requests, and another if one is lost; if a run ends before, the first
-    # look of the next one does it.
-    round_seconds = times.request_timeout_seconds + times.poll_interval_seconds
-    freed_seconds = times.promise_seconds + round_seconds
-    into_the_look = freed_seconds % times.look_seconds
-    if into_the_look + 2 * round_seconds > times.max_last_cycle_seconds:
-        freed_seconds += times.look_seconds - into_the_look
+def compute_max_failover_seconds(timing: Timing) -> float:
+    """Return the worst-case time from a crash of the active node until another is elected.
+
+    This assumes that all nodes start their election cycles at the same time.
+    """
+    # The promises to the crashed node expire `promise_seconds` after its last request was read.
+    # Collecting new votes takes one round of requests, or two if one is lost. If the run ends
+    # before that, the first cycle of the next run collects them.
+    round_seconds = timing.request_timeout_seconds + timing.poll_interval_seconds
+    freed_seconds = timing.promise_seconds + round_seconds
+    cycle_offset_seconds = freed_seconds % timing.look_seconds
+    if cycle_offset_seconds + 2 * round_seconds > timing.max_last_cycle_seconds:
+        freed_seconds += timing.look_seconds - cycle_offset_seconds
     return freed_seconds + 2 * round_seconds
 
 
-def compute_max_outage_seconds(times: Timing, nodes: int, start_seconds: float) -> float:
-    """From when one node could run the service again until clients are served, at worst."""
-    # Each of the others may try before, in vain, and then stops what it started.
-    try_seconds = max(start_seconds, MAX_FAILURE_GRACE_SECONDS) + times.stop_seconds
-    in_vain_seconds = (nodes - 1) * (try_seconds + 2 * times.look_seconds)
-    return in_vain_seconds + compute_max_failover_seconds(times) + start_seconds
+def compute_max_outage_seconds(timing: Timing, nodes: int, start_seconds: float) -> float:
+    """Return the worst-case time until clients are served, once any node is able to serve."""
+    # Each other node may first try to start the service, fail, and have to stop it again.
+    attempt_seconds = max(start_seconds, MAX_FAILURE_GRACE_SECONDS) + timing.stop_seconds
+    failed_attempts_seconds = (nodes - 1) * (attempt_seconds + 2 * timing.look_seconds)
+    return failed_attempts_seconds + compute_max_failover_seconds(timing) + start_seconds
 
 
-def compute_remaining_run_seconds(times: Timing, wall_seconds: float) -> float:
-    """How much longer a run may last: its last look ends before the next tick.
+def compute_remaining_run_seconds(timing: Timing, wall_seconds: float) -> float:
+    """Return how much longer a run may last, so that it ends before the next period begins.
 
-    If that is too near, it ends before the one after it. One look has its whole time.
+    If that deadline has passed, the run extends into the next period. A run with only one cycle
+    always gets the full time for it.
     """
-    if times.look_seconds == times.period_seconds:
-        return times.max_last_cycle_seconds
-    longest_seconds = times.period_seconds - times.look_seconds + times.max_last_cycle_seconds
-    left_seconds = longest_seconds - wall_seconds % times.period_seconds
-    return left_seconds if left_seconds > 0 else left_seconds + times.period_seconds
+    if timing.look_seconds == timing.period_seconds:
+        return timing.max_last_cycle_seconds
+    longest_seconds = timing.period_seconds - timing.look_seconds + timing.max_last_cycle_seconds
+    remaining_seconds = longest_seconds - wall_seconds % timing.period_seconds
+    return remaining_seconds if remaining_seconds > 0 else remaining_seconds + timing.period_seconds
 
 
-BASE_TIMING_SETTINGS = (
-    "period_seconds",
-    "look_seconds",
-    "pause_seconds",
-)  # all others follow from these
+# All other durations are derived from these settings.
+BASE_TIMING_SETTINGS = ("period_seconds", "look_seconds", "pause_seconds")
 
 
-def timing_settings(times: Timing) -> dict[str, float]:
-    """Return the configurable times by their names in `loader.conf` and `status.json`."""
+def timing_settings(timing: Timing) -> dict[str, float]:
+    """Return the configurable timing by their names in `loader.conf` and `status.json`."""
     return {
-        "period_seconds": times.period_seconds,
-        "look_seconds": times.look_seconds,
-        "pause_seconds": times.pause_seconds,
+        "period_seconds": timing.period_seconds,
+        "look_seconds": timing.look_seconds,
+        "pause_seconds": timing.pause_seconds,
     }

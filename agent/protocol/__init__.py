@@ -1,1 +1,1 @@
-"""What nodes tell and promise each other, and what outlives a run."""
+"""The data of the election protocol: the markers that nodes exchange, and the state they save."""

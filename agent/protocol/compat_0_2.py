@@ -1,7 +1,7 @@
-"""The language of the first release (fa09a4c): what its nodes read in a marker, and what they say.
+"""Translate markers to and from the format of the first released agent (commit fa09a4c).
 
-A node that was off for months runs that agent until it has taken a release. Until then it takes
-part like any other node.
+A node that was off for months still runs that agent, and takes part in elections like any other
+node until it has updated itself.
 """
 
 from collections.abc import Mapping
@@ -12,24 +12,26 @@ from agent.protocol.rank import Rank, Tier
 
 
 def build_legacy_marker_fields(
-    rank: Rank, good_looks: int, *, is_candidate: bool, is_yielding: bool
+    rank: Rank, good_cycles: int, *, is_candidate: bool, is_yielding: bool
 ) -> dict[str, Any]:
-    """The fields that those nodes read besides today's."""
+    """Return the additional marker fields that the first released agent needs."""
     return {
-        "candidate": is_candidate
-        and not is_yielding,  # they ask only if no node ahead of them does
-        "quorum_runs": good_looks if rank.tier <= Tier.NORMAL else 0,
+        # Those agents ask for votes only if no node ahead of them in the order does.
+        "candidate": is_candidate and not is_yielding,
+        "quorum_runs": good_cycles if rank.tier <= Tier.NORMAL else 0,
         "unfit": "it could not serve" if rank.tier >= Tier.UNFIT_ACTIVE else "",
         "yields_to": None,
     }
 
 
-def upgrade_legacy_marker_fields(fields: Mapping[str, Any], place: int) -> dict[str, Any]:
-    """The fields of a marker, with the rank and the request that those nodes do not name."""
+def upgrade_legacy_marker_fields(fields: Mapping[str, Any], priority: int) -> dict[str, Any]:
+    """Return a marker's fields, adding the rank and candidacy if an old agent omitted them."""
     if "rank" in fields:
         return dict(fields)
-    active = bool(fields["active"])
-    well = active or fields["quorum_runs"] >= MIN_READY_CYCLES
-    unfit = Tier.UNFIT_ACTIVE if active else Tier.UNFIT
-    tier = unfit if fields.get("unfit") else Tier.NORMAL if well else Tier.LAST_RESORT
-    return {**fields, "asks": fields["candidate"], "rank": [tier.value, 0, place]}
+    is_active = bool(fields["active"])
+    is_ready = is_active or fields["quorum_runs"] >= MIN_READY_CYCLES
+    if fields.get("unfit"):
+        tier = Tier.UNFIT_ACTIVE if is_active else Tier.UNFIT
+    else:
+        tier = Tier.NORMAL if is_ready else Tier.LAST_RESORT
+    return {**fields, "asks": fields["candidate"], "rank": [tier.value, 0, priority]}

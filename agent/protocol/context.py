@@ -1,4 +1,4 @@
-"""The cluster as one of its nodes knows it, and what a release changes about it."""
+"""The inputs of an election: the cluster's nodes, the operator's directives and local status."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
@@ -33,122 +33,131 @@ class RolloutState(StringEnum):
 
 
 class PendingUpdate(NamedTuple):
-    """What comes to one node after the other, and this one does not have yet."""
+    """An update that nodes install one at a time, and that this node still needs."""
 
     kind: UpdateKind
-    target: str | int
-    reason: Reason  # an active node hands its role over for that
-    skipped_node: str | None = None  # a node that is off, and for which updates don't wait
+    target: str | int  # The agent build or the patch level to reach.
+    reason: Reason  # An active node gives this reason when it hands over for the update.
+    skipped_node: str | None = None  # An absent node that the operator chose not to wait for.
 
 
 class RolloutStep(NamedTuple):
-    """A decision of the active node about an application version (rules/application_rollout.py).
+    """One decision of the active node in the rollout of an application version.
 
-    All nodes copy the newest one, by term and number. So it outlives the node that made it.
+    All nodes copy the newest step, so it outlives the node that made it. The steps are decided in
+    rules/application_rollout.py.
     """
 
-    term: Annotated[int, "term"] = 0  # of the tenure in which it was made
-    number: Annotated[int, "number"] = 0  # within that tenure
+    term: Annotated[int, "term"] = 0  # The term of the active node that made the step.
+    number: Annotated[int, "number"] = 0  # This counts the steps within the term.
     version: Annotated[str, "version"] = ""
-    publication: Annotated[int, "publication"] = 0  # the operator may publish a version again
+    # This tells apart repeated publications of the same version.
+    publication: Annotated[int, "publication"] = 0
     # A plain string is a state that only a newer agent knows.
     state: Annotated[RolloutState | str, "state"] = RolloutState.NOT_STARTED
-    node: Annotated[str, "node"] = ""  # which node does that
-    reason: Annotated[str, "why"] = ""  # why it waits, takes longer, or has failed
-    attempt: Annotated[int, "attempt"] = 0  # only grows: a node begins once with each
-    switchover_until: Annotated[int, "switchover"] = (
-        0  # until when the operator preferred a node then
-    )
+    node: Annotated[str, "node"] = ""  # The node that the step applies to, if any.
+    reason: Annotated[str, "why"] = ""  # Why the rollout waits, is delayed, or has failed.
+    attempt: Annotated[int, "attempt"] = 0  # This only grows. A node begins each attempt once.
+    # The end of the operator's switchover when the step was made, or 0 if there was none.
+    switchover_until: Annotated[int, "switchover"] = 0
 
     @property
     def sort_key(self) -> tuple[int, int]:
-        """Newer steps have a greater one."""
+        """Return a key that orders rollout steps from oldest to newest."""
         return self.term, self.number
 
 
 class LocalStatus(NamedTuple):
-    """How this machine is."""
+    """The facts about this node that affect its rank or are reported to its peers."""
 
-    pending_update: PendingUpdate | None = None  # what waits for its turn
-    # Its agent, and the updates of its operating system.
-    build: str = ""  # which loader.py this is
-    is_proven: bool = True  # two runs have succeeded with this agent and its files
-    on_trial: bool = False  # until it is proven, or taken back
-    patch_level: int = 0  # when the updates were due that it has
-    is_patching: bool = False  # it has begun with others, and is to show that it is well
-    patch_failed: bool = False  # its last updates failed, or came to no end
-    overdue_tasks: tuple[str, ...] = ()  # names of what should have happened here long ago
-    proven_version: str | None = None  # its version, as a marker tells it
-    installed_version: str = ""  # the version that is set up here, whether it has served or not
-    application_error: str = ""  # why the release's version can't be set up here, or has failed
-    rollout_step: RolloutStep = RolloutStep()  # the newest that this node knows
-    is_canary: bool = False  # this node should take the role to try its application
-    # The role, and what runs with it.
-    service_units: tuple[str, ...] = ()  # units
-    enabled_units: tuple[str, ...] = ()  # the same, without those that were disabled while they run
-    job_due_times: Mapping[str, int] = {}  # when its timers next start their jobs
-    start_seconds: float = 60
-    stop_when_unfit: bool = False  # an active node that can't serve stops even if no other node can
-    has_unflushed_data: bool = (
-        False  # much that was written for the cluster's disk is not there yet
-    )
-    is_leaving: bool = False  # this node hands the role over, and stops
-    outage_alert_sent: bool = False  # people were told that clients get nothing
-    # What its features hold against this node.
-    unfit_reason: Reason | None = None  # it could not serve
-    unhealthy_reason: Reason | None = (
-        None  # it has a fault, but while active it serves on if no other node can
-    )
-    avoid_reason: Reason | None = None  # it could serve, but others should
-    unreachable_reason: Reason | None = None  # clients would get nothing from it
+    # The agent and the operating system.
+    pending_update: PendingUpdate | None = None  # The update that waits for this node's turn.
+    build: str = ""  # The hash that identifies the running loader.py.
+    is_proven: bool = True  # Two runs have succeeded with this agent and its files.
+    on_trial: bool = False  # A new agent has been neither proven nor rolled back yet.
+    patch_level: int = 0  # The wall-clock time at which the installed OS patches were due.
+    is_patching: bool = False  # Patching has begun, and the node has yet to prove healthy.
+    patch_failed: bool = False  # The last patching failed or never finished.
+    overdue_tasks: tuple[str, ...] = ()  # The recurring tasks that have failed for too long.
+
+    # The application.
+    proven_version: str | None = None  # See `Marker.proven_version`.
+    installed_version: str = ""  # The version that is set up, whether or not it has served.
+    application_error: str = ""  # Why the release's version cannot be set up or has failed.
+    rollout_step: RolloutStep = RolloutStep()  # The newest step that this node knows.
+    is_canary: bool = False  # This node should become active to try a new version.
+
+    # The active role, and the service that runs with it.
+    service_units: tuple[str, ...] = ()  # The systemd units of the service.
+    enabled_units: tuple[str, ...] = ()  # The same, without those disabled while running.
+    job_due_times: Mapping[str, int] = {}  # When each of the service's timers is next due.
+    start_seconds: float = 60  # How long the service may take to start.
+    stop_when_unfit: bool = False  # If unfit, step down even when no other node can take over.
+    has_unflushed_data: bool = False  # Much data has yet to be written to the shared disk.
+    is_leaving: bool = False  # The agent is shutting down, and hands over the role first.
+    outage_alert_sent: bool = False  # The operator has been notified of the current outage.
+
+    # Problems that lower this node's rank.
+    unfit_reason: Reason | None = None  # It cannot serve.
+    unhealthy_reason: Reason | None = None  # It has a fault, but serves if no other node can.
+    avoid_reason: Reason | None = None  # It can serve, but another node should.
+    unreachable_reason: Reason | None = None  # Clients could not reach it.
 
     @property
     def start_timeout_seconds(self) -> float:
-        """How long a start may take. A new application may first change its data."""
+        """Return how long the service may take to start, allowing a new version to migrate data."""
         return max(self.start_seconds, CANARY_START_TIMEOUT_SECONDS if self.is_canary else 0)
 
 
 class ClusterContext(NamedTuple):
-    """The cluster as this node knows it, and what its operator wants."""
+    """The cluster's configuration and the operator's directives, as this node knows them."""
 
-    node_name: str  # the name of this node
-    order: tuple[str, ...]  # all nodes, in the operator's order
-    keys: tuple[bytes, ...]  # oldest first; more than one only until all nodes have the new one
+    node_name: str  # The name of this node.
+    order: tuple[str, ...]  # All nodes, from most to least preferred.
+    keys: tuple[bytes, ...]  # The cluster keys, oldest first. There are several during a rotation.
     timing: Timing
-    # What the operator's release says.
-    generation: int = 0  # its number, 0 for none
-    drained: tuple[str, ...] = ()  # the nodes that must not be active
-    preferred_node: str | None = None  # the node that comes first for a while
-    failback_disabled: bool = False  # the active node stays, whatever the order
-    failback_cycles: int = 0  # a node that comes back needs so many good looks
+
+    # The operator's directives, from the current release.
+    generation: int = 0  # The release's number, or 0 if there is no release.
+    drained: tuple[str, ...] = ()  # The nodes that must not be active.
+    preferred_node: str | None = None  # The target of a switchover that is in effect.
+    failback_disabled: bool = False  # The active node keeps its role regardless of the order.
+    failback_cycles: int = 0  # A returning node waits for this many successful cycles.
+
     local: LocalStatus = LocalStatus()
 
     @property
     def majority(self) -> int:
-        """More than half of the nodes. Any two majorities share a node."""
+        """Return the smallest number of nodes that is more than half of the cluster."""
         return len(self.order) // 2 + 1
 
     @property
     def peers(self) -> tuple[str, ...]:
-        """All other nodes, in the operator's order."""
+        """Return the names of all other nodes, in the operator's order."""
         return tuple(name for name in self.order if name != self.node_name)
 
     def with_local_status(self, **changes: Any) -> "ClusterContext":
-        """The same cluster, with a machine that has changed."""
+        """Return a copy in which the given fields of the local status are replaced."""
         return self._replace(local=self.local._replace(**changes))
 
 
 def apply_release_directives(
-    release: Release, members: ClusterContext, wall_seconds: float
+    release: Release, context: ClusterContext, wall_seconds: float
 ) -> ClusterContext:
-    """The members as this release wants them now."""
-    maintained, look_seconds = release.is_in_maintenance(wall_seconds), members.timing.look_seconds
-    prefer = None if maintained else release.preferred
-    members = members.with_local_status(pending_update=None) if maintained else members
-    return members._replace(
+    """Return the context with the release's node order, drains, switchover and failback applied.
+
+    Maintenance mode suspends switchovers and pending updates.
+    """
+    switchover = release.preferred
+    if release.is_in_maintenance(wall_seconds):
+        switchover = None
+        context = context.with_local_status(pending_update=None)
+    # Floor division of the negated value rounds up.
+    failback_cycles = int(-(-release.settings.failback_seconds // context.timing.look_seconds))
+    return context._replace(
         order=tuple(release.nodes),
         drained=tuple(release.drained),
-        preferred_node=prefer.node if prefer and wall_seconds < prefer.until else None,
+        preferred_node=switchover.node if switchover and wall_seconds < switchover.until else None,
         failback_disabled=bool(release.find_no_failback_reason(wall_seconds)),
-        failback_cycles=int(-(-release.settings.failback_seconds // look_seconds)),
+        failback_cycles=failback_cycles,
     )

@@ -1,4 +1,4 @@
-"""Markers: what nodes tell each other, signed."""
+"""Encode and verify markers, the signed heartbeat pages that a node publishes for each peer."""
 
 import contextlib
 import hashlib
@@ -18,12 +18,13 @@ from agent.util.http_types import HttpResponse
 from agent.util.json_codec import OPTIONAL_REASON, SPACE_SEPARATED, from_json, json_array, to_json
 from agent.util.reason import Reason
 
-MARKER_OPEN_TAG, MARKER_CLOSE_TAG = '<script type="application/json" id="marker">', "</script>"
+MARKER_OPEN_TAG = '<script type="application/json" id="marker">'
+MARKER_CLOSE_TAG = "</script>"
 
 
 @json_array
 class Term(NamedTuple):
-    """The number of a request for votes, which only grows, and whose request it is."""
+    """An election number, which only grows, and the candidate that asked for votes with it."""
 
     number: Annotated[int, "number"] = 0
     candidate: Annotated[str, "candidate"] = ""
@@ -31,69 +32,77 @@ class Term(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """A vote as a marker shows it."""
+    """A vote as it is published in the voter's marker."""
 
     candidate: Annotated[str, "candidate"]
     incarnation_id: Annotated[str, "epoch"]
     request_ms: Annotated[int, "stamp"]
     promise_seconds: Annotated[float, "promise_seconds"]
-    remaining_seconds: Annotated[float, "left_seconds"]  # for people only
-    term: Annotated[int | None, "term"] = None  # None: its agent knows no terms
+    remaining_seconds: Annotated[float, "left_seconds"]  # This is only for display.
+    term: Annotated[int | None, "term"] = None  # Older agents send no term.
 
 
 class Marker(NamedTuple):
-    """What one node tells another: "I see you", and how the sender is."""
+    """A heartbeat for one peer, with the sender's state and vote.
 
+    The JSON keys and their order are part of the wire format. The defaults apply to markers from
+    older agents that lack a field.
+    """
+
+    # Identity.
     sender: Annotated[str, "from"]
     receiver: Annotated[str, "to"]
-    incarnation_id: Annotated[str, "epoch"]  # of the sender's boot
-    request_ms: Annotated[int, "stamp"]  # of its request: milliseconds of its clock
+    incarnation_id: Annotated[str, "epoch"]  # A random ID of the sender's current boot.
+
+    # The election.
+    request_ms: Annotated[int, "stamp"]  # The sender's raw clock, which identifies its request.
     rank: Annotated[Rank, "rank"]
-    is_candidate: Annotated[bool, "asks"]  # for votes
-    is_active: Annotated[bool, "active"]  # until its probe is gone, and its service has stopped
-    in_vote_holdoff: Annotated[bool, "holding"]  # it has just booted, and does not vote yet
+    is_candidate: Annotated[bool, "asks"]  # The sender is requesting votes.
+    is_active: Annotated[bool, "active"]  # This stays true until probe and service are gone.
+    in_vote_holdoff: Annotated[bool, "holding"]  # The sender has just booted and cannot vote yet.
     vote: Annotated[Grant | None, "vote"]
-    relinquished_ms: Annotated[int, "released"]  # the newest stamp of its own that it has given up
-    # the newest stamp of the receiver that it has read, by epoch
+    relinquished_ms: Annotated[int, "released"]  # The newest request that the sender gave up.
+    # The receiver's newest request that the sender has read, by the receiver's incarnation ID.
     acked_ms: Annotated[dict[str, Any], "heard"]
-    build: Annotated[str, "generation"]  # which loader.py the sender runs
-    generation: Annotated[int, "release"] = 0  # of the release that the sender holds, 0 for none
-    is_proven: Annotated[bool, "proven"] = True  # no trial of another build is under way there
-    key_id: Annotated[str, "cluster"] = ""  # which key it is signed with (`key_name`)
-    term: Annotated[int | None, "term"] = None  # of its request; None: its agent knows no terms
-    highest_voted_term: Annotated[Term, "kept"] = (
-        Term()
-    )  # the greatest that the sender has voted for
-    # D: how long a vote of the sender binds
-    promise_seconds: Annotated[float, "promise_seconds"] = 0.0
-    outage_alert_sent: Annotated[bool, "alerted"] = False  # people know that clients get nothing
-    is_serving: Annotated[bool, "serving"] = True  # the service of an active sender runs
-    # why clients get nothing from the sender, or would not if it were active
+
+    # The sender's agent and configuration.
+    build: Annotated[str, "generation"]  # The hash that identifies its loader.py.
+    generation: Annotated[int, "release"] = 0  # The number of its release, or 0 if it has none.
+    is_proven: Annotated[bool, "proven"] = True  # No new agent is on trial there.
+    key_id: Annotated[str, "cluster"] = ""  # This names the signing key; see `compute_key_id`.
+
+    # Terms and promises.
+    term: Annotated[int | None, "term"] = None  # The term of the sender's request, if it has one.
+    highest_voted_term: Annotated[Term, "kept"] = Term()
+    promise_seconds: Annotated[float, "promise_seconds"] = 0.0  # How long its votes bind it.
+
+    # Availability.
+    outage_alert_sent: Annotated[bool, "alerted"] = False  # The operator knows of the outage.
+    is_serving: Annotated[bool, "serving"] = True  # An active sender is not starting or stopping.
+    # Why the sender does not serve clients, or could not if it were active.
     node_outage: Annotated[Reason | None, "outage", OPTIONAL_REASON] = None
-    # the sender has the updates that were due then; seconds of the wall clock
+
+    # Patching, units and recurring tasks. `LocalStatus` describes these fields.
     patch_level: Annotated[int, "patched"] = 0
-    # the sender has begun with others, and is to show that it is well
     is_patching: Annotated[bool, "updating"] = False
-    # the sender's last updates failed, or came to no end
     patch_failed: Annotated[bool, "unpatched"] = False
-    # the units that run with the role on the sender; old agents name none
     enabled_units: Annotated[tuple[str, ...], "enabled", SPACE_SEPARATED] = ()
-    # names of what should have happened there long ago
     overdue_tasks: Annotated[tuple[str, ...], "overdue", SPACE_SEPARATED] = ()
-    # The version of the application that serves from the sender. "": it is being set up there, or
-    # on trial, or has failed. None: nobody knows whether the sender could serve with it.
+
+    # The application.
+    # The version that the sender can serve. It is "" while a version is being set up, is on trial
+    # or has failed, and None if it is unknown whether the sender could serve with its version.
     proven_version: Annotated[str | None, "application"] = None
-    # the version that is set up there; None: its agent knows no steps
+    # The version that is set up there, or None if its agent predates rollout steps.
     installed_version: Annotated[str | None, "ready"] = None
-    # why the release's version can't be set up there, or has failed
+    # Why the release's version cannot be set up there or has failed.
     application_error: Annotated[str, "lacks"] = ""
-    # the newest decision about it that the sender knows
-    rollout_step: Annotated[RolloutStep, "step"] = RolloutStep()
-    # timer -> when its unfinished job is due; of the wall clock
+    rollout_step: Annotated[RolloutStep, "step"] = RolloutStep()  # The newest step that it knows.
+    # For each timer, the wall-clock time at which its unfinished job is due.
     job_due_times: Annotated[Mapping[str, int], "due"] = {}
 
 
-Markers = Mapping[str, Marker]  # by sender
+Markers = Mapping[str, Marker]  # The keys are the senders' names.
 
 
 def _compute_mac(key: bytes, text: bytes) -> str:
@@ -105,60 +114,70 @@ def _encode_canonical_json(fields: Mapping[str, Any]) -> bytes:
 
 
 def compute_key_id(key: bytes) -> str:
-    """A name for a cluster's key that tells nothing about it."""
+    """Return an identifier for a cluster key that reveals nothing about the key."""
     return _compute_mac(key, b"cluster")[:16]
 
 
-def compute_members_digest(members: ClusterContext) -> str:
-    """All nodes, in short. Majorities overlap only if they are majorities of the same nodes."""
-    return hashlib.sha256("\n".join(sorted(members.order)).encode()).hexdigest()[:16]
+def compute_members_digest(context: ClusterContext) -> str:
+    """Return a short hash of the names of all nodes, regardless of their order.
+
+    Nodes compare it, because two majorities are sure to overlap only within the same set of nodes.
+    """
+    return hashlib.sha256("\n".join(sorted(context.order)).encode()).hexdigest()[:16]
 
 
-def format_marker(members: ClusterContext, marker: Marker, extra_fields: Mapping[str, Any]) -> str:
-    """A page that people can read, with the signed fields once for each key."""
+def format_marker(context: ClusterContext, marker: Marker, extra_fields: Mapping[str, Any]) -> str:
+    """Render a marker as an HTML page that embeds its fields as JSON, signed once with each key."""
     fields = to_json(marker)
-    fields |= {**extra_fields, "members": compute_members_digest(members)}
+    fields |= {**extra_fields, "members": compute_members_digest(context)}
     votes = f" and votes for {marker.vote.candidate}" if marker.vote else " and votes for nobody"
     page = (
         f"<!doctype html><title>{marker.sender} sees {marker.receiver}</title>\n"
         f"<p>{marker.sender} sees {marker.receiver}{votes}.</p>\n"
     )
-    for key in members.keys:
+    for key in context.keys:
         fields["cluster"] = compute_key_id(key)
         text = json.dumps(fields | {"mac": _compute_mac(key, _encode_canonical_json(fields))})
         page += f"{MARKER_OPEN_TAG}{text}{MARKER_CLOSE_TAG}\n"
     return page
 
 
-def extract_verified_fields(members: ClusterContext, page: str) -> dict[str, Any]:
-    """The fields that one of the cluster's keys has signed. Raises `BadInput`."""
-    why = "its page about us is no marker"
+def extract_verified_fields(context: ClusterContext, page: str) -> dict[str, Any]:
+    """Return the JSON fields in a marker page that are signed with one of the cluster's keys.
+
+    Raise `ConfigError` if the page has no such fields.
+    """
+    problem = "its page about us is no marker"
     for part in reversed(page.split(MARKER_OPEN_TAG)[1:]):
         try:
             fields: dict[str, Any] = json.loads(part.partition(MARKER_CLOSE_TAG)[0])
-            mac, text = str(fields.pop("mac")), _encode_canonical_json(fields)
+            mac = str(fields.pop("mac"))
+            text = _encode_canonical_json(fields)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            why = "its marker is not whole"
+            problem = "its marker is not whole"
             continue
-        if any(hmac.compare_digest(_compute_mac(key, text), mac) for key in members.keys):
+        if any(hmac.compare_digest(_compute_mac(key, text), mac) for key in context.keys):
             return fields
-        why = "its marker is not signed with the cluster's key"
-    raise ConfigError(why)
+        problem = "its marker is not signed with the cluster's key"
+    raise ConfigError(problem)
 
 
-def parse_marker(members: ClusterContext, sender: str, answer: HttpResponse) -> Marker:
-    """The verified marker of `sender` about this node. Raises `BadInput` if there is none."""
-    if answer.status != 200:
-        raise ConfigError(f"it has no marker for us (status {answer.status})")
-    if not answer.is_complete:
+def parse_marker(context: ClusterContext, sender: str, response: HttpResponse) -> Marker:
+    """Verify and decode the marker (heartbeat) in a peer's HTTP response.
+
+    Raise `ConfigError` unless it is a signed marker from `sender` to this node.
+    """
+    if response.status != 200:
+        raise ConfigError(f"it has no marker for us (status {response.status})")
+    if not response.is_complete:
         raise ConfigError("its marker is too large")
-    fields = extract_verified_fields(members, answer.body.decode("utf-8", "replace"))
-    right = {"members": compute_members_digest(members), "from": sender, "to": members.node_name}
-    for name, value in right.items():
+    fields = extract_verified_fields(context, response.body.decode("utf-8", "replace"))
+    expected = {"members": compute_members_digest(context), "from": sender, "to": context.node_name}
+    for name, value in expected.items():
         if fields.get(name) != value:
             raise ConfigError(f"its marker is for another {name}")
     try:
-        fields = upgrade_legacy_marker_fields(fields, members.order.index(sender))
+        fields = upgrade_legacy_marker_fields(fields, context.order.index(sender))
         marker: Marker = from_json(Marker, fields)
     except (TypeError, KeyError, ValueError) as error:
         raise ConfigError(f"its marker is of another version of the agent: {error}") from error
@@ -166,19 +185,24 @@ def parse_marker(members: ClusterContext, sender: str, answer: HttpResponse) -> 
 
 
 def read_page(path: Path, limit_characters: int = 1 << 20) -> str:
-    """A page of ours, "" for none.
+    """Return the text of a page in Apache's directory, or "" if it cannot be read.
 
-    No link: whoever owns Apache's folder would have us publish what root alone may read.
+    Symbolic links are not followed. Otherwise the directory's owner could make the agent publish a
+    file that only root may read.
     """
     with contextlib.suppress(OSError):
-        opened = open_regular_file(path, os.O_RDONLY)
-        with os.fdopen(opened, encoding="utf-8", errors="replace") as file:
+        descriptor = open_regular_file(path, os.O_RDONLY)
+        with os.fdopen(descriptor, encoding="utf-8", errors="replace") as file:
             return file.read(limit_characters)
     return ""
 
 
 def remove_markers(folder: Path) -> None:
-    """Remove all markers from Apache's folder. Raises `OSError`."""
+    """Delete all marker pages from Apache's directory, leaving other pages alone.
+
+    Raise `OSError` if a marker cannot be deleted.
+    """
     for path in [*folder.glob("*.html")]:
-        if MARKER_OPEN_TAG in read_page(path, 8192):  # others' may be many, and large
+        # Only the start of each page is read, because the site may have many large pages.
+        if MARKER_OPEN_TAG in read_page(path, 8192):
             remove_path(path)

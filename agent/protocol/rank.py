@@ -1,4 +1,4 @@
-"""Ranks. Each node states its own, and of all that ask for votes, the lowest gets them."""
+"""Ranks for the active role. Each node states its own, and the lowest candidate gets the votes."""
 
 from enum import IntEnum
 from typing import Annotated, NamedTuple
@@ -23,6 +23,6 @@ class Rank(NamedTuple):
     """A node's own claim to the role. The lowest wins, and names break ties."""
 
     tier: Annotated[int, "tier"]  # A `Tier`, or a number that only a newer agent knows.
-    # of nodes that are last: the term of its last tenure, so they try in turn
+    # This is 0 except in `LAST_RESORT`, where it makes failing nodes take turns.
     last_active_term: Annotated[int, "turn"]
-    priority: Annotated[int, "place"]  # in the operator's order
+    priority: Annotated[int, "place"]  # The node's index in the operator's order.

@@ -1,4 +1,4 @@
-"""What this node has promised since it booted, and what it keeps for the next run or boot."""
+"""The election state of this node, and how it is saved across agent restarts and reboots."""
 
 import contextlib
 import os
@@ -31,9 +31,7 @@ class RolePhase(StringEnum):
     PASSIVE = ""
     STARTING = "starting"  # It has the votes and starts its service. There is no probe yet.
     SERVING = "serving"  # It serves the probe.
-    STOPPING = (
-        "stopping"  # Its probe is gone, and it keeps the votes until its service has stopped.
-    )
+    STOPPING = "stopping"  # Its probe is gone. It keeps the votes until its service has stopped.
 
 
 STARTING_OR_SERVING = (RolePhase.STARTING, RolePhase.SERVING)
@@ -41,17 +39,17 @@ STARTING_OR_SERVING = (RolePhase.STARTING, RolePhase.SERVING)
 
 @json_array
 class Vote(NamedTuple):
-    """A promise of this node to a candidate. It binds until `until_seconds`."""
+    """A promise by this node to vote for no other candidate until `expires_at`."""
 
     candidate: Annotated[str, "candidate"]
     incarnation_id: Annotated[str, "epoch"]
     request_ms: Annotated[int, "stamp"]
     expires_at: Annotated[float, "until_seconds"]
-    promise_seconds: Annotated[float, "promise_seconds"]  # D when it was given
+    promise_seconds: Annotated[float, "promise_seconds"]  # The setting at the time of the vote.
     term: Annotated[int | None, "term"] = None
 
     def to_grant(self, now: float) -> Grant | None:
-        """The vote as a marker shows it, or None if it no longer binds."""
+        """Return this vote in the form that markers carry, or None if it has expired."""
         if now >= self.expires_at:
             return None
         return Grant(
@@ -66,91 +64,108 @@ class Vote(NamedTuple):
 
 @dataclass(frozen=True)
 class SafetyState:
-    """All that safety depends on, by the clock of `raw_seconds`. votes.py gets nothing else.
+    """The part of the election state that safety depends on. Times are on the raw clock.
 
-    Saved before anything that depends on it is shown, so it survives a crash of the agent. A reboot
-    loses all but `kept`, on purpose: the node then waits until its promises are over.
+    It is saved before anything that depends on it is advertised, so it survives a crash of the
+    agent. A reboot deliberately erases all but `highest_voted_term`, and the node then does not
+    vote until any earlier promise has expired. The rules in votes.py see only these fields.
     """
 
-    # a random name for this boot, or for what was promised since the state was lost
+    # This node as a voter.
+    # A random ID, which is chosen anew after a reboot or when the state is lost.
     incarnation_id: Annotated[str, "epoch"]
-    holdoff_ends_at: Annotated[float, "hold_until_seconds"]
-    vote: Annotated[Vote | None, "vote"] = None  # the last one, also when it binds no more
-    relinquished_ms: Annotated[int, "released"] = 0  # the newest stamp that it has given up
-    # voter -> stamp, its D
+    holdoff_ends_at: Annotated[float, "hold_until_seconds"]  # It does not vote before this time.
+    vote: Annotated[Vote | None, "vote"] = None  # Its last vote, even if that has expired.
+
+    # This node as a candidate.
+    relinquished_ms: Annotated[int, "released"] = 0  # The newest request that it has given up.
+    # The votes received: for each voter, the request voted for and the length of the promise.
     grants: Annotated[Mapping[str, tuple[int, float]], "grants"] = field(default_factory=dict)
-    request_ms: Annotated[int, "stamp"] = 0
-    # loader.service looks for this and the next field in state.json
+    request_ms: Annotated[int, "stamp"] = 0  # The time of its current vote request.
+    # loader.service searches state.json for this field and the next one.
     is_candidate: Annotated[bool, "asks"] = False
     # A plain string is a phase that only a newer agent knows.
     role: Annotated[RolePhase | str, "role"] = RolePhase.PASSIVE
-    rank: Annotated[Rank, "rank"] = Rank(
-        Tier.LAST_RESORT, 0, 0
-    )  # with which it asks: any rank is safe
-    # of this node's request: it asks, and serves, with it until it gives up
-    term: Annotated[int, "term"] = 0
-    # the greatest voted for, or served with: on the disk as well
+    rank: Annotated[Rank, "rank"] = Rank(Tier.LAST_RESORT, 0, 0)  # Any value is safe.
+
+    # Terms.
+    term: Annotated[int, "term"] = 0  # It asks and serves in this term until it relinquishes it.
+    # The highest term in which it has voted or served. This is also stored on disk.
     highest_voted_term: Annotated[Term, "kept"] = Term()
-    boot_id: Annotated[str, "boot"] = ""  # by the kernel's word
-    # wall clock minus ours, to 0.05 s
+
+    # Detection of reboots and VM pauses.
+    boot_id: Annotated[str, "boot"] = ""  # The kernel's ID of the boot that this state is from.
+    # The wall clock minus the raw clock, to within 0.05 s.
     wall_offset_seconds: Annotated[float | None, "wall_offset_seconds"] = None
-    # When the wall clock was set ahead lately, and by how much: so long this machine stood still.
+    # The length of each recent VM pause, by the time in milliseconds at which it was detected.
     pauses: Annotated[Mapping[str, float], "pauses"] = field(default_factory=dict)
 
     @property
     def has_role(self) -> bool:
-        """Whether this node holds the active role, even if its service is starting or stopping."""
+        """Return whether this node has the active role, even if it is starting or stopping."""
         return bool(self.role)  # `PASSIVE` is the empty string.
 
     def is_in_vote_holdoff(self, now: float) -> bool:
-        """Whether this node may not vote yet."""
+        """Return whether this node must not vote yet, because a forgotten promise may bind it."""
         return now < self.holdoff_ends_at
 
-    def sum_pauses_since(self, stamp: int) -> float:
-        """How long this machine has stood still since that request, as far as clocks show it."""
-        return sum(seconds for at, seconds in self.pauses.items() if int(at) > stamp)
+    def sum_pauses_since(self, request_ms: int) -> float:
+        """Return the total length in seconds of the VM pauses detected after `request_ms`."""
+        return sum(
+            seconds for detected_ms, seconds in self.pauses.items() if int(detected_ms) > request_ms
+        )
 
 
 @dataclass(frozen=True)
 class ElectionState(SafetyState):
-    """The promises, and what decides who should have the role: all of `state.json`.
+    """The content of `state.json`: the safety state, plus what decides who should be active.
 
-    The agent of fa09a4c refuses these names: put back in place, it holds its vote.
+    The first released agent (commit fa09a4c) rejects these keys. After a rollback to it, the node
+    therefore goes through a vote holdoff.
     """
 
-    # peer -> epoch -> stamp
+    # The current or last cycle.
+    # The newest request read from each peer, by peer name and incarnation ID.
     acked_ms: Annotated[Mapping[str, Mapping[str, int]], "heard"] = field(default_factory=dict)
-    cycle_started_at: Annotated[float, "began_seconds"] = 0.0  # when the last look did
-    # when its service began to start or stop, or last ran
+    cycle_started_at: Annotated[float, "began_seconds"] = 0.0
+    # When the service began to start or stop, or was last seen serving.
     phase_since: Annotated[float, "since_seconds"] = 0.0
-    # why clients get nothing from it, or would not if it had the role
+    # Why this node does not serve clients, or could not if it were active.
     node_outage: Annotated[Reason | None, "outage", OPTIONAL_REASON] = None
-    # False while a look is under way, and after one that was killed
+    # This is False during a cycle, and after one that failed or was killed.
     cycle_finished: Annotated[bool, "finished"] = True
-    good_cycles: Annotated[int, "good_looks"] = 0  # in a row: they saw a majority, and ended well
-    # who comes before it, and asked in the last look
+
+    # Earlier cycles.
+    good_cycles: Annotated[int, "good_looks"] = 0  # Consecutive cycles with quorum and no error.
+    # The candidate that outranked this node in the last cycle.
     previous_preferred_candidate: Annotated[str | None, "first", OPTIONAL_TEXT] = None
-    # since it held the newest release; it may have missed one while off
+    # Cycles since this node was known to have the newest release. The count starts high, because
+    # the node may have missed a release while it was off.
     outdated_cycles: Annotated[int, "behind_looks"] = 1000
-    failures: Annotated[int, "failures"] = 0  # how often it has failed with the role lately
-    last_failed_at: Annotated[float, "failed_seconds"] = 0.0  # when it last did,
-    last_fault: Annotated[Reason | None, "trouble", OPTIONAL_REASON] = None  # and why
-    last_active_term: Annotated[int, "turn"] = 0  # the term of its last tenure
-    # in a row: its service did not get ready in time, and no unit failed
+
+    # Failures in the active role, and the backoff that follows them.
+    failures: Annotated[int, "failures"] = 0  # The number of recent failures.
+    last_failed_at: Annotated[float, "failed_seconds"] = 0.0
+    last_fault: Annotated[Reason | None, "trouble", OPTIONAL_REASON] = None
+    last_active_term: Annotated[int, "turn"] = 0  # The term in which it was last active.
+    # Consecutive starts in which the service did not get ready in time, though no unit failed.
     late_starts: Annotated[int, "late_starts"] = 0
-    # the release whose `prefer` has ended the rest of this node
+    # The release in which being preferred last ended this node's backoff.
     backoff_reset_generation: Annotated[int, "forgiven"] = 0
 
     def get_acked_time(self, marker: Marker) -> float:
-        """The newest request of this boot that the sender had read, as a moment of our clock."""
-        stamp = marker.acked_ms.get(self.incarnation_id)
-        return stamp / 1000 if type(stamp) is int and 0 <= stamp < 1e12 else float("-inf")
+        """Return the time of our newest request that the marker's sender has read, or -inf."""
+        request_ms = marker.acked_ms.get(self.incarnation_id)
+        # The value comes from the network, so its type and range are checked.
+        if type(request_ms) is int and 0 <= request_ms < 1e12:
+            return request_ms / 1000
+        return float("-inf")
 
 
-def build_local_marker(members: ClusterContext, state: SafetyState, now: float) -> Marker:
-    """A marker of this node, without its receiver, what was heard of that, and an outage."""
+def build_local_marker(context: ClusterContext, state: SafetyState, now: float) -> Marker:
+    """Build this node's marker (heartbeat), leaving out receiver, acknowledgement and outage."""
     return Marker(
-        sender=members.node_name,
+        sender=context.node_name,
         receiver="",
         incarnation_id=state.incarnation_id,
         request_ms=state.request_ms,
@@ -158,75 +173,86 @@ def build_local_marker(members: ClusterContext, state: SafetyState, now: float) 
         is_candidate=state.is_candidate,
         is_active=state.has_role,
         in_vote_holdoff=state.is_in_vote_holdoff(now),
-        vote=state.vote and state.vote.to_grant(now),
+        vote=state.vote.to_grant(now) if state.vote else None,
         relinquished_ms=state.relinquished_ms,
         acked_ms={},
-        build=members.local.build,
-        generation=members.generation,
-        is_proven=members.local.is_proven,
+        build=context.local.build,
+        generation=context.generation,
+        is_proven=context.local.is_proven,
         term=state.term or None,
         highest_voted_term=state.highest_voted_term,
-        promise_seconds=members.timing.promise_seconds,
+        promise_seconds=context.timing.promise_seconds,
         is_serving=state.role == RolePhase.SERVING,
-        patch_level=members.local.patch_level,
-        is_patching=members.local.is_patching,
-        patch_failed=members.local.patch_failed,
-        overdue_tasks=members.local.overdue_tasks,
-        outage_alert_sent=members.local.outage_alert_sent,
-        enabled_units=members.local.enabled_units,
-        proven_version=members.local.proven_version,
-        installed_version=members.local.installed_version,
-        application_error=members.local.application_error,
-        rollout_step=members.local.rollout_step,
-        job_due_times=members.local.job_due_times,
+        patch_level=context.local.patch_level,
+        is_patching=context.local.is_patching,
+        patch_failed=context.local.patch_failed,
+        overdue_tasks=context.local.overdue_tasks,
+        outage_alert_sent=context.local.outage_alert_sent,
+        enabled_units=context.local.enabled_units,
+        proven_version=context.local.proven_version,
+        installed_version=context.local.installed_version,
+        application_error=context.local.application_error,
+        rollout_step=context.local.rollout_step,
+        job_due_times=context.local.job_due_times,
     )
 
 
 def load_promise_duration(paths: Paths) -> float:
-    """How long a vote from before the reboot may still bind. If unknown, the longest time."""
-    longest = MAX_PROMISE_SECONDS
+    """Return for how many seconds a vote from before the last reboot may bind this node.
+
+    This is 0 if no duration was ever saved, and the longest possible one if the file is unusable.
+    """
     try:
-        known = float(paths.promise_duration.read_text(encoding="ascii"))
+        saved_seconds = float(paths.promise_duration.read_text(encoding="ascii"))
     except FileNotFoundError:
         return 0.0
     except (OSError, ValueError):
-        return longest
-    return known if 0 < known < longest else longest
+        return MAX_PROMISE_SECONDS
+    return saved_seconds if 0 < saved_seconds < MAX_PROMISE_SECONDS else MAX_PROMISE_SECONDS
 
 
-def save_promise_duration(paths: Paths, state: ElectionState, times: Timing, now: float) -> None:
-    """Write to the disk how long votes bind, before there is one. Raises `OSError`."""
-    known, promise = load_promise_duration(paths), times.promise_seconds
-    # A shorter time is noted only when no longer promise can be left.
-    bound = state.vote is not None and state.vote.expires_at > now + promise
-    if known < promise or (known > promise and not bound and not state.is_in_vote_holdoff(now)):
-        write_atomic(paths.promise_duration, f"{promise:g}", sync=True)
+def save_promise_duration(paths: Paths, state: ElectionState, timing: Timing, now: float) -> None:
+    """Store on disk how long this node's votes bind it, for the holdoff after a reboot.
+
+    This must succeed before a vote is cast. Raise `OSError` if the file cannot be written.
+    """
+    saved_seconds = load_promise_duration(paths)
+    promise_seconds = timing.promise_seconds
+    # The stored time may be lowered only once no longer promise can still be binding.
+    has_longer_vote = state.vote is not None and state.vote.expires_at > now + promise_seconds
+    may_lower = not has_longer_vote and not state.is_in_vote_holdoff(now)
+    if saved_seconds < promise_seconds or (saved_seconds > promise_seconds and may_lower):
+        write_atomic(paths.promise_duration, f"{promise_seconds:g}", sync=True)
 
 
 def load_highest_voted_term(paths: Paths) -> Term:
-    """The greatest term that this node has voted for, whatever the boot."""
-    found: Term | None = read_json(paths.highest_voted_term, Term)
-    return found or Term()
+    """Return the highest term that this node has voted for in any boot, or term 0."""
+    term: Term | None = read_json(paths.highest_voted_term, Term)
+    return term or Term()
 
 
 def create_initial_state(
-    incarnation_id: str, since_seconds: float, times: Timing, previous_promise_seconds: float = 0
+    incarnation_id: str, since_seconds: float, timing: Timing, previous_promise_seconds: float = 0
 ) -> ElectionState:
-    """The state of a node that may have promised a vote before that moment: it waits."""
-    hold_seconds = max(
-        times.promise_seconds, previous_promise_seconds
-    )  # `promised`: by the boot before
+    """Return a new election state, in which the node does not vote until old promises expire.
+
+    Such a promise may have been made until `since_seconds`, and with the previous boot's duration.
+    """
+    hold_seconds = max(timing.promise_seconds, previous_promise_seconds)
     return ElectionState(
         incarnation_id=incarnation_id, holdoff_ends_at=since_seconds + hold_seconds
     )
 
 
-def parse_state(found: Any) -> ElectionState:
-    """Raises `KeyError` for a field of a later version, which may be a promise; or `TypeError`."""
-    for key in found:
+def parse_state(fields: Any) -> ElectionState:
+    """Decode the content of `state.json`. Raise `TypeError` if it is malformed.
+
+    An unknown key raises `KeyError`, because a newer agent may have recorded a promise in it.
+    """
+    for key in fields:
         if key not in json_fields(ElectionState):
             raise KeyError(key)
-    state: ElectionState = from_json(ElectionState, found, bounded=False)
+    state: ElectionState = from_json(ElectionState, fields, bounded=False)
     return state
 
 
@@ -235,21 +261,21 @@ def read_boot_id(paths: Paths) -> str:
     return (read_optional_text(paths.boot_id) or "").strip()
 
 
-def load_state(paths: Paths, times: Timing) -> ElectionState:
-    """The state of this boot. If there is none, a new one, with which the node waits."""
-    boot = read_boot_id(paths)
+def load_state(paths: Paths, timing: Timing) -> ElectionState:
+    """Load the election state saved during this boot, or create a new one with a vote holdoff."""
+    boot_id = read_boot_id(paths)
     with contextlib.suppress(TypeError, KeyError, ValueError):
         state = parse_state(read_json(paths.state))
-        if state.boot_id == boot:
-            return replace(
-                state,
-                highest_voted_term=max(state.highest_voted_term, load_highest_voted_term(paths)),
-            )
-    # It waits from when `bootup` ran. If that is unknown, the state was lost without a reboot, and
-    # its promises with it: then it waits from now.
-    now, booted = read_raw_clock(), read_json(paths.boot_timestamp)
-    since_seconds = booted if type(booted) is float and booted < now else now
-    new = create_initial_state(
-        os.urandom(8).hex(), since_seconds, times, load_promise_duration(paths)
+        if state.boot_id == boot_id:
+            highest_voted_term = max(state.highest_voted_term, load_highest_voted_term(paths))
+            return replace(state, highest_voted_term=highest_voted_term)
+    # The holdoff counts from when `bootup` ran. If that time is unknown, the state and its
+    # promises were lost without a reboot, so the holdoff counts from now.
+    now = read_raw_clock()
+    booted_at = read_json(paths.boot_timestamp)
+    since_seconds = booted_at if type(booted_at) is float and booted_at < now else now
+    incarnation_id = os.urandom(8).hex()
+    state = create_initial_state(
+        incarnation_id, since_seconds, timing, load_promise_duration(paths)
     )
-    return replace(new, boot_id=boot, highest_voted_term=load_highest_voted_term(paths))
+    return replace(state, boot_id=boot_id, highest_voted_term=load_highest_voted_term(paths))

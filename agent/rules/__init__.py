@@ -1,1 +1,1 @@
-"""Who should be active. Nothing here reads a file, a clock or the network."""
+"""The rules that decide which node is active. They do no I/O and read no clock."""

@@ -1,24 +1,31 @@
-"""What the active node decides about a new version of the application.
+"""The state machine with which the active node rolls out a new application version.
 
-Votes make it unique. So it decides alone, and writes each step down for whoever is active next.
-docs/protocol.md section 9 has the steps as a table.
+One node, the canary, installs the version and serves with it on trial before the others get it.
+Only one node is active, so it decides alone. It publishes each step, so that the next active node
+can continue. Section 9 of docs/protocol.md lists the steps.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from agent.config.release import Application, Release
-from agent.protocol.context import ClusterContext, RolloutState, RolloutStep, UpdateKind
+from agent.protocol.context import (
+    ClusterContext,
+    LocalStatus,
+    RolloutState,
+    RolloutStep,
+    UpdateKind,
+)
 from agent.protocol.marker import Marker, Markers
 from agent.rules.effects import CycleResult
 from agent.rules.ranking import is_manually_stopped
 
 ROLLOUT_SETUP_TIMEOUT_SECONDS = 3600.0
-"""`setup.sh` may take so long, and a service until all of it runs."""
+"""The time allowed for `setup.sh`, and for the service to get through its trial."""
 ROLLOUT_ABSENCE_TIMEOUT_SECONDS = 600.0
-"""A node may be away for so long while it is at a new version, or not be able to take the role."""
+"""How long the canary may be unreachable, or fail to take the active role."""
 ROLLOUT_RETRY_SECONDS = 60.0
-"""A `setup.sh` that failed may try again for so long."""
+"""How long a failing `setup.sh` is retried."""
 
 ROLLOUT_ROLE_LOST = "it lost the role before it had served for long enough"
 ROLLOUT_NODE_DRAINED = "it was drained before it had served with it"
@@ -27,38 +34,41 @@ ROLLOUT_SETUP_HUNG_PREFIX = "setup.sh has not ended on"
 
 
 def find_newest_rollout_step(step: RolloutStep, markers: Markers) -> RolloutStep:
-    """The last decision that this node can know of."""
-    return max(
-        [step, *(marker.rollout_step for marker in markers.values())], key=lambda one: one.sort_key
-    )
+    """Return the newest rollout step among `step` and those in the peers' markers."""
+    steps = [step, *(marker.rollout_step for marker in markers.values())]
+    return max(steps, key=lambda candidate: candidate.sort_key)
 
 
-def is_step_committed(step: RolloutStep, members: ClusterContext, markers: Markers) -> bool:
-    """Whether a majority shows it, and so whoever is active next knows it."""
-    shown = [members.local.rollout_step, *(marker.rollout_step for marker in markers.values())]
-    return sum(one.sort_key >= step.sort_key for one in shown) >= members.majority
+def is_step_committed(step: RolloutStep, context: ClusterContext, markers: Markers) -> bool:
+    """Return whether a majority has this rollout step, so that any next active node learns it."""
+    known_steps = [
+        context.local.rollout_step,
+        *(marker.rollout_step for marker in markers.values()),
+    ]
+    return sum(other.sort_key >= step.sort_key for other in known_steps) >= context.majority
 
 
 class RolloutContext(NamedTuple):
-    """What the active node knows when it decides."""
+    """The inputs from which the active node decides the next step of an application rollout."""
 
     last_step: RolloutStep
-    blocked_seconds: float  # for which the reason of that one has held it up, all times together
+    blocked_seconds: float  # The total time that `last_step` has been stuck for the same reason.
     release: Release
-    target: Application  # of that release
+    target: Application  # The application that the release asks for.
     cycle_result: CycleResult
 
     @property
     def eligible_peers(self) -> Mapping[str, Marker]:
-        """The other nodes that are there, without those on which an operator works."""
+        """Return the markers of the reachable peers that are not drained."""
         drained = self.cycle_result.context.drained
-        return {n: m for n, m in self.cycle_result.view.markers.items() if n not in drained}
+        markers = self.cycle_result.view.markers
+        return {name: marker for name, marker in markers.items() if name not in drained}
 
     @property
     def is_target_unchanged(self) -> bool:
-        """Whether the last step is about what the operator wants now."""
-        last, wanted = self.last_step, self.target
-        return (last.version, last.publication) == (wanted.version, wanted.publication)
+        """Return whether the last step is about the version that is currently published."""
+        last = self.last_step
+        return last.version == self.target.version and last.publication == self.target.publication
 
     def make_step(
         self,
@@ -68,8 +78,10 @@ class RolloutContext(NamedTuple):
         *,
         new_attempt: bool = False,
     ) -> RolloutStep:
-        """A new decision, or the last one if that says the same."""
-        last, term, prefer = self.last_step, self.cycle_result.state.term, self.release.preferred
+        """Return the next rollout step, or the last one again if nothing would change."""
+        last = self.last_step
+        term = self.cycle_result.state.term
+        switchover = self.release.preferred
         new_attempt = new_attempt or not self.is_target_unchanged
         if (last.state, last.node, last.reason) == (state, node, reason) and not new_attempt:
             return last
@@ -82,233 +94,282 @@ class RolloutContext(NamedTuple):
             node=node,
             reason=reason,
             attempt=last.attempt + 1 if new_attempt else last.attempt,
-            switchover_until=prefer.until if prefer else 0,
+            switchover_until=switchover.until if switchover else 0,
         )
 
 
-def decide_rollout_step(lead: RolloutContext) -> RolloutStep:
-    """What the active node decides after a look: the last step, while that is under way."""
-    last, prefer = lead.last_step, lead.release.preferred
-    if not lead.is_target_unchanged:
-        return choose_canary(lead)
-    if last.state == RolloutState.FAILED and prefer and prefer.until != last.switchover_until:
-        return (
-            choose_canary(lead) if lead.cycle_result.context.preferred_node == last.node else last
-        )
-    return ROLLOUT_STEP_HANDLERS[last.state](lead)
+def decide_rollout_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of the application rollout, or the last step if it is not done."""
+    last = rollout.last_step
+    switchover = rollout.release.preferred
+    if not rollout.is_target_unchanged:
+        return choose_canary(rollout)
+    if (
+        last.state == RolloutState.FAILED
+        and switchover
+        and switchover.until != last.switchover_until
+    ):
+        # A new switchover to the node on which the version failed is a request to try again.
+        if rollout.cycle_result.context.preferred_node == last.node:
+            return choose_canary(rollout)
+        return last
+    return ROLLOUT_STEP_HANDLERS[last.state](rollout)
 
 
-def choose_canary(lead: RolloutContext) -> RolloutStep:
-    """Choose the node that tries a version, or say what that waits for."""
-    last, wanted, members = lead.last_step, lead.target.version, lead.cycle_result.context
-    own, markers = members.local, lead.cycle_result.view.markers
-    if wanted in {own.proven_version, *(marker.proven_version for marker in markers.values())}:
-        return choose_next_rollout_node(lead)  # somebody has served with it
-    if not last.version:  # the first one since nodes write steps down
-        if own.proven_version is None and own.installed_version == wanted:
-            return choose_next_rollout_node(lead)  # this node serves with it
-        failed = next((name for name, marker in markers.items() if marker.application_error), "")
-        if failed and not lead.target.publication:
-            return lead.make_step(RolloutState.FAILED, failed, markers[failed].application_error)
-    if own.installed_version == wanted:
-        return lead.make_step(RolloutState.ON_TRIAL, members.node_name, new_attempt=True)
-    # A node that has no other version first. The last in the order may be a small witness. A health
-    # check may ask the service, and so fail on all passive nodes.
-    others, order = lead.eligible_peers, members.order
-    rank = {
+def choose_canary(rollout: RolloutContext) -> RolloutStep:
+    """Return the step that begins a rollout by naming the node that tries the version first.
+
+    If something blocks the rollout, the step says so instead. A version that has already served
+    needs no trial.
+    """
+    last = rollout.last_step
+    version = rollout.target.version
+    context = rollout.cycle_result.context
+    local = context.local
+    markers = rollout.cycle_result.view.markers
+    if version in {local.proven_version, *(marker.proven_version for marker in markers.values())}:
+        return choose_next_rollout_node(rollout)
+    if not last.version:
+        # No step has ever been recorded, so an older agent may have begun with this version.
+        if local.proven_version is None and local.installed_version == version:
+            return choose_next_rollout_node(rollout)  # This node is already serving with it.
+        failed = next((name for name, marker in markers.items() if marker.application_error), None)
+        if failed and not rollout.target.publication:
+            return rollout.make_step(RolloutState.FAILED, failed, markers[failed].application_error)
+    if local.installed_version == version:
+        return rollout.make_step(RolloutState.ON_TRIAL, context.node_name, new_attempt=True)
+
+    # Prefer the previous canary, then a node without a working version to lose. An outage does not
+    # rule a node out, because a health check that queries the service fails on all passive nodes.
+    # Ties go to the front of the order, because the last node may be a small witness VM.
+    order = context.order
+    sort_keys = {
         name: (
             name != last.node,
-            bool(one.proven_version),
-            bool(one.node_outage),
+            bool(marker.proven_version),
+            bool(marker.node_outage),
             order.index(name),
         )
-        for name, one in others.items()
+        for name, marker in rollout.eligible_peers.items()
     }
-    node = min(rank, key=lambda name: rank[name], default="")
-    if why := next(iter_rollout_blockers(lead, node), ""):
-        return lead.make_step(
-            RolloutState.WAITING, last.node if lead.is_target_unchanged else "", why
-        )
-    return lead.make_step(RolloutState.SETTING_UP, node, new_attempt=True)
+    canary = min(sort_keys, key=lambda name: sort_keys[name], default="")
+    if blocker := find_rollout_blocker(rollout, canary):
+        previous_canary = last.node if rollout.is_target_unchanged else ""
+        return rollout.make_step(RolloutState.WAITING, previous_canary, blocker)
+    return rollout.make_step(RolloutState.SETTING_UP, canary, new_attempt=True)
 
 
-def advance_waiting_step(lead: RolloutContext) -> RolloutStep:
-    """No other node gets a version while the one that has begun with it is away."""
-    last, members = lead.last_step, lead.cycle_result.context
-    if last.node in members.drained:
-        return lead.make_step(RolloutState.FAILED, last.node, ROLLOUT_NODE_DRAINED)
-    if last.node in ("", members.node_name, *lead.cycle_result.view.markers):
-        return choose_canary(lead)
-    is_late = (
+def advance_waiting_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of a rollout that is waiting for something.
+
+    While a node that has begun with the version is unreachable, no other node gets it.
+    """
+    last = rollout.last_step
+    context = rollout.cycle_result.context
+    if last.node in context.drained:
+        return rollout.make_step(RolloutState.FAILED, last.node, ROLLOUT_NODE_DRAINED)
+    if last.node in ("", context.node_name, *rollout.cycle_result.view.markers):
+        return choose_canary(rollout)
+    has_timed_out = (
         last.reason == ROLLOUT_NODE_UNREACHABLE
-        and lead.blocked_seconds > ROLLOUT_ABSENCE_TIMEOUT_SECONDS
+        and rollout.blocked_seconds > ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     )
-    return lead.make_step(
-        RolloutState.FAILED if is_late else RolloutState.WAITING,
-        last.node,
-        ROLLOUT_NODE_UNREACHABLE,
-    )
+    state = RolloutState.FAILED if has_timed_out else RolloutState.WAITING
+    return rollout.make_step(state, last.node, ROLLOUT_NODE_UNREACHABLE)
 
 
-def iter_rollout_blockers(lead: RolloutContext, node: str) -> Iterator[str]:
-    """What a version waits for before this node may set it up or try it."""
-    outcome, markers = lead.cycle_result, lead.cycle_result.view.markers
-    members, own = outcome.context, outcome.context.local
+def find_rollout_blocker(rollout: RolloutContext, node: str) -> str | None:
+    """Return the first reason why `node` may not install or try the new version yet, or None."""
+    return next(iter_rollout_blockers(rollout, node), None)
+
+
+def iter_rollout_blockers(rollout: RolloutContext, node: str) -> Iterator[str]:
+    """Yield each reason why `node` may not install or try the new application version yet."""
+    result = rollout.cycle_result
+    markers = result.view.markers
+    context = result.context
+    local = context.local
     if not node:
         yield "no other node is there that could try it"
-    if lead.release.is_in_maintenance(outcome.view.observation.wall_seconds):
+    if rollout.release.is_in_maintenance(result.view.observation.wall_seconds):
         yield "the maintenance ends first"
-    # This node may be the last to get it: perhaps no other one can take the role before the trial.
-    is_old = own.pending_update is not None and own.pending_update.kind == UpdateKind.AGENT
-    build = lead.release.build if is_old else own.build
+    # All peers need the new agent first. The active node is exempt, because no other node may be
+    # able to take over from it before the trial.
+    needs_new_agent = (
+        local.pending_update is not None and local.pending_update.kind == UpdateKind.AGENT
+    )
+    build = rollout.release.build if needs_new_agent else local.build
     for marker in markers.values():
         if (
             marker.installed_version is None
             or marker.build != build
-            or (is_old and not marker.is_proven)
+            or (needs_new_agent and not marker.is_proven)
         ):
             yield "all nodes get the new agent first"
     if node in markers and not markers[node].is_proven:
         yield f"{node} first proves its new agent, or its updates"
-    if is_manually_stopped(members, outcome.state, outcome.view.observation.service):
+    if is_manually_stopped(context, result.state, result.view.observation.service):
         yield "somebody has stopped the service"
-    if members.preferred_node not in (None, node):
-        yield f"{members.preferred_node} is preferred: `switchover off` ends that"
+    if context.preferred_node not in (None, node):
+        yield f"{context.preferred_node} is preferred: `switchover off` ends that"
 
 
-def advance_setup_step(lead: RolloutContext) -> RolloutStep:
-    """A node sets the version up: move the role there once it has."""
-    last, members, node = lead.last_step, lead.cycle_result.context, lead.last_step.node
-    marker = lead.cycle_result.view.markers.get(node)
-    if node == members.node_name:  # it had to serve before it could begin
-        return choose_canary(lead)
-    if node in members.drained:
-        return lead.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
-    has_read = marker is not None and marker.rollout_step.sort_key >= last.sort_key
-    is_ready = (
-        marker is not None
-        and marker.installed_version == last.version
-        and not marker.application_error
+def advance_setup_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of a rollout whose first node is installing the new version.
+
+    Once that node is ready, the active role moves to it.
+    """
+    last = rollout.last_step
+    context = rollout.cycle_result.context
+    node = last.node
+    marker = rollout.cycle_result.view.markers.get(node)
+    if node == context.node_name:
+        # The canary had to become active before it could begin, so the choice is made again.
+        return choose_canary(rollout)
+    if node in context.drained:
+        return rollout.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
+    if marker is None or not has_finished_setup(marker, last):
+        return wait_for_canary_setup(rollout, marker)
+    if context.local.enabled_units and not marker.enabled_units:
+        return rollout.make_step(RolloutState.FAILED, node, "no unit of it runs with the role")
+    if blocker := find_rollout_blocker(rollout, node):
+        return rollout.make_step(RolloutState.WAITING, node, blocker)
+    return rollout.make_step(RolloutState.MOVING, node)
+
+
+def has_finished_setup(marker: Marker, step: RolloutStep) -> bool:
+    """Return whether the marker's sender has seen a rollout step and is ready with its version."""
+    has_seen_step = marker.rollout_step.sort_key >= step.sort_key
+    is_installed = marker.installed_version == step.version and not marker.application_error
+    return has_seen_step and is_installed and marker.is_proven
+
+
+def wait_for_canary_setup(rollout: RolloutContext, marker: Marker | None) -> RolloutStep:
+    """Return the rollout step for an unfinished installation, which fails after a timeout.
+
+    `marker` is that of the installing node, or None if that node is unreachable.
+    """
+    last = rollout.last_step
+    if marker is None:
+        problem = ROLLOUT_NODE_UNREACHABLE
+    elif marker.rollout_step.sort_key >= last.sort_key:
+        problem = marker.application_error  # This is "" while `setup.sh` is simply running.
+    else:
+        problem = last.reason  # The node has not seen the step, so its error may be outdated.
+    if problem != last.reason:
+        return rollout.make_step(RolloutState.SETTING_UP, last.node, problem)
+    if not problem:
+        timeout_seconds = ROLLOUT_SETUP_TIMEOUT_SECONDS
+        problem = f"its setup.sh has not ended within {timeout_seconds / 60:.0f} minutes"
+    elif problem == ROLLOUT_NODE_UNREACHABLE:
+        timeout_seconds = ROLLOUT_ABSENCE_TIMEOUT_SECONDS
+    else:
+        timeout_seconds = ROLLOUT_RETRY_SECONDS
+    if rollout.blocked_seconds > timeout_seconds:
+        return rollout.make_step(RolloutState.FAILED, last.node, problem)
+    return last
+
+
+def advance_trial_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of a rollout in which one node takes over and tries the version."""
+    last = rollout.last_step
+    context = rollout.cycle_result.context
+    node = last.node
+    is_local = node == context.node_name
+    canary = context.local if is_local else rollout.cycle_result.view.markers.get(node)
+    if canary and canary.proven_version == last.version:
+        return choose_next_rollout_node(rollout)
+    if canary and canary.application_error:
+        return rollout.make_step(RolloutState.FAILED, node, canary.application_error)
+    if node in context.drained:
+        return rollout.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
+    return advance_undecided_trial(rollout)
+
+
+def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of a rollout whose trial has neither passed nor failed yet.
+
+    The active role should move to the node that tries the version, and stay there.
+    """
+    last = rollout.last_step
+    node = last.node
+    is_local = node == rollout.cycle_result.context.node_name
+    if is_local and last.state == RolloutState.MOVING:
+        return rollout.make_step(RolloutState.ON_TRIAL, node, last.reason)
+    if last.term != rollout.cycle_result.state.term:
+        return retry_interrupted_trial(rollout)
+    if not is_local and (blocker := find_rollout_blocker(rollout, node)):
+        return rollout.make_step(RolloutState.WAITING, node, blocker)
+
+    # A running job delays the handover. Changing the step's reason switches to another timeout.
+    job = None if is_local else rollout.cycle_result.view.observation.service.running_job
+    delay_reason = f"{job} ends first" if job else ""
+    if last.reason not in (ROLLOUT_ROLE_LOST, delay_reason):
+        return rollout.make_step(last.state, node, delay_reason)
+    timeout_seconds = (
+        ROLLOUT_SETUP_TIMEOUT_SECONDS if is_local or job else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     )
-    if marker and has_read and is_ready and marker.is_proven:
-        if members.local.enabled_units and not marker.enabled_units:
-            return lead.make_step(RolloutState.FAILED, node, "no unit of it runs with the role")
-        why = next(iter_rollout_blockers(lead, node), "")
-        return (
-            lead.make_step(RolloutState.WAITING, node, why)
-            if why
-            else lead.make_step(RolloutState.MOVING, node)
-        )
-    trouble = marker.application_error if marker and has_read else last.reason
-    trouble = trouble if marker else ROLLOUT_NODE_UNREACHABLE
-    if trouble != last.reason:
-        return lead.make_step(RolloutState.SETTING_UP, node, trouble)
-    limit_seconds = {
-        "": ROLLOUT_SETUP_TIMEOUT_SECONDS,
-        ROLLOUT_NODE_UNREACHABLE: ROLLOUT_ABSENCE_TIMEOUT_SECONDS,
-    }.get(trouble, ROLLOUT_RETRY_SECONDS)
-    late = (
-        trouble
-        or f"its setup.sh has not ended within {ROLLOUT_SETUP_TIMEOUT_SECONDS / 60:.0f} minutes"
-    )
-    return (
-        lead.make_step(RolloutState.FAILED, node, late)
-        if lead.blocked_seconds > limit_seconds
-        else last
-    )
+    if rollout.blocked_seconds > timeout_seconds:
+        message = "it never served for long enough" if is_local else "it has not taken the role"
+        return rollout.make_step(RolloutState.FAILED, node, message)
+    return last
 
 
-def advance_trial_step(lead: RolloutContext) -> RolloutStep:
-    """The role moves to a node, which tries the version: wait for what that says of it."""
-    last, members, node = lead.last_step, lead.cycle_result.context, lead.last_step.node
-    trier = members.local if node == members.node_name else lead.cycle_result.view.markers.get(node)
-    if trier and trier.proven_version == last.version:
-        return choose_next_rollout_node(lead)
-    if trier and trier.application_error:
-        return lead.make_step(RolloutState.FAILED, node, trier.application_error)
-    if node in members.drained:
-        return lead.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
-    return advance_undecided_trial(lead)
+def retry_interrupted_trial(rollout: RolloutContext) -> RolloutStep:
+    """Return the rollout step after the active node changed during the trial of a version.
+
+    A lost lease need not be the version's fault, so the trial is repeated once before it fails.
+    """
+    last = rollout.last_step
+    if last.reason == ROLLOUT_ROLE_LOST:
+        return rollout.make_step(RolloutState.FAILED, last.node, f"{ROLLOUT_ROLE_LOST}, twice")
+    is_local = last.node == rollout.cycle_result.context.node_name
+    state = RolloutState.ON_TRIAL if is_local else RolloutState.MOVING
+    return rollout.make_step(state, last.node, ROLLOUT_ROLE_LOST)
 
 
-def advance_undecided_trial(lead: RolloutContext) -> RolloutStep:
-    """Nobody knows yet how good the version is. The role should be where it is tried."""
-    last, members, node = lead.last_step, lead.cycle_result.context, lead.last_step.node
-    is_here = node == members.node_name
-    if is_here and last.state == RolloutState.MOVING:
-        return lead.make_step(RolloutState.ON_TRIAL, node, last.reason)
-    if (
-        last.term != lead.cycle_result.state.term
-    ):  # a lost lease says nothing against the version: once
-        again = lead.make_step(
-            RolloutState.ON_TRIAL if is_here else RolloutState.MOVING, node, ROLLOUT_ROLE_LOST
-        )
-        return (
-            lead.make_step(RolloutState.FAILED, node, f"{ROLLOUT_ROLE_LOST}, twice")
-            if last.reason == ROLLOUT_ROLE_LOST
-            else again
-        )
-    if not is_here and (why := next(iter_rollout_blockers(lead, node), "")):
-        return lead.make_step(RolloutState.WAITING, node, why)
-    job = "" if is_here else (lead.cycle_result.view.observation.service.running_job or "")
-    if last.reason not in (
-        ROLLOUT_ROLE_LOST,
-        job and f"{job} ends first",
-    ):  # from now on another limit counts
-        return lead.make_step(last.state, node, job and f"{job} ends first")
-    limit_seconds = (
-        ROLLOUT_SETUP_TIMEOUT_SECONDS if is_here or job else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
-    )
-    late = "it never served for long enough" if is_here else "it has not taken the role"
-    return (
-        lead.make_step(RolloutState.FAILED, node, late)
-        if lead.blocked_seconds > limit_seconds
-        else last
-    )
+def advance_proven_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of a rollout whose version has passed its trial.
+
+    Until all nodes have the version, a failure with it on any node still fails the rollout.
+    """
+    last = rollout.last_step
+    context = rollout.cycle_result.context
+    statuses: dict[str, Marker | LocalStatus] = dict(rollout.cycle_result.view.markers)
+    statuses[context.node_name] = context.local
+    # The step names no node once the version has reached all of them.
+    if last.node:
+        for name, status in statuses.items():
+            if status.installed_version == last.version and status.application_error:
+                return rollout.make_step(RolloutState.FAILED, name, status.application_error)
+    return choose_next_rollout_node(rollout)
 
 
-def advance_proven_step(lead: RolloutContext) -> RolloutStep:
-    """It has served, and the others get it: until all have, what fails with it has failed."""
-    last, members, markers = (
-        lead.last_step,
-        lead.cycle_result.context,
-        lead.cycle_result.view.markers,
-    )
-    ill = {
-        name: one.application_error
-        for name, one in markers.items()
-        if one.installed_version == last.version
-    }
-    ill[members.node_name] = members.local.application_error * (
-        members.local.installed_version == last.version
-    )
-    node = next((name for name, why in ill.items() if why), "")
-    return (
-        lead.make_step(RolloutState.FAILED, node, ill[node])
-        if last.node and node
-        else choose_next_rollout_node(lead)
-    )
+def choose_next_rollout_node(rollout: RolloutContext) -> RolloutStep:
+    """Return the step that names the next node to install a version that passed its trial.
 
-
-def choose_next_rollout_node(lead: RolloutContext) -> RolloutStep:
-    """Name the next node that gets a version with which one has served; none if all have it."""
-    last, members, others = lead.last_step, lead.cycle_result.context, lead.eligible_peers
-    is_spreading = lead.is_target_unchanged and last.state == RolloutState.PROVEN
-    late = last.reason if is_spreading else ""
-    able = [
-        n
-        for n, m in others.items()
-        if m.proven_version != lead.target.version and not m.application_error
+    The step names no node if none can install it at the observation, or if all have it.
+    """
+    last = rollout.last_step
+    peers = rollout.eligible_peers
+    is_spreading = rollout.is_target_unchanged and last.state == RolloutState.PROVEN
+    # The step's reason lists the nodes that were skipped because their `setup.sh` hangs.
+    reason = last.reason if is_spreading else ""
+    outdated = [
+        name
+        for name, marker in peers.items()
+        if marker.proven_version != rollout.target.version and not marker.application_error
     ]
-    if is_spreading and last.node in able:
-        if lead.blocked_seconds < ROLLOUT_SETUP_TIMEOUT_SECONDS:
+    if is_spreading and last.node in outdated:
+        if rollout.blocked_seconds < ROLLOUT_SETUP_TIMEOUT_SECONDS:
             return last
-        # what else was ordered does not wait for it
-        late = f"{late or ROLLOUT_SETUP_HUNG_PREFIX} {last.node}"
-    able = [name for name in able if others[name].is_proven and name not in late.split()]
-    if lead.release.is_in_maintenance(lead.cycle_result.view.observation.wall_seconds):
-        able = []
-    return lead.make_step(RolloutState.PROVEN, min(able, key=members.order.index, default=""), late)
+        # Skip this node, so that it does not block the other nodes and updates forever.
+        reason = f"{reason or ROLLOUT_SETUP_HUNG_PREFIX} {last.node}"
+    ready = [name for name in outdated if peers[name].is_proven and name not in reason.split()]
+    if rollout.release.is_in_maintenance(rollout.cycle_result.view.observation.wall_seconds):
+        ready = []
+    next_node = min(ready, key=rollout.cycle_result.context.order.index, default="")
+    return rollout.make_step(RolloutState.PROVEN, next_node, reason)
 
 
 ROLLOUT_STEP_HANDLERS: Mapping[str, Callable[[RolloutContext], RolloutStep]] = {
@@ -317,6 +378,6 @@ ROLLOUT_STEP_HANDLERS: Mapping[str, Callable[[RolloutContext], RolloutStep]] = {
     RolloutState.MOVING: advance_trial_step,
     RolloutState.ON_TRIAL: advance_trial_step,
     RolloutState.PROVEN: advance_proven_step,
-    RolloutState.FAILED: lambda lead: lead.last_step,
+    RolloutState.FAILED: lambda rollout: rollout.last_step,
 }
-"""What follows each step."""
+"""The function that decides the next step, for each state of a rollout."""

@@ -1,4 +1,8 @@
-"""One look, and the looks of a run, as effects: what to do, not how (docs/protocol.md 4)."""
+"""The election loop, written as generators that yield effects instead of doing any I/O.
+
+A cycle polls the peers and acts on each decision until nothing is left to wait for. A run is the
+series of cycles in one period. See section 4 of docs/protocol.md.
+"""
 
 import logging
 from collections.abc import Callable
@@ -13,7 +17,7 @@ from agent.config.timing import (
 )
 from agent.protocol.compat_0_2 import build_legacy_marker_fields
 from agent.protocol.context import ClusterContext
-from agent.protocol.marker import Markers, parse_marker
+from agent.protocol.marker import Marker, Markers, parse_marker
 from agent.protocol.rank import Tier
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase, build_local_marker
 from agent.rules.effects import (
@@ -53,279 +57,348 @@ PLANNED_STOP_REASON = Reason(None, "it is leaving")
 PROBE_NOT_REMOVED_REASON = Reason(None, "probe.html can't be removed: Apache refuses it")
 UNFINISHED_CYCLE_REASON = Reason(None, "its last look did not end")
 
+MIN_CLOCK_STEP_SECONDS = 0.05  # The wall clock must gain more than this to indicate a VM pause.
+WAKEUP_MARGIN_SECONDS = 0.002  # This is added to a sleep, so that no cycle starts early.
+
 
 def build_outgoing_markers(
-    members: ClusterContext, state: ElectionState, moment: Observation, markers: Markers
+    context: ClusterContext, state: ElectionState, observation: Observation, markers: Markers
 ) -> OutgoingMarkers:
-    """The markers for all peers that answer."""
-    defers = state.has_role and state.rank.tier >= Tier.LAST_RESORT_ACTIVE
-    defers = defers and any(marker.rank.tier <= Tier.NORMAL for marker in markers.values())
-    besides = build_legacy_marker_fields(
-        state.rank, state.good_cycles, is_candidate=state.is_candidate, is_yielding=defers
+    """Build the marker (heartbeat) to publish for each peer that has been responding."""
+    is_penalized = state.has_role and state.rank.tier >= Tier.LAST_RESORT_ACTIVE
+    is_yielding = is_penalized and any(
+        marker.rank.tier <= Tier.NORMAL for marker in markers.values()
     )
-    besides["at"] = format_utc(moment.wall_seconds)
-    own = build_local_marker(members, state, moment.now_seconds)._replace(
-        node_outage=state.node_outage
+    extra_fields = build_legacy_marker_fields(
+        state.rank, state.good_cycles, is_candidate=state.is_candidate, is_yielding=is_yielding
     )
-    return {
-        name: OutgoingMarker(
-            own._replace(receiver=name, acked_ms=dict(state.acked_ms[name])), besides
-        )
-        for name in members.peers
-        if name in state.acked_ms
-    }
+    extra_fields["at"] = format_utc(observation.wall_seconds)
+    template = build_local_marker(context, state, observation.now_seconds)
+    template = template._replace(node_outage=state.node_outage)
+    outgoing = {}
+    for peer in context.peers:
+        if peer in state.acked_ms:
+            marker = template._replace(receiver=peer, acked_ms=dict(state.acked_ms[peer]))
+            outgoing[peer] = OutgoingMarker(marker, extra_fields)
+    return outgoing
 
 
 def process_poll_responses(
-    members: ClusterContext, state: ElectionState, view: CycleView, moment: Observation
+    context: ClusterContext, state: ElectionState, view: CycleView, observation: Observation
 ) -> tuple[ElectionState, CycleView]:
-    """Take in the answers to a poll. A peer that gave none keeps its last marker of this look."""
-    markers, notes, heard = dict(view.markers), dict(view.marker_errors), dict(state.acked_ms)
-    service = moment.service.with_start_timeout(members.local.start_timeout_seconds)
-    moment = moment._replace(service=service)
+    """Parse the peers' responses to a poll, and return the updated state and view.
+
+    A peer that did not respond keeps its last marker from this cycle.
+    """
+    markers = dict(view.markers)
+    marker_errors = dict(view.marker_errors)
+    acked_ms = dict(state.acked_ms)
     grants = dict(state.grants)
-    for name, answer in moment.effect_result.responses.items():
+    service = observation.service.with_start_timeout(context.local.start_timeout_seconds)
+    observation = observation._replace(service=service)
+    responses = observation.effect_result.responses
+    for name, response in responses.items():
         try:
-            markers[name] = marker = parse_marker(members, name, answer)
-        except ConfigError as absent:
+            marker = parse_marker(context, name, response)
+        except ConfigError as error:
             markers.pop(name, None)
-            if name in notes:  # not the first time: after a pause it may not see this node yet
-                grants.pop(name, None)  # it is there, and shows no vote for this node
-            notes[name] = str(absent)
-            heard.setdefault(name, {})
+            # The peer is up but shows no vote for this node. That is tolerated once, because
+            # after a VM pause the peer may not have noticed this node again yet.
+            if name in marker_errors:
+                grants.pop(name, None)
+            marker_errors[name] = str(error)
+            acked_ms.setdefault(name, {})
         else:
-            heard[name] = {marker.incarnation_id: marker.request_ms}
-            notes.pop(name, None)
-    state = record_vm_pauses(members, replace(state, acked_ms=heard, grants=grants), moment)
-    now, times = moment.now_seconds, members.timing
-    # From the beginning of this look: who has looked just before does so again after its end.
-    began = state.cycle_started_at
-    known = {  # their senders have heard of this node lately, so no marker is a recorded one
+            markers[name] = marker
+            acked_ms[name] = {marker.incarnation_id: marker.request_ms}
+            marker_errors.pop(name, None)
+    state = record_vm_pauses(context, replace(state, acked_ms=acked_ms, grants=grants), observation)
+
+    # The markers are sorted, because status messages may name the first peer.
+    fresh_markers = {
         name: marker
-        for name, marker in sorted(markers.items())  # a reason may name the first
-        if began - state.get_acked_time(marker)
-        <= compute_max_marker_age_seconds(times, marker.promise_seconds)
+        for name, marker in sorted(markers.items())
+        if is_marker_fresh(context.timing, state, marker)
     }
-    answered = view.responding_peers | moment.effect_result.responses.keys()
-    slowest_seconds = max(view.max_poll_gap_seconds, now - view.observation.now_seconds)
-    view = view._replace(markers=known, responding_peers=answered, marker_errors=notes)
-    return state, view._replace(observation=moment, max_poll_gap_seconds=slowest_seconds)
+    poll_gap_seconds = observation.now_seconds - view.observation.now_seconds
+    return state, view._replace(
+        observation=observation,
+        markers=fresh_markers,
+        responding_peers=view.responding_peers | responses.keys(),
+        marker_errors=marker_errors,
+        max_poll_gap_seconds=max(view.max_poll_gap_seconds, poll_gap_seconds),
+    )
+
+
+def is_marker_fresh(timing: Timing, state: ElectionState, marker: Marker) -> bool:
+    """Return whether a marker acknowledges a recent request of ours, and so is not a replay.
+
+    The age is measured from the start of this cycle, because a peer whose cycle ended just before
+    will not update its marker until ours has ended.
+    """
+    age_seconds = state.cycle_started_at - state.get_acked_time(marker)
+    return age_seconds <= compute_max_marker_age_seconds(timing, marker.promise_seconds)
 
 
 def record_vm_pauses(
-    members: ClusterContext, state: ElectionState, moment: Observation
+    context: ClusterContext, state: ElectionState, observation: Observation
 ) -> ElectionState:
-    """Note for how long this machine stood still: somebody sets its wall clock ahead after that."""
-    now, offset = moment.now_seconds, moment.wall_seconds - moment.now_seconds
-    # A pause counts for as long as a vote from before it may.
+    """Return the state with a VM pause recorded if the wall clock has jumped forward.
+
+    The raw clock stops while the hypervisor pauses the VM, and the wall clock is corrected
+    afterwards. The change in their offset is therefore the length of the pause.
+    """
+    now = observation.now_seconds
+    offset = observation.wall_seconds - observation.now_seconds
+    # A pause matters for as long as a vote from before the pause can be valid.
     promises = (promise for _, promise in state.grants.values())
-    longest = max([members.timing.promise_seconds, *promises])
-    pauses = {at: seconds for at, seconds in state.pauses.items() if now - int(at) / 1000 < longest}
-    last = state.wall_offset_seconds
-    if last is not None and 0 <= offset - last <= 0.05:
-        offset = last  # so small steps of a slewed clock add up; mere drift takes minutes
-    elif last is not None and offset > last:
-        pauses[str(int(now * 1000))] = offset - last
+    retention_seconds = max([context.timing.promise_seconds, *promises])
+    pauses = {
+        detected_ms: seconds
+        for detected_ms, seconds in state.pauses.items()
+        if now - int(detected_ms) / 1000 < retention_seconds
+    }
+    last_offset = state.wall_offset_seconds
+    if last_offset is not None and 0 <= offset - last_offset <= MIN_CLOCK_STEP_SECONDS:
+        # Keeping the old offset lets the small gains of a slewed clock add up to a pause.
+        # Ordinary drift takes minutes to reach the threshold.
+        offset = last_offset
+    elif last_offset is not None and offset > last_offset:
+        pauses[str(int(now * 1000))] = offset - last_offset
     return replace(state, wall_offset_seconds=offset, pauses=pauses)
 
 
 def describe_effect_error(error: OSError) -> str:
-    """What could not be done."""
+    """Return a status message for an `OSError`, naming the file if there is one."""
     path = error.filename
     return f"it can't write {path}: {error.strerror}" if path else str(error)
 
 
+def try_demote(reason: Reason | None = None) -> EffectSteps[bool]:
+    """Stop the service and remove the health probe. Return whether the probe is gone."""
+    observation = yield Demote(reason)
+    return observation.effect_result.succeeded
+
+
+def compute_probe_expiry(
+    timing: Timing, state: ElectionState, observation: Observation, fence_at: float
+) -> float:
+    """Return the wall-clock time from which Apache must refuse to serve the health probe.
+
+    `observation` must be the one that the decision was based on, because the VM may have been
+    paused since.
+    """
+    wall_fence_at = fence_at + observation.wall_seconds - observation.now_seconds
+    return wall_fence_at + compute_probe_grace_seconds(timing, sum(state.pauses.values()))
+
+
 def begin_cycle(
-    members: ClusterContext, state: ElectionState, moment: Observation
+    context: ClusterContext, state: ElectionState, observation: Observation
 ) -> EffectSteps[tuple[ElectionState, bool]]:
-    """Ask with a new stamp, unless there is a probe that should not be, and can't be removed."""
-    now, state = moment.now_seconds, record_vm_pauses(members, state, moment)
-    # It was killed with votes, or asking for them: this node's fault, not the network's.
+    """Start an election cycle: demote this node if necessary, then publish a new vote request.
+
+    Return the new state and whether the cycle can go on. It cannot if the probe has to be removed
+    and that fails.
+    """
+    now = observation.now_seconds
+    state = record_vm_pauses(context, state, observation)
+    # If the agent was killed while holding or requesting votes, the fault is this node's own.
     fault = UNFINISHED_CYCLE_REASON if state.is_candidate and not state.cycle_finished else None
-    view = CycleView(moment, fault=fault)
-    decision = decide_role_transition(
-        members, state, view, handover=None
-    )  # only a drop is done before it asks
+    view = CycleView(observation, fault=fault)
+    # Before the first poll, a demotion is the only decision that is carried out.
+    decision = decide_role_transition(context, state, view, handover=None)
     if decision.should_demote:
-        if not (yield Demote(decision.demotion_reason)).effect_result.succeeded:
+        if not (yield from try_demote(decision.demotion_reason)):
             return state, False
         state = decision.state
-    elif fault and not state.has_role and state.vote and state.vote.candidate == members.node_name:
-        # Others may be bound to it. While another node is active, they are not: then it was late.
+    elif fault and not state.has_role and state.vote and state.vote.candidate == context.node_name:
+        # It voted for itself, so peers may be bound to it as well. Had another node been active,
+        # they would not be, and this node would merely have been late.
         state = record_failure(state, fault, now)
-    if state.has_role:  # peers with one look a run see already now that it makes way
-        state = replace(state, rank=max(state.rank, compute_rank(members, state, view)[0]))
+    if state.has_role:
+        # A worse rank is published at once, so that peers with one cycle per run see it in time.
+        rank, _ = compute_rank(context, state, view)
+        state = replace(state, rank=max(state.rank, rank))
     state = replace(state, request_ms=int(now * 1000), cycle_started_at=now, cycle_finished=False)
     try:
-        moment = yield SaveState(state)
-        yield Advertise(build_outgoing_markers(members, state, moment, {}))
-    except OSError as error:  # tried again after the first poll
+        observation = yield SaveState(state)
+        yield Advertise(build_outgoing_markers(context, state, observation, {}))
+    except OSError as error:  # Both steps are repeated after the first poll.
         logging.info("%s", describe_effect_error(error))
     return state, True
 
 
 def apply_decision(
-    members: ClusterContext, view: CycleView, decision: Decision
+    context: ClusterContext, view: CycleView, decision: Decision
 ) -> EffectSteps[tuple[ElectionState, Reason | None]]:
-    """Save, serve, and only then show it to the peers. Returns the state, and what failed."""
-    state, until_seconds = decision.state, decision.serve_until
+    """Carry out a decision: save the state, renew the lease, and only then tell the peers.
+
+    Return the new state, and the reason if a step failed or None.
+    """
+    state = decision.state
+    fence_at = decision.serve_until
     try:
-        moment = yield SaveState(state)
-        if until_seconds is not None:
-            # By the clocks as they were at the decision: the machine may have stood still since.
-            limit_seconds = (
-                until_seconds + view.observation.wall_seconds - view.observation.now_seconds
+        observation = yield SaveState(state)
+        if fence_at is not None:
+            probe_expires_at = compute_probe_expiry(
+                context.timing, state, view.observation, fence_at
             )
-            limit_seconds += compute_probe_grace_seconds(members.timing, sum(state.pauses.values()))
             is_running = view.observation.service.state == ServiceState.RUNNING
-            runs = not members.local.service_units or is_running
-            commits = (
-                state.role != RolePhase.SERVING and runs
-            )  # else it renews, or starts the service
-            moment = yield RenewLease(until_seconds, limit_seconds, commits)
-            if moment.effect_result.succeeded and (commits or not state.has_role):
-                role = RolePhase.SERVING if commits else RolePhase.STARTING
-                outage = None if commits else Reason(None, "its service was not there after 0 s")
-                active = replace(
-                    state, role=role, phase_since=moment.now_seconds, node_outage=outage
+            is_ready = not context.local.service_units or is_running
+            create_probe = state.role != RolePhase.SERVING and is_ready
+            observation = yield RenewLease(fence_at, probe_expires_at, create_probe)
+            # The phase advances if the probe was created, or if the service has yet to be started.
+            if observation.effect_result.succeeded and (create_probe or not state.has_role):
+                role = RolePhase.SERVING if create_probe else RolePhase.STARTING
+                outage = (
+                    None if create_probe else Reason(None, "its service was not there after 0 s")
                 )
-                moment = yield SaveState(active)
-                state = active
-                if not commits:
-                    moment = yield StartService(state.term, until_seconds)
+                promoted = replace(
+                    state, role=role, phase_since=observation.now_seconds, node_outage=outage
+                )
+                observation = yield SaveState(promoted)
+                state = promoted  # The handler below must see the new phase only if it was saved.
+                if not create_probe:
+                    observation = yield StartService(state.term, fence_at)
         if decision.units_to_retry:
-            moment = yield RetryUnits(decision.units_to_retry)
+            observation = yield RetryUnits(decision.units_to_retry)
         if decision.stop_deadline is not None:
-            moment = yield ExtendLease(decision.stop_deadline)
-        yield Advertise(build_outgoing_markers(members, state, moment, view.markers))
-    except OSError as error:  # if this node is active, its keeper ends the lease
-        trouble = parse_reason(describe_effect_error(error))
+            observation = yield ExtendLease(decision.stop_deadline)
+        yield Advertise(build_outgoing_markers(context, state, observation, view.markers))
+    except OSError as error:
+        # An active node needs no cleanup: its keeper process demotes it when the lease expires.
+        fault = parse_reason(describe_effect_error(error))
         if not state.has_role:
-            gone = (yield Demote()).effect_result.succeeded  # it may be there already, or half made
-            if gone and until_seconds is not None:
-                state = record_failure(
-                    relinquish_votes(state), trouble, view.observation.now_seconds
-                )
-        return state, trouble
+            # A failed promotion may have left a complete or partial probe behind.
+            is_probe_gone = yield from try_demote()
+            if is_probe_gone and fence_at is not None:
+                state = record_failure(relinquish_votes(state), fault, view.observation.now_seconds)
+        return state, fault
     return state, None
 
 
 def run_cycle(
-    members: ClusterContext, state: ElectionState, moment: Observation, until_seconds: float
+    context: ClusterContext, state: ElectionState, observation: Observation, deadline: float
 ) -> EffectSteps[CycleResult]:
-    """Poll until nothing is left to wait for, or time is up."""
-    view, poll = CycleView(moment), PollPeers(frozenset(members.peers))
-    state, has_begun = yield from begin_cycle(members, state, moment)
+    """Run one election cycle: poll, decide and act until it is settled or `deadline` passes."""
+    view = CycleView(observation)
+    poll = PollPeers(frozenset(context.peers))
+    state, has_begun = yield from begin_cycle(context, state, observation)
     if not has_begun:
         return CycleResult(
-            replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_REASON
+            replace(state, cycle_finished=False), context, view, PROBE_NOT_REMOVED_REASON
         )
     while True:
-        moment = yield poll
-        poll = PollPeers(
-            frozenset(moment.effect_result.responses), is_first_poll=False
-        )  # it waits for no peer that was slow
-        state, view = process_poll_responses(members, state, view, moment)
-        decision = decide_role(members, state, view)
+        observation = yield poll
+        # The next poll waits only for the peers that responded to this one in time.
+        poll = PollPeers(frozenset(observation.effect_result.responses), is_first_poll=False)
+        state, view = process_poll_responses(context, state, view, observation)
+        decision = decide_role(context, state, view)
         view = view._replace(had_quorum=view.had_quorum or decision.has_quorum)
-        reason = explain_role(members, view, decision)
-        # While the probe is there, this node gives up nothing.
-        if (
-            decision.should_demote
-            and not (yield Demote(decision.demotion_reason)).effect_result.succeeded
-        ):
+        reason = explain_role(context, view, decision)
+        # No vote may be relinquished while the probe exists, so a failure discards the decision.
+        if decision.should_demote and not (yield from try_demote(decision.demotion_reason)):
             return CycleResult(
-                replace(state, cycle_finished=False), members, view, PROBE_NOT_REMOVED_REASON
+                replace(state, cycle_finished=False), context, view, PROBE_NOT_REMOVED_REASON
             )
-        state, trouble = yield from apply_decision(members, view, decision)
-        view = view._replace(fault=trouble)
-        if trouble:
-            if trouble.message not in reason.message:
-                reason = Reason(None, f"{reason}; {trouble}")
-            if not state.has_role and decision.serve_until is not None:  # others may be able
-                members = members.with_local_status(unfit_reason=trouble)
-        if moment.now_seconds >= until_seconds or (decision.is_settled and not trouble):
+        state, fault = yield from apply_decision(context, view, decision)
+        view = view._replace(fault=fault)
+        if fault:
+            if fault.message not in reason.message:
+                reason = Reason(None, f"{reason}; {fault}")
+            if not state.has_role and decision.serve_until is not None:
+                # The promotion failed, so this node lets others try for the rest of the cycle.
+                context = context.with_local_status(unfit_reason=fault)
+        if observation.now_seconds >= deadline or (decision.is_settled and not fault):
             break
-        yield Sleep(members.timing.poll_interval_seconds)
-    state = yield from finish_cycle(members, state, view, decision.preferred_candidate)
-    return CycleResult(state, members, view, reason)
+        yield Sleep(context.timing.poll_interval_seconds)
+    state = yield from finish_cycle(context, state, view, decision.preferred_candidate)
+    return CycleResult(state, context, view, reason)
 
 
 def finish_cycle(
-    members: ClusterContext, state: ElectionState, view: CycleView, rival: str | None
+    context: ClusterContext, state: ElectionState, view: CycleView, better_candidate: str | None
 ) -> EffectSteps[ElectionState]:
-    """Note how the look went. A peer that never answered in it loses its marker."""
-    well = not view.fault
-    serves = state.role in STARTING_OR_SERVING
-    if (
-        members.local.is_leaving
-        and serves
-        and (yield Demote(PLANNED_STOP_REASON)).effect_result.succeeded
-    ):
-        state = step_down(members, state, view.observation.now_seconds)
-    is_current = view.had_quorum and not find_peer_with_newer_release(members, view.markers)
-    last = replace(
+    """Save the results of an election cycle, and return the final state.
+
+    A node that is shutting down is demoted here. The markers for peers that did not respond during
+    the cycle are withdrawn.
+    """
+    succeeded = not view.fault
+    must_leave = context.local.is_leaving and state.role in STARTING_OR_SERVING
+    if must_leave and (yield from try_demote(PLANNED_STOP_REASON)):
+        state = step_down(context, state, view.observation.now_seconds)
+    is_up_to_date = view.had_quorum and not find_peer_with_newer_release(context, view.markers)
+    final_state = replace(
         state,
         acked_ms={
-            name: stamps for name, stamps in state.acked_ms.items() if name in view.responding_peers
+            name: acked for name, acked in state.acked_ms.items() if name in view.responding_peers
         },
-        cycle_finished=well,
-        previous_preferred_candidate=rival,
-        good_cycles=state.good_cycles + 1 if view.had_quorum and well else 0,
-        outdated_cycles=0 if is_current else state.outdated_cycles + 1,
+        cycle_finished=succeeded,
+        previous_preferred_candidate=better_candidate,
+        good_cycles=state.good_cycles + 1 if view.had_quorum and succeeded else 0,
+        outdated_cycles=0 if is_up_to_date else state.outdated_cycles + 1,
     )
     try:
-        moment = yield SaveState(last)
-        if last.acked_ms.keys() != state.acked_ms.keys() or members.local.is_leaving:
-            yield Advertise(build_outgoing_markers(members, last, moment, view.markers))
-    except OSError as error:  # for the next look, this one did not end
+        observation = yield SaveState(final_state)
+        if final_state.acked_ms.keys() != state.acked_ms.keys() or context.local.is_leaving:
+            yield Advertise(build_outgoing_markers(context, final_state, observation, view.markers))
+    except OSError as error:  # The next cycle will treat this one as unfinished.
         logging.warning("%s", describe_effect_error(error))
         return state
-    return last
-
-
-# ------------------------------------------------ the looks of a run
+    return final_state
 
 
 def compute_first_cycle_delay(
-    times: Timing, state: ElectionState, now: float, wall_seconds: float
+    timing: Timing, state: ElectionState, now: float, wall_seconds: float
 ) -> float:
-    """How long a run waits for its first look: not at all if this moment's has not ended well."""
-    into_seconds = wall_seconds % times.look_seconds
-    early_seconds = times.look_seconds / 10  # as in `looks`
-    is_over = state.cycle_finished and now - state.cycle_started_at < into_seconds + early_seconds
-    return times.look_seconds - into_seconds + 0.002 if is_over else 0.0  # not a moment too early
+    """Return how many seconds a new run waits before its first election cycle.
+
+    Cycles start at fixed wall-clock intervals. The delay is 0 unless the cycle of the current
+    interval has already finished successfully.
+    """
+    elapsed_seconds = wall_seconds % timing.look_seconds
+    early_seconds = timing.look_seconds / 10  # `run_cycles` allows a cycle to start this early.
+    if state.cycle_finished and now - state.cycle_started_at < elapsed_seconds + early_seconds:
+        return timing.look_seconds - elapsed_seconds + WAKEUP_MARGIN_SECONDS
+    return 0.0
 
 
 def run_cycles(
-    members_now: Callable[[], ClusterContext],
+    get_context: Callable[[], ClusterContext],
     state: ElectionState,
     start: Observation,
-    run_ends: float,
+    run_deadline: float,
 ) -> CycleSteps:
-    """The looks of a run, each with its outcome, until the run must end or the node has left.
+    """Run election cycles, yielding each result, until the deadline or until the node has left.
 
-    The first look begins at once, the others at the same moments of the wall clock on every node.
+    The first cycle starts at once. The others start at the same wall-clock times on all nodes.
     """
     while True:
-        members = members_now()
-        times, leaves = members.timing, members.local.is_leaving
-        several = times.look_seconds < times.period_seconds
-        # A start up to T/10 early is for the coming look: chrony may shorten the pause before it.
-        early_seconds = times.look_seconds / 10
-        late_seconds = (start.wall_seconds + early_seconds) % times.look_seconds - early_seconds
-        next_look = start.now_seconds + times.look_seconds - late_seconds
-        look_ends = run_ends
-        if leaves:  # until its service has stopped, and another node has the votes
-            look_ends = start.now_seconds + 2 * times.look_seconds + times.stop_seconds
-        elif several:
-            look_ends = min(
-                run_ends, next_look - times.request_timeout_seconds - times.poll_interval_seconds
+        context = get_context()
+        timing = context.timing
+        is_leaving = context.local.is_leaving
+        has_several_cycles = timing.look_seconds < timing.period_seconds
+        # chrony may shorten a sleep, so a slightly early start counts for the upcoming interval.
+        early_seconds = timing.look_seconds / 10
+        late_seconds = (start.wall_seconds + early_seconds) % timing.look_seconds - early_seconds
+        next_cycle_at = start.now_seconds + timing.look_seconds - late_seconds
+        deadline = run_deadline
+        if is_leaving:
+            # The service needs time to stop, and another node needs time to collect the votes.
+            deadline = start.now_seconds + 2 * timing.look_seconds + timing.stop_seconds
+        elif has_several_cycles:
+            last_poll_at = (
+                next_cycle_at - timing.request_timeout_seconds - timing.poll_interval_seconds
             )
-        outcome = yield from run_cycle(members, state, start, max(start.now_seconds, look_ends))
-        state, moment = outcome.state, (yield outcome)
-        now = moment.now_seconds
-        run_ends = min(run_ends, now + compute_remaining_run_seconds(times, moment.wall_seconds))
-        if (leaves and not state.has_role) or not several or max(now, next_look) >= run_ends:
+            deadline = min(run_deadline, last_poll_at)
+        result = yield from run_cycle(context, state, start, max(start.now_seconds, deadline))
+        state = result.state
+        observation = yield result
+        now = observation.now_seconds
+        remaining_seconds = compute_remaining_run_seconds(timing, observation.wall_seconds)
+        run_deadline = min(run_deadline, now + remaining_seconds)
+        has_left = is_leaving and not state.has_role
+        if has_left or not has_several_cycles or max(now, next_cycle_at) >= run_deadline:
             return
-        start = yield Sleep(max(0.0, next_look - now) + 0.002)  # not a moment too early
+        start = yield Sleep(max(0.0, next_cycle_at - now) + WAKEUP_MARGIN_SECONDS)

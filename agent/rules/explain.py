@@ -1,9 +1,10 @@
-"""The reason that `status` shows for a node."""
+"""Explain to the operator why a node is active or passive, and why clients are not served."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from agent.protocol.context import ClusterContext
+from agent.protocol.marker import Grant
 from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, RolePhase
 from agent.rules.observation import CycleView
@@ -19,46 +20,64 @@ class ActiveNode(NamedTuple):
     outage: Reason | None
 
 
-def explain_role(members: ClusterContext, view: CycleView, decision: Decision) -> Reason:
-    """Why this node is active or passive, in one sentence."""
-    me, state, ended = members.node_name, decision.state, decision.demotion_reason
+def explain_role(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
+    """Return the one-sentence reason why this node is active or passive, as `status` shows it."""
+    name = context.node_name
+    state = decision.state
+    demotion_reason = decision.demotion_reason
     if state.role == RolePhase.STOPPING:
-        why = f"{me} is stopping its service{f': {ended}' if ended else ''}"
-        return Reason("stopping", why, cause=ended)
+        message = f"{name} is stopping its service"
+        if demotion_reason:
+            message += f": {demotion_reason}"
+        return Reason("stopping", message, cause=demotion_reason)
     if state.role == RolePhase.STARTING:
-        seconds, service = (
-            view.observation.now_seconds - state.phase_since,
-            view.observation.service,
+        seconds = view.observation.now_seconds - state.phase_since
+        service = view.observation.service
+        message = (
+            f"{name} has the votes of a majority, and starts its service since {seconds:.0f} s"
         )
-        why = f"{me} has the votes of a majority, and starts its service since {seconds:.0f} s"
-        return Reason("starting", why + service.message_suffix, **service.reason_fields)
+        return Reason("starting", message + service.message_suffix, **service.reason_fields)
     if state.has_role or decision.serve_until is not None:
-        why, defers = (
-            f"{me} has the votes of a majority",
-            state.rank.tier >= Tier.LAST_RESORT_ACTIVE,
-        )
-        if state.node_outage:
-            why += f", but {state.node_outage}"
-        elif defers:
-            why += f", and serves until another node can: {format_reason(decision.penalty_reason)}"
-        if decision.preferred_candidate and (job := view.observation.service.running_job):
-            why += f"; it hands over to {decision.preferred_candidate} once {job} has ended"
+        return explain_active_role(context, view, decision)
+    if demotion_reason:
         return Reason(
-            "active", why, cause=state.node_outage or (decision.penalty_reason if defers else None)
+            "gave_up", f"{name} gave the role up: {demotion_reason}", cause=demotion_reason
         )
-    if ended:
-        return Reason("gave_up", f"{me} gave the role up: {ended}", cause=ended)
     if not decision.has_quorum:
-        return explain_missing_quorum(members, view, decision)
-    return explain_passive_role(members, view, decision)
+        return explain_missing_quorum(context, view, decision)
+    return explain_passive_role(context, view, decision)
+
+
+def explain_active_role(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
+    """Return the reason shown for an active node, including any outage or pending handover."""
+    state = decision.state
+    message = f"{context.node_name} has the votes of a majority"
+    cause = None
+    if state.node_outage:
+        cause = state.node_outage
+        message += f", but {cause}"
+    elif state.rank.tier >= Tier.LAST_RESORT_ACTIVE:
+        cause = decision.penalty_reason
+        message += f", and serves until another node can: {format_reason(cause)}"
+    job = view.observation.service.running_job
+    if decision.preferred_candidate and job:
+        message += f"; it hands over to {decision.preferred_candidate} once {job} has ended"
+    return Reason("active", message, cause=cause)
+
+
+def collect_visible_votes(state: ElectionState, view: CycleView) -> list[Grant]:
+    """Return the unexpired votes of this node and of the peers that it sees."""
+    local_vote = state.vote.to_grant(view.observation.now_seconds) if state.vote else None
+    votes = [local_vote, *(marker.vote for marker in view.markers.values())]
+    return [vote for vote in votes if vote]
 
 
 def find_cluster_outage_reason(
-    members: ClusterContext, state: ElectionState, view: CycleView, reason: Reason
+    context: ClusterContext, state: ElectionState, view: CycleView, reason: Reason
 ) -> Reason | None:
-    """Why clients get nothing, None if they get what they want, as far as this node knows.
+    """Return why no node is serving clients, as far as this node knows, or None if one is.
 
-    All that people are told about the cluster asks this: pages, metrics and messages.
+    The status pages, the metrics and the notifications all use this one definition of an outage.
     """
     active_nodes = [
         ActiveNode(marker.is_serving, name, marker.node_outage)
@@ -67,7 +86,7 @@ def find_cluster_outage_reason(
     ]
     if state.has_role:
         is_serving = state.role == RolePhase.SERVING
-        active_nodes.append(ActiveNode(is_serving, members.node_name, state.node_outage))
+        active_nodes.append(ActiveNode(is_serving, context.node_name, state.node_outage))
     # Names differ, so the comparison never reaches the outages.
     active = max(active_nodes, default=None)
     if active and active.is_serving:
@@ -75,14 +94,13 @@ def find_cluster_outage_reason(
             return None
         message = f"{active.name} is active, but {active.outage}"
         return Reason("unserved", message, cause=active.outage, node=active.name)
-    own = state.vote and state.vote.to_grant(view.observation.now_seconds)
-    votes = {vote.candidate for vote in (own, *(m.vote for m in view.markers.values())) if vote}
-    if votes - {
-        members.node_name,
-        *view.markers,
-    }:  # out of sight, but there: votes expire in seconds
+    # Votes expire within seconds, so a vote for a node that we cannot see means that it is up.
+    candidates = {vote.candidate for vote in collect_visible_votes(state, view)}
+    if candidates - {context.node_name, *view.markers}:
         return None
-    failed = {name: one.node_outage for name, one in view.markers.items() if not one.is_active}
+    outages = {
+        name: marker.node_outage for name, marker in view.markers.items() if not marker.is_active
+    }
     cause = reason
     node = None
     summary = reason.message
@@ -91,72 +109,79 @@ def find_cluster_outage_reason(
         node = active.name
         summary = f"{node} tries, but {cause}"
     elif format_reason(state.node_outage) not in summary:  # People need not read it twice.
-        failed[members.node_name] = state.node_outage
-    seen = (
-        ""
-        if len(view.markers) + 1 >= members.majority
-        else f", as far as {members.node_name} can see"
-    )
-    why = "; ".join(
-        filter(None, [f"Nobody is active{seen}: {summary}", format_node_outages(failed)])
-    )
-    return Reason("nobody_active", why, cause=cause, node=node)
+        outages[context.node_name] = state.node_outage
+    message = "Nobody is active"
+    if len(view.markers) + 1 < context.majority:
+        message += f", as far as {context.node_name} can see"
+    message += f": {summary}"
+    if details := format_node_outages(outages):
+        message += f"; {details}"
+    return Reason("nobody_active", message, cause=cause, node=node)
 
 
 def format_node_outages(outages: Mapping[str, Reason | None]) -> str:
-    """What has failed, and on which nodes."""
-    names = {outage: [n for n in outages if outages[n] == outage] for outage in outages.values()}
-    return "; ".join(f"on {' and '.join(names[one])} {one}" for one in names if one)
+    """Describe the outages of several nodes in one line, grouping nodes with the same reason."""
+    nodes_by_outage: dict[Reason, list[str]] = {}
+    for name, outage in outages.items():
+        if outage:
+            nodes_by_outage.setdefault(outage, []).append(name)
+    return "; ".join(
+        f"on {' and '.join(names)} {outage}" for outage, names in nodes_by_outage.items()
+    )
 
 
-def explain_passive_role(members: ClusterContext, view: CycleView, decision: Decision) -> Reason:
-    """What a passive node waits for, or leaves the role to, if it sees a majority."""
-    me = members.node_name
+def explain_passive_role(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
+    """Return why this node is passive although it sees a majority of the cluster."""
+    local_name = context.node_name
     active = next((name for name, marker in view.markers.items() if marker.is_active), None)
     if decision.penalty_reason:
-        serves = f"; {active} is active" if active else ""
-        why = f"{me} leaves the role to others: {decision.penalty_reason}{serves}"
-        return Reason("leaves_role", why, cause=decision.penalty_reason, node=active)
-    waits = describe_competing_votes(members, view, decision)
+        suffix = f"; {active} is active" if active else ""
+        message = f"{local_name} leaves the role to others: {decision.penalty_reason}{suffix}"
+        return Reason("leaves_role", message, cause=decision.penalty_reason, node=active)
+    competing_votes = describe_competing_votes(context, view, decision)
     if decision.state.is_candidate:
-        what = waits or "votes: they are on the way"
-        return Reason("waits_for_votes", f"{me} comes first, and waits for {what}")
-    if waits and not (active or decision.preferred_candidate):
-        return Reason("waits_for_votes", f"{me} is passive, and waits for {waits}")
+        awaited = competing_votes or "votes: they are on the way"
+        return Reason("waits_for_votes", f"{local_name} comes first, and waits for {awaited}")
+    if competing_votes and not (active or decision.preferred_candidate):
+        return Reason(
+            "waits_for_votes", f"{local_name} is passive, and waits for {competing_votes}"
+        )
     if active:
-        return Reason("passive", f"{me} is passive: {active} is active", node=active)
+        return Reason("passive", f"{local_name} is passive: {active} is active", node=active)
     first = decision.preferred_candidate or "another node"
     return Reason(
-        "other_first", f"{me} is passive: {first} comes first", node=decision.preferred_candidate
+        "other_first",
+        f"{local_name} is passive: {first} comes first",
+        node=decision.preferred_candidate,
     )
 
 
-def explain_missing_quorum(members: ClusterContext, view: CycleView, decision: Decision) -> Reason:
-    """Which nodes it lacks for a majority."""
-    holding = [name for name, marker in view.markers.items() if marker.in_vote_holdoff]
-    holding += (
-        [members.node_name]
-        if decision.state.is_in_vote_holdoff(view.observation.now_seconds)
-        else []
-    )
-    if len(view.markers) + 1 >= members.majority:
-        why = f"{members.node_name} waits: {', '.join(holding)} just booted, and may not vote yet"
-        return Reason("just_booted", why)
-    count, needed = len(view.markers), members.majority - 1
-    why = f"{members.node_name} sees no majority: {count} of the other nodes, and it needs {needed}"
-    return Reason("no_majority", why)
+def explain_missing_quorum(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
+    """Return why this node has no quorum: it sees too few nodes, or some may not vote yet."""
+    local_name = context.node_name
+    booted = [name for name, marker in view.markers.items() if marker.in_vote_holdoff]
+    if decision.state.is_in_vote_holdoff(view.observation.now_seconds):
+        booted.append(local_name)
+    visible = len(view.markers)
+    if visible + 1 >= context.majority:
+        message = f"{local_name} waits: {', '.join(booted)} just booted, and may not vote yet"
+        return Reason("just_booted", message)
+    needed = context.majority - 1
+    message = f"{local_name} sees no majority: {visible} of the other nodes, and it needs {needed}"
+    return Reason("no_majority", message)
 
 
-def describe_competing_votes(members: ClusterContext, view: CycleView, decision: Decision) -> str:
-    """Which other candidates have the votes that this node needs, and for how long, or ""."""
-    own = decision.state.vote and decision.state.vote.to_grant(view.observation.now_seconds)
-    shown = [own, *(marker.vote for marker in view.markers.values())]
-    votes = [(vote.candidate, vote.remaining_seconds) for vote in shown if vote]
-    longest = {
-        name: left_seconds for name, left_seconds in sorted(votes) if name != members.node_name
-    }
-    active = {name for name, marker in view.markers.items() if marker.is_active}
-    return " and ".join(
-        f"{name} to hand over" if name in active else f"{name}'s votes to expire, {seconds:.0f} s"
-        for name, seconds in longest.items()
-    )
+def describe_competing_votes(context: ClusterContext, view: CycleView, decision: Decision) -> str:
+    """Describe which other nodes hold votes that this node needs, or return "" if none does."""
+    votes = collect_visible_votes(decision.state, view)
+    # After sorting, the dictionary keeps the longest remaining time of each candidate.
+    remaining_seconds = dict(sorted((vote.candidate, vote.remaining_seconds) for vote in votes))
+    remaining_seconds.pop(context.node_name, None)
+    active_peers = {name for name, marker in view.markers.items() if marker.is_active}
+    phrases = []
+    for name, seconds in remaining_seconds.items():
+        if name in active_peers:
+            phrases.append(f"{name} to hand over")
+        else:
+            phrases.append(f"{name}'s votes to expire, {seconds:.0f} s")
+    return " and ".join(phrases)

@@ -10,30 +10,30 @@ from agent.util.reason import Reason
 
 
 class EffectResult(NamedTuple):
-    """What came of an effect that raised no error."""
+    """The result of an effect that did not raise an error."""
 
     succeeded: bool = True  # Only `Demote` and `RenewLease` can report False.
     responses: Mapping[str, HttpResponse] = {}  # By peer. Only `PollPeers` has any.
 
 
 class Observation(NamedTuple):
-    """What the machine answers to each effect of a look."""
+    """The clocks and the local state of this node, read after each effect."""
 
-    now_seconds: float
+    now_seconds: float  # This is the raw monotonic clock, which no time daemon adjusts.
     wall_seconds: float
     probe_exists: bool
     effect_result: EffectResult = EffectResult()
-    service: ServiceStatus = ServiceStatus()  # what runs with the role, as of the last poll
-    frozen_disk_term: str = ""  # the term that ended while the disk was frozen
+    service: ServiceStatus = ServiceStatus()  # This is the status as of the last poll.
+    frozen_disk_term: str = ""  # The term whose lease expired while the disk was frozen, if any.
 
 
 class CycleView(NamedTuple):
-    """What this node has seen in a look so far."""
+    """What this node has learned so far in the current election cycle."""
 
     observation: Observation
-    markers: Mapping[str, Marker] = {}  # the newest of each peer, of those that count
-    responding_peers: frozenset[str] = frozenset()  # peers whose Apache answered
-    marker_errors: Mapping[str, str] = {}  # peer -> why its marker does not count
-    had_quorum: bool = False
-    fault: Reason | None = None  # what it could not do in the last poll
-    max_poll_gap_seconds: float = 0.0  # from one poll of this look to the next
+    markers: Mapping[str, Marker] = {}  # The newest valid and fresh marker of each peer.
+    responding_peers: frozenset[str] = frozenset()  # The peers whose Apache has responded.
+    marker_errors: Mapping[str, str] = {}  # Why a peer's response held no valid marker.
+    had_quorum: bool = False  # At least one poll saw a majority of nodes that may vote.
+    fault: Reason | None = None  # What this node failed to do after the last poll.
+    max_poll_gap_seconds: float = 0.0  # The longest time between two polls.

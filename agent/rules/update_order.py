@@ -1,4 +1,7 @@
-"""Which nodes hold a release, and who is next to get what is new (docs/protocol.md section 9)."""
+"""Decide the order in which nodes take a new agent or operating system updates.
+
+See section 9 of docs/protocol.md.
+"""
 
 from agent.protocol.context import (
     AGENT_UPDATE_REASON,
@@ -12,90 +15,102 @@ from agent.protocol.rank import Tier
 from agent.util.reason import Reason
 
 
-def find_peer_with_newer_release(members: ClusterContext, markers: Markers) -> str | None:
-    """A peer that holds a newer release than this node, or None."""
-    return next((name for name, m in markers.items() if m.generation > members.generation), None)
+def find_peer_with_newer_release(context: ClusterContext, markers: Markers) -> str | None:
+    """Return the name of a peer that has a newer release than this node, or None."""
+    return next(
+        (name for name, marker in markers.items() if marker.generation > context.generation), None
+    )
 
 
 def find_update_due_reason(
-    members: ClusterContext, markers: Markers, *, is_active: bool
+    context: ClusterContext, markers: Markers, *, is_active: bool
 ) -> Reason | None:
     """Return why this node updates next, or None if it has no update or others come first."""
-    pending = members.local.pending_update
+    pending = context.local.pending_update
     if (
         not pending
-        or members.local.on_trial
-        or find_nodes_updating_first(members, markers, is_active=is_active)
+        or context.local.on_trial
+        or find_nodes_updating_first(context, markers, is_active=is_active)
     ):
         return None
-    if pending.kind == UpdateKind.OS_PATCH and find_peer_with_newer_release(
-        members, markers
-    ):  # with another order, perhaps
+    # The newer release may change the order in which the nodes are patched.
+    if pending.kind == UpdateKind.OS_PATCH and find_peer_with_newer_release(context, markers):
         return None
-    # This takes the node away. An operator may accept that nobody is active then.
-    is_spared = pending.skipped_node not in (None, *markers)
-    return pending.reason if len(markers) + is_spared >= members.majority else None
+    # The other nodes must form a majority while this one is down. An absent node that the operator
+    # chose to skip is counted as well, at the price that no node may be active meanwhile.
+    remaining_nodes = len(markers)
+    if pending.skipped_node is not None and pending.skipped_node not in markers:
+        remaining_nodes += 1
+    return pending.reason if remaining_nodes >= context.majority else None
 
 
 def find_nodes_updating_first(
-    members: ClusterContext, markers: Markers, *, is_active: bool
+    context: ClusterContext, markers: Markers, *, is_active: bool
 ) -> set[str]:
-    """The nodes whose turn is before this node's, and is not over.
+    """Return the nodes that must finish updating before this node may begin.
 
-    Updates wait for agents and applications, and applications for agents. What a node has begun
-    waits for none of them. So no two of these ever wait for each other.
+    OS patches wait for agent updates and application rollouts, and rollouts wait for agent updates.
+    An update that has begun waits for nothing. These dependencies have no cycle, so they cannot
+    deadlock.
     """
-    kind, value, _, without = members.local.pending_update or PendingUpdate(
-        UpdateKind.AGENT, "", AGENT_UPDATE_REASON
-    )
-    later = members.order[members.order.index(members.node_name) :]
+    pending = context.local.pending_update
+    if pending is None:
+        pending = PendingUpdate(UpdateKind.AGENT, "", AGENT_UPDATE_REASON)
+    is_os_patch = pending.kind == UpdateKind.OS_PATCH
+    nodes_from_here = context.order[context.order.index(context.node_name) :]
 
-    def is_before(name: str) -> bool:
-        marker, is_drained = markers.get(name), name in members.drained
-        if not marker:  # its updates may have broken it; on a drained one, an operator works
-            return kind == UpdateKind.OS_PATCH and name != without and not is_drained
-        if kind == UpdateKind.OS_PATCH and (
-            marker.is_patching or not marker.is_proven or is_drained
-        ):
-            return marker.is_patching or not marker.is_proven
-        theirs = (
-            marker.build == value if kind == UpdateKind.AGENT else marker.patch_level >= int(value)
-        )
-        # Passive nodes are first, from the end of the order, and the active node is last.
-        return not (theirs and marker.is_proven) and (
-            is_active or (name in later and not marker.is_active)
-        )
+    def must_wait_for(name: str) -> bool:
+        marker = markers.get(name)
+        is_drained = name in context.drained
+        if not marker:
+            # An absent node may have been broken by its patches. A drained one is in maintenance.
+            return is_os_patch and name != pending.skipped_node and not is_drained
+        is_updating = marker.is_patching or not marker.is_proven
+        if is_os_patch and (is_updating or is_drained):
+            return is_updating
+        if pending.kind == UpdateKind.AGENT:
+            has_update = marker.build == pending.target
+        else:
+            has_update = marker.patch_level >= int(pending.target)
+        # Passive nodes go first, starting from the end of the order. The active node goes last.
+        goes_first = is_active or (name in nodes_from_here and not marker.is_active)
+        return not (has_update and marker.is_proven) and goes_first
 
-    if kind == UpdateKind.OS_PATCH_IN_PROGRESS:
+    if pending.kind == UpdateKind.OS_PATCH_IN_PROGRESS:
         return set()
-    step = members.local.rollout_step
-    gets_application = kind == UpdateKind.OS_PATCH and step.state not in (
-        RolloutState.NOT_STARTED,
-        RolloutState.WAITING,
-        RolloutState.FAILED,
-    )
-    return {*filter(is_before, members.peers)} | ({step.node} - {""} if gets_application else set())
+    names = {name for name in context.peers if must_wait_for(name)}
+    step = context.local.rollout_step
+    idle_states = (RolloutState.NOT_STARTED, RolloutState.WAITING, RolloutState.FAILED)
+    if is_os_patch and step.state not in idle_states and step.node:
+        names.add(step.node)
+    return names
 
 
-def describe_update_blocker(members: ClusterContext, markers: Markers, *, is_active: bool) -> str:
-    """Which node this one waits for, in words; "" if it is next."""
-    names = find_nodes_updating_first(members, markers, is_active=is_active)
-    if members.local.pending_update and len(markers) < members.majority:
-        names |= {*members.peers} - markers.keys()  # without this node, the others are too few
-    # One that is away or at it holds up all others; else the last in the order is next.
-    well = {name for name, one in markers.items() if one.is_proven and not one.is_patching}
-    first = sorted(names, key=lambda name: (name in well, -members.order.index(name)))[:1]
-    is_away = any(name not in (members.node_name, *markers) for name in first)
-    return "".join(first) + ", which does not answer" * is_away
+def describe_update_blocker(context: ClusterContext, markers: Markers, *, is_active: bool) -> str:
+    """Describe the node that holds up this node's update, or return "" if none does."""
+    names = find_nodes_updating_first(context, markers, is_active=is_active)
+    if context.local.pending_update and len(markers) < context.majority:
+        # The absent peers block the update, because the rest is no majority without this node.
+        names |= set(context.peers) - markers.keys()
+    if not names:
+        return ""
+    # A node that is absent or updating holds up all others. Otherwise the last in the order does.
+    idle = {name for name, marker in markers.items() if marker.is_proven and not marker.is_patching}
+    blocker = min(names, key=lambda name: (name in idle, -context.order.index(name)))
+    if blocker == context.node_name or blocker in markers:
+        return blocker
+    return f"{blocker}, which does not answer"
 
 
 def is_peer_manually_stopped(marker: Marker) -> bool:
-    """Whether somebody has stopped the service of its sender, which is active and stays so."""
+    """Return whether a marker comes from an active node whose service an operator stopped."""
     serves = marker.is_active and marker.is_serving
     return serves and bool(marker.node_outage) and marker.rank.tier == Tier.STICKY
 
 
-def is_preferred_node(members: ClusterContext, markers: Markers) -> bool:
-    """Whether the operator prefers this node for now, or it should try its application."""
-    tries = members.local.is_canary and not any(map(is_peer_manually_stopped, markers.values()))
-    return (members.preferred_node or (tries and members.node_name)) == members.node_name
+def is_preferred_node(context: ClusterContext, markers: Markers) -> bool:
+    """Return whether a switchover or an application rollout wants this node to be active."""
+    if context.preferred_node:
+        return context.preferred_node == context.node_name
+    # A rollout must not start the service here while an operator has stopped it on a peer.
+    return context.local.is_canary and not any(map(is_peer_manually_stopped, markers.values()))

@@ -22,38 +22,38 @@ CONTROL = Mutation(
 DECISIONS = by_name(
     Mutation(
         "iter_disqualifications",
-        "members.node_name in members.drained",
+        "context.node_name in context.drained",
         "False",
         name="who is drained stands",
     ),
     Mutation(
         "iter_disqualifications",
-        "own.stop_when_unfit",
+        "local.stop_when_unfit",
         "True",
         name="who is unhealthy serves nobody",
     ),
     Mutation(
         "find_missing_unit_reason",
-        'unit.partition("@")[0] not in own',
-        "not own",
+        'unit.partition("@")[0] not in local_names',
+        "not local_names",
         name="who lacks a unit takes the role",
     ),
     Mutation(
         "iter_penalties",
-        "Tier.LAST_RESORT if own.enabled_units else Tier.UNFIT",
+        "Tier.LAST_RESORT if local.enabled_units else Tier.UNFIT",
         "Tier.LAST_RESORT",
         name="who has no service at all takes the role",
     ),
     Mutation(
         "find_missing_unit_reason",
-        '{unit.partition("@")[0] for unit in members.local.enabled_units}',
-        "{unit for unit in members.local.enabled_units}",
+        '{unit.partition("@")[0] for unit in context.local.enabled_units}',
+        "{unit for unit in context.local.enabled_units}",
         name="whose unit is another instance lacks it",
     ),
     Mutation(
         "iter_penalties",
-        "None if active else find_missing_unit_reason(members, view)",
-        "find_missing_unit_reason(members, view)",
+        "not is_active",
+        "True",
         name="the role follows each new unit",
     ),
     Mutation(
@@ -88,118 +88,118 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_handover",
-        "handicap.tier == Tier.UNFIT and (members.local.unfit_reason or "
-        "members.local.unhealthy_reason)",
-        "members.local.unfit_reason or members.local.unhealthy_reason",
+        "penalty.tier == Tier.UNFIT and (context.local.unfit_reason or "
+        "context.local.unhealthy_reason)",
+        "context.local.unfit_reason or context.local.unhealthy_reason",
         name="an unhealthy node stops what somebody works on",
     ),
     Mutation(
         "select_units_to_retry",
-        "serves and (not has_better_peer(state, view))",
+        "may_retry and (not has_better_peer(state, view))",
         "not 0 * has_better_peer(state, view)",
         name="what a better node could run is started again",
     ),
     Mutation(
         "decide_handover",
-        "Demotion(reason, handicap.is_fault)",
+        "Demotion(reason, penalty.is_fault)",
         "Demotion(reason)",
         name="who handed over as unhealthy takes the role back at once",
     ),
     Mutation(
         "decide_handover",
-        "Demotion(reason, handicap.is_fault)",
-        "Demotion(reason, bool(handicap.reason))",
+        "Demotion(reason, penalty.is_fault)",
+        "Demotion(reason, bool(penalty.reason))",
         name="who was drained has failed",
     ),
     Mutation(
         "decide_role",
-        "len(holding) >= members.majority and stopped and (not rival) and (rank.tier < Tier.UNFIT)",
-        "len(holding) >= members.majority and stopped and (not rival)",
+        "rank.tier < Tier.UNFIT",
+        "True",
         name="who could not serve stands",
     ),
     Mutation(
         "find_outdated_release_reason",
-        "newer and late",
-        "False and late",
+        "newer_peer and is_overdue",
+        "False and is_overdue",
         name="an older release costs nothing",
     ),
     Mutation(
         "iter_passive_penalties",
-        "not members.local.is_proven or members.local.is_patching",
+        "not context.local.is_proven or context.local.is_patching",
         "False",
         name="an agent on trial costs nothing",
     ),
     Mutation(
         "find_backoff_reason",
-        "not state.failures or left_seconds <= 0",
+        "not state.failures or remaining_seconds <= 0",
         "True",
         name="a failure costs nothing",
     ),
     Mutation(
         "find_backoff_reason",
-        "not state.failures or left_seconds <= 0",
+        "not state.failures or remaining_seconds <= 0",
         "not state.failures",
         name="a failure costs for ever",
     ),
     Mutation(
         "decide_role",
-        "replace(state, failures=0, late_starts=0, backoff_reset_generation=members.generation)",
-        "replace(state, backoff_reset_generation=members.generation)",
+        "replace(state, failures=0, late_starts=0, backoff_reset_generation=context.generation)",
+        "replace(state, backoff_reset_generation=context.generation)",
         name="whom the operator prefers rests",
     ),
     Mutation(
         "decide_role",
-        "is_preferred_node(members, view.markers) and state.backoff_reset_generation != "
-        "members.generation",
-        "is_preferred_node(members, view.markers)",
+        "is_preferred_node(context, view.markers) and state.backoff_reset_generation != "
+        "context.generation",
+        "is_preferred_node(context, view.markers)",
         name="whom the operator prefers never rests",
     ),
     Mutation(
         "iter_penalties",
-        "not active",
+        "not state.has_role",
         "True",
         name="an active node rests",
     ),
     Mutation(
         "find_failback_delay_reason",
-        "state.good_cycles < members.failback_cycles",
+        "state.good_cycles < context.failback_cycles",
         "False",
         name="failback takes no time whatever the operator says",
     ),
     Mutation(
         "find_failback_delay_reason",
-        "m.is_active and m.rank.tier < Tier.LAST_RESORT_ACTIVE",
-        "m.is_active",
+        "marker.is_active and marker.rank.tier < Tier.LAST_RESORT_ACTIVE",
+        "marker.is_active",
         name="a failback waits though the active node is to go",
     ),
     Mutation(
         "compute_rank",
-        "members.failback_disabled",
+        "context.failback_disabled",
         "False",
         name="the role never stays",
     ),
     Mutation(
         "compute_rank",
-        "members.failback_disabled or state.role == RolePhase.STARTING or (not agreed)",
-        "members.failback_disabled or state.role == RolePhase.STARTING",
+        "context.failback_disabled or state.role == RolePhase.STARTING or (not releases_match)",
+        "context.failback_disabled or state.role == RolePhase.STARTING",
         name="an order counts before all hold it",
     ),
     Mutation(
         "find_timing_mismatch_reason",
-        "1 + len(enough) >= members.majority",
+        "1 + len(long_promises) >= context.majority",
         "True",
         name="short promises are as good as mine",
     ),
     Mutation(
         "decide_role",
-        "holding.count(False)",
-        "len(holding)",
+        "holdoff_flags.count(False)",
+        "len(holdoff_flags)",
         name="who may not vote is of a majority",
     ),
     Mutation(
         "decide_role",
-        "len(holding) >= members.majority and stopped and (not rival) and (rank.tier < Tier.UNFIT)",
-        "len(holding) >= members.majority and stopped and (rank.tier < Tier.UNFIT)",
+        "not better_candidate",
+        "True",
         name="who comes behind asks",
     ),
     Mutation(
@@ -210,14 +210,15 @@ DECISIONS = by_name(
     ),
     Mutation(
         "request_votes",
-        "1 + max(others, default=0)",
+        "1 + max(foreign_terms, default=0)",
         "0",
         name="who begins takes any term",
     ),
     Mutation(
         "request_votes",
-        "[kept.number for kept in known if (kept.candidate, kept.incarnation_id) != own]",
-        "[kept.number for kept in known]",
+        "[voted.number for voted in voted_terms if (voted.candidate, voted.incarnation_id) !="
+        " local_identity]",
+        "[voted.number for voted in voted_terms]",
         name="my own term is another's",
     ),
     Mutation(
@@ -240,20 +241,20 @@ DECISIONS = by_name(
     ),
     Mutation(
         "cast_vote",
-        "last if last and now < last.expires_at else None",
+        "last_vote if last_vote and now < last_vote.expires_at else None",
         "None",
         name="a promise does not bind",
     ),
     Mutation(
         "cast_vote",
-        "last and now < last.expires_at",
-        "last",
+        "last_vote and now < last_vote.expires_at",
+        "last_vote",
         name="a promise binds for ever",
     ),
     Mutation(
         "cast_vote",
-        "last._replace(expires_at=0.0)",
-        "last",
+        "last_vote._replace(expires_at=0.0)",
+        "last_vote",
         name="nothing that is given up ends a promise",
     ),
     Mutation(
@@ -265,8 +266,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "choose_vote_request",
-        "request and request.incarnation_id == bound.incarnation_id and (request.is_active or "
-        "request == best)",
+        "request and request.incarnation_id == binding_vote.incarnation_id and "
+        "(request.is_active or request == best)",
         "request and (request.is_active or request == best)",
         name="a boot gets the vote of the one before",
     ),
@@ -284,13 +285,13 @@ DECISIONS = by_name(
     ),
     Mutation(
         "cast_vote",
-        "vote.request_ms <= last.request_ms",
+        "vote.request_ms <= last_vote.request_ms",
         "False",
         name="a stamp is voted for twice",
     ),
     Mutation(
         "cast_vote",
-        "bound.expires_at if bound else 0.0",
+        "binding_vote.expires_at if binding_vote else 0.0",
         "0.0",
         name="a renewal shortens",
     ),
@@ -308,33 +309,33 @@ DECISIONS = by_name(
     ),
     Mutation(
         "cast_vote",
-        "term if keeps else state.highest_voted_term",
+        "term if records_term else state.highest_voted_term",
         "state.highest_voted_term",
         name="what was voted for is not kept",
     ),
     Mutation(
         "decide_promotion",
-        "replace(state, highest_voted_term=own, last_active_term=own.number)",
-        "replace(state, last_active_term=own.number)",
+        "replace(state, highest_voted_term=local_term, last_active_term=local_term.number)",
+        "replace(state, last_active_term=local_term.number)",
         name="who serves does not keep its term",
     ),
     Mutation(
         "decide_promotion",
-        "state.is_candidate and lasts and can_vote_in_term(state, own)",
-        "state.is_candidate and lasts",
+        "state.is_candidate and lease_suffices and can_vote_in_term(state, local_term)",
+        "state.is_candidate and lease_suffices",
         name="who voted for a greater term begins",
     ),
     Mutation(
         "decide_promotion",
-        "state.cycle_started_at + members.timing.look_seconds",
-        "0 * members.timing.look_seconds",
+        "state.cycle_started_at + context.timing.look_seconds",
+        "0 * context.timing.look_seconds",
         name="a tenure begins that can't be renewed",
     ),
     Mutation(
         "count_votes",
-        "not vote or (vote.candidate, vote.incarnation_id) != own or vote.request_ms <= "
-        "state.relinquished_ms",
-        "not vote or (vote.candidate, vote.incarnation_id) != own",
+        "not vote or (vote.candidate, vote.incarnation_id) != local_identity or "
+        "vote.request_ms <= state.relinquished_ms",
+        "not vote or (vote.candidate, vote.incarnation_id) != local_identity",
         name="what I gave up is counted again",
     ),
     Mutation(
@@ -345,45 +346,45 @@ DECISIONS = by_name(
     ),
     Mutation(
         "compute_lease_expiry",
-        "-members.majority",
+        "-context.majority",
         "-1",
         name="the newest vote is enough",
     ),
     Mutation(
         "decide_role_transition",
-        "compute_lease_expiry(members, state) - members.timing.fence_margin_seconds",
-        "compute_lease_expiry(members, state)",
+        "compute_lease_expiry(context, state) - context.timing.fence_margin_seconds",
+        "compute_lease_expiry(context, state)",
         name="the probe stays until the lease is over",
     ),
     Mutation(
         "decide_handover",
-        "rival and goes and has_acked_this_cycle(state, view.markers[rival])",
-        "rival and goes",
+        "has_acked_this_cycle(state, view.markers[better_candidate])",
+        "True",
         name="an active node steps down for whoever is not there",
     ),
     Mutation(
         "compute_rank",
-        "members.failback_disabled or state.role == RolePhase.STARTING or (not agreed)",
-        "members.failback_disabled or not agreed",
+        "context.failback_disabled or state.role == RolePhase.STARTING or (not releases_match)",
+        "context.failback_disabled or not releases_match",
         name="a start is cut short for the order's sake",
     ),
     Mutation(
         "decide_handover",
-        "rival == state.previous_preferred_candidate",
+        "better_candidate == state.previous_preferred_candidate",
         "True",
         name="a role is handed over before those who vote know",
     ),
     Mutation(
         "decide_handover",
-        "handicap.reason and has_waited",
-        "handicap.reason",
+        "penalty.reason and has_waited",
+        "penalty.reason",
         name="who should go does so before a better one can ask",
     ),
     Mutation(
         "decide_handover",
-        "rival == state.previous_preferred_candidate or members.local.is_leaving or "
-        "(handicap.reason and has_waited)",
-        "rival == state.previous_preferred_candidate or members.local.is_leaving",
+        "better_candidate == state.previous_preferred_candidate or context.local.is_leaving "
+        "or (penalty.reason and has_waited)",
+        "better_candidate == state.previous_preferred_candidate or context.local.is_leaving",
         name="who should go waits for a whole look",
     ),
     Mutation(
@@ -394,8 +395,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "detect_lease_loss",
-        'Demotion(Reason("probe_gone", why), is_failure=True)',
-        'Demotion(Reason("probe_gone", why))',
+        'Demotion(Reason("probe_gone", message), is_failure=True)',
+        'Demotion(Reason("probe_gone", message))',
         name="a lost probe is no failure",
     ),
     Mutation(
@@ -412,15 +413,15 @@ DECISIONS = by_name(
         name="who was not heard has failed",
     ),
     Mutation(
-        "detect_lease_loss",
-        "is_late and LEASE_EXPIRED_REASON or (is_busy and VM_BUSY_REASON)",
-        "is_busy and VM_BUSY_REASON",
+        "find_late_renewal_reason",
+        "request_age_seconds > timing.lease_seconds - timing.fence_margin_seconds",
+        "False",
         name="who stood still was not heard",
     ),
     Mutation(
         "detect_lease_loss",
-        "members.local.unreachable_reason or late or view.fault",
-        "members.local.unreachable_reason or (is_late and LEASE_EXPIRED_REASON)",
+        "context.local.unreachable_reason or late_reason or view.fault",
+        "context.local.unreachable_reason or (late_reason is LEASE_EXPIRED_REASON and late_reason)",
         name="who could not write was not heard",
     ),
     Mutation(
@@ -431,19 +432,19 @@ DECISIONS = by_name(
     ),
     Mutation(
         "compute_grant_validity_seconds",
-        "max(times.pause_seconds, paused_seconds)",
+        "max(timing.pause_seconds, paused_seconds)",
         "5",
         name="who stood still for too long keeps the role",
     ),
     Mutation(
         "iter_penalties",
-        "find_timing_mismatch_reason(members, view)",
-        "None if active else find_timing_mismatch_reason(members, view)",
+        "find_timing_mismatch_reason(context, view)",
+        "None if is_active else find_timing_mismatch_reason(context, view)",
         name="an active node serves until its votes are too brief",
     ),
     Mutation(
         "find_local_fault",
-        "members.local.unreachable_reason",
+        "context.local.unreachable_reason",
         "None",
         name="who is not served comes first",
     ),
@@ -455,14 +456,14 @@ DECISIONS = by_name(
     ),
     Mutation(
         "detect_active_outage",
-        "starting or service.state == ServiceState.TRANSITIONING",
-        "starting",
+        "is_starting or service.state == ServiceState.TRANSITIONING",
+        "is_starting",
         name="a restart may take for ever",
     ),
     Mutation(
         "detect_active_outage",
-        "until_seconds if others else math.inf",
-        "until_seconds",
+        "demote_at if has_fit_peer else math.inf",
+        "demote_at",
         name="a wrong Apache costs the role where nobody else could try",
     ),
     Mutation(
@@ -473,22 +474,23 @@ DECISIONS = by_name(
     ),
     Mutation(
         "decide_handover",
-        "members.local.stop_when_unfit",
+        "context.local.stop_when_unfit",
         "False",
         name="nobody stops for being unfit",
     ),
     Mutation(
         "is_cycle_settled",
-        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, m) for "
-        "m in others))",
+        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, "
+        "marker) for marker in peer_markers))",
         "best_is_active and (not state.is_candidate)",
         name="settled before all have answered",
     ),
     Mutation(
         "is_cycle_settled",
-        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, m) for "
-        "m in others))",
-        "not state.is_candidate and all((has_acked_this_cycle(state, m) for m in others))",
+        "best_is_active and (not state.is_candidate) and all((has_acked_this_cycle(state, "
+        "marker) for marker in peer_markers))",
+        "not state.is_candidate and all((has_acked_this_cycle(state, marker) for marker in "
+        "peer_markers))",
         name="settled while another one asks",
     ),
     Mutation(
@@ -508,20 +510,20 @@ DECISIONS = by_name(
 # Each of these changes a row of the rollout table (test_steps.py).
 ROLLOUT_STEPS = by_name(
     Mutation(
-        "advance_undecided_trial",
+        "retry_interrupted_trial",
         "last.reason == ROLLOUT_ROLE_LOST",
         "0",
         name="a version that always loses the role is tried for ever",
     ),
     Mutation(
         "advance_setup_step",
-        "members.local.enabled_units",
+        "context.local.enabled_units",
         "0",
         name="a version without a unit takes the role",
     ),
     Mutation(
         "advance_proven_step",
-        "last.node and node",
+        "last.node",
         "0",
         name="what fails later reaches all",
     ),
@@ -557,13 +559,13 @@ ROLLOUT_STEPS = by_name(
     ),
     Mutation(
         "advance_waiting_step",
-        'last.node in ("", members.node_name, *lead.cycle_result.view.markers)',
-        'last.node or ("", members.node_name, *lead.cycle_result.view.markers)',
+        'last.node in ("", context.node_name, *rollout.cycle_result.view.markers)',
+        'last.node or ("", context.node_name, *rollout.cycle_result.view.markers)',
         name="another node gets what one has begun with",
     ),
     Mutation(
         "decide_rollout_step",
-        "prefer.until != last.switchover_until",
+        "switchover.until != last.switchover_until",
         "True",
         name="each order is another try",
     ),
@@ -585,7 +587,7 @@ ONE_ACTIVE_NODE = by_name(
     ),
     Mutation(
         "cast_vote",
-        "last if last and now < last.expires_at else None",
+        "last_vote if last_vote and now < last_vote.expires_at else None",
         "None",
         name="voting again before a promise ends",
     ),
@@ -597,30 +599,30 @@ ONE_ACTIVE_NODE = by_name(
     ),
     Mutation(
         "compute_lease_expiry",
-        "stamp / 1000",
-        "stamp / 1000 + 6",
+        "request_ms / 1000",
+        "request_ms / 1000 + 6",
         name="a lease longer than the promise",
     ),
     Mutation(
         "run_cycle",
-        "yield Demote(decision.demotion_reason)",
-        "((yield Advertise(build_outgoing_markers(members, decision.state, moment, "
-        "view.markers))), (yield "
-        "Sleep(1.0)), (yield Demote(decision.demotion_reason)))[-1]",
+        "yield from try_demote(decision.demotion_reason)",
+        "((yield Advertise(build_outgoing_markers(context, decision.state, observation, "
+        "view.markers))), (yield Sleep(1.0)), (yield from "
+        "try_demote(decision.demotion_reason)))[-1]",
         name="given up before the probe is gone",
     ),
     Mutation(
         "count_votes",
         "marker.vote",
-        "Grant(members.node_name, state.incarnation_id, state.request_ms, "
-        "members.timing.promise_seconds, 0.0, "
-        "state.term) if state.is_candidate and voter == members.node_name else marker.vote",
+        "Grant(context.node_name, state.incarnation_id, state.request_ms, "
+        "context.timing.promise_seconds, 0.0, state.term) if state.is_candidate and voter == "
+        "context.node_name else marker.vote",
         name="the own vote not bound",
     ),
     Mutation(
         "run_cycles",
-        "state, moment = (outcome.state, (yield outcome))",
-        "moment = (yield outcome)",
+        "state = result.state",
+        "pass",
         name="what a look has promised is not known to the next",
     ),
     Mutation(
@@ -635,14 +637,14 @@ ONE_ACTIVE_NODE = by_name(
 RELEASES = by_name(
     Mutation(
         "compute_rank",
-        "all((marker.generation == members.generation for marker in view.markers.values()))",
+        "all((marker.generation == context.generation for marker in view.markers.values()))",
         "True",
         name="a release has an effect whatever peers hold",
     ),
     Mutation(
         "find_outdated_release_reason",
-        "newer and late",
-        "newer and late and state.has_role",
+        "newer_peer and is_overdue",
+        "newer_peer and is_overdue and state.has_role",
         name="who is behind stands",
     ),
     Mutation(
@@ -653,25 +655,25 @@ RELEASES = by_name(
     ),
     Mutation(
         "find_nodes_updating_first",
-        "not (theirs and marker.is_proven)",
+        "not (has_update and marker.is_proven)",
         "False",
         name="agents are replaced all at once",
     ),
     Mutation(
         "find_nodes_updating_first",
-        "theirs and marker.is_proven",
-        "theirs",
+        "has_update and marker.is_proven",
+        "has_update",
         name="one on trial is proven",
     ),
     Mutation(
         "find_nodes_updating_first",
-        "is_active or (name in later and (not marker.is_active))",
-        "name in later and (not marker.is_active)",
+        "is_active or (name in nodes_from_here and (not marker.is_active))",
+        "name in nodes_from_here and (not marker.is_active)",
         name="the active one waits for nobody",
     ),
     Mutation(
         "find_update_due_reason",
-        "len(markers) + is_spared >= members.majority",
+        "remaining_nodes >= context.majority",
         "True",
         name="an agent is replaced though the rest is no majority",
     ),
@@ -699,15 +701,15 @@ ONE_RUNNING_SERVICE = by_name(
     ),
     Mutation(
         "apply_decision",
-        "StartService(state.term, until_seconds)",
+        "StartService(state.term, fence_at)",
         "StartService(state.term, 1000000000.0)",
         name="a service may start at any time",
     ),
     Mutation(
         "decide_while_stopping",
         "view.observation.service.state in INACTIVE_STATES",
-        "view.observation.service.state in INACTIVE_STATES or view.observation.now_seconds >= "
-        "until + 4",
+        "view.observation.service.state in INACTIVE_STATES or view.observation.now_seconds >="
+        " fence_at + 4",
         name="a lease that is over proves a stop",
     ),
     Mutation(
@@ -783,7 +785,7 @@ AVAILABILITY = by_name(
 # Each of these belongs to a single test.
 LEASE_NEVER_ENDS = Mutation(
     "detect_lease_loss",
-    "now >= (until - 0.1 if is_gone else until)",
+    "now >= (fence_at - 0.1 if is_probe_gone else fence_at)",
     "False",
     name="the end of a lease goes unnoticed",
 )
@@ -801,7 +803,7 @@ NO_RENEWAL_WHILE_STOPPING = Mutation(
 )
 LATE_NODE_BACKS_OFF = Mutation(
     "begin_cycle",
-    "fault and (not state.has_role) and state.vote and (state.vote.candidate == members.node_name)",
+    "fault and (not state.has_role) and state.vote and (state.vote.candidate == context.node_name)",
     "fault and (not state.has_role) and True",
     name="a node backs off merely because it was late",
 )
@@ -814,14 +816,13 @@ FORGETS_SERVICE_STATUS = Mutation(
 )
 PROBE_BEFORE_SERVICE = Mutation(
     "apply_decision",
-    "not members.local.service_units or is_running",
-    "not members.local.service_units or state.has_role",
+    "not context.local.service_units or is_running",
+    "not context.local.service_units or state.has_role",
     name="the probe does not wait for the service",
 )
 BELIEVES_OLD_MARKERS = Mutation(
     "process_poll_responses",
-    "began - state.get_acked_time(marker) <= compute_max_marker_age_seconds(times, "
-    "marker.promise_seconds)",
+    "is_marker_fresh(context.timing, state, marker)",
     "True",
     name="a replayed marker counts",
 )
@@ -839,7 +840,7 @@ EQUAL_TERM_VOTED_TWICE = Mutation(
 )
 KEEPS_WHAT_IT_ASKED_WITH = Mutation(
     "cast_vote",
-    "request.term and request.sender != members.node_name",
+    "request.term and request.sender != context.node_name",
     "request.term",
     name="a node keeps a term that it never served with",
 )
