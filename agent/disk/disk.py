@@ -1,4 +1,4 @@
-"""Manages the shared disk, which accepts writes only from the newest active node.
+"""Manage the shared disk, which accepts writes only from the newest active node.
 
 `take` reserves the disk with the election term as its key, formats it if blank, and mounts it.
 `watch` exits when this node can no longer use the disk. `print PATH` prints a file from it.
@@ -12,7 +12,6 @@ import errno
 import json
 import os
 import pwd
-import struct
 import subprocess
 import sys
 import threading
@@ -24,6 +23,7 @@ from pathlib import Path
 from agent.disk.filesystem import (
     create_filesystem,
     has_cluster_filesystem,
+    has_recorded_errors,
     run_disk_command,
     write_in_use_tag,
 )
@@ -38,24 +38,25 @@ DISK_CHECK_FLAG_PATH = Path("/run/bootstrap/checks_disk")
 DISK_FLUSH_FLAG_PATH = Path("/run/bootstrap/saves_disk")
 # The first path is for SCSI disks, and the second for NVMe disks.
 DEVICE_PATH_TEMPLATES = ("/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}")
-ATTACHED_SECONDS = 30  # The disk may take this long to appear after a boot.
+DEVICE_WAIT_SECONDS = 30  # The disk may take this long to appear after a boot.
+DEVICE_POLLS_PER_SECOND = 10
 DISK_TIMEOUT_SECONDS = 10
 WATCH_INTERVAL_SECONDS = 10
 MAX_DIRTY_BYTES = 64 << 20  # A planned stop may leave this much for `umount` to write.
 MAX_FLUSH_WAIT_SECONDS = 300  # A planned stop waits at most this long for a flush.
 MOUNTED_DISK_TIMEOUT_SECONDS = 60  # A shorter hang costs less than a failover.
 BLKFLSBUF = 0x1261  # This ioctl drops a block device's cached data.
+FSCK_ERRORS_CORRECTED = 1  # This is an exit code of fsck.
+UMOUNT_FAILED = 32  # This is an exit code of umount.
 
 
 def repair_filesystem(device: str) -> None:
     """Run fsck, which takes seconds after a crash but may take hours if ext4 recorded errors."""
-    with Path(device).open("rb") as file:
-        (state,) = struct.unpack_from("<H", file.read(2048), 1082)
-    if state & 2:
+    if has_recorded_errors(device):
         print(f"The disk at {MOUNT_POINT} has errors: checking all of it. The role waits for that.")
         DISK_CHECK_FLAG_PATH.touch()
     try:
-        run_disk_command("fsck.ext4", "-p", device, max_exit_code=1)
+        run_disk_command("fsck.ext4", "-p", device, max_exit_code=FSCK_ERRORS_CORRECTED)
     finally:
         DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
 
@@ -65,10 +66,11 @@ def describe_disk_users() -> str:
     processes = set()
     for pattern in ("cwd", "root", "fd/*"):
         for link in Path("/proc").glob(f"[0-9]*/{pattern}"):
+            pid = link.parts[2]
             with contextlib.suppress(OSError):  # The process exited or closed the file.
-                if f"{os.readlink(link)}/".startswith(f"{MOUNT_POINT}/"):  # noqa: PTH115
-                    name = Path(f"/proc/{link.parts[2]}/comm").read_text(encoding="utf-8").strip()
-                    processes.add(f"{name} (process {link.parts[2]})")
+                if link.readlink().is_relative_to(MOUNT_POINT):
+                    name = Path(f"/proc/{pid}/comm").read_text(encoding="utf-8").strip()
+                    processes.add(f"{name} (process {pid})")
     return ", ".join(sorted(processes)) or "a program"
 
 
@@ -77,9 +79,10 @@ def unmount_disk() -> None:
     DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
     if not os.path.ismount(MOUNT_POINT):
         return
-    if run_disk_command(
-        "umount", MOUNT_POINT, max_exit_code=32, timeout_seconds=DISK_TIMEOUT_SECONDS
-    ):
+    exit_code = run_disk_command(
+        "umount", MOUNT_POINT, max_exit_code=UMOUNT_FAILED, timeout_seconds=DISK_TIMEOUT_SECONDS
+    )
+    if exit_code:
         # The next node needs the service's data even though unmounting failed.
         run_disk_command(
             "sync",
@@ -91,64 +94,65 @@ def unmount_disk() -> None:
         raise DiskError(f"{describe_disk_users()} still uses the disk on this node: end it")
 
 
-def attached() -> str:
+def wait_for_device() -> str:
     """Wait for the shared disk and return its device path. Raise `DiskError` on timeout."""
-    number = ""
-    for _ in range(10 * ATTACHED_SECONDS):
+    lun = ""
+    for _ in range(DEVICE_WAIT_SECONDS * DEVICE_POLLS_PER_SECOND):
         with contextlib.suppress(OSError, ValueError):
-            number = json.loads(IDENTITY_PATH.read_text(encoding="utf-8")).get("disk_lun", "")
-        for device in (path.format(number) for path in DEVICE_PATH_TEMPLATES if number):
-            if Path(device).exists():
-                return os.path.realpath(device)
-        time.sleep(0.1)
-    if number:
-        missing = " and ".join(path.format(number) for path in DEVICE_PATH_TEMPLATES)
+            lun = json.loads(IDENTITY_PATH.read_text(encoding="utf-8")).get("disk_lun", "")
+        for template in DEVICE_PATH_TEMPLATES:
+            if lun and Path(template.format(lun)).exists():
+                return os.path.realpath(template.format(lun))
+        time.sleep(1 / DEVICE_POLLS_PER_SECOND)
+    if lun:
+        paths = " and ".join(template.format(lun) for template in DEVICE_PATH_TEMPLATES)
         raise DiskError(
-            f"the disk is attached at LUN {number}, but {missing} are missing: with NVMe disks, the"
+            f"the disk is attached at LUN {lun}, but {paths} are missing: with NVMe disks, the"
             " package azure-vm-utils makes that name, and Debian 12 has none"
         )
     raise DiskError("Azure has not attached the disk to this node: run `azure up`")
 
 
-def check_disk_readable(device: str, seconds: float) -> None:
+def check_disk_readable(device: str, timeout_seconds: float) -> None:
     """Read one uncached block in a child process, and raise `DiskError` if it fails or hangs."""
-    options = "of=/dev/null bs=4096 count=1 iflag=direct status=none"
-    run_disk_command("dd", f"if={device}", *options.split(), timeout_seconds=seconds)
+    options = ["of=/dev/null", "bs=4096", "count=1", "iflag=direct", "status=none"]
+    run_disk_command("dd", f"if={device}", *options, timeout_seconds=timeout_seconds)
 
 
 def read_dirty_bytes() -> int:
     """Return how many bytes the kernel has yet to write to all disks."""
-    lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
-    sizes = {
-        name: int(size.split()[0]) for name, _, size in (each.partition(":") for each in lines)
-    }
-    return (sizes["Dirty"] + sizes["Writeback"]) << 10
+    dirty_kib = 0
+    for line in Path("/proc/meminfo").read_text(encoding="utf-8").splitlines():
+        name, size, *_ = line.split()
+        if name in ("Dirty:", "Writeback:"):
+            dirty_kib += int(size)
+    return dirty_kib * 1024
 
 
-def flush_disks(waits_until: float) -> float:
+def flush_disks(deadline: float) -> float:
     """Sync all disks, and ask the agent to delay a handover while much data is unwritten.
 
-    The delay ends at the monotonic time `waits_until`. Return that deadline for the next call.
+    The delay ends at the monotonic time `deadline`. Return the deadline for the next call.
     """
     now = time.monotonic()
     has_backlog = read_dirty_bytes() > MAX_DIRTY_BYTES
     if not has_backlog:
-        waits_until = now + MAX_FLUSH_WAIT_SECONDS
-    if has_backlog and now < waits_until:
+        deadline = now + MAX_FLUSH_WAIT_SECONDS
+    if has_backlog and now < deadline:
         DISK_FLUSH_FLAG_PATH.touch()
     else:
         DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
     # Syncing only this disk would hold it open, which prevents unmounting.
     with contextlib.suppress(DiskError):
-        run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, waits_until - now))
-    return waits_until
+        run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, deadline - now))
+    return deadline
 
 
 def flush_disks_forever() -> None:
     """Sync all disks periodically, and sooner when much data is unwritten."""
-    waits_until = time.monotonic() + MAX_FLUSH_WAIT_SECONDS
+    deadline = time.monotonic() + MAX_FLUSH_WAIT_SECONDS
     while True:
-        waits_until = flush_disks(waits_until)
+        deadline = flush_disks(deadline)
         for _ in range(WATCH_INTERVAL_SECONDS):
             time.sleep(1)
             if DISK_FLUSH_FLAG_PATH.exists() or read_dirty_bytes() > MAX_DIRTY_BYTES:
@@ -157,8 +161,8 @@ def flush_disks_forever() -> None:
 
 def watch_disk() -> None:
     """Monitor the disk until it hangs or refuses this node's writes, then raise `DiskError`."""
-    device = attached()
-    names: dict[int, str] = {}
+    device = wait_for_device()
+    user_names: dict[int, str] = {}
     # User lookups may hang, so they run in a thread. That thread must not read the disk,
     # or a hung disk would keep this program from exiting.
     lookup = threading.Thread(
@@ -170,10 +174,10 @@ def watch_disk() -> None:
         run_disk_command("touch", MOUNT_POINT, timeout_seconds=MOUNTED_DISK_TIMEOUT_SECONDS)
         check_disk_readable(device, MOUNTED_DISK_TIMEOUT_SECONDS)
         with contextlib.suppress(OSError):  # The disk may be full.
-            unknown = record_file_owners(names)
-            if unknown and not lookup.is_alive():
+            unnamed_uids = record_file_owners(user_names)
+            if unnamed_uids and not lookup.is_alive():
                 lookup = threading.Thread(
-                    target=resolve_user_names, args=(unknown, names), daemon=True
+                    target=resolve_user_names, args=(unnamed_uids, user_names), daemon=True
                 )
                 lookup.start()
         time.sleep(WATCH_INTERVAL_SECONDS)
@@ -196,16 +200,16 @@ def open_exclusively(device: str) -> int:
 def acquire_disk(term: int) -> None:
     """Reserve the shared disk for an election term, format it if it is blank, and mount it."""
     unmount_disk()  # The previous stop may have been killed before it unmounted.
-    device = attached()
-    file = open_exclusively(device)
-    reserve_disk(NvmeDisk(file) if "/nvme" in device else ScsiDisk(file), term)
-    ioctl(file, BLKFLSBUF)  # Other nodes may have changed blocks that this node has cached.
+    device = wait_for_device()
+    fd = open_exclusively(device)
+    reserve_disk(NvmeDisk(fd) if "/nvme" in device else ScsiDisk(fd), term)
+    ioctl(fd, BLKFLSBUF)  # Other nodes may have changed blocks that this node has cached.
     # Linux reports writes that were refused in an earlier term once, at the next sync.
     with contextlib.suppress(OSError):
-        os.fsync(file)
-    is_ready = has_cluster_filesystem(device, file)
-    os.close(file)
-    if not is_ready:
+        os.fsync(fd)
+    is_formatted = has_cluster_filesystem(device, fd)
+    os.close(fd)
+    if not is_formatted:
         create_filesystem(device)
     write_in_use_tag(device)
     repair_filesystem(device)
@@ -219,44 +223,52 @@ def acquire_disk(term: int) -> None:
 
 def read_file_owners() -> dict[int, str]:
     """Return the user names recorded on the disk by UID, or an empty dict if unreadable."""
-    with contextlib.suppress(OSError, ValueError):
-        lines = Path(MOUNT_POINT, OWNERS_FILE_NAME).read_text(encoding="utf-8").splitlines()
-        return {int(number): name for number, name in (line.split(maxsplit=1) for line in lines)}
-    return {}
+    owners = {}
+    try:
+        for line in Path(MOUNT_POINT, OWNERS_FILE_NAME).read_text(encoding="utf-8").splitlines():
+            uid, name = line.split(maxsplit=1)
+            owners[int(uid)] = name
+    except (OSError, ValueError):
+        return {}
+    return owners
 
 
-def record_file_owners(names: Mapping[int, str]) -> set[int]:
+def record_file_owners(user_names: Mapping[int, str]) -> set[int]:
     """Record on the disk who owns its top-level files, and return the UIDs that lack a name.
 
     On another node, the same UID may belong to a different user.
     """
-    recorded = read_file_owners()
-    numbers = {each.stat(follow_symlinks=False).st_uid for each in os.scandir(MOUNT_POINT)} - {0}
-    known = {**names, **recorded}
-    owners = {number: known[number] for number in sorted(numbers & known.keys())}
-    if owners != recorded:
-        staged = Path(MOUNT_POINT, f"{OWNERS_FILE_NAME}.new")
-        staged.write_text("".join(f"{number} {name}\n" for number, name in owners.items()))
-        staged.replace(Path(MOUNT_POINT, OWNERS_FILE_NAME))
-    return numbers - owners.keys()
+    recorded_owners = read_file_owners()
+    uids = {entry.stat(follow_symlinks=False).st_uid for entry in os.scandir(MOUNT_POINT)}
+    uids.discard(0)  # The UID of root is the same everywhere.
+    names_by_uid = {**user_names, **recorded_owners}
+    owners = {uid: names_by_uid[uid] for uid in sorted(uids) if uid in names_by_uid}
+    if owners != recorded_owners:
+        staged_path = Path(MOUNT_POINT, f"{OWNERS_FILE_NAME}.new")
+        staged_path.write_text("".join(f"{uid} {name}\n" for uid, name in owners.items()))
+        staged_path.replace(Path(MOUNT_POINT, OWNERS_FILE_NAME))
+    return uids - owners.keys()
 
 
-def resolve_user_names(numbers: Iterable[int], names: dict[int, str]) -> None:
-    """Look up UIDs on this node and add their user names to `names`, skipping unknown ones."""
-    for number in numbers:
+def resolve_user_names(uids: Iterable[int], user_names: dict[int, str]) -> None:
+    """Look up UIDs on this node and add them to `user_names`, skipping unknown ones."""
+    for uid in uids:
         with contextlib.suppress(KeyError):
-            names[number] = pwd.getpwuid(number).pw_name
+            user_names[uid] = pwd.getpwuid(uid).pw_name
 
 
-def warn_about_uid_mismatches(recorded: Mapping[int, str]) -> None:
+def warn_about_uid_mismatches(recorded_owners: Mapping[int, str]) -> None:
     """Warn about each user whose UID on this node differs from the one recorded on the disk."""
-    for number, name in recorded.items():
-        own: int | str = "no user"
+    for recorded_uid, name in recorded_owners.items():
+        local_uid: int | str = "no user"
         with contextlib.suppress(KeyError):
-            own = pwd.getpwnam(name).pw_uid
-        if own != number:
-            what = f"files of {name} belong to number {number}, but {name} is {own} here"
-            print(f"The disk at {MOUNT_POINT}: {what}: its service may fail.", flush=True)
+            local_uid = pwd.getpwnam(name).pw_uid
+        if local_uid != recorded_uid:
+            print(
+                f"The disk at {MOUNT_POINT}: files of {name} belong to number {recorded_uid},"
+                f" but {name} is {local_uid} here: its service may fail.",
+                flush=True,
+            )
 
 
 def print_disk_file(path: str) -> None:
@@ -272,7 +284,7 @@ def print_disk_file(path: str) -> None:
         "-c",
         "-R",
         f"cat {path}",
-        attached(),
+        wait_for_device(),
         max_exit_code=1,
         timeout_seconds=DISK_TIMEOUT_SECONDS,
     )

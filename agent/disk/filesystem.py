@@ -1,8 +1,9 @@
-"""Inspects the shared disk, and formats it only if it cannot hold any data."""
+"""Inspect the shared disk, and format it only if it cannot hold any data."""
 
 import os
 import subprocess
 import uuid
+from pathlib import Path
 from typing import NamedTuple
 
 from agent.disk.reservation import DiskError
@@ -15,26 +16,44 @@ FORMATTING_TAG = b"azure-active-passive-cluster has not yet finished the file sy
 # Version 0.4.0 wrote this tag instead.
 LEGACY_FORMATTING_TAG = b"azure-active-passive-cluster is making a file system on this disk\n"
 TAG_OFFSET_FROM_END_BYTES = 1 << 20
-EDGE_SCAN_BYTES = 4 << 20  # File systems, partitions and volumes leave traces at a disk's ends.
+MAX_TAG_BYTES = 99  # This covers either formatting tag, and the UUID.
+UUID_BYTES = 16
+
+EXT4_BLOCK_BYTES = 4096
 BLOCK_GROUP_BYTES = 1 << 27  # This holds for ext4 with 4096-byte blocks.
+SUPERBLOCK_OFFSET_BYTES = 1024  # The primary superblock follows the boot block.
+SUPERBLOCK_BYTES = 1024
+# These are the fields s_mtime, s_magic, s_state, s_uuid and s_volume_name of a superblock.
+SUPERBLOCK_MOUNT_TIME = slice(44, 48)
+SUPERBLOCK_MAGIC = slice(56, 58)
+SUPERBLOCK_STATE = slice(58, 60)
+SUPERBLOCK_UUID = slice(104, 120)
+SUPERBLOCK_LABEL = slice(120, 136)
+EXT4_MAGIC = b"\x53\xef"
+EXT4_ERROR_FS = 2  # This bit of s_state says that the kernel has detected errors.
+# Backup superblocks begin the block groups whose number is a power of 3, 5 or 7.
+BACKUP_SUPERBLOCK_GROUPS = sorted({base**power for base in (3, 5, 7) for power in range(12)})
+
+EDGE_SCAN_BYTES = 4 << 20  # File systems, partitions and volumes leave traces at a disk's ends.
 FIRST_PARTITION_OFFSET_BYTES = 1 << 20
 MAX_SCAN_SAMPLES = 1024  # Reading this many samples takes a second or two.
+SCAN_SAMPLE_BYTES = 4096
 
 
 def run_disk_command(
     *argv: str, max_exit_code: int = 0, timeout_seconds: float | None = None
 ) -> int:
     """Run a command and return its exit code. Raise `DiskError` on timeout or too high a code."""
-    program = subprocess.Popen(argv, stdin=subprocess.DEVNULL)
+    process = subprocess.Popen(argv, stdin=subprocess.DEVNULL)
     try:
-        code = program.wait(timeout_seconds)
+        exit_code = process.wait(timeout_seconds)
     except subprocess.TimeoutExpired:  # A process that waits for a disk cannot be killed.
         raise DiskError(
             f"the disk does not answer: `{argv[0]}` took {timeout_seconds:g} s"
         ) from None
-    if not 0 <= code <= max_exit_code:
-        raise DiskError(f"`{' '.join(argv)}` ended with exit code {code}")
-    return code
+    if not 0 <= exit_code <= max_exit_code:
+        raise DiskError(f"`{' '.join(argv)}` ended with exit code {exit_code}")
+    return exit_code
 
 
 class Ext4Superblock(NamedTuple):
@@ -45,65 +64,99 @@ class Ext4Superblock(NamedTuple):
     was_mounted: bool
 
 
-def find_ext4_superblocks(file: int) -> dict[int, Ext4Superblock]:
+def find_ext4_superblocks(fd: int) -> dict[int, Ext4Superblock]:
     """Return the disk's primary and backup ext4 superblocks by block number."""
-    groups = sorted({base**power for base in (3, 5, 7) for power in range(12)})
-    places = {
-        0: 1024,
-        **{group * BLOCK_GROUP_BYTES // 4096: group * BLOCK_GROUP_BYTES for group in groups},
-    }
+    offsets = [SUPERBLOCK_OFFSET_BYTES]
+    offsets += [group * BLOCK_GROUP_BYTES for group in BACKUP_SUPERBLOCK_GROUPS]
     superblocks = {}
-    for block, place in places.items():
-        each = os.pread(file, 1024, place)
-        if each[56:58] == b"\x53\xef":
-            superblocks[block] = Ext4Superblock(
-                each[120:136].rstrip(b"\0"), each[104:120], any(each[44:48])
+    for offset in offsets:
+        data = os.pread(fd, SUPERBLOCK_BYTES, offset)
+        if data[SUPERBLOCK_MAGIC] == EXT4_MAGIC:
+            superblocks[offset // EXT4_BLOCK_BYTES] = Ext4Superblock(
+                label=data[SUPERBLOCK_LABEL].rstrip(b"\0"),
+                uuid=data[SUPERBLOCK_UUID],
+                was_mounted=any(data[SUPERBLOCK_MOUNT_TIME]),
             )
     return superblocks
+
+
+def has_recorded_errors(device: str) -> bool:
+    """Return whether the kernel has marked the device's ext4 file system as having errors."""
+    with Path(device).open("rb") as file:
+        file.seek(SUPERBLOCK_OFFSET_BYTES)
+        superblock = file.read(SUPERBLOCK_BYTES)
+    state = int.from_bytes(superblock[SUPERBLOCK_STATE], "little")
+    return bool(state & EXT4_ERROR_FS)
 
 
 def list_disk_signatures(device: str) -> set[str]:
     """Return the types of file systems, partition tables and volumes that `wipefs` detects."""
     argv = ["wipefs", "--noheadings", "--output", "TYPE", device]  # This erases nothing.
-    listed = subprocess.run(argv, capture_output=True, text=True, check=False)
-    if listed.returncode:
-        raise DiskError(f"`wipefs {device}` ended with exit code {listed.returncode}")
-    return {*listed.stdout.split()}
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise DiskError(f"`wipefs {device}` ended with exit code {result.returncode}")
+    return set(result.stdout.split())
 
 
-def is_disk_blank(file: int) -> bool:
-    """Return whether the disk has only zeros at both ends and at sampled offsets in between."""
-    end = os.lseek(file, 0, os.SEEK_END)
-    step = BLOCK_GROUP_BYTES // 2 * (1 + end // BLOCK_GROUP_BYTES * 2 // MAX_SCAN_SAMPLES)
-    places = {0: EDGE_SCAN_BYTES, max(0, end - EDGE_SCAN_BYTES): EDGE_SCAN_BYTES}
-    quarter = end // 4 & -4096  # XFS keeps superblock copies at each quarter.
-    for begin, every in (
-        (step, step),
-        (step + FIRST_PARTITION_OFFSET_BYTES, step),
-        (quarter, quarter),
+def choose_scan_samples(disk_bytes: int) -> dict[int, int]:
+    """Return the parts of a disk where existing data leaves traces, as sizes by offset."""
+    samples = {0: EDGE_SCAN_BYTES, max(0, disk_bytes - EDGE_SCAN_BYTES): EDGE_SCAN_BYTES}
+    # Sample every half block group, or a multiple of that on a large disk.
+    half_groups = disk_bytes // BLOCK_GROUP_BYTES * 2
+    step = BLOCK_GROUP_BYTES // 2 * (1 + half_groups // MAX_SCAN_SAMPLES)
+    # XFS keeps superblock copies at each quarter.
+    quarter = disk_bytes // 4 // SCAN_SAMPLE_BYTES * SCAN_SAMPLE_BYTES
+    end = disk_bytes - SCAN_SAMPLE_BYTES
+    for offsets in (
+        range(step, end, step),
+        range(step + FIRST_PARTITION_OFFSET_BYTES, end, step),
+        range(quarter, end, quarter),
     ):
-        places |= dict.fromkeys(range(begin, end - 4096, every), 4096)
-    parts = (os.pread(file, size, place) for place, size in places.items())
-    return not (find_ext4_superblocks(file) or any(part != bytes(len(part)) for part in parts))
+        samples.update(dict.fromkeys(offsets, SCAN_SAMPLE_BYTES))
+    return samples
 
 
-def has_cluster_filesystem(device: str, file: int) -> bool:
+def is_disk_blank(fd: int) -> bool:
+    """Return whether the disk has only zeros at both ends and at sampled offsets in between."""
+    samples = choose_scan_samples(os.lseek(fd, 0, os.SEEK_END))
+    if find_ext4_superblocks(fd):
+        return False
+    for offset, size in samples.items():
+        data = os.pread(fd, size, offset)
+        if data != bytes(len(data)):
+            return False
+    return True
+
+
+def find_formatting_tag_offset(fd: int) -> int:
+    """Return the offset on the disk of the tag that says that formatting has not finished."""
+    return os.lseek(fd, 0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
+
+
+def was_formatting_interrupted(
+    fd: int, superblocks: dict[int, Ext4Superblock], signatures: set[str]
+) -> bool:
+    """Return whether the disk holds nothing but a file system that the cluster began to create."""
+    tag_offset = find_formatting_tag_offset(fd)
+    tag = os.pread(fd, len(FORMATTING_TAG), tag_offset)
+    new_uuid = os.pread(fd, UUID_BYTES, tag_offset + len(FORMATTING_TAG))
+    unfinished = Ext4Superblock(label=b"", uuid=new_uuid, was_mounted=False)
+    are_all_unfinished = all(superblock == unfinished for superblock in superblocks.values())
+    return tag == FORMATTING_TAG and are_all_unfinished and signatures <= {"ext4"}
+
+
+def has_cluster_filesystem(device: str, fd: int) -> bool:
     """Return True if the disk has the cluster's file system, or False if it is safe to format.
 
     Raise `DiskError` if the disk holds anything else.
     """
-    superblocks = find_ext4_superblocks(file)
+    superblocks = find_ext4_superblocks(fd)
     signatures = list_disk_signatures(device)
-    named = any(each.label == FILESYSTEM_LABEL for each in superblocks.values())
-    if 0 in superblocks and (named or os.pread(file, len(IN_USE_TAG), 0) == IN_USE_TAG):
+    has_primary_superblock = 0 in superblocks
+    has_label = any(superblock.label == FILESYSTEM_LABEL for superblock in superblocks.values())
+    if has_primary_superblock and (has_label or os.pread(fd, len(IN_USE_TAG), 0) == IN_USE_TAG):
         return True
-    end = os.lseek(file, 0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
-    tag = os.pread(file, len(FORMATTING_TAG), end)
-    new_uuid = os.pread(file, 16, end + len(FORMATTING_TAG))
-    unfinished = all(
-        each == Ext4Superblock(b"", new_uuid, was_mounted=False) for each in superblocks.values()
-    )
-    if (tag == FORMATTING_TAG and unfinished and signatures <= {"ext4"}) or is_disk_blank(file):
+    if was_formatting_interrupted(fd, superblocks, signatures) or is_disk_blank(fd):
         return False
     raise DiskError(describe_unusable_disk(device, superblocks, signatures))
 
@@ -112,37 +165,41 @@ def describe_unusable_disk(
     device: str, superblocks: dict[int, Ext4Superblock], signatures: set[str]
 ) -> str:
     """Return a message that says why the disk's contents are refused, with a fix if one exists."""
-    stays = f"and stays as it is: {device}"
+    untouched = f"and stays as it is: {device}"
     if 0 in superblocks:
-        name = superblocks[0].label.decode("utf-8", "replace") or "nameless"
+        label = superblocks[0].label.decode("utf-8", "replace") or "nameless"
         remedy = f"`e2label {device} {FILESYSTEM_LABEL.decode()}`"
-        return f"its file system is {name}, {stays}. If it is the cluster's: {remedy}"
+        return f"its file system is {label}, {untouched}. If it is the cluster's: {remedy}"
     if superblocks:
+        damage = "the beginning of its file system was overwritten"
         remedy = f"`e2fsck -b {min(superblocks)} {device}`"
-        return f"the beginning of its file system was overwritten, {stays}. To repair it: {remedy}"
-    kind = ", ".join(sorted(signatures)) or "of an unknown kind"
-    return f"it has data that is not the cluster's, {stays} ({kind})"
+        return f"{damage}, {untouched}. To repair it: {remedy}"
+    data_types = ", ".join(sorted(signatures)) or "of an unknown kind"
+    return f"it has data that is not the cluster's, {untouched} ({data_types})"
 
 
 def create_filesystem(device: str) -> None:
     """Format the disk as ext4, and label it last so that an interrupted format is repeated."""
     new_uuid = uuid.uuid4()
-    with open(device, "r+b", buffering=0) as file:  # noqa: PTH123 - a device
-        end = file.seek(0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
-        os.pwrite(file.fileno(), FORMATTING_TAG + new_uuid.bytes, end)
+    with Path(device).open("r+b", buffering=0) as file:
+        tag_offset = find_formatting_tag_offset(file.fileno())
+        os.pwrite(file.fileno(), FORMATTING_TAG + new_uuid.bytes, tag_offset)
         os.fsync(file.fileno())
     # Leave out the last MiB, which holds the tag. The resize after mounting adds it.
-    argv = ["-q", "-b", "4096", "-E", "nodiscard", "-U", str(new_uuid), device, str(end // 4096)]
-    run_disk_command("mkfs.ext4", *argv)
+    block_count = tag_offset // EXT4_BLOCK_BYTES
+    options = ["-q", "-b", str(EXT4_BLOCK_BYTES), "-E", "nodiscard", "-U", str(new_uuid)]
+    run_disk_command("mkfs.ext4", *options, device, str(block_count))
     run_disk_command("e2label", device, FILESYSTEM_LABEL.decode())
 
 
 def write_in_use_tag(device: str) -> None:
     """Tag the disk as holding cluster data, so that it is recognized even if it is relabeled."""
-    with open(device, "r+b", buffering=0) as file:  # noqa: PTH123 - a device
-        os.pwrite(file.fileno(), IN_USE_TAG, 0)
-        end = file.seek(0, os.SEEK_END) - TAG_OFFSET_FROM_END_BYTES
+    with Path(device).open("r+b", buffering=0) as file:
+        fd = file.fileno()
+        os.pwrite(fd, IN_USE_TAG, 0)
+        tag_offset = find_formatting_tag_offset(fd)
         # A leftover tag makes version 0.4.0 reformat. Match it in full, as a file may be here.
-        if os.pread(file.fileno(), 99, end).startswith((FORMATTING_TAG, LEGACY_FORMATTING_TAG)):
-            os.pwrite(file.fileno(), IN_USE_TAG.ljust(99, b"\0"), end)
-        os.fsync(file.fileno())
+        old_tag = os.pread(fd, MAX_TAG_BYTES, tag_offset)
+        if old_tag.startswith((FORMATTING_TAG, LEGACY_FORMATTING_TAG)):
+            os.pwrite(fd, IN_USE_TAG.ljust(MAX_TAG_BYTES, b"\0"), tag_offset)
+        os.fsync(fd)

@@ -1,16 +1,60 @@
-"""Fences the shared disk with persistent reservations, keyed by the election term."""
+"""Fence the shared disk with persistent reservations whose key is the election term.
+
+A reserved disk accepts writes only from the node that holds the reservation.
+"""
 
 import ctypes
 import struct
 from fcntl import ioctl
 
-MAX_RESERVATION_ATTEMPTS = 10  # each fails only if another node was faster
-WRITE_EXCLUSIVE = 1  # the holder alone writes, and every node may read
-DISK_COMMAND_TIMEOUT_MS = 5000  # for one command
-# These are ioctl(2) request numbers.
+MAX_RESERVATION_ATTEMPTS = 10  # An attempt fails only if another node was faster.
+WRITE_EXCLUSIVE = 1  # With this reservation type, the holder alone writes, and every node may read.
+DISK_COMMAND_TIMEOUT_MS = 5000
+
+# These are from Linux's generic SCSI interface (scsi/sg.h).
 SG_IO = 0x2285
+SG_INTERFACE_ID = ord("S")
+SG_DXFER_TO_DEV = -2
+SG_DXFER_FROM_DEV = -3
+SG_IO_HDR_FORMAT = "@iiBBHIPPPI44x"  # This lists the input fields of struct sg_io_hdr.
+SG_IO_RESULT_FORMAT = "@B3xHHi"  # The fields are status, host_status, driver_status and resid.
+SG_IO_RESULT_OFFSET = 64
+SG_DRIVER_ERROR_MASK = 0x07  # The next bit only says that sense data is present.
+
+# These are from the SCSI standard SPC-4.
+SCSI_PERSISTENT_RESERVE_IN = 0x5E
+SCSI_READ_RESERVATION = 1
+SCSI_PERSISTENT_RESERVE_OUT = 0x5F
+SCSI_RESERVE = 1
+SCSI_PREEMPT = 4
+SCSI_PREEMPT_AND_ABORT = 5
+SCSI_REGISTER_AND_IGNORE_EXISTING_KEY = 6
+SCSI_RESERVATION_DATA_BYTES = 24  # This is the size of both the parameter list and the response.
+SCSI_STATUS_GOOD = 0
+SCSI_STATUS_CHECK_CONDITION = 2
+SCSI_SENSE_BYTES = 32
+SCSI_SENSE_KEY_OFFSET = 2
+SCSI_SENSE_KEY_MASK = 0x0F
+SCSI_SENSE_UNIT_ATTENTION = 6
+
+# These are from linux/nvme_ioctl.h and the NVMe specification.
 NVME_IOCTL_ID = 0x4E40
 NVME_IOCTL_IO_CMD = 0xC0484E43
+NVME_PASSTHRU_COMMAND_FORMAT = "@B3xI16xQ4xIII16xI4x"  # This is struct nvme_passthru_cmd.
+NVME_RESERVATION_REPORT = 0x0E
+NVME_EXTENDED_REPORT = 1  # The report then has long host identifiers.
+NVME_REPORT_BYTES = 4096
+NVME_REPORT_ENTRY_BYTES = 64  # The header of the report has the same size.
+NVME_HOLDS_RESERVATION = 1  # This is a bit in an entry's reservation status.
+
+# These are from linux/pr.h and linux/ioctl.h.
+IOC_WRITE = 1
+IOC_PR_TYPE = ord("p")
+IOC_PR_REGISTER = 200
+IOC_PR_RESERVE = 201
+IOC_PR_PREEMPT = 203
+IOC_PR_PREEMPT_ABORT = 204
+PR_FL_IGNORE_KEY = 1
 
 
 class DiskError(Exception):
@@ -18,130 +62,171 @@ class DiskError(Exception):
 
 
 class ScsiDisk:
-    """Reservations by SCSI commands (SPC-4, 6.15 and 6.16).
+    """Reserves a disk with SCSI commands (SPC-4, 6.15 and 6.16).
 
     The kernel's own calls can't say who holds a reservation before Linux 7, and ask for one that
     outlives a power loss, which not every disk offers.
     """
 
-    def __init__(self, file: int) -> None:
-        self.fd = file
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
 
     def send_command(
         self, request: bytes, sent: bytes = b"", response_bytes: int = 0
     ) -> tuple[int, bytes]:
         """Send a SCSI command, and return its status (0 for success) and the response data."""
         data = ctypes.create_string_buffer(sent, max(len(sent), response_bytes))
-        words = ctypes.create_string_buffer(request, len(request))
-        sense = ctypes.create_string_buffer(32)
-        buffers = (ctypes.addressof(data), ctypes.addressof(words), ctypes.addressof(sense))
-        head = (
-            ord("S"),
-            -2 if sent else -3,
-            len(request),
-            32,
-            0,
+        command = ctypes.create_string_buffer(request, len(request))
+        sense = ctypes.create_string_buffer(SCSI_SENSE_BYTES)
+        header = struct.pack(
+            SG_IO_HDR_FORMAT,
+            SG_INTERFACE_ID,
+            SG_DXFER_TO_DEV if sent else SG_DXFER_FROM_DEV,
+            len(command),
+            len(sense),
+            0,  # The data is in one buffer, not in a scatter-gather list.
             len(data),
-            *buffers,
+            ctypes.addressof(data),
+            ctypes.addressof(command),
+            ctypes.addressof(sense),
             DISK_COMMAND_TIMEOUT_MS,
         )
         for _ in range(MAX_RESERVATION_ATTEMPTS):
-            block = bytearray(struct.pack("@iiBBHIPPPI44x", *head))
-            ioctl(self.fd, SG_IO, block)
-            status, host, driver, missing = struct.unpack_from("@B3xHHi", block, 64)
-            # Hyper-V's driver may add an error to a refusal, and to an answer of a few bytes.
-            has_answered = status or 0 < missing < response_bytes
-            if (host or driver & 7) and not has_answered:
-                raise OSError(f"the disk gives no answer (host {host}, driver {driver})")
-            # Unit attention: the disk reports an event first, and wants the command once more.
-            if status != 2 or sense.raw[2] & 15 != 6:
+            result = bytearray(header)
+            ioctl(self.fd, SG_IO, result)
+            status, host_status, driver_status, missing_bytes = struct.unpack_from(
+                SG_IO_RESULT_FORMAT, result, SG_IO_RESULT_OFFSET
+            )
+            # Hyper-V's driver may add an error to a refusal, and to a short response.
+            has_responded = status != SCSI_STATUS_GOOD or 0 < missing_bytes < response_bytes
+            has_transport_error = host_status or driver_status & SG_DRIVER_ERROR_MASK
+            if has_transport_error and not has_responded:
+                raise OSError(
+                    f"the disk gives no answer (host {host_status}, driver {driver_status})"
+                )
+            # With a unit attention, the disk reports an event and expects the command again.
+            sense_key = sense.raw[SCSI_SENSE_KEY_OFFSET] & SCSI_SENSE_KEY_MASK
+            if status != SCSI_STATUS_CHECK_CONDITION or sense_key != SCSI_SENSE_UNIT_ATTENTION:
                 break
         return status, data.raw
 
-    def holder(self) -> int:
+    def read_reservation_key(self) -> int:
         """Return the key of the disk's current reservation, or 0 if it is not reserved."""
-        status, answer = self.send_command(struct.pack(">BB5xHx", 0x5E, 1, 24), response_bytes=24)
-        if status:
+        request = struct.pack(
+            ">BB5xHx",
+            SCSI_PERSISTENT_RESERVE_IN,
+            SCSI_READ_RESERVATION,
+            SCSI_RESERVATION_DATA_BYTES,
+        )
+        status, response = self.send_command(request, response_bytes=SCSI_RESERVATION_DATA_BYTES)
+        if status != SCSI_STATUS_GOOD:
             raise DiskError(f"the disk does not say who has it reserved (status {status})")
-        length, key = struct.unpack_from(">4xIQ", answer)
-        return int(key) if length else 0
+        reservation_bytes, key = struct.unpack_from(">4xIQ", response)
+        return int(key) if reservation_bytes else 0
 
-    def change_reservation(self, action: int, key: int, other: int = 0) -> bool:
-        """Send a reservation command, and return whether the disk accepted it."""
-        request = struct.pack(">BBBxxIx", 0x5F, action, WRITE_EXCLUSIVE, 24)
-        return self.send_command(request, struct.pack(">QQ8x", key, other))[0] == 0
+    def change_reservation(self, action: int, own_key: int, action_key: int = 0) -> bool:
+        """Send a PERSISTENT RESERVE OUT command, and return whether the disk accepted it.
+
+        `action_key` is the key to register or to preempt.
+        """
+        request = struct.pack(
+            ">BBBxxIx",
+            SCSI_PERSISTENT_RESERVE_OUT,
+            action,
+            WRITE_EXCLUSIVE,
+            SCSI_RESERVATION_DATA_BYTES,
+        )
+        status, _ = self.send_command(request, struct.pack(">QQ8x", own_key, action_key))
+        return status == SCSI_STATUS_GOOD
 
     def register(self, key: int) -> bool:
         """Set or replace this node's reservation key. Return True on success."""
-        return self.change_reservation(6, 0, key)
+        return self.change_reservation(SCSI_REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
 
     def reserve(self, key: int) -> bool:
         """Reserve the disk unless another node holds it. Return True on success."""
-        return self.change_reservation(1, key)
+        return self.change_reservation(SCSI_RESERVE, key)
 
-    def preempt(self, key: int, other: int) -> bool:
-        """Take over the reservation held with key `other`. Return True on success.
+    def preempt(self, key: int, holder_key: int) -> bool:
+        """Take over the reservation that is held with `holder_key`. Return True on success.
 
         The holder's pending commands are aborted if the disk supports that.
         """
-        return self.change_reservation(5, key, other) or self.change_reservation(4, key, other)
+        if self.change_reservation(SCSI_PREEMPT_AND_ABORT, key, holder_key):
+            return True
+        return self.change_reservation(SCSI_PREEMPT, key, holder_key)
 
 
 class NvmeDisk:
-    """Reservations by the kernel's calls (linux/pr.h), and by one NVMe command to read them."""
+    """Reserves a disk with the kernel's calls (linux/pr.h), and reads it with an NVMe command."""
 
-    def __init__(self, file: int) -> None:
-        self.fd = file
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
 
-    def holder(self) -> int:
+    def read_reservation_key(self) -> int:
         """Return the key of the disk's current reservation, or 0 if it is not reserved."""
-        # This sends an NVMe Reservation Report with long host identifiers.
-        answer = ctypes.create_string_buffer(4096)
-        namespace = ioctl(self.fd, NVME_IOCTL_ID)
-        address = ctypes.addressof(answer)
+        report = ctypes.create_string_buffer(NVME_REPORT_BYTES)
+        namespace_id = ioctl(self.fd, NVME_IOCTL_ID)
         request = struct.pack(
-            "@B3xI16xQ4xIII16xI4x", 14, namespace, address, 4096, 1023, 1, DISK_COMMAND_TIMEOUT_MS
+            NVME_PASSTHRU_COMMAND_FORMAT,
+            NVME_RESERVATION_REPORT,
+            namespace_id,
+            ctypes.addressof(report),
+            NVME_REPORT_BYTES,
+            NVME_REPORT_BYTES // 4 - 1,  # NVMe counts 32-bit words, and 0 means one word.
+            NVME_EXTENDED_REPORT,
+            DISK_COMMAND_TIMEOUT_MS,
         )
-        if status := ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request)):
+        status = ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request))
+        if status:
             raise DiskError(f"the disk does not say who has it reserved (status {status})")
-        (count,) = struct.unpack_from("<5xH", answer.raw)
-        nodes = (struct.unpack_from("<2xB5xQ", answer.raw, 64 * n) for n in range(1, count + 1))
-        return next((int(key) for state, key in nodes if state & 1), 0)
+        (registered_nodes,) = struct.unpack_from("<5xH", report.raw)
+        for position in range(1, registered_nodes + 1):
+            entry_offset = position * NVME_REPORT_ENTRY_BYTES
+            reservation_status, key = struct.unpack_from("<2xB5xQ", report.raw, entry_offset)
+            if reservation_status & NVME_HOLDS_RESERVATION:
+                return int(key)
+        return 0
 
-    def change_reservation(self, call: int, *keys: int, flags: tuple[int, int]) -> bool:
-        """Send a reservation command, and return whether the disk accepted it."""
+    def change_reservation(self, call: int, *keys: int, option: int) -> bool:
+        """Make one of the kernel's reservation calls, and return whether the disk accepted it.
+
+        `option` follows the keys: it holds the flags of a registration, or the reservation type.
+        """
         # Only with a mutable buffer does ioctl() return the status, which is positive if refused.
-        block = bytearray(struct.pack(f"{len(keys)}QII", *keys, *flags))
-        request = 1 << 30 | len(block) << 16 | ord("p") << 8 | call
+        argument = bytearray(struct.pack(f"{len(keys)}QI4x", *keys, option))
+        # This computes the request number as the macro _IOW does.
+        request = IOC_WRITE << 30 | len(argument) << 16 | IOC_PR_TYPE << 8 | call
         try:
-            return bool(ioctl(self.fd, request, block) == 0)
+            return bool(ioctl(self.fd, request, argument) == 0)
         except OSError:
             return False
 
     def register(self, key: int) -> bool:
         """Set or replace this node's reservation key. Return True on success."""
-        # A node that has a key can only replace it, and may name any old key to do so.
-        return any(self.change_reservation(200, before, key, flags=(1, 0)) for before in (0, 1))
+        if self.change_reservation(IOC_PR_REGISTER, 0, key, option=PR_FL_IGNORE_KEY):
+            return True
+        # A node that has a key can only replace it, and may name any old key but 0 to do so.
+        return self.change_reservation(IOC_PR_REGISTER, 1, key, option=PR_FL_IGNORE_KEY)
 
     def reserve(self, key: int) -> bool:
         """Reserve the disk unless another node holds it. Return True on success."""
-        return self.change_reservation(201, key, flags=(WRITE_EXCLUSIVE, 0))
+        return self.change_reservation(IOC_PR_RESERVE, key, option=WRITE_EXCLUSIVE)
 
-    def preempt(self, key: int, other: int) -> bool:
-        """Take over the reservation held with key `other`. Return True on success.
+    def preempt(self, key: int, holder_key: int) -> bool:
+        """Take over the reservation that is held with `holder_key`. Return True on success.
 
         The holder's pending commands are aborted if the disk supports that.
         """
-        return any(
-            self.change_reservation(call, key, other, flags=(WRITE_EXCLUSIVE, 0))
-            for call in (204, 203)
-        )
+        if self.change_reservation(IOC_PR_PREEMPT_ABORT, key, holder_key, option=WRITE_EXCLUSIVE):
+            return True
+        return self.change_reservation(IOC_PR_PREEMPT, key, holder_key, option=WRITE_EXCLUSIVE)
 
 
 def reserve_disk(disk: ScsiDisk | NvmeDisk, term: int) -> None:
     """Reserve the disk with the election term as key. Raise `DiskError` if a newer term has it."""
     for _ in range(MAX_RESERVATION_ATTEMPTS):
-        holder_term = disk.holder()
+        holder_term = disk.read_reservation_key()
         if holder_term > term:
             raise DiskError(f"a node with the newer term {holder_term} has the disk")
         if not disk.register(term):

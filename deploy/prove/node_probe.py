@@ -81,12 +81,12 @@ def record_disk_state(results: dict[str, Any]) -> None:
     else:
         # On a node, both modules are bundled into disk.py.
         disk = reservation = importlib.import_module("disk")
-    disk.ATTACHED_SECONDS = 1  # Do not wait long for the disk, since this check is repeated.
+    disk.DEVICE_WAIT_SECONDS = 1  # Do not wait long for the disk, since this check is repeated.
     try:
-        results["disk"] = device = disk.attached()
+        results["disk"] = device = disk.wait_for_device()
         with open(device, "rb", buffering=0) as file:  # noqa: PTH123
             disk_class = reservation.NvmeDisk if "/nvme" in device else reservation.ScsiDisk
-            results["reserved"] = key = disk_class(file.fileno()).holder()
+            results["reserved"] = key = disk_class(file.fileno()).read_reservation_key()
     except reservation.DiskError as error:
         results["disk"] = str(error)
         return

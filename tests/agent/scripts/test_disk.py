@@ -238,12 +238,12 @@ def test_iscsi_target_accepts_writes_only_from_newest_term(tmp_path):
         pytest.skip("needs the package tgt")
     with serve_disk(tmp_path, 1 << 24) as port:
         node1, node2 = (Initiator(port, name) for name in ("node1", "node2"))
-        assert node1.holder() == 0
+        assert node1.read_reservation_key() == 0
         assert can_write(node1)
         assert can_write(node2)
         for node, other, term in ((node1, node2, 5), (node2, node1, 6), (node1, node2, 7)):
             disk.reserve_disk(node, term)
-            assert other.holder() == term
+            assert other.read_reservation_key() == term
             assert can_write(node)
             assert not can_write(other)
         with pytest.raises(disk.DiskError, match="newer term 7"):
@@ -320,7 +320,7 @@ def test_disk_watch_raises_on_hang_or_write_error(
 ):
     for name, line in {"dd": "exit 0", "touch": "exit 0", program: execute}.items():
         fake_program(name, line)
-    monkeypatch.setattr(disk, "attached", lambda: "/dev/sdx")
+    monkeypatch.setattr(disk, "wait_for_device", lambda: "/dev/sdx")
     monkeypatch.setattr(disk, "MOUNTED_DISK_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(disk.DiskError, match=reason):
         disk.watch_disk()
@@ -533,7 +533,7 @@ def test_disk_watch_continues_when_user_lookup_hangs(mounted, monkeypatch, fake_
         monkeypatch.setattr(pwd, name, hang)
     fake_program("dd", "exit 0")
     fake_program("touch", "mkdir $1/1 || mkdir $1/2 || exit 9")
-    monkeypatch.setattr(disk, "attached", lambda: "/dev/sdx")
+    monkeypatch.setattr(disk, "wait_for_device", lambda: "/dev/sdx")
     monkeypatch.setattr(disk, "WATCH_INTERVAL_SECONDS", 0)
     (mounted / disk.OWNERS_FILE_NAME).write_text("4242 anna\n")
     with pytest.raises(disk.DiskError, match="exit code 9"):  # This fails in the third round.
@@ -544,7 +544,7 @@ def test_disk_watch_continues_when_user_lookup_hangs(mounted, monkeypatch, fake_
 
 
 def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd):
-    monkeypatch.setattr(disk, "attached", lambda: str(image))
+    monkeypatch.setattr(disk, "wait_for_device", lambda: str(image))
     disk.print_disk_file("data/PG_VERSION")
     disk.create_filesystem(str(image))
     disk.print_disk_file("data/PG_VERSION")
