@@ -1,1 +1,1 @@
-"""How the cluster's software comes to a node, is tried, and goes again."""
+"""Downloads releases, installs them on a node, rolls back failed ones, and uninstalls."""

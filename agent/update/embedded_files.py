@@ -1,6 +1,7 @@
-"""The texts of a node's other files, by their names. A release contains them.
+"""Provides the text of the scripts, templates and systemd units that the agent installs.
 
-Those of units begin with `systemd/`.
+The keys are file names, with the prefix `systemd/` for units. In the bundled `loader.py`, this
+module is replaced by one that contains the texts as literals.
 """
 
 from pathlib import Path

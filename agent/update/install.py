@@ -1,7 +1,8 @@
-"""Installs a node's other files: at first boot, and when a release brings others.
+"""Installs a node's scripts, units and Apache configuration, at first boot and on updates.
 
-On a running node, an undo is installed and tried first. It restores the old files, unless two runs
-succeed with the new ones. The first of these runs rehearses what an active node needs.
+On a running node, the rollback mechanism is installed and tested first. The new files are then on
+trial: the old ones are restored unless two runs of the agent succeed. The first of these runs
+rehearses what an active node needs.
 """
 
 import contextlib
@@ -37,63 +38,68 @@ from agent.util.json_codec import values_by_key
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 
-CHRONY_UNIT_GLOB = "chrony.servic[e]"  # a glob, so systemctl skips chrony if it is not running
-FileContents = dict[Path, str]  # what each should have in it, "" for a file that has to go
-INSTALLER_UNIT = "renew.service"  # installs: loader.service itself may not write these files
+# With a glob, systemctl skips chrony if it is not running.
+CHRONY_UNIT_GLOB = "chrony.servic[e]"
+# Installation needs its own unit, because loader.service may not write these files.
+INSTALLER_UNIT = "renew.service"
+# This maps each path to its wanted text, or to "" if the file is to be deleted.
+FileContents = dict[Path, str]
 
 
 def find_outdated_files(
     paths: Paths, settings: AgentSettings, release: Release | None
 ) -> FileContents:
-    """The files that are not as this agent has them, with the text that they should have.
+    """Return the files that need to change, each with its new text, or "" to delete it.
 
-    loader.conf is one of them if the release has other times, or settings of the service. While
-    nodes differ in these, a vote still binds for as long as it says.
+    This includes loader.conf if the release has different timing or service settings. It is safe
+    for nodes to differ in these for a while, because each vote states how long it binds.
     """
-    own = timing_settings(settings.timing) | vars(settings)
-    agreed = values_by_key(release.settings) if release else {}
-    values = {
-        n: agreed[n]
-        for n in (*BASE_TIMING_SETTINGS, *SERVICE_SETTING_NAMES)
-        if agreed.get(n) is not None
+    current_settings = timing_settings(settings.timing) | vars(settings)
+    release_settings = values_by_key(release.settings) if release else {}
+    overrides = {
+        name: release_settings[name]
+        for name in (*BASE_TIMING_SETTINGS, *SERVICE_SETTING_NAMES)
+        if release_settings.get(name) is not None
     }
-    period_seconds = values.get("period_seconds", settings.timing.period_seconds)
+    period_seconds = overrides.get("period_seconds", settings.timing.period_seconds)
     nodes = release.nodes if release else read_nodes(paths)
     texts = render_node_files(period_seconds, settings.cluster_port, settings.bootstrap_url, nodes)
     wanted = {Path(paths.root, name[1:]): text for name, text in texts.items()}
-    if any(own[name] != value for name, value in values.items()):
-        wanted[paths.loader_conf] = replace_conf_values(
-            read_optional_text(paths.loader_conf) or "", values
-        )
-    made = read_owned_files(paths)
-    old = [path for path in made if path not in wanted and path.exists()]
-    # One that the manifest lacks is written down, too: else the next release could not replace it.
-    changed = {
-        n: text for n, text in wanted.items() if n not in made or read_optional_text(n) != text
-    }
-    return changed | dict.fromkeys(old, "")
+    if any(current_settings[name] != value for name, value in overrides.items()):
+        conf = read_optional_text(paths.loader_conf) or ""
+        wanted[paths.loader_conf] = replace_conf_values(conf, overrides)
+
+    owned = read_owned_files(paths)
+    obsolete = [path for path in owned if path not in wanted and path.exists()]
+    changed = {}
+    for path, text in wanted.items():
+        # A correct file must still enter the manifest, or the next release could not replace it.
+        if path not in owned or read_optional_text(path) != text:
+            changed[path] = text
+    return changed | dict.fromkeys(obsolete, "")
 
 
 def replace_conf_values(conf: str, values: Mapping[str, float | str]) -> str:
-    """A `loader.conf` with these values instead of its own."""
-    names = "|".join(values)
-    lines = [f"{n} = {v if isinstance(v, str) else format(v, 'g')}" for n, v in values.items()]
-    rest = re.sub(rf"^[ \t]*({names})[ \t]*[=:].*\n", "", conf + "\n", flags=re.M | re.I).rstrip()
-    if not re.search(r"^\s*\[loader\]", rest.removeprefix("\ufeff"), flags=re.M):  # comments alone
-        rest += "\n[loader]"
-    return "\n".join([rest, *lines, ""])
+    """Return the text of a `loader.conf` with the given settings replaced or added."""
+    setting_line = rf"^[ \t]*({'|'.join(values)})[ \t]*[=:].*\n"
+    other_text = re.sub(setting_line, "", conf + "\n", flags=re.M | re.I).rstrip()
+    lines = [other_text]
+    # A file that contains only comments has no section header yet.
+    if not re.search(r"^\s*\[loader\]", other_text.removeprefix("\ufeff"), flags=re.M):
+        lines.append("[loader]")
+    for name, value in values.items():
+        text = value if isinstance(value, str) else format(value, "g")
+        lines.append(f"{name} = {text}")
+    return "\n".join(lines) + "\n"
 
 
 def apply_file_changes(files: FileContents) -> None:
-    """Write these files, each whole or not at all, and delete those without a text.
-
-    Raises `OSError`.
-    """
+    """Write each file atomically, or delete it if its text is empty. Raises `OSError`."""
     for path, text in files.items():
         if not text:
             path.unlink(missing_ok=True)
             if path.parent.suffix == ".d":
-                with contextlib.suppress(OSError):  # the operator has files there
+                with contextlib.suppress(OSError):  # The operator may have drop-ins there too.
                     path.parent.rmdir()
             continue
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -101,15 +107,15 @@ def apply_file_changes(files: FileContents) -> None:
 
 
 def install_rollback_files(paths: Paths, changed: FileContents) -> None:
-    """Install the undo before all other files, and see it work. Raises `OSError`."""
-    undo = {path: text for path, text in changed.items() if path.name.startswith("undo.")}
-    update_manifest(paths, undo)
-    apply_file_changes(undo)
+    """Install the rollback script and units, and test that they work. Raises `OSError`."""
+    rollback_files = {path: text for path, text in changed.items() if path.name.startswith("undo.")}
+    update_manifest(paths, rollback_files)
+    apply_file_changes(rollback_files)
     run_logged_command("systemctl", "daemon-reload")
     run_logged_command("systemctl", "--root=/", "enable", "undo.timer")
-    run_logged_command(
-        "systemctl", "restart", "undo.timer"
-    )  # a power cut from here on leaves nothing behind
+    # From here on, the timer cleans up after a power cut.
+    run_logged_command("systemctl", "restart", "undo.timer")
+    # The test rolls back a single unchanged file. undo.sh deletes the list when it succeeds.
     save_rollback_snapshot(paths, [paths.installed_flag], "undo.timer", "")
     try:
         run_logged_command("systemctl", "start", "undo.service")
@@ -120,71 +126,93 @@ def install_rollback_files(paths: Paths, changed: FileContents) -> None:
 
 
 def write_index_page(paths: Paths) -> None:
-    """Write our front page, unless an application has one."""
-    front, ours = paths.document_root / "index.html", EMBEDDED_FILES["index.html"]
-    page = read_optional_text(front)
+    """Write the cluster's index.html, unless the application has provided its own."""
+    index_path = paths.document_root / "index.html"
+    page = read_optional_text(index_path)
+    # The cluster's own page and Apache's default page are recognized by their text.
     if page is None or SIGNATURE_NAMESPACE in page or "Default Page: It works" in page:
-        write_atomic(front, ours)
+        write_atomic(index_path, EMBEDDED_FILES["index.html"])
 
 
 def get_apache_instance(settings: AgentSettings) -> tuple[str, str]:
-    """The Apache that serves markers and probe: its unit, and the folder of its configuration."""
+    """Return the unit name and configuration directory of the Apache that the agent uses."""
     if settings.cluster_port == 80:
         return "apache2.service", "/etc/apache2"
     return "apache2@bootstrap.service", DEDICATED_APACHE_DIR
 
 
-def find_apache_config_error(settings: AgentSettings, trial: str = "") -> str | None:
-    """Why Apache would not restart, or not with the configuration in `trial`; or None."""
-    _, folder = get_apache_instance(settings)
-    test = "APACHE_CONFDIR={} apache2ctl configtest"
+def find_apache_config_error(settings: AgentSettings, config_dir: str = "") -> str | None:
+    """Run Apache's configuration test, and return an error message, or None if it passes.
+
+    The installed configuration is tested unless `config_dir` names another directory.
+    """
+    _, installed_dir = get_apache_instance(settings)
+    template = "APACHE_CONFDIR={} apache2ctl configtest"
+    command = template.format(config_dir or installed_dir)
     try:
-        code, _ = run_command(["/bin/sh", "-c", test.format(trial or folder)], timeout_seconds=30)
-    except RequestError as silence:
-        return f"its Apache can't be tested: {silence}"
-    remedy = f"`sudo {test.format(folder)}` says why"
-    return f"its Apache would not start anew: {remedy}" if code else None
+        exit_code, _ = run_command(["/bin/sh", "-c", command], timeout_seconds=30)
+    except RequestError as error:
+        return f"its Apache can't be tested: {error}"
+    if exit_code == 0:
+        return None
+    return f"its Apache would not start anew: `sudo {template.format(installed_dir)}` says why"
 
 
 def find_staged_apache_error(
     paths: Paths, settings: AgentSettings, changed: FileContents
 ) -> str | None:
-    """Why Apache would not restart with these files among its own, or None."""
-    own = Path(paths.root, get_apache_instance(settings)[1][1:])
-    with tempfile.TemporaryDirectory() as name:
-        trial = Path(name, own.name)
-        shutil.copytree(own, trial, symlinks=True, copy_function=os.symlink)
-        ours = [path for path in changed if path.is_relative_to(own)]
-        apply_file_changes({trial / path.relative_to(own): changed[path] for path in ours})
-        why = find_apache_config_error(settings, str(trial))
-    ours_are_wrong = "its Apache would not start with this release: publish another one"
-    return why and (find_apache_config_error(settings, str(own)) or ours_are_wrong)
+    """Test the changes on a copy of Apache's configuration, and return the error, or None."""
+    _, config_dir = get_apache_instance(settings)
+    installed_dir = Path(paths.root, config_dir[1:])
+    with tempfile.TemporaryDirectory() as temp_dir:
+        staged_dir = Path(temp_dir, installed_dir.name)
+        shutil.copytree(installed_dir, staged_dir, symlinks=True, copy_function=os.symlink)
+        staged_files = {
+            staged_dir / path.relative_to(installed_dir): text
+            for path, text in changed.items()
+            if path.is_relative_to(installed_dir)
+        }
+        apply_file_changes(staged_files)
+        if not find_apache_config_error(settings, str(staged_dir)):
+            return None
+    # The release is only to blame if the installed configuration passes the test.
+    existing_error = find_apache_config_error(settings, str(installed_dir))
+    return existing_error or "its Apache would not start with this release: publish another one"
 
 
 def try_begin_file_trial(
     paths: Paths, settings: AgentSettings, changed: FileContents, units: list[str]
 ) -> bool:
-    """Begin the trial of these files, unless something is in the way. Raises `Busy`."""
+    """Prepare the rollback of files about to change, and return whether installing may go on.
+
+    Raises `BusyError` if the node is active or runs the service. A conflicting file or an Apache
+    error raises it the first time, and returns False after that.
+    """
     if load_state(paths, settings.timing).has_role or paths.probe.exists():
         raise BusyError("no other files now: this node is active")
     if refresh_service_status(paths, known_units(paths)).state not in INACTIVE_STATES:
         raise BusyError("no other files now: what runs with the role runs here")
-    # The old files would not bring back an Apache that does not restart. Each run tries again, and
-    # status.json says why it waits, so the journal has it once.
     apache, _ = get_apache_instance(settings)
-    why = find_file_conflict(paths, changed)
-    why = why or (find_staged_apache_error(paths, settings, changed) if apache in units else None)
-    is_known = (why or "") == read_optional_text(paths.install_blocker)
-    write_atomic(paths.install_blocker, why or "")
-    if why and not is_known:
-        raise BusyError(f"no other files now: {why}")
-    if not why:
+    blocker = find_file_conflict(paths, changed)
+    if not blocker and apache in units:
+        # A rollback would not bring back an Apache that can't restart.
+        blocker = find_staged_apache_error(paths, settings, changed)
+    # Every run retries, and status.json shows the blocker, so the journal only needs it once.
+    previous_blocker = read_optional_text(paths.install_blocker)
+    write_atomic(paths.install_blocker, blocker or "")
+    if not blocker:
         begin_file_trial(paths, changed, units)
-    return not why
+        return True
+    if blocker != previous_blocker:
+        raise BusyError(f"no other files now: {blocker}")
+    return False
 
 
 def begin_file_trial(paths: Paths, changed: FileContents, units: list[str]) -> None:
-    """Have an undo for these files, which restarts the old ones of these units."""
+    """Back up the files about to change, and start the timer that would roll them back.
+
+    A rollback also restarts those of `units` that existed before, and any that the change removes.
+    """
     install_rollback_files(paths, changed)
     added = {path.name for path in changed if not path.exists()}
     old_units = [name for name in units if name not in added] + list_obsolete_boot_units(changed)
@@ -196,34 +224,38 @@ def begin_file_trial(paths: Paths, changed: FileContents, units: list[str]) -> N
 
 
 def list_obsolete_boot_units(changed: FileContents) -> list[str]:
-    """The units that start at boot, and that the release no longer has."""
-    old = [path for path, text in changed.items() if not text]
-    return [path.name for path in old if "[Install]" in (read_optional_text(path) or "")]
+    """Return the names of the units that start at boot and that the changes delete."""
+    deleted = [path for path, text in changed.items() if not text]
+    return [path.name for path in deleted if "[Install]" in (read_optional_text(path) or "")]
 
 
 def list_unit_symlinks(paths: Paths, changed: FileContents) -> list[Path]:
-    """Where `systemctl` may make or remove links for units that come or go."""
-    folder = paths.agent_unit.parent
+    """Return every symlink that `systemctl` might create or delete for added or removed units."""
+    unit_dir = paths.agent_unit.parent
     names = [path.name for path, text in changed.items() if not (text and path.exists())]
-    return [wants / name for wants in folder.glob("*.wants") for name in names]
+    return [wants_dir / name for wants_dir in unit_dir.glob("*.wants") for name in names]
 
 
 def install_node_files(paths: Paths, settings: AgentSettings, release: Release | None) -> list[str]:
-    """Write all files that differ; the units to restart for them. Raises `Busy`, `OSError`."""
-    changed, is_installed = (
-        find_outdated_files(paths, settings, release),
-        paths.installed_flag.exists(),
-    )
+    """Write the node's outdated files, and return the units to restart, or [] if none changed.
+
+    Raises `BusyError`, `ConfigError` or `OSError`.
+    """
+    changed = find_outdated_files(paths, settings, release)
+    is_installed = paths.installed_flag.exists()
     if is_installed and not changed:
         return []
-    names, (apache, _) = " ".join(map(str, changed)), get_apache_instance(settings)
-    units = [apache] * (not is_installed or "apache2" in names)
+    apache, _ = get_apache_instance(settings)
+    units = []
+    if not is_installed or any("apache2" in str(path) for path in changed):
+        units.append(apache)
     units += [name for name in list_boot_units(settings) if not name.endswith(".service")]
-    units += [CHRONY_UNIT_GLOB] * ("chrony" in names)
+    if any("chrony" in str(path) for path in changed):
+        units.append(CHRONY_UNIT_GLOB)
     if is_installed and not try_begin_file_trial(paths, settings, changed, units):
         return []
-    if why := find_file_conflict(paths, changed):
-        raise ConfigError(why)
+    if conflict := find_file_conflict(paths, changed):
+        raise ConfigError(conflict)
     if old_units := list_obsolete_boot_units(changed):
         run_logged_command("systemctl", "disable", "--now", *old_units)
     update_manifest(paths, changed)
@@ -233,19 +265,21 @@ def install_node_files(paths: Paths, settings: AgentSettings, release: Release |
 
 
 def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[str]) -> None:
-    """Have systemd and Apache use the new files. Raises `OSError`."""
+    """Enable and restart units so that newly installed files take effect. Raises `OSError`."""
     apache, _ = get_apache_instance(settings)
     paths.document_root.mkdir(parents=True, exist_ok=True)
     write_index_page(paths)
+    boot_units = list_boot_units(settings)
     if settings.cluster_port == 80:
         run_logged_command("a2enconf", "-q", "bootstrap")
-    own = [apache] * (settings.cluster_port != 80)
-    run_logged_command("systemctl", "--root=/", "enable", *list_boot_units(settings), *own)
+    else:
+        boot_units.append(apache)
+    run_logged_command("systemctl", "--root=/", "enable", *boot_units)
     run_logged_command("systemctl", "start", "bootup.service")
     try:
         run_logged_command("systemctl", "restart", *units)
     except OSError:
-        with contextlib.suppress(OSError):  # says why Apache does not start
+        with contextlib.suppress(OSError):  # This logs why Apache did not start.
             run_logged_command("systemctl", "status", "--no-pager", "--full", "--lines=20", apache)
         raise
     os.sync()
@@ -256,16 +290,24 @@ def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[
 
 
 def list_boot_units(settings: AgentSettings) -> list[str]:
-    """The units that start at boot."""
+    """Return the names of the cluster's units that start at boot."""
     names = list_node_units(settings.cluster_port)
     return [name for name in names if "[Install]" in EMBEDDED_FILES[f"systemd/{name}"]]
 
 
 def start_installer(paths: Paths) -> None:
-    """Have systemd start `loader.py install`, without the limits of loader.service."""
-    words = "/usr/bin/python3", "-B", str(paths.agent_file), "install"
-    unit = f"--unit={INSTALLER_UNIT}", "--description=Cluster agent: bring the files of a release"
-    # Each run asks until it is done, so the journal has warnings only, as for loader.service.
-    quiet = "--property=SyslogLevel=notice", "--property=LogLevelMax=notice"
-    run_systemd_command("systemd-run", "--quiet", "--collect", "--no-block", *quiet, *unit, *words)
-    paths.lock_wanted_flag.touch()  # by then, this agent would be at its next run
+    """Start `loader.py install` as a transient unit, outside the sandbox of loader.service."""
+    command = ["/usr/bin/python3", "-B", str(paths.agent_file), "install"]
+    options = [
+        "--quiet",
+        "--collect",
+        "--no-block",
+        # Every run starts the installer until it succeeds, so routine messages are not logged.
+        "--property=SyslogLevel=notice",
+        "--property=LogLevelMax=notice",
+        f"--unit={INSTALLER_UNIT}",
+        "--description=Cluster agent: bring the files of a release",
+    ]
+    run_systemd_command("systemd-run", *options, *command)
+    # Otherwise this process would begin its next run before the installer asked for the lock.
+    paths.lock_wanted_flag.touch()

@@ -1,7 +1,7 @@
-"""What the cluster has made on a node: it changes and deletes no other file.
+"""Tracks the files that the cluster has created on a node, so that it touches no others.
 
-Each path is written down before the file is made, so what an interrupted run has left is known. The
-manifest looks like the output of `sha256sum`; a file that was replaced lately has two lines.
+A path enters the manifest before the file is written, which covers interrupted installations. The
+manifest has the format of `sha256sum`. A recently replaced file has two lines, old and new.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ INSTALLER_FILES = (
     "/etc/bootstrap/install.sh",
     "/etc/systemd/system/install.service",
 )
-"""They begin an installation: cloud-init or join.sh has written them."""
+"""cloud-init or join.sh writes these files to start the installation."""
 
 UNITS_UNTIL_0_5_0 = """
     active-disk.service active.target bootup.service fence-clock.service fence-clock.timer
@@ -45,10 +45,10 @@ DEDICATED_APACHE_FILES_UNTIL_0_5_0 = """
     /etc/systemd/system/guard.service /etc/systemd/system/guard.timer
     /etc/systemd/system/port.service
 """
-"""What releases up to 0.5.0 brought, which had no manifest. The list never changes."""
+"""Releases up to 0.5.0 installed the files above without a manifest. The lists must not change."""
 
 TRIAL_FILES_UNTIL_0_5_0 = "loader.trial loader.previous.py loader.refused loader.unheard"
-"""What agents up to 0.5.0 wrote into /etc/bootstrap about their trials, and no other agent does."""
+"""Only agents up to 0.5.0 wrote these files to /etc/bootstrap, to track the trial of an update."""
 
 EDITED_FILE_HINT = (
     "it has no effect. Use a drop-in or a file of your own instead, and delete this one"
@@ -59,88 +59,96 @@ SCRIPT_STATE_FILES = """
     setup setup.before setup.done setup.failed setup.run setup.said setup.secret setup.tries
     setup.version
 """
-"""In /etc/bootstrap, besides what the agent writes."""
+"""The shell scripts keep these files in /etc/bootstrap, next to the agent's own."""
 
 FileDigests = dict[Path, set[str]]
-"""Files of the cluster, with the SHA-256 of each text that it wrote; without any, each is its."""
+"""The SHA-256 digests that the cluster wrote to each path. An empty set matches any content."""
 
 
 def read_owned_files(paths: Paths) -> FileDigests:
-    """The files that the cluster has made on this node."""
-    manifest, made = read_optional_text(paths.manifest), dict[Path, set[str]]()
+    """Return the files that the cluster has created on this node, with their known digests."""
+    manifest = read_optional_text(paths.manifest)
+    owned: FileDigests = {}
     for line in (manifest or "").splitlines():
         digest, _, name = line.partition("  ")
-        made.setdefault(Path(paths.root, name[1:]), set()).add(digest)
+        owned.setdefault(Path(paths.root, name[1:]), set()).add(digest)
     names = [] if paths.installed_flag.exists() else [*INSTALLER_FILES]
     was_node = any((paths.config_dir / name).exists() for name in ("installed", "joined", "before"))
-    # An older agent may have been here again since: it has put this one in place then.
+    # Agents up to 0.5.0 keep no manifest, and one may have run since the manifest was written.
     if was_node and (manifest is None or paths.legacy_trial.exists()):
         names += [f"/etc/systemd/system/{name}" for name in UNITS_UNTIL_0_5_0.split()]
-        web_server = (
+        apache_files = (
             DEDICATED_APACHE_FILES_UNTIL_0_5_0
             if paths.has_dedicated_apache
             else SHARED_APACHE_FILES_UNTIL_0_5_0
         )
-        names += (FILES_UNTIL_0_5_0 + web_server).split()
-    return made | {Path(paths.root, name[1:]): set() for name in names}
+        names += (FILES_UNTIL_0_5_0 + apache_files).split()
+    return owned | {Path(paths.root, name[1:]): set() for name in names}
 
 
 def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> str | None:
-    """Which of these files somebody else has made, or None; they come with their texts."""
-    made = {
-        *read_owned_files(paths),
-        paths.loader_conf,
-    }  # the operator's: a release changes single settings
-    others = [path for path in files if path not in made and os.path.lexists(path)]
-    # With the right text it is ours, and an older manifest came back from a backup.
-    others = [path for path in others if read_optional_text(path) != files[path]]
-    return f"{others[0]} is there and is not the cluster's: rename it" if others else None
+    """Return an error message if writing the files would overwrite a foreign one, or else None."""
+    # loader.conf belongs to the operator, but a release may change single settings in it.
+    writable = {*read_owned_files(paths), paths.loader_conf}
+    for path, text in files.items():
+        if path in writable or not os.path.lexists(path):
+            continue
+        # A file with the right text is the cluster's: the manifest may be from an old backup.
+        if read_optional_text(path) != text:
+            return f"{path} is there and is not the cluster's: rename it"
+    return None
 
 
 def is_file_unmodified(path: Path, digests: set[str]) -> bool:
-    """Whether a file has a text that the cluster wrote."""
+    """Return whether a file matches one of the digests, or True if no digest is known."""
     return not digests or hash_file(path) in digests
 
 
 def update_manifest(paths: Paths, files: Mapping[Path, str]) -> None:
-    """Add these files to the manifest before they are written. Raises `OSError`.
+    """Record files in the manifest before they are written. Raises `OSError`.
 
-    A file without a text is about to be deleted, and leaves the manifest. What somebody has written
-    into one of them is kept beside it.
+    A file with empty text is about to be deleted, and leaves the manifest. A file that the
+    operator has edited is backed up first.
     """
-    made, lines = read_owned_files(paths), set[str]()
-    for path in {*made, *files} - {paths.loader_conf}:
-        known, digests = made.get(path, set()), {hash_file(path)} - {""}
-        if digests and not is_file_unmodified(path, known):
-            digests = known
+    owned = read_owned_files(paths)
+    lines = set()
+    for path in {*owned, *files} - {paths.loader_conf}:
+        recorded_digests = owned.get(path, set())
+        current_digest = hash_file(path)
+        digests = {current_digest} if current_digest else set()
+        if current_digest and not is_file_unmodified(path, recorded_digests):
+            digests = recorded_digests
             if path in files:
                 write_atomic(get_backup_path(path), path.read_bytes())
-        if path in files:
-            new = hashlib.sha256(files[path].encode()).hexdigest()
-            digests = digests | {new} if files[path] else set()
-        lines |= {f"{digest}  /{path.relative_to(paths.root)}\n" for digest in digests}
-    write_atomic(paths.manifest, "".join(sorted(lines, key=lambda line: line[64:])), sync=True)
+        if files.get(path):
+            digests = digests | {hashlib.sha256(files[path].encode()).hexdigest()}
+        elif path in files:
+            continue
+        for digest in digests:
+            lines.add(f"{digest}  /{path.relative_to(paths.root)}\n")
+    sorted_by_path = sorted(lines, key=lambda line: line.partition("  ")[2])
+    write_atomic(paths.manifest, "".join(sorted_by_path), sync=True)
 
 
 def get_backup_path(path: Path) -> Path:
-    """Where a file is kept that somebody has changed. No program reads a name like that."""
+    """Return the backup path for an edited file. Programs ignore names that end in a tilde."""
     return path.with_name(f"{path.name}~")
 
 
 def find_edited_file_warning(paths: Paths) -> str | None:
-    """Which file of the cluster somebody has changed in vain, or None."""
-    kept = [path for path in map(get_backup_path, read_owned_files(paths)) if path.exists()]
-    return f"{kept[0]} has what somebody wrote into that file: {EDITED_FILE_HINT}" if kept else None
+    """Return a warning if an update has replaced a file that the operator edited, or None."""
+    backups = [path for path in map(get_backup_path, read_owned_files(paths)) if path.exists()]
+    return (
+        f"{backups[0]} has what somebody wrote into that file: {EDITED_FILE_HINT}"
+        if backups
+        else None
+    )
 
 
 def list_state_files(paths: Paths) -> list[Path]:
-    """What agent and scripts write for themselves, besides pages for the other nodes."""
-    folders = paths.config_dir, paths.document_root, paths.logfile.parent
-    named = (path for path in vars(paths).values() if isinstance(path, Path))
-    return [
-        *(path for path in named if path.parent in folders),
-        *(
-            paths.config_dir / name
-            for name in (SCRIPT_STATE_FILES + TRIAL_FILES_UNTIL_0_5_0).split()
-        ),
-    ]
+    """Return the state files of the agent and its scripts, except the heartbeat pages."""
+    directories = (paths.config_dir, paths.document_root, paths.logfile.parent)
+    known_paths = [value for value in vars(paths).values() if isinstance(value, Path)]
+    agent_files = [path for path in known_paths if path.parent in directories]
+    other_names = SCRIPT_STATE_FILES.split() + TRIAL_FILES_UNTIL_0_5_0.split()
+    return agent_files + [paths.config_dir / name for name in other_names]

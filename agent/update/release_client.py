@@ -1,4 +1,4 @@
-"""Takes releases from the web site: verifies, checks and keeps them."""
+"""Downloads releases (signed cluster configurations), verifies them and stores them."""
 
 import contextlib
 import hashlib
@@ -44,12 +44,13 @@ from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, format_reason
 
 SELF_CHECK_PASSED_MESSAGE = "self-check passed"
-RELEASE_REFETCH_SECONDS = 600.0  # whatever the answer was: it may not be the web site's
+# The ETag is ignored after this time, because the response may not have come from the web site.
+RELEASE_REFETCH_SECONDS = 600.0
 UNSIGNED_AGENT_WARNING = (
     "loader.py on the web site is not the one of the release, and has no effect: only a signed"
     " release counts, and `active-passive publish` makes one"
 )
-MAX_CATCH_UP_RELEASES = 100  # releases that one run follows after the node was away
+MAX_CATCH_UP_RELEASES = 100  # One run verifies at most this many missed releases.
 
 
 class ReleaseSyncResult(Enum):
@@ -69,16 +70,16 @@ class ReleaseRefusal(NamedTuple):
 
 
 class VerifiedRelease(NamedTuple):
-    """A release whose signature is right."""
+    """A release with a valid signature, its raw JSON, and the operator who signed it."""
 
     release: Release
     data: bytes
     signer: str
 
 
-def validate_same_nodes(release: Release, held: Release | None, paths: Paths) -> None:
-    """Refuse other nodes: no cluster can change them while it runs. Raises `BadInput`."""
-    nodes = held.nodes if held else read_nodes(paths)
+def validate_same_nodes(release: Release, current: Release | None, paths: Paths) -> None:
+    """Raise `ConfigError` if a release adds, removes or renames any node of the cluster."""
+    nodes = current.nodes if current else read_nodes(paths)
     if set(nodes) != set(release.nodes):
         raise ConfigError(
             f"it has the nodes {', '.join(release.nodes)}, not {', '.join(nodes)}: majorities of"
@@ -87,126 +88,155 @@ def validate_same_nodes(release: Release, held: Release | None, paths: Paths) ->
 
 
 def decrypt_with_keys(data: str, keys: list[bytes], expected: re.Pattern[str]) -> str:
-    """The text that was encrypted with one of these keys, or "". Raises `Unanswered`."""
+    """Decrypt base64 data with the newest key that yields text matching `expected`.
+
+    Returns "" if no key does. Raises `RequestError` if openssl does not finish.
+    """
     openssl = ["openssl", "enc", "-d", "-a", "-A", "-aes-256-cbc", "-pbkdf2", "-iter", "100000"]
     for key in reversed(keys):
-        code, text = run_command([*openssl, "-pass", "env:KEY"], data.encode(), KEY=key.hex())
-        texts = text, text.rpartition("\n")[2]  # openssl may have warned before
-        if not code and (right := next(filter(expected.fullmatch, texts), "")):
-            return right
+        exit_code, output = run_command(
+            [*openssl, "-pass", "env:KEY"], data.encode(), KEY=key.hex()
+        )
+        if exit_code != 0:
+            continue
+        last_line = output.rpartition("\n")[2]  # openssl may print a warning before the text.
+        for text in (output, last_line):
+            if text and expected.fullmatch(text):
+                return text
     return ""
 
 
 def store_rotated_keys(releases: list[Release], paths: Paths) -> None:
-    """Keep the new keys of the cluster. Raises `BadInput`, `Unanswered`, `OSError`."""
+    """Decrypt and save the new cluster keys that the releases contain.
+
+    Raises `ConfigError`, `RequestError` or `OSError`.
+    """
     keys = read_keys(paths)
     for release in releases:
-        data = release.cluster_key or ""
-        if new_key := data and decrypt_with_keys(data, keys, HEX_KEY_PATTERN):
+        if not release.cluster_key:
+            continue
+        new_key = decrypt_with_keys(release.cluster_key, keys, HEX_KEY_PATTERN)
+        if new_key:
             keys.append(bytes.fromhex(new_key))
             write_keys(keys, paths)
-        # Only the newest key must fit: a new machine has the cluster's latest key already.
-        elif data and release is releases[-1] and load_current_release(paths):
+        # Only the last key has to decrypt, and a new node already has the latest key.
+        elif release is releases[-1] and load_current_release(paths):
             raise ConfigError("its new key of the cluster is not for the one that this node has.")
 
 
-def describe_release_changes(release: Release, held: Release | None, now: float) -> str:
-    """The operator's commands that changed roles between these releases, as far as it shows."""
-    if held is None:
+def describe_release_changes(release: Release, current: Release | None, now: float) -> str:
+    """Infer the operator's commands from two releases, such as "drain a, switchover to b".
+
+    Returns "" if there is no current release, or if nothing changed that could move the role.
+    """
+    if current is None:
         return ""
-    drained, were_drained = {*release.drained}, {*held.drained}
-    prefer = held.preferred and held.preferred.until > now and held.preferred
-    new = release.application.version if release.application else ""
-    verbs = {
-        "drain": " ".join(sorted(drained - were_drained)),
-        "undrain": " ".join(sorted(were_drained - drained)),
-        "order": " ".join(release.nodes) if [*release.nodes] != [*held.nodes] else "",
-        "switchover": "off" if prefer and not release.preferred else "",
-        "publish": new if new != (held.application and held.application.version) else "",
-    }
-    if release.preferred and release.preferred != prefer:
-        verbs["switchover"] = f"to {release.preferred.node}"
-    return ", ".join(f"{verb} {words}" for verb, words in verbs.items() if words)
+    commands = []
+    if drained := set(release.drained) - set(current.drained):
+        commands.append(f"drain {' '.join(sorted(drained))}")
+    if undrained := set(current.drained) - set(release.drained):
+        commands.append(f"undrain {' '.join(sorted(undrained))}")
+    if list(release.nodes) != list(current.nodes):
+        commands.append(f"order {' '.join(release.nodes)}")
+    old_preference = current.preferred
+    if old_preference and old_preference.until <= now:
+        old_preference = None
+    if release.preferred and release.preferred != old_preference:
+        commands.append(f"switchover to {release.preferred.node}")
+    elif old_preference and not release.preferred:
+        commands.append("switchover off")
+    old_version = current.application.version if current.application else None
+    if release.application and release.application.version != old_version:
+        commands.append(f"publish {release.application.version}")
+    return ", ".join(commands)
 
 
 class ReleaseClient(NamedTuple):
-    """The releases on the web site. Methods raise `BadInput` and `Unanswered`."""
+    """Fetches releases from the web site that hosts them.
+
+    Methods raise `ConfigError` for an invalid release, and `RequestError` for a temporary failure.
+    """
 
     session: requests.Session
     url: str
     paths: Paths
-    run_deadline: float  # the end of this run, of `time.monotonic()`
+    run_deadline: float  # This is when the agent's run ends, by `time.monotonic()`.
 
     def download(self, name: str, limit_bytes: int) -> bytes:
-        """A whole file."""
-        answer = http_request(self.session, f"{self.url}/{name}", max_body_bytes=limit_bytes)
-        if answer.status >= 500:
-            raise RequestError(f"status {answer.status}")
-        if answer.status != 200 or not answer.is_complete:
-            why = (
-                f"status {answer.status}"
-                if answer.is_complete
-                else f"more than {limit_bytes} bytes"
-            )
-            raise ConfigError(f"{name.rpartition('/')[2]}: {why}.")
-        return answer.body
+        """Return the content of a file on the release site, refusing one over the size limit."""
+        response = http_request(self.session, f"{self.url}/{name}", max_body_bytes=limit_bytes)
+        if response.status >= 500:
+            raise RequestError(f"status {response.status}")
+        file_name = name.rpartition("/")[2]
+        if not response.is_complete:
+            raise ConfigError(f"{file_name}: more than {limit_bytes} bytes.")
+        if response.status != 200:
+            raise ConfigError(f"{file_name}: status {response.status}.")
+        return response.body
 
     def verify(self, data: bytes, signers: str) -> VerifiedRelease:
-        """The release in a text that one of `signers` has signed."""
-        paths, name = self.paths, f"releases/{parse_unverified_generation(data)}/release.json.sig"
-        signature, allowed = (
-            paths.runtime_dir / "release.json.sig",
-            paths.runtime_dir / "allowed_signers",
-        )
-        write_atomic(signature, self.download(name, MAX_SIGNATURE_BYTES))
-        words = ["ssh-keygen", "-Y", "verify", "-f", str(allowed), "-I", "operator"]
-        for line in signers.splitlines():  # one by one, to know who it was
-            write_atomic(allowed, f"{line}\n")
-            code, output = run_command(
-                [*words, "-n", SIGNATURE_NAMESPACE, "-s", str(signature)], data
-            )
-            if code == 0:
-                break
-        else:
-            raise ConfigError("its signature is no operator's.")
-        release, cluster = (
-            parse_release(data),
-            (read_optional_text(paths.cluster_name) or "").strip(),
-        )
-        if cluster and release.cluster != cluster:  # an operator may have several
+        """Parse a release.json after checking its signature, and that it is for this cluster."""
+        signer = self.verify_signature(data, signers)
+        release = parse_release(data)
+        # An operator may sign for several clusters with the same key.
+        cluster = (read_optional_text(self.paths.cluster_name) or "").strip()
+        if cluster and release.cluster != cluster:
             raise ConfigError(f"it is of the cluster {release.cluster}, and this node's {cluster}.")
-        identity = parse_cluster_id(signers)
-        if identity and parse_cluster_id(release.allowed_signers) != identity:
+        cluster_id = parse_cluster_id(signers)
+        if cluster_id and parse_cluster_id(release.allowed_signers) != cluster_id:
             raise ConfigError(f"it is of another cluster that was named {release.cluster}, too.")
-        comment = re.search(r" AAAA\S+ (.*?)( ?cluster=[0-9a-f]{16})?$", line)
-        return VerifiedRelease(release, data, (comment and comment[1]) or output.rpartition(" ")[2])
+        return VerifiedRelease(release, data, signer)
 
-    def read_trusted_signers(self, newest: bytes, held: Release | None) -> str:
-        """Who may sign the release after the held one."""
+    def verify_signature(self, data: bytes, signers: str) -> str:
+        """Check a release's SSH signature, and return the signing key's comment or fingerprint."""
+        name = f"releases/{parse_unverified_generation(data)}/release.json.sig"
+        signature_path = self.paths.runtime_dir / "release.json.sig"
+        signer_path = self.paths.runtime_dir / "allowed_signers"
+        write_atomic(signature_path, self.download(name, MAX_SIGNATURE_BYTES))
+        command = ["ssh-keygen", "-Y", "verify", "-f", str(signer_path), "-I", "operator"]
+        command += ["-n", SIGNATURE_NAMESPACE, "-s", str(signature_path)]
+        # The keys are tried one at a time, to learn which one signed.
+        for line in signers.splitlines():
+            write_atomic(signer_path, f"{line}\n")
+            exit_code, output = run_command(command, data)
+            if exit_code != 0:
+                continue
+            comment = re.search(r" AAAA\S+ (.*?)( ?cluster=[0-9a-f]{16})?$", line)
+            if comment and comment[1]:
+                return comment[1]
+            return output.rpartition(" ")[2]
+        raise ConfigError("its signature is no operator's.")
+
+    def read_trusted_signers(self, latest_json: bytes, current: Release | None) -> str:
+        """Return the `allowed_signers` lines of the keys that may sign the next release."""
         signers = ""
         if os.path.lexists(self.paths.allowed_signers):
             signers = read_required_text(
                 self.paths.allowed_signers, "put a line for each operator there, as UTF-8"
             )
-        elif not held:  # a node that is older than releases believes its first one
-            return parse_release(newest).allowed_signers
-        if not held:
+        elif not current:  # A node from before signed releases trusts the first one it sees.
+            return parse_release(latest_json).allowed_signers
+        if not current:
             return signers
-        # If the node died before it had the release, its file of signers is newer. But one of first
-        # boot, which cloud-init has restored, does not count.
-        first_boot = read_optional_text(self.paths.user_data) or ""
-        is_first = all(key in first_boot for key in re.findall("AAAA[A-Za-z0-9+/]+", signers))
-        return held.allowed_signers + ("" if is_first else f"\n{signers}")
+        # After a crash while storing a release, the file is newer than the current release. But
+        # cloud-init may also have restored the file from first boot, whose keys may be revoked.
+        user_data = read_optional_text(self.paths.user_data) or ""
+        if all(key in user_data for key in re.findall("AAAA[A-Za-z0-9+/]+", signers)):
+            return current.allowed_signers
+        return f"{current.allowed_signers}\n{signers}"
 
-    def fetch_release_chain(self, newest: bytes, held: Release | None) -> list[VerifiedRelease]:
-        """The releases after the held one, up to `newest` if one run gets that far."""
-        generation, signers = (
-            parse_unverified_generation(newest),
-            self.read_trusted_signers(newest, held),
-        )
-        first = held.generation + 1 if held else generation
+    def fetch_release_chain(
+        self, latest_json: bytes, current: Release | None
+    ) -> list[VerifiedRelease]:
+        """Return the verified releases that are newer than the current one, oldest first.
+
+        A node that is very far behind gets only the oldest of them, and continues in its next run.
+        """
+        generation = parse_unverified_generation(latest_json)
+        signers = self.read_trusted_signers(latest_json, current)
+        first = current.generation + 1 if current else generation
         chain: list[VerifiedRelease] = []
-        # Each names the signers of the next. A missing one was never published.
+        # Each release names the signers of the next. A missing number was never published.
         for number in range(first, min(generation, first + MAX_CATCH_UP_RELEASES)):
             with contextlib.suppress(ConfigError, RequestError):
                 data = self.download(f"releases/{number}/release.json", MAX_RELEASE_BYTES)
@@ -214,143 +244,145 @@ class ReleaseClient(NamedTuple):
                     chain.append(self.verify(data, signers))
                     signers = chain[-1].release.allowed_signers
         if not chain or generation < first + MAX_CATCH_UP_RELEASES:
-            chain.append(self.verify(newest, signers))
+            chain.append(self.verify(latest_json, signers))
         return chain
 
     def fetch_checked_agent(self, release: Release) -> bytes:
-        """The release's loader.py, which has passed its self-check on this node."""
-        file, paths = release.agent_file, self.paths
+        """Return a release's loader.py from disk, or else download it and run its self-check."""
+        expected = release.agent_file
+        paths = self.paths
         for path in (paths.agent_file, *paths.releases_dir.glob("*/loader.py")):
-            if hash_file(path) == file.sha256:
+            if hash_file(path) == expected.sha256:
                 return path.read_bytes()
-        code = self.download(f"releases/{file.sha256}/loader.py", file.size)
-        if len(code) != file.size or hashlib.sha256(code).hexdigest() != file.sha256:
+        source = self.download(f"releases/{expected.sha256}/loader.py", expected.size)
+        if len(source) != expected.size or hashlib.sha256(source).hexdigest() != expected.sha256:
             raise ConfigError("its loader.py is another one than it names, by size or SHA-256.")
-        left_seconds = min(
+        timeout_seconds = min(
             COMMAND_TIMEOUT_SECONDS, max(0.0, self.run_deadline - 0.1 - time.monotonic())
         )
-        check = [sys.executable, "-B", str(paths.staged_agent), "--self-check"]
+        command = [sys.executable, "-B", str(paths.staged_agent), "--self-check"]
         try:
-            write_atomic(paths.staged_agent, code, sync=True)
-            exit_code, output = run_command(check, timeout_seconds=left_seconds)
-        except RequestError as silence:
-            if left_seconds < COMMAND_TIMEOUT_SECONDS:
-                raise
-            raise ConfigError(f"its loader.py fails its self-check: {silence}.") from silence
+            write_atomic(paths.staged_agent, source, sync=True)
+            exit_code, output = run_command(command, timeout_seconds=timeout_seconds)
+        except RequestError as error:
+            if timeout_seconds < COMMAND_TIMEOUT_SECONDS:
+                raise  # The run's deadline cut the check short, so the next run tries again.
+            raise ConfigError(f"its loader.py fails its self-check: {error}.") from error
         finally:
             paths.staged_agent.unlink(missing_ok=True)
-        said = output.rpartition("\n")[2]
-        if (exit_code, said) != (
-            0,
-            SELF_CHECK_PASSED_MESSAGE,
-        ):  # it may end with 0 before any check
-            # The output may quote this node's files.
-            write_atomic(paths.self_check_output, f"{said}\n", mode=0o600)
-            why = f"its loader.py fails its self-check (exit code {exit_code})."
-            raise ConfigError(Reason("self_check_failed", why))
-        return code
+        last_line = output.rpartition("\n")[2]
+        # A broken agent might exit with 0 before it has checked anything.
+        if exit_code != 0 or last_line != SELF_CHECK_PASSED_MESSAGE:
+            # The output may quote this node's files, so only root gets to read it.
+            write_atomic(paths.self_check_output, f"{last_line}\n", mode=0o600)
+            message = f"its loader.py fails its self-check (exit code {exit_code})."
+            raise ConfigError(Reason("self_check_failed", message))
+        return source
 
-    def accept(self, newest: bytes) -> None:
-        """Keep a release on the disk, whole or not at all. Raises `OSError`, too."""
-        held, generation, paths = (
-            load_current_release(self.paths),
-            parse_unverified_generation(newest),
-            self.paths,
-        )
-        if (
-            held
-            and newest == (paths.releases_dir / str(held.generation) / "release.json").read_bytes()
-        ):
-            return
-        if held and generation == held.generation:
+    def accept(self, latest_json: bytes) -> None:
+        """Verify the latest release.json, and store it with its agent and keys if it is new.
+
+        release.json is written last, so a partly stored release has no effect. Raises `OSError`.
+        """
+        paths = self.paths
+        current = load_current_release(paths)
+        generation = parse_unverified_generation(latest_json)
+        if current:
+            current_path = paths.releases_dir / str(current.generation) / "release.json"
+            if latest_json == current_path.read_bytes():
+                return
+        if current and generation == current.generation:
             raise ConfigError("this node holds another one of that number.")
-        if held and generation < held.generation:
-            raise ConfigError(f"older than {held.generation}, which this node holds.")
-        chain = self.fetch_release_chain(newest, held)
+        if current and generation < current.generation:
+            raise ConfigError(f"older than {current.generation}, which this node holds.")
+        chain = self.fetch_release_chain(latest_json, current)
         release, data, signer = chain[-1]
-        validate_same_nodes(release, held, paths)
-        code = self.fetch_checked_agent(release)
+        validate_same_nodes(release, current, paths)
+        agent_source = self.fetch_checked_agent(release)
         store_rotated_keys([signed.release for signed in chain], paths)
-        folder = paths.releases_dir / str(release.generation)
-        folder.mkdir(parents=True, exist_ok=True)
-        write_atomic(folder / "loader.py", code, sync=True)
+        release_dir = paths.releases_dir / str(release.generation)
+        release_dir.mkdir(parents=True, exist_ok=True)
+        write_atomic(release_dir / "loader.py", agent_source, sync=True)
         request = {
-            "asked": describe_release_changes(release, held, time.time()),
+            "asked": describe_release_changes(release, current, time.time()),
             "signed_by": signer,
         }
-        write_atomic(folder / "request.json", json.dumps(request))
+        write_atomic(release_dir / "request.json", json.dumps(request))
         write_atomic(paths.cluster_name, f"{release.cluster}\n", sync=True)
         write_atomic(paths.allowed_signers, release.allowed_signers, sync=True)
         sync_directory(paths.releases_dir)
-        write_atomic(folder / "release.json", data, sync=True)
+        write_atomic(release_dir / "release.json", data, sync=True)
         logging.warning("Release %d is held.", release.generation)
         if release.generation < generation:
             raise RequestError(f"{release.generation} is held by now, of many that were missed")
 
-    def try_accept(self, newest: bytes) -> ReleaseRefusal | None:
+    def try_accept(self, latest_json: bytes) -> ReleaseRefusal | None:
         """Store a release and return None, or return why it was refused. Raises `OSError`."""
         number = "?"
         try:
-            number = str(parse_unverified_generation(newest))
-            self.accept(newest)
-        except (
-            ConfigError,
-            RequestError,
-        ) as error:  # the next run asks again after an `Unanswered`
-            why = str(error).rstrip(".")[:300]  # it may quote a stranger
-            refused = Reason(
+            number = str(parse_unverified_generation(latest_json))
+            self.accept(latest_json)
+        except (ConfigError, RequestError) as error:
+            message = str(error).rstrip(".")[:300]  # The error may quote untrusted input.
+            reason = Reason(
                 "release_refused",
-                f"generation {number}: {why}",
+                f"generation {number}: {message}",
                 cause=error.args[0] if isinstance(error.args[0], Reason) else None,
                 generation=number,
             )
-            return ReleaseRefusal(refused, is_final=isinstance(error, ConfigError))
+            return ReleaseRefusal(reason, is_final=isinstance(error, ConfigError))
         return None
 
 
 def fetch_latest_release(session: requests.Session, url: str, etag: str) -> HttpResponse:
-    """The newest `release.json`, or that it is the one from before. Raises `Unanswered`."""
-    headers = {"Cache-Control": "no-cache"}  # or a cache answers with an old one
-    headers |= {"If-None-Match": etag} if etag else {}
-    answer = http_request(
+    """Request release.json, and return the 200 or 304 response. Raises `RequestError`."""
+    headers = {"Cache-Control": "no-cache"}  # Otherwise a cache may serve an old release.
+    if etag:
+        headers["If-None-Match"] = etag
+    response = http_request(
         session, f"{url}/release.json", max_body_bytes=MAX_RELEASE_BYTES, headers=headers
     )
-    if answer.status not in (200, 304):
-        raise RequestError(f"status {answer.status}")
-    return answer
+    if response.status not in (200, 304):
+        raise RequestError(f"status {response.status}")
+    return response
 
 
 def read_last_release_check(paths: Paths) -> dict[str, Any]:
     """Return the saved result of the last request for a release."""
-    # The file of an agent that knew no releases has less in it.
+    # Agents from before signed releases wrote this file without these keys.
     return {"refused": "", "at": 0} | (read_json(paths.last_release_check) or {})
 
 
 def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths) -> None:
-    """Say so if the web site's loader.py is not the release's: somebody has put it there by hand.
+    """Warn if the loader.py on the release site differs from the one in the signed release.
 
-    Raises `Unanswered`, `OSError`.
+    That happens when an operator uploads the file by hand, which has no effect. Raises
+    `RequestError` or `OSError`.
     """
-    last = read_last_release_check(paths)
-    etag, digest = last.get("agent") or ("", "")
-    if digest and not etag:  # a web server without them would send the whole file in each run
+    last_check = read_last_release_check(paths)
+    etag, digest = last_check.get("agent") or ("", "")
+    if digest and not etag:  # Without ETags, every run would download the whole file.
         return
     headers = {"If-None-Match": etag} if etag else {}
-    answer = http_request(
+    response = http_request(
         session, f"{url}/loader.py", max_body_bytes=MAX_AGENT_BYTES, headers=headers
     )
-    if answer.status == 200:
-        etag, digest = answer.headers.get("ETag", ""), hashlib.sha256(answer.body).hexdigest()
-    elif answer.status != 304:
+    if response.status == 200:
+        etag = response.headers.get("ETag", "")
+        digest = hashlib.sha256(response.body).hexdigest()
+    elif response.status != 304:
         etag = digest = ""
-    held = load_current_release(paths)
-    is_other = held and etag and digest != held.agent_file.sha256
-    result = last | {"agent": [etag, digest], "ignored": UNSIGNED_AGENT_WARNING if is_other else ""}
-    if result != last:
+    current = load_current_release(paths)
+    is_unsigned = current and etag and digest != current.agent_file.sha256
+    result = last_check | {
+        "agent": [etag, digest],
+        "ignored": UNSIGNED_AGENT_WARNING if is_unsigned else "",
+    }
+    if result != last_check:
         write_atomic(paths.last_release_check, json.dumps(result))
-    if is_other:
+    if is_unsigned:
         logging.warning("%s", UNSIGNED_AGENT_WARNING)
-        if not last.get("ignored"):
+        if not last_check.get("ignored"):
             log_to_journal(UNSIGNED_AGENT_WARNING, warning=True)
 
 
@@ -373,16 +405,16 @@ def fetch_new_release(
     now = time.time()
     known = last.get("etag", "") if 0 <= now - last["at"] < RELEASE_REFETCH_SECONDS else ""
     with log_release_errors():
-        answer = request_with_proxy_fallback(
+        response = request_with_proxy_fallback(
             session, url, lambda: fetch_latest_release(session, url, known)
         )
-        if answer.status == 304:
+        if response.status == 304:
             return ReleaseSyncResult.NOT_MODIFIED
-        digest = hashlib.sha256(answer.body).hexdigest()
-        etag = answer.headers.get("ETag", f'"{digest}"')  # not every web server has them
+        digest = hashlib.sha256(response.body).hexdigest()
+        etag = response.headers.get("ETag", f'"{digest}"')  # Some web servers send no ETag.
         if etag == known:
             return ReleaseSyncResult.RESENT
-        refusal = ReleaseClient(session, url, paths, run_deadline).try_accept(answer.body)
+        refusal = ReleaseClient(session, url, paths, run_deadline).try_accept(response.body)
         refused = refusal.reason if refusal else None
         is_final = refusal is None or refusal.is_final
         result = last | {
@@ -403,7 +435,7 @@ def fetch_new_release(
 def sync_release(
     session: requests.Session, url: str, paths: Paths, run_deadline: float
 ) -> ReleaseSyncResult:
-    """Make a run's first request for a release. If there is no new one, check `loader.py` too."""
+    """Check the web site for a new release, and for an unsigned `loader.py` if there is none."""
     result = fetch_new_release(session, url, paths, run_deadline)
     if result not in (ReleaseSyncResult.NOT_MODIFIED, ReleaseSyncResult.RESENT):
         return result

@@ -1,4 +1,4 @@
-"""The files of a node besides `loader.py`."""
+"""Renders the units, scripts and configuration files that are installed next to `loader.py`."""
 
 import shlex
 from collections.abc import Iterable
@@ -6,11 +6,24 @@ from collections.abc import Iterable
 from agent.config.release import SIGNATURE_NAMESPACE
 from agent.update.embedded_files import EMBEDDED_FILES
 
+NODE_SCRIPTS = (
+    "download.py",
+    "install.sh",
+    "setup.sh",
+    "health.sh",
+    "stop.sh",
+    "undo.sh",
+    "rollback.sh",
+    "patch.sh",
+    "disk.py",
+)
+"""Every node has these scripts in /etc/bootstrap."""
+
 PORT_GUARD_UNITS = ("port.service", "guard.service", "guard.timer")
-"""For clusters with a port of their own: they keep it from all users but root."""
+"""These units reserve a dedicated cluster port (any but 80) for root."""
 
 DEDICATED_APACHE_DIR = "/etc/apache2-bootstrap"
-"""The configuration of the cluster's own Apache, if it has one. The path is Debian's convention:
+"""The configuration of the second Apache that serves a dedicated port. The path follows Debian's
 /usr/share/doc/apache2/README.multiple-instances."""
 
 DEDICATED_APACHE_SUBSTITUTIONS = {
@@ -18,7 +31,7 @@ DEDICATED_APACHE_SUBSTITUTIONS = {
     "apache2.service": "apache2@bootstrap.service",
     "/etc/apache2/conf-available": DEDICATED_APACHE_DIR,
 }
-"""What to replace in the files if the cluster has its own Apache."""
+"""These literal strings are replaced in all paths and texts if the cluster has its own Apache."""
 
 GENERATOR_PATH = "/etc/systemd/system-generators/bootstrap"
 
@@ -26,7 +39,7 @@ GENERATOR_PATH = "/etc/systemd/system-generators/bootstrap"
 def render_node_files(
     period_seconds: float, cluster_port: int, bootstrap_url: str, nodes: Iterable[str]
 ) -> dict[str, str]:
-    """The text of each file, by its path."""
+    """Return the text of every file to install on a node, keyed by absolute path."""
     units = {
         **{name: EMBEDDED_FILES[f"systemd/{name}"] for name in list_node_units(cluster_port)},
         "apache2.service.d/bootstrap.conf": EMBEDDED_FILES["systemd/apache2.conf"],
@@ -35,33 +48,39 @@ def render_node_files(
             "systemd/apt-daily-upgrade.conf"
         ],
     }
-    scripts = "download.py install.sh setup.sh health.sh stop.sh undo.sh rollback.sh patch.sh"
-    scripts += " disk.py" + " guard.sh port.py" * (cluster_port != 80)
+    scripts = list(NODE_SCRIPTS)
+    if cluster_port != 80:
+        scripts += ["guard.sh", "port.py"]
     files = {
         **{f"/etc/systemd/system/{name}": text for name, text in units.items()},
-        **{f"/etc/bootstrap/{name}": EMBEDDED_FILES[name] for name in scripts.split()},
+        **{f"/etc/bootstrap/{name}": EMBEDDED_FILES[name] for name in scripts},
         GENERATOR_PATH: EMBEDDED_FILES["generator.sh"],
         "/etc/logrotate.d/bootstrap": EMBEDDED_FILES["logrotate.conf"],
         "/etc/needrestart/conf.d/bootstrap.conf": EMBEDDED_FILES["needrestart.conf"],
         "/etc/apache2/conf-available/bootstrap.conf": EMBEDDED_FILES["apache.conf"],
     }
-    words = {
+    substitutions = {
         "@OURS@": SIGNATURE_NAMESPACE,
         "@PORT@": str(cluster_port),
         "@URL@": shlex.quote(bootstrap_url),
     }
-    words |= build_period_substitutions(period_seconds)
+    substitutions |= build_period_substitutions(period_seconds)
     if cluster_port != 80:
-        words = DEDICATED_APACHE_SUBSTITUTIONS | words | {"@NODES@": "|".join(sorted(nodes))}
+        substitutions = (
+            DEDICATED_APACHE_SUBSTITUTIONS | substitutions | {"@NODES@": "|".join(sorted(nodes))}
+        )
         files[f"{DEDICATED_APACHE_DIR}/apache2.conf"] = EMBEDDED_FILES["web-server.conf"]
         files[f"{DEDICATED_APACHE_DIR}/envvars"] = EMBEDDED_FILES["envvars.sh"]
-    for word, value in words.items():
-        files = {p.replace(word, value): text.replace(word, value) for p, text in files.items()}
+    for placeholder, value in substitutions.items():
+        files = {
+            path.replace(placeholder, value): text.replace(placeholder, value)
+            for path, text in files.items()
+        }
     return files
 
 
 def list_node_units(cluster_port: int) -> list[str]:
-    """The units of a node with this port, as they are in the checkout."""
+    """Return the names of the systemd units that a node with this cluster port needs."""
     names = [
         name.removeprefix("systemd/") for name in EMBEDDED_FILES if name.startswith("systemd/")
     ]
@@ -70,12 +89,16 @@ def list_node_units(cluster_port: int) -> list[str]:
 
 
 def build_period_substitutions(period_seconds: float) -> dict[str, str]:
-    """What the units say of the default period, and what they are to say instead."""
-    ticks = "*:*:00" if period_seconds == 60 else f"*:*:0/{period_seconds:g}"
+    """Return the replacements that adapt the units from the default period of 20 s to another."""
+    calendar = "*:*:00" if period_seconds == 60 else f"*:*:0/{period_seconds:g}"
+    # Each key must match a line of a file in systemd/ literally.
     return {
-        "OnCalendar=*:*:0/20 UTC\n": f"OnCalendar={ticks} UTC\n",  # loader.timer
+        # This line is in loader.timer.
+        "OnCalendar=*:*:0/20 UTC\n": f"OnCalendar={calendar} UTC\n",
+        # These lines are in loader.service.
         "StartLimitIntervalSec=18\n": f"StartLimitIntervalSec={0.9 * period_seconds:g}\n",
-        "WatchdogSec=30\n": f"WatchdogSec={1.5 * period_seconds:g}\n",  # loader.service, as above
-        "OnActiveSec=100\n": f"OnActiveSec={5 * period_seconds:g}\n",  # undo.timer
-        "TimeoutStopSec=30\n": f"TimeoutStopSec={1.5 * period_seconds:g}\n",  # as above
+        "WatchdogSec=30\n": f"WatchdogSec={1.5 * period_seconds:g}\n",
+        "TimeoutStopSec=30\n": f"TimeoutStopSec={1.5 * period_seconds:g}\n",
+        # This line is in undo.timer.
+        "OnActiveSec=100\n": f"OnActiveSec={5 * period_seconds:g}\n",
     }

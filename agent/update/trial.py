@@ -1,7 +1,7 @@
-"""The trial of what a release brings, agent or other files: two good runs in a row.
+"""Manages the trial of a new agent or new files, which must complete two good runs in a row.
 
-If there are none, undo.sh takes back whatever is in its list (undo.timer). If the runs crash, it
-does so at once (rollback.service).
+If they don't, undo.timer starts undo.sh, which restores the files in the rollback list. If the runs
+crash, rollback.service does so at once.
 """
 
 import contextlib
@@ -18,37 +18,44 @@ from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command, try_systemctl
 
-MAX_TRIAL_ATTEMPTS = 3  # of a build on a node
-PEER_CONTACT_TIMEOUT_SECONDS = 600  # how long a trial waits until it hears of others
+MAX_TRIAL_ATTEMPTS = 3  # A node tries the same agent build this many times.
+PEER_CONTACT_TIMEOUT_SECONDS = 600  # A trial waits this long for contact with a peer.
 
 
 def find_build_rejection(paths: Paths, build: str) -> str | None:
-    """Why this node does not try this build again, or None."""
-    tries = [
-        line.partition(" ")
-        for line in (read_optional_text(paths.rolled_back_builds) or "").splitlines()
-    ]
-    reasons = [reason for tried, _, reason in tries if tried == build]
-    # It begins with the path of somebody else's file, which may be gone by now.
-    in_the_way = (reason for reason in reasons if os.path.lexists(reason.partition(" ")[0]))
-    often = reasons.count("") >= MAX_TRIAL_ATTEMPTS
-    return next(in_the_way, "it failed on this node: publish another one" if often else None)
+    """Return why this node won't retry an agent build that was rolled back, or None if it will."""
+    reasons = []
+    for line in (read_optional_text(paths.rolled_back_builds) or "").splitlines():
+        rolled_back_build, _, reason = line.partition(" ")
+        if rolled_back_build == build:
+            reasons.append(reason)
+    for reason in reasons:
+        # A reason starts with the path of a conflicting file, which may have been removed since.
+        if os.path.lexists(reason.partition(" ")[0]):
+            return reason
+    if reasons.count("") >= MAX_TRIAL_ATTEMPTS:
+        return "it failed on this node: publish another one"
+    return None
 
 
 def fail_trial_on_file_conflict(paths: Paths, files: Mapping[Path, str]) -> None:
-    """Fail a trial if somebody else has made one of the files that come next. Raises `OSError`.
+    """Raise `OSError` if installing the files would overwrite one that is not the cluster's.
 
-    Three failures take it back at once, and the reason stays beside the build.
+    Three such failures roll a new agent back. The reason is saved with the build ID, so that the
+    node does not retry while the conflict lasts.
     """
-    if why := find_file_conflict(paths, files):
+    if conflict := find_file_conflict(paths, files):
         if paths.rollback_ready_flag.exists():
             build = (read_optional_text(paths.rollback_dir / "build") or "").split()[0]
-            write_atomic(paths.rollback_dir / "build", f"{build} {why}\n")
-        raise OSError(why)
+            write_atomic(paths.rollback_dir / "build", f"{build} {conflict}\n")
+        raise OSError(conflict)
 
 
 def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, build: str) -> None:
-    """Save what undo.sh needs. It restores everything as soon as the list exists."""
+    """Back up files so that undo.sh can restore them and restart the given units.
+
+    The list of files is written last, because undo.sh acts as soon as it exists.
+    """
     shutil.rmtree(paths.rollback_dir, ignore_errors=True)
     names = [str(path) for path in files]
     for path in filter(os.path.lexists, names):
@@ -64,41 +71,46 @@ def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, buil
 
 
 def replace_agent(release: Release, paths: Paths) -> None:
-    """Replace the agent. After each step, the node has one that runs. Raises `OSError`."""
+    """Install a release's loader.py, with a backup for rollback. Raises `OSError`.
+
+    The node has a working agent after every step, so a crash at any point is safe.
+    """
     code = (paths.releases_dir / str(release.generation) / "loader.py").read_bytes()
     save_rollback_snapshot(paths, [paths.agent_file], "undo.timer", f"{release.build}\n")
-    try_systemctl("restart", "undo.timer")  # three runs that crash end a trial, too
+    try_systemctl("restart", "undo.timer")  # If this fails, three crashes still roll back.
     write_atomic(paths.agent_file, code, sync=True)
     paths.rollback_ready_flag.touch()
     logging.warning("File loader.py is replaced by that of release %d.", release.generation)
 
 
 def read_trial_id(paths: Paths) -> str:
-    """What is on trial, "" for nothing.
-
-    An agent of 0.5.0 or older, which has put this one in place, has marked it in another way.
-    """
-    mark = (
-        paths.rollback_dir / "build" if paths.rollback_ready_flag.exists() else paths.legacy_trial
-    )
-    return read_optional_text(mark) or ""
+    """Return the identifier of the update that is on trial, or "" if there is none."""
+    if paths.rollback_ready_flag.exists():
+        return read_optional_text(paths.rollback_dir / "build") or ""
+    # An agent of 0.5.0 or older that installed this one has recorded the trial in its own file.
+    return read_optional_text(paths.legacy_trial) or ""
 
 
 def extend_trial(trial: str, paths: Paths) -> None:
-    """Go on with a trial after a good run that heard of nobody: it may be the network's fault."""
-    began, timer = paths.rollback_ready_flag, "undo.timer"
-    if not began.exists():
-        began, timer = paths.legacy_trial, "rollback.timer"
-        write_atomic(
-            paths.config_dir / "loader.unheard", trial
-        )  # then that agent tries this one again
-    if abs(time.time() - began.stat().st_mtime) < PEER_CONTACT_TIMEOUT_SECONDS:
+    """Postpone the rollback of an update whose run succeeded but reached no peer.
+
+    The network may be at fault, so the trial is extended for up to `PEER_CONTACT_TIMEOUT_SECONDS`.
+    """
+    if paths.rollback_ready_flag.exists():
+        start_file = paths.rollback_ready_flag
+        timer = "undo.timer"
+    else:
+        # An agent of 0.5.0 or older began this trial. `loader.unheard` lets it retry this build.
+        start_file = paths.legacy_trial
+        timer = "rollback.timer"
+        write_atomic(paths.config_dir / "loader.unheard", trial)
+    if abs(time.time() - start_file.stat().st_mtime) < PEER_CONTACT_TIMEOUT_SECONDS:
         run_systemd_command("systemctl", "restart", timer)
 
 
 def discard_rollback_snapshot(paths: Paths) -> bool:
-    """Remove what undo.sh needs. False if that is at work: then it wins. Raises `OSError`."""
-    import fcntl  # noqa: PLC0415 - tests read this file too, where there is no Linux
+    """Delete the rollback backup, or return False if undo.sh is using it. Raises `OSError`."""
+    import fcntl  # noqa: PLC0415 - Tests also import this module on systems without fcntl.
 
     with contextlib.suppress(FileNotFoundError), paths.rollback_list.open() as undo_list:
         try:
@@ -110,15 +122,18 @@ def discard_rollback_snapshot(paths: Paths) -> bool:
     return True
 
 
-def record_good_trial_run(trial: str, good: str | None, paths: Paths) -> None:
-    """End this trial after two good runs in a row. Raises `OSError`."""
-    if read_trial_id(paths) != trial:  # another one has begun
+def record_good_trial_run(trial: str, last_good_trial: str | None, paths: Paths) -> None:
+    """Count a successful run for an update, and make it permanent after the second in a row.
+
+    Raises `OSError`.
+    """
+    if read_trial_id(paths) != trial:  # Another trial has begun during this run.
         return
-    if good != trial:
+    if last_good_trial != trial:
         write_atomic(paths.trial_good_run, trial)
         return
     if paths.legacy_trial.exists():
-        update_manifest(paths, {})  # the files that older releases have brought
+        update_manifest(paths, {})  # This records the files that older releases installed.
         for name in reversed(TRIAL_FILES_UNTIL_0_5_0.split()):
             (paths.config_dir / name).unlink(missing_ok=True)
     if discard_rollback_snapshot(paths):
