@@ -1,1 +1,1 @@
-"""What a node knows of itself and of its cluster."""
+"""Reads and validates a node's identity, keys, settings and cluster configuration."""

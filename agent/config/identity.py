@@ -1,4 +1,4 @@
-"""Which node this is, by Azure's metadata service."""
+"""Determines this node's name and addresses from the Azure Instance Metadata Service."""
 
 import contextlib
 import json
@@ -29,29 +29,34 @@ INSTANCE_DOCUMENT = "instance?api-version=2021-02-01&format=json"
 UNKNOWN_IDENTITY_MESSAGE = "the instance metadata service does not say who this node is"
 LOAD_BALANCER_DOCUMENT = "loadbalancer?api-version=2020-10-01&format=json"
 SHARED_DISK_NAME = "active"
-"""The name of the disk that goes with the role, in the cluster's own resource group."""
+"""The name of the shared disk that the active node mounts, in the cluster's resource group."""
 
 
 PRODUCT_UUID_PATH = "sys/class/dmi/id/product_uuid"
-"""Names the machine, also to `join.sh`. A copy of its disk runs on a machine with another one."""
+"""This identifies the machine, here and in `join.sh`. A clone of its disk gets another UUID."""
 
 
 class Identity(NamedTuple):
-    """What Azure's metadata service says of this node, or `elsewhere`."""
+    """The name, addresses and placement of the machine that this node runs on."""
 
-    name: Annotated[str, "name"]  # the machine's, which may differ from the node's
+    # The VM's name (its UUID outside Azure), which may differ from the node's name.
+    name: Annotated[str, "name"]
     private_ip: Annotated[str, "private_ip"]
-    public_ip: Annotated[str, "public_ip"] = ""  # "" while the load balancer does not know the node
+    # This is "" until the load balancer knows the node.
+    public_ip: Annotated[str, "public_ip"] = ""
     zone: Annotated[str, "zone"] = ""
-    # where the cluster's disk is attached, "" if it is not
+    # The LUN of the shared disk, or "" if that is not attached.
     disk_lun: Annotated[str, "disk_lun"] = ""
 
 
 def fetch_metadata(
     session: requests.Session, document: str, timeout_seconds: float, content: str | None = None
 ) -> Any:
-    """A document's JSON; None for a 404, or if `content` was sent. Raises `Unanswered`."""
-    answer = http_request(
+    """Return a parsed JSON document from Azure's metadata service, or None for a 404.
+
+    If `content` is given, it is POSTed and None is returned. Raises `RequestError`.
+    """
+    response = http_request(
         session,
         f"{METADATA_URL}/{document}",
         timeout_seconds=timeout_seconds,
@@ -59,35 +64,36 @@ def fetch_metadata(
         headers={"Metadata": "true"},
         content=content,
     )
-    if answer.status == 404 and content is None:
+    if response.status == 404 and content is None:
         return None
-    if answer.status != 200:
-        raise RequestError(f"status {answer.status}")
-    if not answer.is_complete:  # the greatest has 87 KB of user data, and 50 tags twice
+    if response.status != 200:
+        raise RequestError(f"status {response.status}")
+    if not response.is_complete:  # The largest real one has 87 KB of user data and 50 tags, twice.
         raise RequestError("an answer of more than 1 MB")
     try:
-        return None if content else json.loads(answer.body)
+        return None if content else json.loads(response.body)
     except (ValueError, RecursionError) as error:
         raise RequestError("not JSON") from error
 
 
 def find_shared_disk_lun(compute: Any) -> str:
-    """Where the cluster's disk is attached to this node, "" if it is not."""
+    """Return the shared disk's LUN from Azure's `compute` metadata, or "" if not attached."""
     with contextlib.suppress(KeyError, TypeError, AttributeError, ValueError):
-        group = compute["resourceId"].partition("/providers/")[0]
-        own = f"{group}/providers/Microsoft.Compute/disks/{SHARED_DISK_NAME}".lower()
+        resource_group_id = compute["resourceId"].partition("/providers/")[0]
+        shared_disk_id = (
+            f"{resource_group_id}/providers/Microsoft.Compute/disks/{SHARED_DISK_NAME}".lower()
+        )
         for disk in compute["storageProfile"]["dataDisks"]:
-            if disk["managedDisk"]["id"].lower() == own:
+            if disk["managedDisk"]["id"].lower() == shared_disk_id:
                 return str(int(disk["lun"]))
     return ""
 
 
 def fetch_frontend_ip(session: requests.Session, private_ip: str) -> str:
-    """The load balancer's public address of this node, "" if unknown. It is only shown."""
+    """Return the load balancer's public IP for this node, or "" if it is unknown."""
     try:
-        document = fetch_metadata(
-            session, LOAD_BALANCER_DOCUMENT, 0.3
-        )  # the name must not wait for long
+        # The address is only displayed, so it must not delay the rest of the identity.
+        document = fetch_metadata(session, LOAD_BALANCER_DOCUMENT, timeout_seconds=0.3)
         for pair in document["loadbalancer"]["publicIpAddresses"] if document else ():
             if pair["privateIpAddress"] == private_ip:
                 return str(pair["frontendIpAddress"])
@@ -97,8 +103,9 @@ def fetch_frontend_ip(session: requests.Session, private_ip: str) -> str:
 
 
 def fetch_identity(session: requests.Session) -> Identity:
-    """Ask for this node's name and addresses. Raises `Unanswered`."""
-    document = fetch_metadata(session, INSTANCE_DOCUMENT, 15)  # after a boot it may take ten
+    """Fetch this VM's name and addresses from Azure's metadata service. Raises `RequestError`."""
+    # Just after boot, the service may take ten seconds to answer.
+    document = fetch_metadata(session, INSTANCE_DOCUMENT, timeout_seconds=15)
     try:
         compute = document["compute"]
         address = document["network"]["interface"][0]["ipv4"]["ipAddress"][0]
@@ -120,12 +127,16 @@ def fetch_identity(session: requests.Session) -> Identity:
 
 
 def find_non_azure_identity(paths: Paths) -> Identity | None:
-    """Who this node is, if its entry names the machine by its UUID: it is not on Azure."""
+    """Return the identity of a machine outside Azure, or None if this is not one.
+
+    The cluster's node list identifies such a machine by its hardware UUID instead of a VM name.
+    """
     uuid = (read_optional_text(Path(paths.root, PRODUCT_UUID_PATH)) or "").strip().lower()
     with contextlib.suppress(ConfigError):
         release = load_current_release(paths)
         nodes = release.nodes if release else read_nodes(paths)
-        if name := uuid and find_node_by_vm_name(nodes, uuid):
+        name = find_node_by_vm_name(nodes, uuid)
+        if uuid and name:
             return Identity(uuid, nodes[name]["private_ip"], nodes[name]["public_ip"])
     return None
 
@@ -133,23 +144,24 @@ def find_non_azure_identity(paths: Paths) -> Identity | None:
 def resolve_identity(
     fetcher: BackgroundWorker[Identity], paths: Paths, timeout_seconds: float, until_seconds: float
 ) -> Identity:
-    """Say who this node is, or was in an earlier run of this boot. Raises `BadInput` if unknown.
+    """Return this node's identity from the metadata service, or else the one cached this boot.
 
-    A node without a name has nothing else to do. So it waits until there is just time left for a
-    short look before `until_seconds` (of `time.monotonic()`).
+    Without a cached identity the node can do nothing else, so it waits until only a short cycle
+    fits before `until_seconds` (by `time.monotonic()`). Raises `ConfigError` if there is still
+    none.
     """
     logging.info("Reading instance metadata service")
-    known: Identity | None = read_json(paths.identity, Identity)
-    if known is None:
+    cached: Identity | None = read_json(paths.identity, Identity)
+    if cached is None:
         timeout_seconds = until_seconds - time.monotonic() - 5 * timeout_seconds
     identity = find_non_azure_identity(paths) or fetcher.result(timeout_seconds)
     if not isinstance(identity, Identity):
         logging.warning("Instance metadata service: %s", identity or "no answer yet")
-        if known is None:
+        if cached is None:
             raise ConfigError(UNKNOWN_IDENTITY_MESSAGE)
         logging.info("Using the identity known for this boot")
-        identity = known
-    elif identity != known:
+        identity = cached
+    elif identity != cached:
         try_write_atomic(paths.identity, json.dumps(to_json(identity)))
     logging.info("Local node name: %s", identity.name)
     logging.info("Local node private IP: %s", identity.private_ip)

@@ -1,4 +1,7 @@
-"""The cluster's keys: several during a change. Nodes sign with all, and accept any."""
+"""Reads and writes the cluster's shared keys.
+
+There are several during a key rotation. Nodes sign with all of them, and accept any.
+"""
 
 import re
 from pathlib import Path
@@ -11,7 +14,7 @@ HEX_KEY_PATTERN = re.compile("[0-9a-fA-F]{64}")
 
 
 def read_key(path: Path) -> bytes:
-    """The cluster's key: 32 bytes, written as 64 hexadecimal digits."""
+    """Return the 32-byte key that a file holds as 64 hex digits. Raises `ConfigError`."""
     text = read_required_text(path, "put the cluster's key there, 64 hexadecimal digits").strip()
     if not HEX_KEY_PATTERN.fullmatch(text):
         raise ConfigError(f"{path}: not a key: use 64 hexadecimal digits.")
@@ -19,15 +22,19 @@ def read_key(path: Path) -> bytes:
 
 
 def read_keys(paths: Paths) -> list[bytes]:
-    """The cluster's keys, oldest first. Raises `BadInput`."""
-    newer = re.findall(r"([0-9a-f]{64}) \d+\n", read_optional_text(paths.next_keys) or "")
-    return list(dict.fromkeys([read_key(paths.cluster_key), *map(bytes.fromhex, newer)]))
+    """Return the cluster's keys without duplicates, oldest first. Raises `ConfigError`."""
+    newer_keys = re.findall(r"([0-9a-f]{64}) \d+\n", read_optional_text(paths.next_keys) or "")
+    keys = [read_key(paths.cluster_key)]
+    keys += [bytes.fromhex(key) for key in newer_keys]
+    return list(dict.fromkeys(keys))
 
 
 def write_keys(keys: list[bytes], paths: Paths) -> None:
-    """Replace the keys, so that a power cut loses none. Raises `OSError`."""
+    """Replace the stored cluster keys, losing none in a power cut. Raises `OSError`."""
     write_atomic(paths.cluster_key, f"{keys[0].hex()}\n", sync=True, mode=0o600)
-    # The number is for the first agent: the release from which a key counts. Cloud-init may restore
-    # the cluster's first key, so the file stays even if it has one key only.
-    text = "".join(f"{key.hex()} 1\n" for key in keys if len(keys) > 1 or paths.next_keys.exists())
+    text = ""
+    # cloud-init may restore the original key file, so an existing list keeps even a single key.
+    if len(keys) > 1 or paths.next_keys.exists():
+        # The oldest agents expect a number: the release generation from which the key is valid.
+        text = "".join(f"{key.hex()} 1\n" for key in keys)
     write_atomic(paths.next_keys, text, sync=True, mode=0o600)

@@ -1,4 +1,4 @@
-"""A release, which an operator has signed, and its rules."""
+"""Defines and validates a release: a signed, numbered configuration of the whole cluster."""
 
 import contextlib
 import re
@@ -13,47 +13,42 @@ from agent.util.json_codec import UNKNOWN_KEYS, from_json, json_fields, parse_js
 from agent.util.paths import Paths
 
 SIGNATURE_NAMESPACE = "azure-active-passive-cluster"
-MAX_RELEASE_BYTES, MAX_AGENT_BYTES = 1 << 16, 1 << 20
-MAX_SIGNATURE_BYTES = 1 << 14  # one of RSA with 16,384 bits is 5 KB
+MAX_RELEASE_BYTES = 1 << 16
+MAX_AGENT_BYTES = 1 << 20
+MAX_SIGNATURE_BYTES = 1 << 14  # A signature by a 16,384-bit RSA key takes 5 KB.
 ALLOWED_SIGNERS_PATTERN = re.compile(
     rf'(operator namespaces="{SIGNATURE_NAMESPACE}" [a-z0-9@.-]+ [\x20-\x7e]+\n)+'
 )
 PATCH_WINDOW_PATTERN = re.compile("(Mon|Tue|Wed|Thu|Fri|Sat|Sun) ([01][0-9]|2[0-3]):([0-5][0-9])")
-WEEKDAYS_FROM_EPOCH = (
-    "Thu",
-    "Fri",
-    "Sat",
-    "Sun",
-    "Mon",
-    "Tue",
-    "Wed",
-)  # the wall clock began on a Thursday
-PATCH_WINDOW_SECONDS = 6 * 3600  # a node that could not begin by then waits for the next time
+# The Unix epoch began on a Thursday.
+WEEKDAYS_FROM_EPOCH = ("Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed")
+PATCH_WINDOW_SECONDS = 6 * 3600  # A node that has not started by then waits for the next window.
 APPLICATION_VERSION_PATTERN = re.compile("([ -~]{1,40} )?[0-9a-f]{8}")
 BASE64_PATTERN = re.compile(r"([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 
 
 def parse_cluster_id(signers: str) -> str:
-    """The cluster's own number, which each line of `allowed_signers` ends with; "" in old ones."""
-    number = re.search(r" cluster=([0-9a-f]{16})$", signers, re.MULTILINE)
-    return number[1] if number else ""
+    """Return the cluster ID that ends the lines of `allowed_signers`, or "" in old files."""
+    match = re.search(r" cluster=([0-9a-f]{16})$", signers, re.MULTILINE)
+    return match[1] if match else ""
 
 
 class AgentFile(NamedTuple):
-    """The loader.py of a release.
+    """The checksum and size of a release's loader.py.
 
-    Here and below, `unknown` has the fields of newer versions: an operator's older copy keeps them.
+    In all records of this module, `unknown` holds the keys that newer versions have added, so that
+    an operator's older tool preserves them.
     """
 
-    sha256: Annotated[str, "sha256"]  # in hexadecimal digits
-    size: Annotated[int, "size"]  # bytes
+    sha256: Annotated[str, "sha256"]  # The digest is in hexadecimal.
+    size: Annotated[int, "size"]  # The size is in bytes.
     unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
 class NodeSettings(NamedTuple):
     """The settings that must be the same on all nodes.
 
-    A new one needs a default, since older agents ignore it, and a check in `broken_rule`.
+    A new one needs a default, because older agents ignore it, and a check in `find_release_error`.
     """
 
     period_seconds: Annotated[float, "period_seconds"]
@@ -61,10 +56,11 @@ class NodeSettings(NamedTuple):
     pause_seconds: Annotated[float, "pause_seconds"]
     peer_address: Annotated[str, "peer_address"]
     scheduled_events: Annotated[bool, "scheduled_events"]
-    failback: Annotated[str | int, "failback"]  # "auto", "never", or a number of seconds
-    # "Sun 02:00", UTC: updates of the operating system, each week
+    # This is "auto", "never", or a delay in seconds.
+    failback: Annotated[str | int, "failback"]
+    # The weekly time for OS patching in UTC, such as "Sun 02:00", or "" for none.
     patch_window: Annotated[str, "patch_window"] = ""
-    # Of the service; None: as `loader.conf` of each node has it.
+    # For these settings of the service, None keeps the value in each node's `loader.conf`.
     start_seconds: Annotated[int | None, "start_seconds"] = None
     stop_seconds: Annotated[int | None, "stop_seconds"] = None
     health_seconds: Annotated[int | None, "health_seconds"] = None
@@ -75,12 +71,12 @@ class NodeSettings(NamedTuple):
 
     @property
     def base_timing(self) -> tuple[float, float, float]:
-        """Period, look and pause, from which all other times follow."""
+        """Return the period, cycle and pause settings, from which all other timing is derived."""
         return self.period_seconds, self.look_seconds, self.pause_seconds
 
     @property
     def failback_seconds(self) -> int:
-        """How long a node that comes back leaves the role to a healthy active one."""
+        """Return how long a returning node waits to take back the active role, or 0 if unset."""
         return self.failback if isinstance(self.failback, int) else 0
 
 
@@ -90,24 +86,24 @@ SERVICE_SETTING_NAMES = tuple(
 
 
 class Application(NamedTuple):
-    """The files of the setting `setup`."""
+    """A version of the operator's application, which is the files in the `setup` setting."""
 
-    # eight digits that other files have not, after the name that people give it
+    # An optional name for the version, followed by eight hex digits unique to its files.
     version: Annotated[str, "version"]
-    # the text of `setup.sha256`, encrypted with the cluster's key, as base64
+    # The text of `setup.sha256`, encrypted with the cluster key and encoded as base64.
     encrypted_checksums: Annotated[str, "files"]
-    # somebody has installed it on all nodes, by hand
+    # Whether the operator has already installed this version on all nodes by hand.
     is_preinstalled: Annotated[bool, "installed"] = False
-    # grows if a version that has failed is published again
+    # This increases when a failed version is published again.
     publication: Annotated[int, "publication"] = 0
     unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
 class PreferredNode(NamedTuple):
-    """The node that an operator prefers for a while."""
+    """The target of a switchover, which is preferred as the active node until a given time."""
 
     node: Annotated[str, "node"]
-    until: Annotated[int, "until"]  # seconds of the wall clock
+    until: Annotated[int, "until"]  # This is a Unix time.
     unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
@@ -115,74 +111,84 @@ class Release(NamedTuple):
     """The content of `release.json`."""
 
     cluster: Annotated[str, "cluster"]
-    generation: Annotated[int, "generation"]  # only grows
+    # The release's number, which only increases.
+    generation: Annotated[int, "generation"]
     files: Annotated[dict[str, AgentFile], "files"]
-    nodes: Annotated[Nodes, "nodes"]  # in order of preference
+    # The nodes in order of preference.
+    nodes: Annotated[Nodes, "nodes"]
     settings: Annotated[NodeSettings, "settings"]
     drained: Annotated[list[str], "drained"]
     preferred: Annotated[PreferredNode | None, "prefer"]
-    maintenance_until: Annotated[int | None, "maintenance_until"]  # seconds of the wall clock
-    allowed_signers: Annotated[str, "allowed_signers"]  # may sign the next release
-    # a new key, encrypted with the previous one, as base64
+    # The Unix time at which maintenance mode ends.
+    maintenance_until: Annotated[int | None, "maintenance_until"]
+    # The SSH keys that may sign the next release.
+    allowed_signers: Annotated[str, "allowed_signers"]
+    # A new cluster key, encrypted with the previous one and encoded as base64.
     cluster_key: Annotated[str | None, "cluster_key"]
-    published: Annotated[Any, "published"] = ""  # a time, for people only
-    # updates of the operating system once, since then; seconds of the wall clock
+    # The time of publication, for display only.
+    published: Annotated[Any, "published"] = ""
+    # The Unix time at which the operator requested a single round of OS patching.
     patch_requested_at: Annotated[int, "patch"] = 0
-    # the nodes only say which ones they would get
+    # Whether that round only lists the available updates.
     patch_list_only: Annotated[bool, "patch_lists"] = False
-    # a node that is off: the others don't wait for it this once
+    # A node that is off, which the others don't wait for in that round.
     patch_skipped_node: Annotated[str, "patch_without"] = ""
-    # address of a web hook, encrypted with the cluster's key, as base64
+    # The webhook's URL, encrypted with the cluster key and encoded as base64.
     encrypted_webhook_url: Annotated[str, "notify"] = ""
-    # None: each machine keeps the one that it has
+    # With None, each node keeps the application that it has.
     application: Annotated[Application | None, "application"] = None
     unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
     @property
     def agent_file(self) -> AgentFile:
-        """Its agent."""
+        """Return the checksum and size of this release's loader.py."""
         return self.files["loader.py"]
 
     @property
     def build(self) -> str:
-        """The build of its agent."""
+        """Return the agent's build ID, which is the first 12 hex digits of its SHA-256."""
         return self.agent_file.sha256[:12]
 
     def is_in_maintenance(self, wall_seconds: float) -> bool:
-        """Whether maintenance keeps the role and all agents as they are."""
+        """Return whether maintenance mode, which suspends failback and agent updates, is on."""
         return self.maintenance_until is not None and wall_seconds < self.maintenance_until
 
     def find_no_failback_reason(self, wall_seconds: float) -> str:
-        """Why a healthy active node keeps the role now, whatever the order, or ""."""
-        reasons = {
-            f"maintenance until {format_utc(self.maintenance_until or 0)}": self.is_in_maintenance(
-                wall_seconds
-            ),
-            "failback never": self.settings.failback == "never",
-        }
-        return " and ".join(why for why, holds in reasons.items() if holds)
+        """Return why the active role stays put even if a preferred node is available, or ""."""
+        reasons = []
+        if self.is_in_maintenance(wall_seconds):
+            reasons.append(f"maintenance until {format_utc(self.maintenance_until or 0)}")
+        if self.settings.failback == "never":
+            reasons.append("failback never")
+        return " and ".join(reasons)
 
     def find_patch_due_time(self, wall_seconds: float) -> int:
-        """Since when all nodes are to have the operating system's updates, 0 for no such time."""
-        moments = [self.patch_requested_at]
+        """Return the Unix time at which the open OS patch window began, or 0 if none is open.
+
+        A window opens at the weekly `patch_window` time, or at an operator's request.
+        """
+        start_times = [0, self.patch_requested_at]
         if window := PATCH_WINDOW_PATTERN.fullmatch(self.settings.patch_window):
-            begins = (
-                WEEKDAYS_FROM_EPOCH.index(window[1]) * 86_400
-                + int(window[2]) * 3600
-                + int(window[3]) * 60
+            weekday, hour, minute = window.groups()
+            offset_in_week = (
+                WEEKDAYS_FROM_EPOCH.index(weekday) * 86_400 + int(hour) * 3600 + int(minute) * 60
             )
-            moments.append(int(wall_seconds - (wall_seconds - begins) % (7 * 86_400)))
-        due = max(moment for moment in (0, *moments) if moment <= wall_seconds)
-        return due if wall_seconds < due + PATCH_WINDOW_SECONDS else 0
+            seconds_since_start = (wall_seconds - offset_in_week) % (7 * 86_400)
+            start_times.append(int(wall_seconds - seconds_since_start))
+        latest_start = max(start for start in start_times if start <= wall_seconds)
+        return latest_start if wall_seconds < latest_start + PATCH_WINDOW_SECONDS else 0
 
     def find_patch_install_time(self, wall_seconds: float) -> int:
-        """The same without an order that only lists them, which calls off what was due before."""
+        """Return when the open OS patch window began, or 0 if no updates are to be installed.
+
+        A request to only list the updates cancels any window that was open before it.
+        """
         due = self.find_patch_due_time(wall_seconds)
         return 0 if self.patch_list_only and due == self.patch_requested_at else due
 
 
 def parse_unverified_generation(data: bytes) -> int:
-    """The generation of a release that nobody has checked yet. Raises `BadInput`."""
+    """Return the generation number in a release.json, unverified. Raises `ConfigError`."""
     release = parse_json(data, "release.json")
     number = release.get("generation") if isinstance(release, dict) else None
     if type(number) is not int or not 0 < number < 1e9:
@@ -191,14 +197,18 @@ def parse_unverified_generation(data: bytes) -> int:
 
 
 def find_release_error(release: Release) -> str | None:
-    """The first rule that a release breaks, or None."""
-    settings, nodes, drained = release.settings, set(release.nodes), set(release.drained)
-    prefer = {release.preferred.node} if release.preferred else set()
+    """Return the message of the first validation rule that a release breaks, or None."""
+    settings = release.settings
+    nodes = set(release.nodes)
+    drained = set(release.drained)
+    preferred = {release.preferred.node} if release.preferred else set()
+    # A release without an application is checked with a valid placeholder.
     application = release.application or Application("0" * 8, "")
+    # Each error message maps to the condition that a valid release meets.
     rules = {
-        "it asks something of a node that it does not have": drained | prefer <= nodes,
+        "it asks something of a node that it does not have": drained | preferred <= nodes,
         "all nodes are drained: leave one out": drained < nodes or not nodes,
-        "a node is drained and preferred at once": not drained & prefer,
+        "a node is drained and preferred at once": not drained & preferred,
         "it installs updates without a node that it does not have": (
             release.patch_skipped_node in ("", *nodes)
         ),
@@ -223,27 +233,27 @@ def find_release_error(release: Release) -> str | None:
             application.encrypted_checksums
         ),
     }
-    return next((sentence for sentence, kept in rules.items() if not kept), None)
+    return next((message for message, is_met in rules.items() if not is_met), None)
 
 
 def parse_release(data: bytes, source: str = "release.json") -> Release:
-    """The release in a text. Raises `BadInput` if it breaks a rule."""
+    """Parse and validate a release.json, without checking its signature. Raises `ConfigError`."""
     try:
         release: Release = from_json(Release, parse_json(data, source))
-        wrong = find_release_error(release)
+        problem = find_release_error(release)
     except KeyError as missing:
         raise ConfigError(f"{source}: it has no {missing.args[0]}.") from missing
     except (TypeError, ValueError) as error:
         raise ConfigError(f"{source}: {error}: not of the type it should be.") from error
-    if wrong:
-        raise ConfigError(f"{source}: {wrong}.")
+    if problem:
+        raise ConfigError(f"{source}: {problem}.")
     validate_nodes(release.nodes, source, release.settings.peer_address)
     derive_timing(*release.settings.base_timing)
     return release
 
 
 def load_current_release(paths: Paths) -> Release | None:
-    """The newest release on this node, which is in effect here. Incomplete ones don't count."""
+    """Return the newest complete release stored on this node, or None if there is none."""
     releases = []
     for path in paths.releases_dir.glob("*/release.json"):
         with contextlib.suppress(ConfigError, OSError):

@@ -1,4 +1,4 @@
-"""The settings of a node: a row each, read from `loader.conf` and from the newest release."""
+"""Defines a node's settings, and reads them from `loader.conf`."""
 
 import re
 from collections.abc import Mapping
@@ -25,10 +25,10 @@ def define_setting(
     allowed: range | tuple[str, ...] | str | re.Pattern[str] = SINGLE_LINE_PATTERN,
     hint: str = "",
 ) -> SettingValue:
-    """One row of a table of settings.
+    """Return a dataclass field that carries a setting's default, help text and allowed values.
 
-    `about` is its text in `--help`. `allowed` has the numbers, the words or the pattern of right
-    values. `use` says the same to people; numbers and words go without it.
+    `allowed` is a range of numbers, a tuple of choices or a regular expression. `hint` describes
+    the allowed values in error messages, and is generated for ranges and choices.
     """
     if isinstance(default, bool):
         allowed = ("true", "false")
@@ -36,15 +36,16 @@ def define_setting(
         hint = hint or f"a number from {allowed[0]} to {allowed[-1]}"
     elif isinstance(allowed, tuple):
         hint = " or ".join(allowed)
-    row = {"about": help_text, "allowed": allowed, "use": hint or "one line of text"}
-    return field(default=default, metadata=row)
+    metadata = {"about": help_text, "allowed": allowed, "use": hint or "one line of text"}
+    return field(default=default, metadata=metadata)
 
 
 @dataclass(frozen=True)
 class SharedSettings:
-    """What operators set in `cluster.toml`, and nodes read in `loader.conf`: a row each.
+    """The settings that operators write in `cluster.toml` and nodes read from `loader.conf`.
 
-    An older agent refuses a line that it does not know, and stays passive.
+    Take care when adding one: an older agent rejects a setting that it does not know, and stays
+    passive.
     """
 
     peer_address: str = define_setting(
@@ -77,22 +78,22 @@ class SharedSettings:
 
 @dataclass(frozen=True)
 class AgentSettings(SharedSettings):
-    """All that `loader.conf` says."""
+    """All the settings in a node's `loader.conf`."""
 
     timing: Timing = field(default=derive_timing(20, 2, 5))
-    bootstrap_url: str = ""  # the folder of releases on the web site; empty: take none
+    bootstrap_url: str = ""  # Releases are downloaded from this URL, unless it is empty.
 
 
-SHARED_SETTING_FIELDS = {row.name: row for row in fields(SharedSettings)}
+SHARED_SETTING_FIELDS = {setting.name: setting for setting in fields(SharedSettings)}
 SETTING_NAMES = (*BASE_TIMING_SETTINGS, "bootstrap_url", *SHARED_SETTING_FIELDS)
-"""What may stand in `loader.conf`."""
+"""The names of all settings that `loader.conf` may contain."""
 
 MAX_STOP_SECONDS = SHARED_SETTING_FIELDS["stop_seconds"].metadata["allowed"][-1]
 
 
-def parse_setting_value(row: "Field[Any]", text: str) -> Any:
-    """The value that a text stands for. Raises `BadInput` if the row does not allow it."""
-    allowed = row.metadata["allowed"]
+def parse_setting_value(setting: "Field[Any]", text: str) -> Any:
+    """Convert a setting's text to its type. Raises `ConfigError` if the value is not allowed."""
+    allowed = setting.metadata["allowed"]
     if isinstance(allowed, range):
         is_number = re.fullmatch("0|[1-9][0-9]{0,8}", text)
         is_allowed = bool(is_number) and int(text) in allowed
@@ -101,16 +102,17 @@ def parse_setting_value(row: "Field[Any]", text: str) -> Any:
     else:
         is_allowed = bool(re.fullmatch(allowed, text))
     if not is_allowed:
-        raise ConfigError(f"{row.name} = {text}: use {row.metadata['use']}.")
-    if isinstance(row.default, str):
+        raise ConfigError(f"{setting.name} = {text}: use {setting.metadata['use']}.")
+    if isinstance(setting.default, str):
         return text
-    return text == "true" if isinstance(row.default, bool) else int(text)
+    return text == "true" if isinstance(setting.default, bool) else int(text)
 
 
 def parse_conf_text(conf: str) -> dict[str, str]:
-    """The text of each setting, by its name: one a line, below `[loader]`. Raises `BadInput`.
+    """Parse the text of `loader.conf` into unconverted values by name. Raises `ConfigError`.
 
-    health.sh and stop.sh read some of them, too: the tests hold all three to the same lines.
+    health.sh and stop.sh parse this file too. The tests check that all three accept the same
+    syntax.
     """
     texts: dict[str, str] = {}
     lines = [line.strip(" \t\r\f\v") for line in conf.removeprefix("\ufeff").split("\n")]
@@ -122,35 +124,40 @@ def parse_conf_text(conf: str) -> dict[str, str]:
         if name.lower() in {"[loader]", *texts}:
             raise ConfigError(f"{name} is there twice: keep one.")
         if name.lower() not in SETTING_NAMES:
-            takes = f"{', '.join(SETTING_NAMES[:-1])} and {SETTING_NAMES[-1]}"
-            raise ConfigError(f"unknown {name[:80]!r}: [loader] takes {takes}.")
+            valid_names = f"{', '.join(SETTING_NAMES[:-1])} and {SETTING_NAMES[-1]}"
+            raise ConfigError(f"unknown {name[:80]!r}: [loader] takes {valid_names}.")
         texts[name.lower()] = value
     return texts
 
 
 def build_agent_settings(texts: Mapping[str, str]) -> AgentSettings:
-    """The settings of these texts, and the defaults of all others. Raises `BadInput`."""
+    """Convert raw values into settings, using defaults for the rest. Raises `ConfigError`."""
 
-    def number(name: str, default: float) -> float:
+    def parse_number(name: str, default: float) -> float:
         try:
             return float(texts.get(name, default))
         except ValueError:
             raise ConfigError(f"{name} = {texts[name]}: not a number.") from None
 
-    period = number("period_seconds", AgentSettings.timing.period_seconds)
-    look = number("look_seconds", choose_default_cycle_seconds(period))
-    times = derive_timing(period, look, number("pause_seconds", AgentSettings.timing.pause_seconds))
+    period = parse_number("period_seconds", AgentSettings.timing.period_seconds)
+    cycle = parse_number("look_seconds", choose_default_cycle_seconds(period))
+    timing = derive_timing(
+        period, cycle, parse_number("pause_seconds", AgentSettings.timing.pause_seconds)
+    )
     url = texts.get("bootstrap_url", "").rstrip("/")
     values = {
-        name: parse_setting_value(row, texts[name])
-        for name, row in SHARED_SETTING_FIELDS.items()
+        name: parse_setting_value(setting, texts[name])
+        for name, setting in SHARED_SETTING_FIELDS.items()
         if name in texts
     }
-    return AgentSettings(timing=times, bootstrap_url=url, **values)
+    return AgentSettings(timing=timing, bootstrap_url=url, **values)
 
 
 def read_agent_settings(path: Path) -> AgentSettings:
-    """The settings of this file, or the defaults if there is none. Raises `BadInput`."""
+    """Return the settings in a `loader.conf`, or the defaults if it is missing.
+
+    Raises `ConfigError` if the file is invalid.
+    """
     if not path.exists():
         return AgentSettings()
     text = read_required_text(path, "save the settings there, as UTF-8")
