@@ -403,6 +403,7 @@ def fetch_new_release(
     """Ask the web site for a newer release, and store it if it passes all checks."""
     last = read_last_release_check(paths)
     now = time.time()
+    # `known` is the ETag of the last response. A test of agent updates matches this line by text.
     known = last.get("etag", "") if 0 <= now - last["at"] < RELEASE_REFETCH_SECONDS else ""
     with log_release_errors():
         response = request_with_proxy_fallback(
