@@ -1,14 +1,15 @@
-"""The agent: what each node runs. A release joins its modules into one `loader.py`.
+"""The agent runs on every node and decides whether that node is active.
 
-With this file the folder comes before other modules `agent` on the path.
+A release bundles the modules of this package into one file, `loader.py`. Unlike a namespace
+package, a package with an `__init__.py` is not shadowed by an `agent` module later on `sys.path`.
 """
 
 __version__ = "0.8.0"
 
 
 class ConfigError(Exception):
-    """One sentence: the file, the value, and what would be right."""
+    """A file or setting is invalid. The message names it and says what would be valid."""
 
 
 class BusyError(ConfigError):
-    """Something is under way here, as another run or a tenure, that is not for us to end."""
+    """The command would interfere with work in progress, such as another agent process."""

@@ -1,1 +1,1 @@
-"""Tools for all of the agent: files, clocks, programs, the network."""
+"""Utilities for the whole agent: files, clocks, JSON, subprocesses, HTTP and logging."""

@@ -1,4 +1,4 @@
-"""Runs other programs, each for a limited time."""
+"""Run external programs with a timeout."""
 
 import contextlib
 import os
@@ -9,45 +9,53 @@ from typing import Any
 from agent.util.http_types import RequestError
 
 COMMAND_TIMEOUT_SECONDS = 5.0
+LOGGED_COMMAND_TIMEOUT_SECONDS = 60
+MAX_COMMAND_OUTPUT_BYTES = 64 * 1024  # This is the capacity of a pipe on Linux.
 
 
 def run_command(
-    words: list[str],
+    argv: list[str],
     data: bytes = b"",
     timeout_seconds: float = COMMAND_TIMEOUT_SECONDS,
     **env: str,
 ) -> tuple[int, str]:
-    """Give a program its input (at most 64 KB); its exit code, and its output (no more either).
+    """Run a program with `data` as its input, and return its exit code and combined output.
 
-    The program gets a process group of its own, because some programs kill theirs. Its output may
-    be endless, so it is read only after the end. Raises `Unanswered` if the program can't be
-    started, or takes longer.
+    The output could be endless, so it is read only after the program has exited. Input and output
+    must therefore each fit into a pipe (64 KB). Raises `RequestError` if the program cannot be
+    started or times out.
     """
-    pipe = subprocess.PIPE
-    ends: dict[str, Any] = {"stdin": pipe, "stdout": pipe, "stderr": subprocess.STDOUT}
     try:
-        process: Any = subprocess.Popen(words, env=os.environ | env, start_new_session=True, **ends)
+        process: Any = subprocess.Popen(
+            argv,
+            env=os.environ | env,
+            start_new_session=True,  # Some programs kill their whole process group.
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
         with process:
             with contextlib.suppress(BrokenPipeError), process.stdin as stdin:
                 stdin.write(data)
             try:
-                code = process.wait(timeout_seconds)
+                exit_code = process.wait(timeout_seconds)
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-            os.set_blocking(process.stdout.fileno(), False)  # a process that is left may hold it
-            output = process.stdout.read(1 << 16) or b""
+            # A surviving child process may still hold the pipe open.
+            os.set_blocking(process.stdout.fileno(), False)
+            output = process.stdout.read(MAX_COMMAND_OUTPUT_BYTES) or b""
     except subprocess.TimeoutExpired:
         raise RequestError(f"no end in {timeout_seconds:g} s") from None
     except OSError as error:
-        raise RequestError(f"no help from {words[0]} ({type(error).__name__})") from error
-    return code, output.decode("utf-8", "replace").strip()
+        raise RequestError(f"no help from {argv[0]} ({type(error).__name__})") from error
+    return exit_code, output.decode("utf-8", "replace").strip()
 
 
-def run_logged_command(*words: str) -> None:
-    """Run a command. The journal shows it and its output. Raises `OSError` if it fails."""
-    print("+", *words, flush=True)
+def run_logged_command(*argv: str) -> None:
+    """Print a command line and run it with our standard output. Raise `OSError` if it fails."""
+    print("+", *argv, flush=True)
     try:
-        subprocess.run(words, timeout=60, check=True)
-    except subprocess.SubprocessError as error:  # names the command, and how it ended
+        subprocess.run(argv, timeout=LOGGED_COMMAND_TIMEOUT_SECONDS, check=True)
+    except subprocess.SubprocessError as error:
         raise OSError(str(error)) from error

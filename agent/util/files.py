@@ -1,4 +1,4 @@
-"""The files of a node: their paths, and how to read and write them."""
+"""Read, write and remove files safely, even in directories that other users can write to."""
 
 import contextlib
 import hashlib
@@ -11,30 +11,30 @@ from agent import ConfigError
 
 
 def read_required_text(path: Path, hint: str) -> str:
-    """The text of a file. Raises `BadInput`, which ends with `what_is_right`."""
+    """Return the text of a file, or raise a `ConfigError` whose message ends with `hint`."""
     try:
         return path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "not UTF-8"
-        raise ConfigError(f"{path}: {why}: {hint}.") from error
+        problem = error.strerror if isinstance(error, OSError) else "not UTF-8"
+        raise ConfigError(f"{path}: {problem}: {hint}.") from error
 
 
 def read_optional_text(path: Path) -> str | None:
-    """The text of a file, None if it can't be read."""
+    """Return the text of a file, or None if it is missing or unreadable."""
     with contextlib.suppress(OSError, UnicodeDecodeError):
         return path.read_text(encoding="utf-8")
     return None
 
 
 def hash_file(path: Path) -> str:
-    """The SHA-256 of a file in hexadecimal, "" if it can't be read."""
+    """Return the SHA-256 of a file in hexadecimal, or "" if the file cannot be read."""
     with contextlib.suppress(OSError):
         return hashlib.sha256(path.read_bytes()).hexdigest()
     return ""
 
 
 def open_regular_file(path: Path, flags: int) -> int:
-    """Open a file, but no link or pipe that others may have put there. Raises `OSError`."""
+    """Open a file and return its descriptor. Raise `OSError` for a symlink, pipe or device."""
     descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o644)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -43,7 +43,7 @@ def open_regular_file(path: Path, flags: int) -> int:
 
 
 def remove_path(path: Path) -> bool:
-    """Remove a file, or rename a folder. False if there was nothing. Raises `OSError`."""
+    """Delete a file, or move a directory aside. Return False if the path did not exist."""
     try:
         path.unlink()
     except FileNotFoundError:
@@ -53,9 +53,9 @@ def remove_path(path: Path) -> bool:
     return True
 
 
-def sync_directory(folder: Path) -> None:
-    """Write the folder's names to the disk. Raises `OSError`."""
-    descriptor = os.open(folder, os.O_RDONLY)
+def sync_directory(directory: Path) -> None:
+    """Flush a directory's entries to disk, so that they survive a power failure."""
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
@@ -65,36 +65,37 @@ def sync_directory(folder: Path) -> None:
 def write_atomic(
     path: Path, content: str | bytes, *, sync: bool = False, mode: int = 0o644
 ) -> None:
-    """Write a file, which appears whole or not at all. Raises `OSError`.
+    """Replace a file atomically, so that readers see either the old or the new content.
 
-    `sync`: a power cut loses neither the file nor its name.
-    It is safe in folders where others may write, because it follows no links.
+    With `sync`, the new file also survives a power failure. Symlinks are not followed, which makes
+    this safe in directories that other users can write to. Raises `OSError`.
     """
-    staged, new = path.with_name(f".{path.name}.tmp"), os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    staged = path.with_name(f".{path.name}.tmp")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     data = content.encode() if isinstance(content, str) else content
     try:
-        remove_path(staged)  # if a process was killed, or the file is somebody else's
-        with os.fdopen(os.open(staged, new, mode), "wb") as file:
-            os.fchmod(file.fileno(), mode)  # whatever the umask is
+        remove_path(staged)  # A killed process or another user may have left this file.
+        with os.fdopen(os.open(staged, flags, mode), "wb") as file:
+            os.fchmod(file.fileno(), mode)  # The umask must not restrict the mode.
             file.write(data)
             if sync:
                 file.flush()
                 os.fsync(file.fileno())
         try:
-            os.replace(staged, path)  # noqa: PTH105 - a look writes ten files, and pathlib is slow
+            os.replace(staged, path)  # noqa: PTH105 - pathlib is too slow for ten files per cycle.
         except IsADirectoryError:
             remove_path(path)
-            os.replace(staged, path)  # noqa: PTH105 - as above
+            os.replace(staged, path)  # noqa: PTH105 - See above.
         if sync:
             sync_directory(path.parent)
     except OSError as error:
         with contextlib.suppress(OSError):
             remove_path(staged)
-        error.filename = str(path)  # a failed write does not name it
+        error.filename = str(path)  # An error from write() carries no file name.
         raise
 
 
 def try_write_atomic(path: Path, content: str) -> None:
-    """Write a file that a full disk may cost: the next look or run writes it again."""
+    """Write a file atomically and ignore errors. Use it for files that are rewritten regularly."""
     with contextlib.suppress(OSError):
         write_atomic(path, content)

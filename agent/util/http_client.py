@@ -1,4 +1,4 @@
-"""HTTP: all requests of the agent."""
+"""Send the agent's HTTP requests, with limits on waiting time and response size."""
 
 import contextlib
 import re
@@ -10,29 +10,32 @@ from typing import Any
 import requests
 from requests.utils import get_environ_proxies
 
-# What requests lets through while a body is read, and what it has inside.
+# requests wraps these errors while it connects, but not while the raw body is read.
 from urllib3.exceptions import HTTPError, ProtocolError
 
 from agent.util.http_types import ConnectionClosedError, HttpResponse, RequestError
 
-SYSTEM_CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")  # of Debian and Ubuntu
-CERTIFICATE_ERROR_PATTERN = re.compile(
-    "CERTIFICATE_VERIFY_FAILED|CertificateError"
-)  # in errors of TLS
+SYSTEM_CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")  # Debian and Ubuntu keep it here.
+# This matches the TLS errors for an untrusted or expired certificate, and for a wrong host name.
+CERTIFICATE_ERROR_PATTERN = re.compile("CERTIFICATE_VERIFY_FAILED|CertificateError")
 
 
 class NoRedirectSession(requests.Session):
-    """A session that knows no redirects: to see where one leads, requests reads all of its body."""
+    """A session that ignores redirects, because requests would read their bodies without limit."""
 
     def get_redirect_target(self, resp: requests.Response) -> None:
-        """None, always."""
+        """Return None, so that requests treats no response as a redirect."""
 
 
 def create_session() -> requests.Session:
-    """A session without the environment's proxy and credentials: metadata is asked directly."""
+    """Create an HTTP session that ignores proxies and credentials from the environment.
+
+    Azure's instance metadata service must be reached without a proxy.
+    """
     session = NoRedirectSession()
     session.trust_env = False
-    if SYSTEM_CA_BUNDLE.exists():  # those that pip brings lack the company's own
+    if SYSTEM_CA_BUNDLE.exists():
+        # The bundle that pip installs lacks an organization's own certificate authorities.
         session.verify = str(SYSTEM_CA_BUNDLE)
     session.headers.clear()
     session.headers.update({"User-Agent": "azure-active-passive-cluster", "Accept": "*/*"})
@@ -48,25 +51,23 @@ def http_request(
     headers: Mapping[str, str] | None = None,
     content: str | None = None,
 ) -> HttpResponse:
-    """GET, or POST `content`. Raises `Unanswered`. If `limit_bytes` is 0, it reads no body.
+    """Send a GET request, or a POST request if `content` is given, and return the response.
 
-    `timeout_seconds` limits each wait for the network, not their sum. Ask from a thread (`Asker`)
-    if the sum must have a limit, too.
+    Raises `RequestError` if no valid response arrives. `timeout_seconds` limits each wait for the
+    network, not the total time. To limit the total, send the request from a `BackgroundWorker`.
     """
+    method = "GET" if content is None else "POST"
     try:
-        verb = "GET" if content is None else "POST"
-        options: dict[str, Any] = {"headers": headers, "data": content, "timeout": timeout_seconds}
-        with session.request(verb, url, allow_redirects=False, stream=True, **options) as response:
-            if not max_body_bytes:  # the rest may never come
-                return HttpResponse(response.status_code, b"", response.headers, is_complete=False)
-            body = response.raw.read(max_body_bytes + 1, decode_content=False)
-            promised = response.headers.get("Content-Length", str(len(body)))
-            whole = len(body) <= max_body_bytes
-            if whole and promised != str(len(body)):
-                raise RequestError("its answer is not whole")  # urllib3 does not mind
-            return HttpResponse(
-                response.status_code, body[:max_body_bytes], response.headers, whole
-            )
+        with session.request(
+            method,
+            url,
+            allow_redirects=False,
+            stream=True,
+            headers=headers,
+            data=content,
+            timeout=timeout_seconds,
+        ) as response:
+            return read_limited_response(response, max_body_bytes)
     except requests.Timeout as error:
         raise RequestError(f"no answer within {timeout_seconds:g} s") from error
     except requests.ConnectionError as error:
@@ -75,22 +76,44 @@ def http_request(
         raise RequestError(f"no proper answer ({type(error).__name__})") from error
 
 
+def read_limited_response(response: requests.Response, max_body_bytes: int) -> HttpResponse:
+    """Read a streamed response, and truncate its body at `max_body_bytes`.
+
+    With a limit of 0, this does not wait for the body, which may never arrive.
+    """
+    if not max_body_bytes:
+        return HttpResponse(response.status_code, b"", response.headers, is_complete=False)
+    body = response.raw.read(max_body_bytes + 1, decode_content=False)
+    declared_length = response.headers.get("Content-Length", str(len(body)))
+    is_within_limit = len(body) <= max_body_bytes
+    # urllib3 accepts a body that is shorter than its Content-Length.
+    if is_within_limit and declared_length != str(len(body)):
+        raise RequestError("its answer is not whole")
+    return HttpResponse(
+        response.status_code, body[:max_body_bytes], response.headers, is_complete=is_within_limit
+    )
+
+
 def translate_connection_error(error: requests.ConnectionError) -> RequestError:
-    """An expired certificate, or one for another name, is not trusted, either."""
+    """Convert a connection error of the requests library to the matching `RequestError`."""
     if CERTIFICATE_ERROR_PATTERN.search(str(error)):
         return RequestError("its certificate is not trusted")
-    hung_up = isinstance(error.args and error.args[0], ProtocolError)
-    return (ConnectionClosedError if hung_up else RequestError)("no connection")
+    if error.args and isinstance(error.args[0], ProtocolError):
+        return ConnectionClosedError("no connection")
+    return RequestError("no connection")
 
 
-def request_with_proxy_fallback(session: requests.Session, url: str, ask: Callable[[], Any]) -> Any:
-    """Ask by the environment's proxy for this address, else directly: the proxy may be gone.
+def request_with_proxy_fallback(
+    session: requests.Session, url: str, send_request: Callable[[], Any]
+) -> Any:
+    """Send a request through the environment's proxy for `url`, or directly if that fails.
 
-    Later requests of the session go the same way. Nodes and metadata are never asked by a proxy.
+    Returns the result of `send_request`. Later requests of the session take the same route. Do not
+    use this for peers or the metadata service, which must never be reached through a proxy.
     """
     session.proxies = get_environ_proxies(url)
     if session.proxies:
         with contextlib.suppress(RequestError):
-            return ask()
+            return send_request()
         session.proxies = {}
-    return ask()
+    return send_request()

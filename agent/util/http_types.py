@@ -1,21 +1,21 @@
-"""What comes back from others: an answer, or none."""
+"""Define the response and the errors of a request, without depending on an HTTP library."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
 
 class RequestError(Exception):
-    """There was no usable answer. The text says why."""
+    """An HTTP request or an external program gave no usable response. The message says why."""
 
 
 class ConnectionClosedError(RequestError):
-    """The server closed the connection first, as it may do with one that was kept open."""
+    """The server closed the connection without responding, as it may do with an idle one."""
 
 
 class HttpResponse(NamedTuple):
-    """An HTTP answer. Its body is cut at the limit of the request, and `whole` is False then."""
+    """The status, body and headers of an HTTP response."""
 
     status: int
     body: bytes
     headers: Mapping[str, str]
-    is_complete: bool
+    is_complete: bool  # False if the body was truncated at the size limit, or was not read.

@@ -257,7 +257,7 @@ def read_json(path: Path, annotation: Any = Any) -> Any:
 
 
 def parse_json(text: str | bytes, path: str) -> Any:
-    """Parse JSON text. Raise `BadInput` if it is malformed or an object repeats a key."""
+    """Parse JSON text. Raise `ConfigError` if it is malformed or an object repeats a key."""
 
     def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         keys = [key for key, _ in pairs]

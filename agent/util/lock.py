@@ -1,4 +1,4 @@
-"""The lock that allows only one agent process to change the node."""
+"""Ensure that only one agent process at a time changes the node."""
 
 import os
 import time
@@ -9,14 +9,15 @@ from agent.util.paths import Paths
 
 
 def acquire_agent_lock(paths: Paths, timeout_seconds: float) -> Any:
-    """The lock of the agent, to be kept open. Raises `Busy` if another process keeps it.
+    """Take the agent's exclusive lock, and return the open file that holds it until closed.
 
-    Who waits for it says so: an agent at work ends after its run, and the timer starts the next.
+    While waiting, this creates a flag file that asks the running agent to exit after its current
+    run. The systemd timer restarts it later. Raises `BusyError` after the timeout.
     """
-    import fcntl  # noqa: PLC0415 - `deploy` reads this file too, where there is no Linux
+    import fcntl  # noqa: PLC0415 - `deploy` imports this module on systems without fcntl.
 
     paths.runtime_dir.mkdir(parents=True, exist_ok=True)
-    # For root alone: whoever can open it can keep it locked, and no run would start.
+    # Only root may open the file, because anyone who can open it could lock the agent out.
     lock = os.fdopen(os.open(paths.lock, os.O_WRONLY | os.O_CREAT, 0o600), "w")
     deadline = time.monotonic() + timeout_seconds
     while True:

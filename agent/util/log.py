@@ -1,4 +1,4 @@
-"""The log of a run, and its lines in the journal."""
+"""Write to the agent's log file and to the systemd journal."""
 
 import json
 import logging
@@ -12,29 +12,36 @@ from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 
 
-def log_to_journal(sentence: str, *, warning: bool = False) -> None:
-    """Write a line to the journal, which reads its level from the prefix (sd-daemon(3))."""
-    prefix = ("<4>" if warning else "<5>") if "JOURNAL_STREAM" in os.environ else ""
-    print(f"{prefix}{sentence}", flush=True)
+def log_to_journal(message: str, *, warning: bool = False) -> None:
+    """Print a message, with a priority prefix if the output goes to the systemd journal."""
+    prefix = ""
+    if "JOURNAL_STREAM" in os.environ:
+        prefix = "<4>" if warning else "<5>"  # These mean warning and notice; see sd-daemon(3).
+    print(f"{prefix}{message}", flush=True)
 
 
 def log_role(
     paths: Paths, role: str, reason: str, *, warning: bool = False, force: bool = False
 ) -> None:
-    """Write role and reason to the journal if they are new, or `again`. A new role is a warning."""
-    previous, line = read_json(paths.last_logged_role) or "passive", f"{role}: {reason}"
-    if role != previous:
-        logging.warning("Role changed from %s to %s", previous, role)
+    """Log the node's role and its reason to the journal if either changed, or if `force` is set.
+
+    A change of role is always logged as a warning.
+    """
+    last_role = read_json(paths.last_logged_role) or "passive"
+    line = f"{role}: {reason}"
+    if role != last_role:
+        logging.warning("Role changed from %s to %s", last_role, role)
         try_write_atomic(paths.last_logged_role, json.dumps(role))
-    news = re.sub(r"\d+ s\b", "", line)  # a countdown is no news
-    if force or role != previous or news != read_optional_text(paths.last_journal_line):
-        log_to_journal(line, warning=warning or role != previous)
-        try_write_atomic(paths.last_journal_line, news)
+    # A countdown such as "30 s" changes in every cycle, so it is left out of the comparison.
+    stable_text = re.sub(r"\d+ s\b", "", line)
+    if force or role != last_role or stable_text != read_optional_text(paths.last_journal_line):
+        log_to_journal(line, warning=warning or role != last_role)
+        try_write_atomic(paths.last_journal_line, stable_text)
 
 
 def configure_logging(paths: Paths) -> None:
-    """Log to the file, or to standard error if that fails. A full disk only loses lines."""
-    logging.raiseExceptions = False
+    """Send log messages to the log file, or to standard error if the file cannot be opened."""
+    logging.raiseExceptions = False  # On a full disk, messages are dropped silently.
     try:
         paths.logfile.parent.mkdir(parents=True, exist_ok=True)
         descriptor = open_regular_file(paths.logfile, os.O_WRONLY | os.O_CREAT | os.O_APPEND)

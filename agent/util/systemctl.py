@@ -5,40 +5,45 @@ import os
 import socket
 import subprocess
 
-SYSTEMD_COMMAND_TIMEOUT_SECONDS = (
-    2.0  # for systemd to take in what is to be done: a look waits for that
-)
+# The election cycle is blocked while systemd accepts a command, so this timeout is short.
+SYSTEMD_COMMAND_TIMEOUT_SECONDS = 2.0
+SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # This applies to `systemctl show`.
 
 
-SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # to tell how units are
-
-
-def run_systemd_command(*words: str) -> str:
-    """The output of one of its programs. Raises `OSError` if it fails, or systemd is too busy."""
-    seconds = SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in words else SYSTEMD_COMMAND_TIMEOUT_SECONDS
+def run_systemd_command(*argv: str) -> str:
+    """Run a systemd tool and return its output. Raise `OSError` if it fails or times out."""
+    timeout = SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in argv else SYSTEMD_COMMAND_TIMEOUT_SECONDS
     try:
-        done = subprocess.run(words, capture_output=True, timeout=seconds, check=False)
+        process = subprocess.run(argv, capture_output=True, timeout=timeout, check=False)
     except subprocess.TimeoutExpired:
-        raise OSError(f"can't reach systemd: no answer in {seconds:g} s") from None
-    if done.returncode:  # its output may quote anybody
-        raise OSError(f"can't reach systemd: `{' '.join(words[:2])}` failed")
-    return done.stdout.decode(errors="replace")
+        raise OSError(f"can't reach systemd: no answer in {timeout:g} s") from None
+    if process.returncode:
+        # The output may quote private text, so it is left out of the message.
+        raise OSError(f"can't reach systemd: `{' '.join(argv[:2])}` failed")
+    return process.stdout.decode(errors="replace")
 
 
-def try_systemctl(*words: str) -> None:
-    """Run `systemctl` for what may fail: to reset a unit that is not loaded, for example."""
+def try_systemctl(*arguments: str) -> None:
+    """Run `systemctl` and ignore a failure, such as resetting a unit that is not loaded."""
     with contextlib.suppress(OSError):
-        run_systemd_command("systemctl", *words)
+        run_systemd_command("systemctl", *arguments)
 
 
 def has_systemd_watchdog() -> bool:
-    """Whether systemd ends this process if it hangs: units of before end each at the next tick."""
+    """Return whether systemd's watchdog is enabled, so that it kills this process if it hangs.
+
+    The units of older releases have no watchdog. They kill the agent at the end of each period.
+    """
     return "WATCHDOG_USEC" in os.environ
 
 
 def notify_watchdog() -> None:
-    """Tell systemd that this process does not hang, also while it is to stop (sd_notify(3))."""
-    if address := os.environ.get("NOTIFY_SOCKET"):
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link:
-            silence = f"EXTEND_TIMEOUT_USEC={os.environ.get('WATCHDOG_USEC', '0')}"
-            link.sendto(f"WATCHDOG=1\n{silence}".encode(), address.replace("@", "\0", 1))
+    """Reset systemd's watchdog timer, and extend the timeout of a stop job (see sd_notify(3))."""
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    interval_usec = os.environ.get("WATCHDOG_USEC", "0")
+    message = f"WATCHDOG=1\nEXTEND_TIMEOUT_USEC={interval_usec}"
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        # A leading "@" stands for the null byte of an abstract socket address.
+        sender.sendto(message.encode(), address.replace("@", "\0", 1))
