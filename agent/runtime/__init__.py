@@ -1,1 +1,1 @@
-"""What a run does on its machine, and tells people."""
+"""Carry out the election's decisions on the node, and report them to operators."""

@@ -1,4 +1,4 @@
-"""The verbs that change nothing: `--dry-run`, `--self-check`, and `check`, which has both."""
+"""Implement the agent's read-only commands: `--dry-run`, `--self-check` and `check`."""
 
 import contextlib
 import logging
@@ -43,7 +43,7 @@ from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason
 
-READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")  # the verbs that change nothing
+READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")
 DOCKER_RESTART_POLICY_PATTERN = re.compile(
     r"\brestart[:= ]+[\"']?(always|unless-stopped|on-failure)"
 )
@@ -51,39 +51,41 @@ UNIT_DIRECTORIES = ("etc/systemd/system", "usr/local/lib/systemd/system", "lib/s
 
 
 def evaluate_responses(
-    members: ClusterContext, state: ElectionState, moment: Observation
+    context: ClusterContext, state: ElectionState, observation: Observation
 ) -> CycleResult:
-    """The outcome of a look with these replies, at this moment."""
-    state = replace(state, cycle_started_at=moment.now_seconds)
-    state, view = process_poll_responses(members, state, CycleView(moment), moment)
-    decision = decide_role(members, state, view)
+    """Return the election result that the observed peer responses lead to, without acting on it."""
+    state = replace(state, cycle_started_at=observation.now_seconds)
+    state, view = process_poll_responses(context, state, CycleView(observation), observation)
+    decision = decide_role(context, state, view)
     view = view._replace(had_quorum=decision.has_quorum)
-    return CycleResult(decision.state, members, view, explain_role(members, view, decision))
+    return CycleResult(decision.state, context, view, explain_role(context, view, decision))
 
 
 def poll_and_evaluate(
     paths: Paths, settings: AgentSettings, release: Release | None
 ) -> tuple[EffectExecutor, CycleResult]:
-    """The node, and the outcome of a look that asks all peers now. Raises `BadInput`."""
+    """Poll all peers once, and return the executor and the election result without acting on it."""
     try:
         identity = read_json(paths.identity, Identity) or fetch_identity(create_session())
-    except RequestError as silence:
-        raise ConfigError(f"the instance metadata service gives {silence}") from silence
-    machine, state = create_executor(identity, settings, release, paths)
-    replies = machine.poll_peers(frozenset(machine.context.peers))
-    context = machine.build_context()
-    observation = machine.observe()._replace(effect_result=EffectResult(responses=replies))
-    return machine, evaluate_responses(context, state, observation)
+    except RequestError as error:
+        raise ConfigError(f"the instance metadata service gives {error}") from error
+    executor, state = create_executor(identity, settings, release, paths)
+    responses = executor.poll_peers(frozenset(executor.context.peers))
+    context = executor.build_context()
+    observation = executor.observe()._replace(effect_result=EffectResult(responses=responses))
+    return executor, evaluate_responses(context, state, observation)
 
 
 def dry_run(paths: Paths, settings: AgentSettings, release: Release | None) -> None:
-    """Print what this node sees and would do, and change nothing. Raises `BadInput`."""
+    """Print which peers this node reaches and how it would vote, without changing anything."""
     logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stdout, force=True)
-    machine, outcome = poll_and_evaluate(paths, settings, release)
-    log_cycle_trace(machine, outcome)
-    vote = outcome.state.vote and outcome.state.vote.to_grant(read_raw_clock())
-    whom = f"{vote.candidate} for {vote.remaining_seconds:.0f} s more" if vote else "nobody"
-    logging.info("Would vote for %s. Nothing was changed.", whom)
+    executor, result = poll_and_evaluate(paths, settings, release)
+    log_cycle_trace(executor, result)
+    choice = "nobody"
+    grant = result.state.vote.to_grant(read_raw_clock()) if result.state.vote else None
+    if grant:
+        choice = f"{grant.candidate} for {grant.remaining_seconds:.0f} s more"
+    logging.info("Would vote for %s. Nothing was changed.", choice)
 
 
 def check_node(
@@ -92,122 +94,155 @@ def check_node(
     release: Release | None,
     features: Iterable[type[Feature]],
 ) -> None:
-    """Say whether this node is well. Raises `BadInput` with a line for each fault."""
+    """Run all diagnostics on this node. Raise `ConfigError` with one line for each problem."""
     run_self_check(paths)
-    machine, outcome = poll_and_evaluate(paths, settings, release)
-    faults: list[Reason | str | None] = [
-        diagnose_missing_quorum(machine, outcome),
-        find_unfit_reason(outcome),
-        *(feature(machine, BackgroundTasks(), 0.0).find_problem() for feature in features),
+    executor, result = poll_and_evaluate(paths, settings, release)
+    problems: list[Reason | str | None] = [
+        diagnose_missing_quorum(executor, result),
+        find_unfit_reason(result),
+        *(feature(executor, BackgroundTasks(), 0.0).find_problem() for feature in features),
         *diagnose_unenabled_units(paths),
         *verify_unit_files(paths),
         *diagnose_docker_restart_policies(paths),
         refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warning_text,
     ]
-    if names := ", ".join(map(str, machine.outdated_files)):
-        faults.append(f"files that are not as the release has them, and will be replaced: {names}")
-    faults.append(find_apache_config_error(settings))
-    if full := find_full_disk(paths):
-        faults.append(f"the disk at {full} is full")
-    for unit, *by in map(str.split, (read_optional_text(paths.managed_units) or "").splitlines()):
-        if by:
-            print(f"{unit} runs on the active node alone, because of {by[0]}.")
-    if any(faults):
-        raise ConfigError("\nloader.py: ".join(str(fault) for fault in faults if fault))
-    print(f"{outcome.reason}. Nothing is wrong here.")
+    if executor.outdated_files:
+        names = ", ".join(map(str, executor.outdated_files))
+        problems.append(
+            f"files that are not as the release has them, and will be replaced: {names}"
+        )
+    problems.append(find_apache_config_error(settings))
+    full_disk = find_full_disk(paths)
+    if full_disk:
+        problems.append(f"the disk at {full_disk} is full")
+    for line in (read_optional_text(paths.managed_units) or "").splitlines():
+        unit, *pulled_in_by = line.split()
+        if pulled_in_by:
+            print(f"{unit} runs on the active node alone, because of {pulled_in_by[0]}.")
+    if any(problems):
+        raise ConfigError("\nloader.py: ".join(str(problem) for problem in problems if problem))
+    print(f"{result.reason}. Nothing is wrong here.")
 
 
-def diagnose_missing_quorum(machine: EffectExecutor, outcome: CycleResult) -> str | None:
-    """What is wrong with each node that it does not see, if that leaves no majority."""
-    seen, members = outcome.view, machine.context
-    if len(seen.markers) + 1 >= members.majority:
+def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> str | None:
+    """Return why this node is not in contact with a majority of the nodes, or None if it is."""
+    view = result.view
+    if len(view.markers) + 1 >= executor.context.majority:
         return None
-    whys = {
-        n: machine.peer_client.last_errors.get(n) or seen.marker_errors.get(n)
-        for n in members.peers
-    }
-    faults = [f"{name}: {why}" for name, why in whys.items() if why and name not in seen.markers]
-    if not faults:  # they answer, and have heard nothing of it
+    peer_errors = []
+    for name in executor.context.peers:
+        error = executor.peer_client.last_errors.get(name) or view.marker_errors.get(name)
+        if error and name not in view.markers:
+            peer_errors.append(f"{name}: {error}")
+    if not peer_errors:
+        # The peers respond, but they have had no recent heartbeat from this node.
         return "its agent has not looked lately: `journalctl -u 'loader.*'` says why"
-    return f"it sees no majority: {'; '.join(faults)}"
+    return f"it sees no majority: {'; '.join(peer_errors)}"
+
+
+def scan_units_part_of_target(paths: Paths) -> set[str]:
+    """Return the units whose unit file or drop-in declares `PartOf=active.target`."""
+    pattern = re.compile(rf"^PartOf=.*\b{ACTIVE_TARGET}\b", re.MULTILINE)
+    units = set()
+    for relative_directory in UNIT_DIRECTORIES:
+        directory = Path(paths.root, relative_directory)
+        for unit_file in directory.glob("*.*"):
+            name = unit_file.resolve().name  # An alias is a symlink to the real unit.
+            if pattern.search(read_optional_text(unit_file) or ""):
+                units.add(name)
+        for drop_in in directory.glob("*.d/*.conf"):
+            if pattern.search(read_optional_text(drop_in) or ""):
+                units.add(drop_in.parent.name.removesuffix(".d"))
+    return units
 
 
 def diagnose_unenabled_units(paths: Paths) -> list[str]:
-    """The units that stop with the role, but don't start with it. Packages may bring such."""
-    stopped, joined = set(), (*enabled_units(paths), DISK_UNIT)  # which joins if there is a disk
-    started = {*joined, *(f"{name.rpartition('.')[0]}.service" for name in joined)}  # by a timer
-    for folder in UNIT_DIRECTORIES:
-        units = Path(paths.root, folder)
-        for path in (*units.glob("*.*"), *units.glob("*.d/*.conf")):
-            own = path.resolve().name  # not an alias
-            name = own if path.parent == units else path.parent.name.removesuffix(".d")
-            if re.search(
-                rf"^PartOf=.*\b{ACTIVE_TARGET}\b", read_optional_text(path) or "", re.MULTILINE
-            ):
-                stopped.add(name)
-    return [
-        f"{name} stops with the role, but does not start with it: run"
-        f" `systemctl add-wants {ACTIVE_TARGET} {name}`"
-        for name in sorted(stopped - started)
-        if "@." not in name  # a template, whose instances join
-        if not has_cluster_drop_in(paths, name)
-    ]
+    """Return a message for each unit that stops with `active.target` but does not start with it.
+
+    A package may install such a unit without enabling it.
+    """
+    # The disk's unit is enabled automatically if the cluster has a shared disk.
+    enabled = {*enabled_units(paths), DISK_UNIT}
+    # A timer starts the service that has the same name.
+    triggered = {f"{name.rpartition('.')[0]}.service" for name in enabled}
+    messages = []
+    for name in sorted(scan_units_part_of_target(paths) - enabled - triggered):
+        is_template = "@." in name  # Only a template's instances are enabled.
+        if not is_template and not has_cluster_drop_in(paths, name):
+            messages.append(
+                f"{name} stops with the role, but does not start with it: run"
+                f" `systemctl add-wants {ACTIVE_TARGET} {name}`"
+            )
+    return messages
 
 
-def run_with_managed_units(paths: Paths, *words: str) -> str:
-    """What a program of systemd's says of all units of the service, "" if it can't."""
+def run_with_managed_units(paths: Paths, *argv: str) -> str:
+    """Run a command on all of the service's units. Return its output, or "" if it cannot run."""
     with contextlib.suppress(RequestError):
-        return run_command([*words, "--", *known_units(paths)], timeout_seconds=30)[1]
+        _, output = run_command([*argv, "--", *known_units(paths)], timeout_seconds=30)
+        return output
     return ""
 
 
 def verify_unit_files(paths: Paths) -> list[str]:
-    """What systemd finds wrong with the service's units, such as a program that is not there."""
-    said, units = (
-        run_with_managed_units(paths, "systemd-analyze", "verify", "--man=no"),
-        known_units(paths),
-    )
-    return [line for line in said.splitlines() if line.partition(": ")[0] in units]
+    """Return the errors that `systemd-analyze verify` reports for the service's units."""
+    output = run_with_managed_units(paths, "systemd-analyze", "verify", "--man=no")
+    units = known_units(paths)
+    return [line for line in output.splitlines() if line.partition(": ")[0] in units]
+
+
+def read_referenced_yaml_files(paths: Paths, unit_properties: str) -> list[str]:
+    """Return the text of the YAML files that a unit names, and of Compose files in its paths."""
+    texts = []
+    for relative_path in re.findall(r"/([^\s;'\"]+)", unit_properties):
+        path = Path(paths.root, relative_path)
+        for file in (path, *path.glob("*compose*.y*ml")):
+            if file.suffix.startswith(".y"):
+                texts.append(read_optional_text(file) or "")
+    return texts
 
 
 def diagnose_docker_restart_policies(paths: Paths) -> list[str]:
-    """The units whose containers Docker itself starts again, wherever the role is by then."""
-    asked = "--property=Id,WorkingDirectory,ExecStart,ExecStartPost"
-    faults = []
-    for unit in run_with_managed_units(paths, "systemctl", "show", asked).split("\n\n"):
-        named = [Path(paths.root, path) for path in re.findall(r"/([^\s;'\"]+)", unit)]
-        files = [file for path in named for file in (path, *path.glob("*compose*.y*ml"))]
-        texts = [
-            unit,
-            *(read_optional_text(file) or "" for file in files if file.suffix[:2] == ".y"),
-        ]
-        if "docker" in unit and DOCKER_RESTART_POLICY_PATTERN.search("\n".join(texts)):
-            name = re.findall("^Id=(.*)", unit, re.MULTILINE)[0]
-            faults.append(
+    """Return a message for each unit whose container Docker would restart on a passive node."""
+    property_option = "--property=Id,WorkingDirectory,ExecStart,ExecStartPost"
+    output = run_with_managed_units(paths, "systemctl", "show", property_option)
+    messages = []
+    for properties in output.split("\n\n"):
+        configuration = "\n".join([properties, *read_referenced_yaml_files(paths, properties)])
+        if "docker" in properties and DOCKER_RESTART_POLICY_PATTERN.search(configuration):
+            name = re.findall("^Id=(.*)", properties, re.MULTILINE)[0]
+            messages.append(
                 f"after a crash, Docker itself starts the container of {name}, also without the"
                 ' role: set `restart: "no"` for it'
             )
-    return faults
+    return messages
 
 
 def run_self_check(paths: Paths) -> None:
-    """Read this node's files, and see the agent ask invented peers for votes. Raises `BadInput`."""
-    times, release = read_agent_settings(paths.loader_conf).timing, load_current_release(paths)
+    """Verify offline that this agent can read the node's configuration and stand for election.
+
+    The most preferred node is given simulated responses from all of its peers, and must remain a
+    candidate. Raises `ConfigError` otherwise.
+    """
+    timing = read_agent_settings(paths.loader_conf).timing
+    release = load_current_release(paths)
     nodes = release.nodes if release else read_nodes(paths)
-    members = ClusterContext(next(iter(nodes)), tuple(nodes), tuple(read_keys(paths)), times)
-    began, replies = read_raw_clock(), {}
-    now = Observation(began, time.time(), probe_exists=False)
-    state = create_initial_state("self-check", began - 10 * times.promise_seconds, times)
-    asks = replace(state, request_ms=int(began * 1000), is_candidate=True)
-    has_heard = replace(state, acked_ms={members.node_name: {asks.incarnation_id: asks.request_ms}})
-    for name in members.peers:
-        peer = members._replace(node_name=name)
-        shown = build_outgoing_markers(peer, has_heard, now, {})[members.node_name]
-        replies[name] = HttpResponse(
-            200, format_marker(peer, *shown).encode(), {}, is_complete=True
-        )
-    if not evaluate_responses(
-        members, asks, now._replace(effect_result=EffectResult(responses=replies))
-    ).state.is_candidate:
+    context = ClusterContext(next(iter(nodes)), tuple(nodes), tuple(read_keys(paths)), timing)
+    now = read_raw_clock()
+    observation = Observation(now, time.time(), probe_exists=False)
+    booted_at = now - 10 * timing.promise_seconds  # The vote holdoff after a boot is long over.
+    initial_state = create_initial_state("self-check", booted_at, timing)
+    candidate_state = replace(initial_state, request_ms=int(now * 1000), is_candidate=True)
+    acknowledgement = {candidate_state.incarnation_id: candidate_state.request_ms}
+    peer_state = replace(initial_state, acked_ms={context.node_name: acknowledgement})
+    responses = {}
+    for name in context.peers:
+        peer_context = context._replace(node_name=name)
+        markers = build_outgoing_markers(peer_context, peer_state, observation, {})
+        page = format_marker(peer_context, *markers[context.node_name])
+        responses[name] = HttpResponse(200, page.encode(), {}, is_complete=True)
+    observation = observation._replace(effect_result=EffectResult(responses=responses))
+    result = evaluate_responses(context, candidate_state, observation)
+    if not result.state.is_candidate:
         raise ConfigError("with every peer there this agent does not ask for votes")
     print(SELF_CHECK_PASSED_MESSAGE)

@@ -4,30 +4,34 @@ from dataclasses import replace
 
 from agent.config.release import SERVICE_SETTING_NAMES, Release
 from agent.config.settings import SHARED_SETTING_FIELDS, AgentSettings, read_agent_settings
-from agent.config.timing import (
-    derive_timing,
-)
+from agent.config.timing import derive_timing
 from agent.service.records import known_units
 from agent.util.files import read_optional_text
 from agent.util.json_codec import values_by_key
 from agent.util.paths import Paths
 
 
-def load_effective_settings(paths: Paths, release: "Release | None") -> AgentSettings:
-    """The settings of this node. What the newest release says wins. Raises `BadInput`."""
+def load_effective_settings(paths: Paths, release: Release | None) -> AgentSettings:
+    """Return the settings from loader.conf, overridden by the release's cluster-wide settings.
+
+    Raises `ConfigError` if loader.conf is invalid.
+    """
     settings = read_agent_settings(paths.loader_conf)
-    if release:  # those of the service come into `loader.conf`, as times do (install.py)
-        of_cluster = {*SHARED_SETTING_FIELDS} - {*SERVICE_SETTING_NAMES}
-        agreed = values_by_key(release.settings).items()
-        settings = replace(settings, **{name: of for name, of in agreed if name in of_cluster})
-    period = settings.timing.period_seconds
-    look = settings.timing.look_seconds
-    pause = settings.timing.pause_seconds
-    if "Type=oneshot" in (
-        read_optional_text(paths.agent_unit) or ""
-    ):  # an old unit kills a run of several looks
-        look = period
-    # The first node that gets an application needs the others' votes for as long as a service does.
-    is_for_service = known_units(paths) or (release and release.application)
-    stop = settings.stop_seconds if is_for_service else 0
-    return replace(settings, timing=derive_timing(period, look, pause, stop))
+    if release:
+        # The service's settings, like the timing, apply once install.py writes them to loader.conf.
+        immediate_names = set(SHARED_SETTING_FIELDS) - set(SERVICE_SETTING_NAMES)
+        published = values_by_key(release.settings)
+        overrides = {name: value for name, value in published.items() if name in immediate_names}
+        settings = replace(settings, **overrides)
+    period_seconds = settings.timing.period_seconds
+    cycle_seconds = settings.timing.look_seconds
+    if "Type=oneshot" in (read_optional_text(paths.agent_unit) or ""):
+        # The systemd unit of older releases would kill a run that has more than one cycle.
+        cycle_seconds = period_seconds
+    # A published application counts as a service even before it is installed here, because the
+    # first node to run it needs votes that last long enough to stop it.
+    has_service = known_units(paths) or (release and release.application)
+    stop_seconds = settings.stop_seconds if has_service else 0
+    pause_seconds = settings.timing.pause_seconds
+    timing = derive_timing(period_seconds, cycle_seconds, pause_seconds, stop_seconds)
+    return replace(settings, timing=timing)

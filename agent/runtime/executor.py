@@ -1,4 +1,8 @@
-"""Does what a look decides: it asks peers, and writes files, the probe and the service's state."""
+"""Perform the side effects that the election rules request.
+
+The rules in agent/rules do no I/O. They yield effects, such as polling the peers or renewing the
+lease, and the executor performs them. Safety depends on the order of the steps in each method.
+"""
 
 import contextlib
 import json
@@ -46,7 +50,13 @@ from agent.rules.effects import (
 )
 from agent.rules.observation import EffectResult, Observation
 from agent.runtime.history import HistoryRecorder, ProbeCreation, ProbeRemoval
-from agent.runtime.keeper import demote_node, ensure_keeper, is_lease_valid, write_lease_deadlines
+from agent.runtime.keeper import (
+    APACHE_TIME_FORMAT,
+    demote_node,
+    ensure_keeper,
+    is_lease_valid,
+    write_lease_deadlines,
+)
 from agent.runtime.os_patching import apply_patch_progress, read_patch_progress
 from agent.runtime.peer_client import PeerClient, format_node_url
 from agent.service.controller import ServiceController
@@ -64,17 +74,17 @@ from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.systemctl import notify_watchdog
 
-PREFETCH_LEAD_SECONDS = 0.5  # an answer from the web site comes within that
-FSCK_TIMEOUT_SECONDS = 86_400.0  # for the largest disk that Azure has, if it has errors
+PREFETCH_LEAD_SECONDS = 0.5  # The release site normally responds within this time.
+FSCK_TIMEOUT_SECONDS = 86_400.0  # This is enough to repair the largest disk that Azure offers.
 
 
 class EffectExecutor:
-    """The node on which this agent runs, as `look` reads and changes it."""
+    """Reads and changes the local node on behalf of the election rules."""
 
     def __init__(
         self,
         identity: Identity,
-        members: ClusterContext,
+        context: ClusterContext,
         settings: AgentSettings,
         paths: Paths,
         state: ElectionState,
@@ -82,99 +92,124 @@ class EffectExecutor:
         nodes: Nodes,
     ) -> None:
         self.identity = identity
-        self.context, self.settings, self.paths, self.nodes = members, settings, paths, nodes
+        self.context = context
+        self.settings = settings
+        self.paths = paths
+        self.nodes = nodes
         self.history = HistoryRecorder(paths, state)
         self.release: Release | None = None
-        self.outdated_files: Mapping[Path, str] = {}  # files that the release has otherwise
-        self.edited_file_warning: str | None = None  # which of them somebody has changed in vain
-        self.build_rejection: str | None = None  # why this node does not try the release any more
-        self.peer_client = PeerClient(members, state)
-        self.prefetch: Callable[[], None] = lambda: None  # asks for what the next one goes by
-        self.term, self.role, self.voted_for = 0, state.role, ""  # of the last saved state
+        self.outdated_files: Mapping[Path, str] = {}  # These files differ from the release.
+        self.edited_file_warning: str | None = None  # It names files whose edits will be lost.
+        self.build_rejection: str | None = None  # It says why the release is not tried again.
+        self.peer_client = PeerClient(context, state)
+        # This is called shortly before a cycle, to request data that the cycle should use.
+        self.prefetch: Callable[[], None] = lambda: None
+        # These four attributes mirror the most recently saved election state.
+        self.term = 0
+        self.role = state.role
+        self.voted_for = ""
         self.highest_voted_term = load_highest_voted_term(paths)
         self.systemd_tasks = BackgroundTasks()
-        units = members.local.service_units
+        units = context.local.service_units
         self.service = ServiceController(
-            paths, units, members.timing, self.systemd_tasks.create_worker()
+            paths, units, context.timing, self.systemd_tasks.create_worker()
         )
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The address at which this node asks each node."""
+        """The IP address at which this node reaches each node, by node name."""
         key = f"{self.settings.peer_address}_ip"
         return {name: entry[key] for name, entry in self.nodes.items()}
 
     def apply_release(self, release: Release | None) -> None:
-        """Let a release take effect. Raises `BadInput`."""
+        """Adopt a release's node list and number, and find the local files that differ from it."""
         if not release:
             return
-        self.release, self.nodes, paths = release, release.nodes, self.paths
-        if paths.installed_flag.exists():
-            self.outdated_files = find_outdated_files(paths, self.settings, release)
-            self.edited_file_warning = find_edited_file_warning(paths)
-        self.build_rejection = find_build_rejection(paths, release.build)
-        is_half_updated = read_patch_progress(paths).is_in_progress
-        proven = not (self.context.local.on_trial or self.outdated_files or is_half_updated)
-        members = self.context.with_local_status(is_proven=proven)
-        self.context = members._replace(generation=release.generation)
+        self.release = release
+        self.nodes = release.nodes
+        if self.paths.installed_flag.exists():
+            self.outdated_files = find_outdated_files(self.paths, self.settings, release)
+            self.edited_file_warning = find_edited_file_warning(self.paths)
+        self.build_rejection = find_build_rejection(self.paths, release.build)
+        is_patching = read_patch_progress(self.paths).is_in_progress
+        is_proven = not (self.context.local.on_trial or self.outdated_files or is_patching)
+        context = self.context.with_local_status(is_proven=is_proven)
+        self.context = context._replace(generation=release.generation)
 
     def build_context(self) -> ClusterContext:
-        """The cluster as the release in effect wants it at this moment."""
-        unsaved, enabled = self.paths.disk_flush_flag.exists(), enabled_units(self.paths)
-        members = self.context.with_local_status(
-            has_unflushed_data=unsaved, is_leaving=self.is_leaving(unsaved)
+        """Return the input of the next election cycle: local status and the operator's commands."""
+        has_unflushed_data = self.paths.disk_flush_flag.exists()
+        units = enabled_units(self.paths)
+        context = self.context.with_local_status(
+            has_unflushed_data=has_unflushed_data,
+            is_leaving=self.is_leaving(has_unflushed_data),
+            enabled_units=units,
         )
-        members = members.with_local_status(enabled_units=enabled)
-        if self.paths.disk_check_flag.exists():  # another node would have to start the check again
-            members = members.with_local_status(start_seconds=FSCK_TIMEOUT_SECONDS)
+        if self.paths.disk_check_flag.exists():
+            # A failover would not help, because the next node would start the check all over.
+            context = context.with_local_status(start_seconds=FSCK_TIMEOUT_SECONDS)
         if not self.release:
-            return members
-        updates, build = read_patch_progress(self.paths), self.release.build
-        members = apply_patch_progress(members, updates, self.release)
-        is_behind = bool(self.outdated_files) or build != members.local.build
-        if is_behind and not (self.build_rejection or updates.is_in_progress):
-            settings = f"to change its settings (release {self.release.generation})"
-            of_settings = Reason("new_settings", settings)
-            why = (
-                of_settings
-                if self.paths.loader_conf in self.outdated_files
-                else AGENT_UPDATE_REASON
-            )
-            members = members.with_local_status(
-                pending_update=PendingUpdate(UpdateKind.AGENT, build, why)
-            )
-        return apply_release_directives(self.release, members, time.time())
+            return context
+        patch_progress = read_patch_progress(self.paths)
+        context = apply_patch_progress(context, patch_progress, self.release)
+        is_outdated = bool(self.outdated_files) or self.release.build != context.local.build
+        if is_outdated and not (self.build_rejection or patch_progress.is_in_progress):
+            context = context.with_local_status(pending_update=self._plan_update(self.release))
+        return apply_release_directives(self.release, context, time.time())
 
-    def is_leaving(self, unsaved: bool) -> bool:
-        """Whether a planned stop has begun. What was copied to the disk is saved first, in time."""
+    def _plan_update(self, release: Release) -> PendingUpdate:
+        """Return the pending update that brings this node's agent and files up to the release."""
+        reason = AGENT_UPDATE_REASON
+        if self.paths.loader_conf in self.outdated_files:
+            message = f"to change its settings (release {release.generation})"
+            reason = Reason("new_settings", message)
+        return PendingUpdate(UpdateKind.AGENT, release.build, reason)
+
+    def is_leaving(self, has_unflushed_data: bool) -> bool:
+        """Return whether this node should hand over the active role for a graceful shutdown.
+
+        The handover waits for the shared disk to be flushed, as long as that leaves enough time to
+        stop the service.
+        """
         with contextlib.suppress(OSError):
-            since_seconds = time.time() - self.paths.leaving_flag.stat().st_mtime
-            most_seconds = MAX_STOP_SECONDS - self.settings.timing.stop_seconds
-            return not unsaved or since_seconds > most_seconds
+            waited_seconds = time.time() - self.paths.leaving_flag.stat().st_mtime
+            max_wait_seconds = MAX_STOP_SECONDS - self.settings.timing.stop_seconds
+            return not has_unflushed_data or waited_seconds > max_wait_seconds
         return False
 
     def observe(self) -> Observation:
-        """The time, and whether the probe is there, or may be created in this tenure."""
-        # The wall clock first: if the machine pauses in between, Apache's limit is too early.
-        wall_seconds, now = time.time(), read_raw_clock()
-        has_role = self.role in STARTING_OR_SERVING
-        has_probe = not self.has_term_ended() if has_role else self.paths.probe.exists()
-        frozen = (read_optional_text(self.paths.frozen_disk_term) or "").strip()
+        """Read the clocks, the probe's state and the service's status for the election rules.
+
+        While this node starts or serves, the probe counts as present until its term has ended.
+        """
+        # The wall clock is read first, so that a pause between the two readings makes Apache's
+        # lease deadline earlier, not later.
+        wall_seconds = time.time()
+        now = read_raw_clock()
+        if self.role in STARTING_OR_SERVING:
+            has_probe = not self.has_term_ended()
+        else:
+            has_probe = self.paths.probe.exists()
+        frozen_term = (read_optional_text(self.paths.frozen_disk_term) or "").strip()
         return Observation(
-            now, wall_seconds, has_probe, service=self.service.status, frozen_disk_term=frozen
+            now, wall_seconds, has_probe, service=self.service.status, frozen_disk_term=frozen_term
         )
 
     def has_term_ended(self) -> bool:
-        """Whether this tenure was ended. Then Apache refuses the probe, whether it exists or not.
+        """Return whether this node's active term was ended, so that Apache refuses the probe.
 
-        If only the probe is missing, somebody else deleted it, perhaps to deploy a web site.
+        A missing probe with a valid lease does not end the term. In that case another program has
+        deleted the file, perhaps while deploying a web site.
         """
-        is_refused = (read_optional_text(self.paths.lease_until) or "").strip() == "0"
-        is_gone = self.role == RolePhase.SERVING and not self.paths.probe.exists()
-        return is_refused or (is_gone and not is_lease_valid(self.paths))
+        is_lease_revoked = (read_optional_text(self.paths.lease_until) or "").strip() == "0"
+        is_probe_missing = self.role == RolePhase.SERVING and not self.paths.probe.exists()
+        return is_lease_revoked or (is_probe_missing and not is_lease_valid(self.paths))
 
     def drive_cycles(self, steps: CycleSteps) -> Iterable[CycleResult]:
-        """Do every effect of a run, and return the outcome of each look."""
+        """Perform each effect that the election rules yield, and yield the result of each cycle.
+
+        After each step, the rules receive a fresh observation or the step's `OSError`.
+        """
         with contextlib.suppress(StopIteration):
             effect = next(steps)
             while True:
@@ -194,8 +229,8 @@ class EffectExecutor:
         match effect:
             case PollPeers(wait_for, is_first):
                 return EffectResult(responses=self.poll_peers(wait_for, is_first))
-            case Demote(why):
-                return EffectResult(succeeded=self.demote(why))
+            case Demote(reason):
+                return EffectResult(succeeded=self.demote(reason))
             case RenewLease(fence_at, probe_expires_at, create_probe):
                 renew = self.promote if create_probe else self.renew_lease
                 return EffectResult(succeeded=renew(fence_at, probe_expires_at))
@@ -215,51 +250,54 @@ class EffectExecutor:
                 raise TypeError(f"unknown effect: {effect!r}")
         return EffectResult()
 
-    def demote(self, why: Reason | None) -> bool:
-        """Remove the probe. False if it is still there."""
+    def demote(self, reason: Reason | None) -> bool:
+        """Make this node passive and note the reason. Return whether the probe page is gone."""
         self.service.invalidate_status()
-        if why:
+        if reason:
             removed_at = time.time() if self.paths.probe.exists() else None
-            self.history.probe_changes.append(ProbeRemoval(removed_at, why))
+            self.history.probe_changes.append(ProbeRemoval(removed_at, reason))
         return demote_node(self.paths)
 
     def sleep(self, seconds: float) -> None:
-        """Wait. In time for the next look, ask what that should go by."""
+        """Sleep for the given time, and call `prefetch` shortly before waking up."""
         notify_watchdog()
-        ends = time.monotonic() + seconds
+        wake_at = time.monotonic() + seconds
         if seconds > PREFETCH_LEAD_SECONDS:
             time.sleep(seconds - PREFETCH_LEAD_SECONDS)
             self.prefetch()
-        time.sleep(max(0.0, ends - time.monotonic()))
+        time.sleep(max(0.0, wake_at - time.monotonic()))
 
     def poll_peers(
         self, wait_for: frozenset[str], is_first_poll: bool = True
     ) -> dict[str, HttpResponse]:
-        """Ask all peers, and systemd, at once. A late answer counts in a later poll."""
+        """Poll all peers and systemd in parallel, and return the peers' responses by node name.
+
+        Only the peers in `wait_for` are waited for. A late response is returned by a later poll.
+        """
         self.service.submit_status_query(is_first_poll=is_first_poll)
         port = self.settings.cluster_port
-        sites = {name: format_node_url(address, port) for name, address in self.addresses.items()}
-        replies = self.peer_client.poll(sites, wait_for)
+        base_urls = {
+            name: format_node_url(address, port) for name, address in self.addresses.items()
+        }
+        responses = self.peer_client.poll(base_urls, wait_for)
         self.service.collect_status(has_role=self.role != RolePhase.PASSIVE)
-        is_unheard = (
+        was_never_started = (
             self.service.status.state == ServiceState.STOPPED
             and not self.paths.start_allowed_flag.exists()
         )
-        if (
-            self.role == RolePhase.STARTING and is_unheard
-        ):  # systemd was busy until the last run ended
+        if self.role == RolePhase.STARTING and was_never_started:
+            # systemd was too busy to accept the start before the previous run ended, so retry it.
             self.service.invalidate_status(pending_start_term=self.term)
-        return replies
+        return responses
 
     def save_state(self, state: ElectionState) -> None:
-        """Save the state, before anything that depends on it is shown."""
+        """Write the election state to its file. Votes must be saved before they are advertised."""
         if state.vote and state.vote.candidate != self.voted_for:
             self.voted_for = state.vote.candidate
             promise_seconds = state.vote.promise_seconds
             logging.info("Vote for %s (promise of %g s)", self.voted_for, promise_seconds)
-        if (
-            state.highest_voted_term != self.highest_voted_term
-        ):  # must survive a reboot, so it is first
+        if state.highest_voted_term != self.highest_voted_term:
+            # The term must survive a reboot, so it reaches the disk before the state is saved.
             write_atomic(
                 self.paths.highest_voted_term,
                 json.dumps(to_json(state.highest_voted_term)),
@@ -267,12 +305,16 @@ class EffectExecutor:
             )
             self.highest_voted_term = state.highest_voted_term
         write_atomic(self.paths.state, json.dumps(to_json(state)))
-        self.term, self.role = state.term, state.role
+        self.term = state.term
+        self.role = state.role
         self.paths.boot_timestamp.unlink(missing_ok=True)
 
     def advertise(self, markers: OutgoingMarkers) -> None:
-        """Write or remove all markers. Then raise the first `OSError`, if there was one."""
-        trouble: OSError | None = None
+        """Publish the given heartbeat page (marker) for each peer, and remove those of other peers.
+
+        An `OSError` is raised only after all peers have been handled.
+        """
+        first_error: OSError | None = None
         for name in self.context.peers:
             path = self.paths.document_root / f"{name}.html"
             try:
@@ -281,9 +323,9 @@ class EffectExecutor:
                 else:
                     remove_path(path)
             except OSError as error:
-                trouble = trouble or error
-        if trouble:
-            raise trouble
+                first_error = first_error or error
+        if first_error:
+            raise first_error
 
     def can_renew_lease(self, fence_at: float) -> bool:
         """Return whether the new deadline is still ahead, and nothing has ended this term."""
@@ -299,7 +341,8 @@ class EffectExecutor:
         self.write_lease_files(fence_at, probe_expires_at)
         if not self.create_probe(fence_at):
             return False
-        self.service.inhibit_units(())  # from now on, somebody may start what they stopped
+        # From here on, an operator may start the units that were stopped manually.
+        self.service.inhibit_units(())
         remove_path(self.paths.killed_units)
         self.history.probe_changes.append(ProbeCreation(time.time(), self.term))
         return True
@@ -309,28 +352,33 @@ class EffectExecutor:
         if not self.can_renew_lease(fence_at):
             self.service.pending_start_term = 0
             return False
-        is_deleted = self.role == RolePhase.SERVING and not self.paths.probe.exists()
+        was_probe_deleted = self.role == RolePhase.SERVING and not self.paths.probe.exists()
         self.write_lease_files(fence_at, probe_expires_at)
-        if is_deleted:
+        if was_probe_deleted:
             return self.create_probe(fence_at)
         if self.service.pending_start_term:
             self.service.start_service(self.service.pending_start_term, fence_at)
         return self.paths.probe.exists() or self.paths.staged_probe.exists()
 
-    def write_lease_files(self, until_seconds: float, limit_seconds: float) -> None:
-        """Tell keeper and Apache. A staged probe shows, until there is one, that neither acted."""
-        write_lease_deadlines(
-            self.paths, self.term, until_seconds, self.context.timing.kill_seconds
-        )
+    def write_lease_files(self, fence_at: float, probe_expires_at: float) -> None:
+        """Write the lease's deadlines for Apache and for the keeper process that enforces them.
+
+        This also starts the keeper, and stages the probe page if it does not exist yet. The keeper
+        removes the staged page when the lease expires, so that it cannot be published afterwards.
+        """
+        write_lease_deadlines(self.paths, self.term, fence_at, self.context.timing.kill_seconds)
         ensure_keeper(self.paths, self.term)
         if not self.paths.probe.exists():
             content = f"<!doctype html><title>{self.context.node_name} is active</title>\n"
             write_atomic(self.paths.staged_probe, content)
-        limit = time.strftime("%Y%m%d%H%M%S", time.gmtime(limit_seconds))
-        write_atomic(self.paths.lease_until, limit)
+        expiry = time.strftime(APACHE_TIME_FORMAT, time.gmtime(probe_expires_at))
+        write_atomic(self.paths.lease_until, expiry)
 
     def create_probe(self, until_seconds: float) -> bool:
-        """Create it, unless the lease is over: after a pause, its keeper may have acted already."""
+        """Publish the staged probe page for the load balancer. Return False if the lease is over.
+
+        After a pause of the VM, the keeper may already have ended the term.
+        """
         logging.info("Creating %s", self.paths.probe)
         if read_raw_clock() >= until_seconds:
             return False
@@ -338,7 +386,10 @@ class EffectExecutor:
         return True
 
     def extend_lease(self, until_seconds: float) -> None:
-        """Give the service that is being stopped more time. It has stopped if there is no lease."""
+        """Extend the lease, if it still exists, to give a stopping service more time.
+
+        The lease file is gone once the service has stopped.
+        """
         if self.paths.lease.exists() and read_raw_clock() < until_seconds:
             write_lease_deadlines(
                 self.paths, self.term, until_seconds, self.context.timing.kill_seconds
@@ -348,30 +399,36 @@ class EffectExecutor:
 def create_executor(
     identity: Identity, settings: AgentSettings, release: Release | None, paths: Paths
 ) -> tuple[EffectExecutor, ElectionState]:
-    """Read what a run begins with: the node and its state. Raises `BadInput`."""
+    """Load the node's configuration, and return an executor and the saved election state.
+
+    Raises `ConfigError` if the configuration is invalid or does not list this node.
+    """
     nodes = release.nodes if release else read_nodes(paths)
     logging.info("List of nodes in cluster: %s", list(nodes))
-    if not (me := find_node_by_vm_name(nodes, identity.name)):
+    node_name = find_node_by_vm_name(nodes, identity.name)
+    if not node_name:
         raise ConfigError(
             f"{paths.nodes_info}: {identity.name!r}, this node, is not in it: add it."
         )
     logging.info("There are total: %d nodes in the cluster", len(nodes))
-    # A service that joined after the times were read would have no time to stop.
-    service = known_units(paths) if settings.timing.stop_seconds else ()
+    # If the service was enabled after the timing was derived, the timing leaves no time to stop it.
+    # It is then ignored until the next run.
+    service_units = known_units(paths) if settings.timing.stop_seconds else ()
     on_trial = bool(read_optional_text(paths.legacy_trial)) or paths.rollback_list.exists()
-    condition = LocalStatus(
+    local_status = LocalStatus(
         build=hash_file(paths.agent_file)[:12],
         is_proven=not on_trial,
         on_trial=on_trial,
         stop_when_unfit=settings.unhealthy == "stop",
-        service_units=service,
+        service_units=service_units,
         start_seconds=settings.start_seconds,
     )
-    cluster = tuple(nodes), tuple(read_keys(paths)), settings.timing
-    members = ClusterContext(me, *cluster, local=condition)
-    needed = members.majority
-    logging.info("Require minimum %d majority nodes to vote who's the active node", needed)
+    keys = tuple(read_keys(paths))
+    context = ClusterContext(node_name, tuple(nodes), keys, settings.timing, local=local_status)
+    logging.info(
+        "Require minimum %d majority nodes to vote who's the active node", context.majority
+    )
     state = load_state(paths, settings.timing)
-    machine = EffectExecutor(identity, members, settings, paths, state, nodes=nodes)
-    machine.apply_release(release)
-    return machine, state
+    executor = EffectExecutor(identity, context, settings, paths, state, nodes=nodes)
+    executor.apply_release(release)
+    return executor, state

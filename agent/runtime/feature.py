@@ -1,4 +1,7 @@
-"""The door between a run and its features. Only `loader.py` knows which there are."""
+"""Define the hooks through which optional features take part in the agent's main loop.
+
+Only `loader.py` knows which features exist.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,30 +14,41 @@ from agent.util.reason import Reason
 
 
 class Feature:
-    """It does nothing, and a feature replaces the methods that it needs."""
+    """The base class of optional features. Each hook does nothing until it is overridden."""
 
-    def __init__(self, machine: EffectExecutor, background: BackgroundTasks, until: float) -> None:
-        """`until`: the end of this run by `time.monotonic()`, 0 if it only checks."""
-        self.executor, self.background, self.run_deadline = machine, background, until
-        self.paths, self.settings = machine.paths, machine.settings
-        self.warning = ""  # for the journal, as long as it is so
+    def __init__(
+        self, executor: EffectExecutor, background: BackgroundTasks, run_deadline: float
+    ) -> None:
+        """Create the feature for one run, which is the agent's work in one period.
+
+        `run_deadline` is a value of `time.monotonic()`, or 0 for `loader.py check`.
+        """
+        self.executor = executor
+        self.background = background
+        self.run_deadline = run_deadline
+        self.paths = executor.paths
+        self.settings = executor.settings
+        self.warning = ""  # A feature sets this for as long as the journal should show it.
         self.start_run()
 
     def start_run(self) -> None:
-        """Begin a run with what the last one has left."""
+        """Initialize the feature at the start of a period, for example by loading saved state."""
 
-    def before_cycle(self, condition: LocalStatus) -> LocalStatus:
-        """What counts in the next look. Keep what other features say: `condition.unfit or why`."""
-        return condition
+    def before_cycle(self, local_status: LocalStatus) -> LocalStatus:
+        """Return the node's status for the next election cycle, with this feature's findings added.
 
-    def after_cycle(self, outcome: CycleResult) -> Mapping[str, Any]:  # noqa: ARG002 - others read it
-        """Take in how the look went. Returns entries of `status.json`."""
+        An override must keep what other features have set, such as an earlier `unfit_reason`.
+        """
+        return local_status
+
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:  # noqa: ARG002 - Overrides use it.
+        """Process the result of an election cycle, and return entries to add to `status.json`."""
         return {}
 
     def finish_run(self) -> bool:
-        """Finish at the end of the run. False while something on trial has not worked yet."""
+        """Finish the period's work. Return False if a recent update has yet to prove itself."""
         return True
 
     def find_problem(self) -> Reason | None:
-        """What `loader.py check` finds wrong, or None. It changes nothing."""
+        """Return a problem for `loader.py check` to report, or None. This must change nothing."""
         return None

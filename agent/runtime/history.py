@@ -1,4 +1,4 @@
-"""The history of this node and of what it saw: a line for each change."""
+"""Record changes of role, release, fitness and clock in the node's history, one JSON line each."""
 
 import contextlib
 import json
@@ -16,19 +16,20 @@ from agent.util.json_codec import OPTIONAL_REASON, from_json, to_json, values_by
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, format_reason
 
-HISTORY_RETENTION_SECONDS, MAX_HISTORY_BYTES = 90 * 86_400, 500_000
+HISTORY_RETENTION_SECONDS = 90 * 86_400
+MAX_HISTORY_BYTES = 500_000
 
 
 class HistoryContext(NamedTuple):
-    """What each line says besides its event, so that the last line has all that is known."""
+    """The state that every history line repeats, so that the last line describes it fully."""
 
-    node: Annotated[str, "node"] = ""  # that wrote the line
-    active_node: Annotated[str, "active"] = ""  # the active node as that node sees it, "" for none
-    term: Annotated[int, "term"] = 0  # of its tenure, or of the last one
-    generation: Annotated[int, "release"] = 0  # in effect on the node
-    # the release that it refuses, and why
+    node: Annotated[str, "node"] = ""  # This node wrote the line.
+    active_node: Annotated[str, "active"] = ""  # It is "" if the writer sees no active node.
+    term: Annotated[int, "term"] = 0  # This is the current or the last active term.
+    generation: Annotated[int, "release"] = 0  # This release is in effect on the node.
+    # This says which release the node refuses, and why.
     refusal_reason: Annotated[Reason | None, "refused", OPTIONAL_REASON] = None
-    # why it could not serve
+    # This says why the node cannot take the active role.
     unfit_reason: Annotated[Reason | None, "unfit", OPTIONAL_REASON] = None
 
 
@@ -47,189 +48,222 @@ class ProbeRemoval(NamedTuple):
 
 
 def format_utc_ms(wall_seconds: float) -> str:
-    """A time with its milliseconds."""
+    """Format a Unix timestamp as an ISO 8601 time in UTC, with milliseconds."""
     return f"{format_utc(wall_seconds)[:-1]}.{int(wall_seconds % 1 * 1000):03}Z"
 
 
 def trim_history(lines: list[str]) -> list[str]:
-    """The newest lines. Half of the space is for roles, so that no check pushes them out."""
-    kept, room = [], {True: MAX_HISTORY_BYTES // 2, False: MAX_HISTORY_BYTES // 2}
+    """Return the newest history lines that fit into the size limit.
+
+    Role changes have half of the space to themselves, so that a flapping health check cannot push
+    them out.
+    """
+    free_bytes = {"role": MAX_HISTORY_BYTES // 2, "other": MAX_HISTORY_BYTES // 2}
+    kept = []
     for line in reversed(lines):
-        is_role = '"event": "role"' in line or '"event": "fence"' in line
-        room[is_role] -= len(line)
-        if room[is_role] >= 0:
+        is_role_change = '"event": "role"' in line or '"event": "fence"' in line
+        category = "role" if is_role_change else "other"
+        free_bytes[category] -= len(line)
+        if free_bytes[category] >= 0:
             kept.append(line)
     return kept[::-1]
 
 
 def parse_last_history_context(text: str) -> HistoryContext:
-    """What the last line of a history says, if it is one of ours."""
+    """Return the state in the last line of a history, or an empty state if it cannot be parsed."""
     with contextlib.suppress(ValueError, TypeError, KeyError, IndexError):
-        known: HistoryContext = from_json(HistoryContext, json.loads(text.splitlines()[-1]))
-        return known
+        context: HistoryContext = from_json(HistoryContext, json.loads(text.splitlines()[-1]))
+        return context
     return HistoryContext()
 
 
 class HistoryRecorder:
-    """Writes after each look what has changed."""
+    """Compares each election cycle with the previous one, and records the changes."""
 
     def __init__(self, paths: Paths, state: ElectionState) -> None:
-        self._paths, self._last_state = paths, state
+        self._paths = paths
+        self._last_state = state
         self._context = parse_last_history_context(read_optional_text(paths.history) or "")
         self.probe_changes: list[ProbeCreation | ProbeRemoval] = []  # In the current cycle.
 
-    def record_cycle(self, status: dict[str, Any], outcome: CycleResult) -> None:
-        """Write what is new after a look."""
-        now, known = self._build_context(status, outcome), self._context
-        lines = [*self._report_clock_step(now, outcome.state)]
-        if now != known:
-            lines += [
-                *self._report_role_changes(now, status, outcome),
-                *self._report_release_and_fitness(now, status["release"]),
-            ]
-        self._last_state, self._context, self.probe_changes = outcome.state, now, []
-        if lines or not self._paths.history_page.exists():  # others may have deleted it
+    def record_cycle(self, status: dict[str, Any], result: CycleResult) -> None:
+        """Append a history line for each change since the previous election cycle."""
+        current = self._build_context(status, result)
+        lines = list(self._report_clock_step(current, result.state))
+        if current != self._context:
+            lines.extend(self._report_role_changes(current, status, result))
+            lines.extend(self._report_release_and_fitness(current, status["release"]))
+        self._last_state = result.state
+        self._context = current
+        self.probe_changes = []
+        # Another program may have deleted the published copy from the document root.
+        if lines or not self._paths.history_page.exists():
             append_history(self._paths, lines)
 
-    def _build_context(self, status: dict[str, Any], outcome: CycleResult) -> HistoryContext:
-        """What is known after this look."""
-        me, active, release = status["node"], status["active"], status["release"]
-        term = status["term"] if active == me else self._context.term
-        if active in outcome.view.markers:
-            term = outcome.view.markers[active].term or 0
+    def _build_context(self, status: dict[str, Any], result: CycleResult) -> HistoryContext:
+        """Extract the state that the history tracks from the content of `status.json`."""
+        node_name = status["node"]
+        active = status["active"]
+        release = status["release"]
+        term = status["term"] if active == node_name else self._context.term
+        if active in result.view.markers:
+            term = result.view.markers[active].term or 0
         return HistoryContext(
-            me,
-            active,
-            term,
-            release["effective"],
-            release["refused"] or None,
-            status["unfit"] or None,
+            node=node_name,
+            active_node=active,
+            term=term,
+            generation=release["effective"],
+            refusal_reason=release["refused"] or None,
+            unfit_reason=status["unfit"] or None,
         )
 
-    def _report_clock_step(self, now: HistoryContext, state: ElectionState) -> Iterator[str]:
-        """Whether the wall clock was set since the last look."""
-        last, offset = self._last_state.wall_offset_seconds, state.wall_offset_seconds
-        if last is not None and offset is not None and abs(offset - last) >= 1:
+    def _report_clock_step(self, current: HistoryContext, state: ElectionState) -> Iterator[str]:
+        """Yield a history line if the wall clock has jumped by 1 s or more since the last cycle."""
+        last_offset = self._last_state.wall_offset_seconds
+        offset = state.wall_offset_seconds
+        if last_offset is not None and offset is not None and abs(offset - last_offset) >= 1:
             yield format_history_line(
-                "clock", time.time(), now, {"step_seconds": round(offset - last, 1)}
+                "clock", time.time(), current, {"step_seconds": round(offset - last_offset, 1)}
             )
 
     def _report_role_changes(
-        self, now: HistoryContext, status: dict[str, Any], outcome: CycleResult
+        self, current: HistoryContext, status: dict[str, Any], result: CycleResult
     ) -> Iterator[str]:
-        """The tenures that have ended or begun."""
-        known, me = self._context, now.node
+        """Yield a history line for each active term that began or ended since the last cycle."""
+        previous = self._context
+        node_name = current.node
         votes = {name: status[name] for name in ("reachable", "needed", "lease_seconds")}
         for change in self.probe_changes:
             if isinstance(change, ProbeRemoval):
                 yield from self._report_term_end(
-                    known, now, outcome, change.removed_at, change.reason
+                    previous, current, result, change.removed_at, change.reason
                 )
-                known = now._replace(active_node="", term=known.term)
+                previous = current._replace(active_node="", term=previous.term)
                 continue
-            if known.active_node != me:
-                yield from self._report_term_end(known, now, outcome, change.created_at)
-            known = now._replace(active_node=me, term=change.term)
-            reason = Reason("active", f"{me} has a majority's votes")
-            yield format_history_line("role", change.created_at, known, {"reason": reason, **votes})
-        if (now.node, now.active_node, now.term) != (known.node, known.active_node, known.term):
-            yield from self._report_term_end(known, now, outcome)
-            if now.active_node:
-                # This node's own tenure began under an agent that wrote no history.
-                late = {"is_late": True} if now.active_node == me else {}
+            if previous.active_node != node_name:
+                yield from self._report_term_end(previous, current, result, change.created_at)
+            previous = current._replace(active_node=node_name, term=change.term)
+            reason = Reason("active", f"{node_name} has a majority's votes")
+            yield format_history_line(
+                "role", change.created_at, previous, {"reason": reason, **votes}
+            )
+        if (current.node, current.active_node, current.term) != (
+            previous.node,
+            previous.active_node,
+            previous.term,
+        ):
+            yield from self._report_term_end(previous, current, result)
+            if current.active_node:
+                # If this node is the active one, its term began under an agent that wrote no
+                # history, so the line is marked as written late.
+                late = {"is_late": True} if current.active_node == node_name else {}
                 yield format_history_line(
-                    "role", time.time(), now, {"reason": outcome.reason, **votes, **late}
+                    "role", time.time(), current, {"reason": result.reason, **votes, **late}
                 )
 
     def _report_term_end(
         self,
-        known: HistoryContext,
-        now: HistoryContext,
-        outcome: CycleResult,
-        at_seconds: float | None = None,
-        why: Reason | None = None,
+        previous: HistoryContext,
+        current: HistoryContext,
+        result: CycleResult,
+        timestamp: float | None = None,
+        cause: Reason | None = None,
     ) -> Iterator[str]:
-        """The end of the tenure that was known, if there was one."""
-        ended = now._replace(active_node="", term=known.term)
-        if known.active_node == now.node:
-            yield self._format_own_term_end(ended, outcome, at_seconds, why)
-        elif known.active_node:
-            yield self._format_peer_term_end(ended, outcome)
+        """Yield a history line for the end of the previous active node's term, if there was one."""
+        ended = current._replace(active_node="", term=previous.term)
+        if previous.active_node == current.node:
+            yield self._format_own_term_end(ended, result, timestamp, cause)
+        elif previous.active_node:
+            yield self._format_peer_term_end(ended, result)
 
     def _format_own_term_end(
         self,
         ended: HistoryContext,
-        outcome: CycleResult,
-        removed_seconds: float | None,
-        why: Reason | None,
+        result: CycleResult,
+        removed_at: float | None,
+        cause: Reason | None,
     ) -> str:
-        """The end of this node's tenure: by the agent, by the keeper, or with the machine."""
-        me, last, members = ended.node, self._last_state, outcome.context
-        lease_end = compute_lease_expiry(members, last) - members.timing.fence_margin_seconds
-        at_seconds = lease_end + (last.wall_offset_seconds or 0.0)
-        # If this agent did not remove the probe, the keeper did, at the end of the lease.
-        is_over = lease_end <= outcome.state.cycle_started_at or (why and not removed_seconds)
-        if ended.term == last.term and is_over and 0 < at_seconds <= time.time():
-            reason = Reason("lost_role", f"{me} lost the role: {format_reason(why)}", cause=why)
-            return format_history_line("fence", at_seconds, ended, {"reason": reason})
-        if removed_seconds:
-            reason = Reason("gave_up", f"{me} gave the role up: {format_reason(why)}", cause=why)
-            return format_history_line("role", removed_seconds, ended, {"reason": reason})
-        lost = f"{me} lost the role: {why or 'it was switched off or restarted'}"
-        reason = Reason("lost_role", lost, cause=why)
+        """Return the history line that says when and how this node stopped being active.
+
+        Either the lease expired, the agent gave up the role, or the VM went down.
+        """
+        last_state = self._last_state
+        fence_margin_seconds = result.context.timing.fence_margin_seconds
+        fence_at = compute_lease_expiry(result.context, last_state) - fence_margin_seconds
+        fence_timestamp = fence_at + (last_state.wall_offset_seconds or 0.0)
+        # If the agent found the probe already gone, the keeper removed it when the lease expired.
+        was_fenced = fence_at <= result.state.cycle_started_at or (cause and not removed_at)
+        if ended.term == last_state.term and was_fenced and 0 < fence_timestamp <= time.time():
+            message = f"{ended.node} lost the role: {format_reason(cause)}"
+            reason = Reason("lost_role", message, cause=cause)
+            return format_history_line("fence", fence_timestamp, ended, {"reason": reason})
+        if removed_at:
+            message = f"{ended.node} gave the role up: {format_reason(cause)}"
+            reason = Reason("gave_up", message, cause=cause)
+            return format_history_line("role", removed_at, ended, {"reason": reason})
+        message = f"{ended.node} lost the role: {cause or 'it was switched off or restarted'}"
+        reason = Reason("lost_role", message, cause=cause)
         return format_history_line("role", time.time(), ended, {"reason": reason, "is_late": True})
 
-    def _format_peer_term_end(self, ended: HistoryContext, outcome: CycleResult) -> str:
-        """The end of another node's tenure, as this one sees it."""
-        name, last, state = self._context.active_node, self._last_state, outcome.state
-        if name in outcome.view.responding_peers:
+    def _format_peer_term_end(self, ended: HistoryContext, result: CycleResult) -> str:
+        """Return the history line that says that the active peer stepped down or became silent."""
+        name = self._context.active_node
+        last_state = self._last_state
+        state = result.state
+        if name in result.view.responding_peers:
             reason = Reason("gave_up", f"{name} gave the role up", node=name)
             return format_history_line("role", time.time(), ended, {"reason": reason})
         offset_seconds = state.wall_offset_seconds or 0.0
-        # It was lost at some time since it last answered.
-        seen_at = format_utc_ms(last.cycle_started_at + offset_seconds)
-        seen = {"seen_at": seen_at} if name in last.acked_ms else {}
-        lost_seconds = state.cycle_started_at + offset_seconds
+        noticed_at = state.cycle_started_at + offset_seconds
         reason = Reason("node_silent", f"{name} does not answer", node=name)
-        return format_history_line("role", lost_seconds, ended, {"reason": reason, **seen})
+        details: dict[str, Any] = {"reason": reason}
+        if name in last_state.acked_ms:
+            # The peer failed at some point between its last response and this cycle.
+            details["seen_at"] = format_utc_ms(last_state.cycle_started_at + offset_seconds)
+        return format_history_line("role", noticed_at, ended, details)
 
     def _report_release_and_fitness(
-        self, now: HistoryContext, release: dict[str, Any]
+        self, current: HistoryContext, release: dict[str, Any]
     ) -> Iterator[str]:
-        """Changes of the release, and of whether this node could serve."""
-        known = self._context
-        if now.generation != known.generation:
-            # For a node without a history, the release is not new.
-            request = {name: release[name] for name in ("asked", "signed_by") if known.node}
-            yield format_history_line("release", time.time(), now, request)
-        if now.refusal_reason != known.refusal_reason:
-            yield format_history_line("refused", time.time(), now)
-        if now.unfit_reason != known.unfit_reason:
-            yield format_history_line("check", time.time(), now)
+        """Yield history lines for a new or refused release, and a changed ability to serve."""
+        previous = self._context
+        if current.generation != previous.generation:
+            request = {}
+            # On a node without any history, the release is not the result of a new request.
+            if previous.node:
+                request = {"asked": release["asked"], "signed_by": release["signed_by"]}
+            yield format_history_line("release", time.time(), current, request)
+        if current.refusal_reason != previous.refusal_reason:
+            yield format_history_line("refused", time.time(), current)
+        if current.unfit_reason != previous.unfit_reason:
+            yield format_history_line("check", time.time(), current)
 
 
 def format_history_line(
-    event: str, at_seconds: float, known: HistoryContext, more: dict[str, Any] | None = None
+    event: str, timestamp: float, context: HistoryContext, details: dict[str, Any] | None = None
 ) -> str:
-    """A line of the history."""
+    """Return one JSON line for the history, with the event, the node's state and any details."""
     fields = {
-        "at": format_utc_ms(at_seconds),
+        "at": format_utc_ms(timestamp),
         "event": event,
-        **values_by_key(known),
-        **(more or {}),
+        **values_by_key(context),
+        **(details or {}),
     }
+    # The reason codes must be collected before the reasons are converted to plain text.
     codes = collect_reason_fields(fields)
-    fields |= to_json(known)
+    fields |= to_json(context)
     if codes:
         fields["codes"] = codes
     return json.dumps(to_json(fields)) + "\n"
 
 
 def append_history(paths: Paths, lines: list[str]) -> None:
-    """Add lines to the history, and remove those that are too old or too many."""
-    oldest = f'{{"at": "{format_utc_ms(time.time() - HISTORY_RETENTION_SECONDS)}'
-    old = (read_optional_text(paths.history) or "").splitlines(keepends=True)
-    text = "".join(trim_history([line for line in old if line >= oldest] + lines))
+    """Append lines to the history file and its published copy, and drop the oldest lines."""
+    # Every line starts with its time in ISO 8601, so comparing lines as text compares their times.
+    cutoff = '{"at": "' + format_utc_ms(time.time() - HISTORY_RETENTION_SECONDS)
+    stored_lines = (read_optional_text(paths.history) or "").splitlines(keepends=True)
+    recent_lines = [line for line in stored_lines if line >= cutoff]
+    text = "".join(trim_history(recent_lines + lines))
     try:
         if lines:
             write_atomic(paths.history, text, sync=True)
@@ -238,10 +272,12 @@ def append_history(paths: Paths, lines: list[str]) -> None:
         logging.error("Can't write %s: %s", error.filename, error.strerror)
 
 
-def record_run_failure(paths: Paths, cause: str) -> None:
-    """Write that this node's tenure has ended, if it had one, because a run has failed."""
-    known = parse_last_history_context(read_optional_text(paths.history) or "")
-    if known.node and known.node == known.active_node:
-        why, ended = Reason("run_failed", cause), known._replace(active_node="")
-        reason = Reason("gave_up", f"{known.node} gave the role up: {why}", cause=why)
-        append_history(paths, [format_history_line("role", time.time(), ended, {"reason": reason})])
+def record_run_failure(paths: Paths, error_message: str) -> None:
+    """Record in the history that an error ended this node's active term, if it was active."""
+    context = parse_last_history_context(read_optional_text(paths.history) or "")
+    if not context.node or context.node != context.active_node:
+        return
+    cause = Reason("run_failed", error_message)
+    reason = Reason("gave_up", f"{context.node} gave the role up: {cause}", cause=cause)
+    ended = context._replace(active_node="")
+    append_history(paths, [format_history_line("role", time.time(), ended, {"reason": reason})])

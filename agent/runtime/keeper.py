@@ -1,4 +1,8 @@
-"""The end of a lease: by the keeper, a process of its own for each tenure, or by this agent."""
+"""Start the keeper, set its deadlines, and demote the node.
+
+The keeper is a separate process, started once per active term. It removes the probe and stops the
+service when the lease expires, even if the agent hangs or has crashed.
+"""
 
 import logging
 import os
@@ -15,32 +19,42 @@ from agent.util.paths import Paths
 from agent.util.systemctl import SYSTEMD_COMMAND_TIMEOUT_SECONDS, run_systemd_command
 
 KEEPER_UNIT_PROPERTIES = (
-    *("DefaultDependencies=no", "IgnoreOnIsolate=yes"),  # a shutdown stops it last
-    "RefuseManualStop=yes",  # nor does needrestart after an upgrade
-    *("Nice=-20", "OOMScoreAdjust=-1000", "TimeoutStopSec=90"),
+    "DefaultDependencies=no",  # A shutdown must stop the keeper last.
+    "IgnoreOnIsolate=yes",
+    "RefuseManualStop=yes",  # needrestart must not restart it after an upgrade.
+    "Nice=-20",
+    "OOMScoreAdjust=-1000",
+    "TimeoutStopSec=90",
 )
-KILL_LATENCY_SECONDS = 0.5  # so much later a process that is killed is gone
+KILL_LATENCY_SECONDS = 0.5  # A killed process may take this long to disappear.
+APACHE_TIME_FORMAT = "%Y%m%d%H%M%S"  # Apache compares the lease's end with its clock in this form.
 
 
 def write_lease_deadlines(
     paths: Paths, term: int, until_seconds: float, kill_seconds: float
 ) -> None:
-    """Set when the keeper removes the probe and stops the service, and when that is killed."""
-    # The boot clock first: if this run pauses in between, the time is too early, not too late.
-    moment = read_boot_clock() + until_seconds - read_raw_clock()
-    remove_at, kill_at = (
-        int(at * 100) for at in (moment, moment + kill_seconds - KILL_LATENCY_SECONDS)
-    )
-    write_atomic(paths.lease, f"{term} {remove_at} {kill_at}\n")
+    """Write the times at which the keeper process must stop the service, and then kill it.
+
+    `until_seconds` is on the raw clock. The keeper reads /proc/uptime, so the file holds hundredths
+    of a second since boot.
+    """
+    # The boot clock is read first, so that a pause between the readings makes the deadline earlier.
+    stop_at = read_boot_clock() + until_seconds - read_raw_clock()
+    kill_at = stop_at + kill_seconds - KILL_LATENCY_SECONDS
+    write_atomic(paths.lease, f"{term} {int(stop_at * 100)} {int(kill_at * 100)}\n")
 
 
 def has_keeper_started(paths: Paths, term: int) -> bool:
-    """Whether the keeper of this tenure has started. Raises `OSError` if it has died since."""
-    keeper_term, _, process = (read_optional_text(paths.keeper) or "").strip().partition(" ")
-    if keeper_term != str(term) or not process:
+    """Return whether the keeper, the process that enforces this term's lease, has started.
+
+    If it has started and died since, demote the node and raise `OSError`.
+    """
+    keeper_term, _, pid = (read_optional_text(paths.keeper) or "").strip().partition(" ")
+    if keeper_term != str(term) or not pid:
         return False
     try:
-        os.kill(int(process), 0)  # only a question; /proc may hide other processes (hidepid)
+        # Signal 0 only tests that the process exists. /proc may hide it (hidepid).
+        os.kill(int(pid), 0)
     except OSError:
         demote_node(paths)
         raise OSError("the keeper of its lease has died") from None
@@ -48,20 +62,27 @@ def has_keeper_started(paths: Paths, term: int) -> bool:
 
 
 def ensure_keeper(paths: Paths, term: int) -> None:
-    """Return once this tenure has its keeper. Raises `OSError`: it gets no second one."""
+    """Start the keeper, the process that enforces this term's lease, unless it is running.
+
+    Raises `OSError` if it does not start or has died. A term never gets a second keeper.
+    """
     if has_keeper_started(paths, term):
         return
+    # /run is in memory, so the keeper never waits for a disk to read its script.
     script = paths.runtime_dir / "keeper.sh"
-    write_atomic(script, EMBEDDED_FILES["stop.sh"])  # in memory: it waits for no disk
-    command = "/bin/sh", str(script), str(term), str(paths.document_root)
-    # Again after its end: if it was killed, that ends the tenure.
-    words = [
-        f"--property={each}"
-        for each in (*KEEPER_UNIT_PROPERTIES, f"ExecStopPost={' '.join(command)}")
-    ]
-    words += [f"--unit=keeper-{term}", f"--description=Cluster: ends the lease of term {term}"]
+    write_atomic(script, EMBEDDED_FILES["stop.sh"])
+    command = ("/bin/sh", str(script), str(term), str(paths.document_root))
+    # ExecStopPost runs the script again, which ends the term if the keeper was killed.
+    properties = (*KEEPER_UNIT_PROPERTIES, f"ExecStopPost={' '.join(command)}")
     run_systemd_command(
-        "systemd-run", "--quiet", "--collect", "--service-type=exec", *words, *command
+        "systemd-run",
+        "--quiet",
+        "--collect",
+        "--service-type=exec",
+        *(f"--property={setting}" for setting in properties),
+        f"--unit=keeper-{term}",
+        f"--description=Cluster: ends the lease of term {term}",
+        *command,
     )
     deadline = time.monotonic() + SYSTEMD_COMMAND_TIMEOUT_SECONDS
     while not has_keeper_started(paths, term):
@@ -71,23 +92,25 @@ def ensure_keeper(paths: Paths, term: int) -> None:
 
 
 def is_lease_valid(paths: Paths) -> bool:
-    """Whether Apache may serve the probe now."""
-    now = time.strftime("%Y%m%d%H%M%S", time.gmtime(time.time()))
+    """Return whether the lease deadline that Apache checks before serving the probe is ahead."""
+    now = time.strftime(APACHE_TIME_FORMAT, time.gmtime(time.time()))
     return (read_optional_text(paths.lease_until) or "") > now
 
 
 def demote_node(paths: Paths) -> bool:
-    """Make Apache refuse the probe, stop the service, then remove the probe. False if that fails.
+    """Make this node passive, and return whether the load balancer's probe page is gone.
 
-    The disk is last, because a backup may have frozen it.
+    Apache is told to refuse the probe first, and then the service is stopped. The probe file is
+    removed last, because a backup may have frozen the disk that it is on.
     """
     try:
         write_atomic(paths.lease_until, "0")
-        # Even if all units have ended: this also kills the processes that they left behind.
-        is_down = (*INACTIVE_STATES, ServiceState.STOPPING)
+        down_states = (*INACTIVE_STATES, ServiceState.STOPPING)
+        # If units were allowed to start, stop them even if they have all exited. That also kills
+        # any processes that they left behind.
         if (
             paths.start_allowed_flag.exists()
-            or refresh_service_status(paths, known_units(paths)).state not in is_down
+            or refresh_service_status(paths, known_units(paths)).state not in down_states
         ):
             run_systemd_command("systemctl", "start", "--no-block", STOP_UNIT)
             logging.warning("Stopping what runs with the role")

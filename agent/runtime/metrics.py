@@ -1,4 +1,4 @@
-"""The page `metrics`: the numbers of `status.json` in the OpenMetrics text format."""
+"""Publish the numbers from `status.json` as the page `metrics`, in the OpenMetrics text format."""
 
 import re
 from collections.abc import Mapping
@@ -30,48 +30,59 @@ METRIC_HELP = {
 }
 
 
-def compute_metrics(status: Mapping[str, Any], last_page: str) -> dict[str, Any]:
-    """The number of each metric, or its numbers by label, rounded so that they change rarely.
+def count_role_changes(previous_page: str, *, is_active: bool) -> int:
+    """Return the previous metrics page's count of role changes, plus one if the role differs."""
+    values = ROLE_METRICS_PATTERN.findall(previous_page)
+    if len(values) != 2:
+        return 0
+    was_active, changes = map(int, values)
+    return changes if was_active == is_active else changes + 1
 
-    `last_page` has the count of role changes so far.
+
+def compute_metrics(status: Mapping[str, Any], previous_page: str) -> dict[str, Any]:
+    """Derive the value of each metric from the content of `status.json`.
+
+    A value is a number, or a dictionary of numbers by label or suffix. Times are rounded, so that
+    the page rarely has to be rewritten.
     """
-    me, peers, release = status["node"], status["peers"], status["release"]
+    peers = status["peers"]
     candidates = [peer["votes_for"] for peer in peers.values()]
-    candidates.append((status["vote"] or {}).get("candidate"))
-    at = datetime.fromisoformat(status["at"].replace("Z", "+00:00")).timestamp()
-    used = status.get("disk_used_percent")
-    active = status["role"] == "active"
-    counts = ROLE_METRICS_PATTERN.findall(last_page)
-    was_active, changes = map(int, counts if len(counts) == 2 else (active, 0))
-    return {
-        "active": active,
+    if status["vote"]:
+        candidates.append(status["vote"].get("candidate"))
+    timestamp = datetime.fromisoformat(status["at"].replace("Z", "+00:00")).timestamp()
+    is_active = status["role"] == "active"
+    overdue = status.get("overdue", {})
+    metrics = {
+        "active": is_active,
         "term": status["term"],
-        "votes": candidates.count(me),
+        "votes": candidates.count(status["node"]),
         "lease_seconds": round(status["lease_seconds"] or 0),
         "peer_seen": {f'{{peer="{name}"}}': name in status["reachable"] for name in peers},
-        "last_run_timestamp_seconds": at - at % status["period_seconds"],
-        "release": release["held"],
-        "release_pending": release["pending"],
+        "last_run_timestamp_seconds": timestamp - timestamp % status["period_seconds"],
+        "release": status["release"]["held"],
+        "release_pending": status["release"]["pending"],
         "unfit": bool(status["unfit"]),
         "served": not status.get("outage"),
         "updates_failed": status.get("updates_failed", False),
-        "overdue": {
-            f'{{what="{name}"}}': bool(told) for name, told in status.get("overdue", {}).items()
-        },
-        **({} if used is None else {"disk_used_percent": used}),
-        "role_changes": {"_total": changes + (was_active != active)},
+        "overdue": {f'{{what="{task}"}}': bool(message) for task, message in overdue.items()},
     }
+    if status.get("disk_used_percent") is not None:
+        metrics["disk_used_percent"] = status["disk_used_percent"]
+    metrics["role_changes"] = {"_total": count_role_changes(previous_page, is_active=is_active)}
+    return metrics
 
 
 def write_metrics(path: Path, status: Mapping[str, Any]) -> None:
-    """Write the page if it has changed. Raises `OSError`."""
-    page, last_page = "", read_page(path)
-    for name, value in compute_metrics(status, last_page).items():
+    """Render the node's status as OpenMetrics text, and write it to `path` if it has changed."""
+    previous_page = read_page(path)
+    page = ""
+    for name, value in compute_metrics(status, previous_page).items():
         samples = value if isinstance(value, dict) else {"": value}
-        kind = "counter" if "_total" in samples else "gauge"
-        page += f"# TYPE active_passive_{name} {kind}\n"
+        metric_type = "counter" if "_total" in samples else "gauge"
+        page += f"# TYPE active_passive_{name} {metric_type}\n"
         page += f"# HELP active_passive_{name} {METRIC_HELP[name]}.\n"
-        for label, number in samples.items():
-            page += f"active_passive_{name}{label} {int(number)}\n"
-    if (page := f"{page}# EOF\n") != last_page:
+        for suffix, number in samples.items():
+            page += f"active_passive_{name}{suffix} {int(number)}\n"
+    page += "# EOF\n"
+    if page != previous_page:
         write_atomic(path, page)

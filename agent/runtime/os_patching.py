@@ -1,4 +1,4 @@
-"""The operating system's updates on this node: which step is next. `patch.sh` does them."""
+"""Decide the next step of this node's operating system updates. `patch.sh` performs the steps."""
 
 import re
 import time
@@ -38,41 +38,39 @@ PATCH_STEP_DESCRIPTIONS: Mapping[str, str] = {
     PatchStep.INSTALLING: "installs updates",
     PatchStep.REBOOTING: "restarts after updates",
 }
-"""What a node is at, in words."""
+"""The status message for each step in which the node is busy."""
 
 
 class PatchProgress(NamedTuple):
-    """How far this node is with the updates that were due at one moment."""
+    """The node's progress in one round of OS updates, as stored in the file `patched`."""
 
-    due_at: int = 0  # that moment, in seconds of the wall clock
-    step: PatchStep | str = (
-        PatchStep.DONE
-    )  # A plain string is a step that only a newer agent knows.
-    # What has failed, or the boot that is to end. `partly` after that: not all updates came.
-    # Of a list that installed nothing, all of this as it was before.
+    due_at: int = 0  # The Unix time at which the round became due also identifies it.
+    # A plain string is a step that only a newer agent knows.
+    step: PatchStep | str = PatchStep.DONE
+    # This names what failed, or holds the ID of the boot that a reboot must end. "partly" is added
+    # if some updates could not be fetched. After a dry run, it holds the previous progress line.
     detail: str = ""
-    is_on_trial: bool = False  # it has restarted with them, and is to show that it could serve
+    is_on_trial: bool = False  # The node has rebooted, and has yet to show that it could serve.
 
     def __str__(self) -> str:
         return f"{self.due_at} {self.step} {self.detail}".rstrip()
 
     @property
     def last_install(self) -> "PatchProgress":
-        """The same of the last ones that were to be installed."""
-        has_listed = self.step in (PatchStep.LISTING_ONLY, PatchStep.DONE) and self.detail not in (
-            "",
-            "partly",
-        )
-        return parse_patch_progress(self.detail) if has_listed else self
+        """The progress of the last round that was meant to install updates, ignoring dry runs."""
+        may_be_dry_run = self.step in (PatchStep.LISTING_ONLY, PatchStep.DONE)
+        if may_be_dry_run and self.detail not in ("", "partly"):
+            return parse_patch_progress(self.detail)
+        return self
 
     @property
     def is_within_deadline(self) -> bool:
-        """Whether this node may still go on with them."""
+        """Whether the time allowed for this round of OS updates is still running."""
         return time.time() < self.due_at + PATCH_WINDOW_SECONDS
 
     @property
     def is_in_progress(self) -> bool:
-        """Whether this node may be half updated, or is to restart."""
+        """Whether this node is installing OS updates, or still has to reboot after them."""
         return (
             self.step in (PatchStep.INSTALLING, PatchStep.REBOOTING)
             and self.is_within_deadline
@@ -80,147 +78,178 @@ class PatchProgress(NamedTuple):
         )
 
     def describe_failure(self, *, drained: bool) -> str:
-        """Why this machine lacks updates that were due, "" if it does not or may still get them.
+        """Return why this round of OS updates failed, or "" if it succeeded or may still succeed.
 
-        Later ones end that. A drained node gets none, as its operator wants it.
+        A drained node is not expected to update, so missing the deadline is no failure for it.
         """
-        why = "`sudo journalctl -u patch` there says why"
+        hint = "`sudo journalctl -u patch` there says why"
         if self.step == PatchStep.FAILED:
-            return f"updates failed: {self.detail}: {why}"
+            return f"updates failed: {self.detail}: {hint}"
         if self.step == PatchStep.DONE and self.detail:
-            return f"not all updates could be had: {why}"
+            return f"not all updates could be had: {hint}"
         if self.step in (PatchStep.DONE, PatchStep.CANCELLED) or self.is_within_deadline or drained:
             return ""
         late = f"updates came to no end within {PATCH_WINDOW_SECONDS // 3600} hours"
-        return late if self.step == PatchStep.WAITING else f"{late}: {why}"
+        return late if self.step == PatchStep.WAITING else f"{late}: {hint}"
 
 
 def parse_patch_progress(line: str) -> PatchProgress:
-    """How far a node is, by a line of `patched`.
-
-    If its clock was far ahead then, the next updates must not wait until that time.
-    """
-    parts = re.fullmatch(r"(\d{1,11}) (\w+) ?(.*)\n?", line)
-    since = int(parts[1]) if parts else 0
-    since = since if since < time.time() + PATCH_WINDOW_SECONDS else 0
-    if not parts:
+    """Parse a line "DUE_AT STEP [DETAIL]". Return the default progress if it is malformed."""
+    match = re.fullmatch(r"(\d{1,11}) (\w+) ?(.*)\n?", line)
+    if not match:
         return PatchProgress()
-    return PatchProgress(since, from_json(PatchStep | str, parts[2]), parts[3])
+    due_at = int(match[1])
+    if due_at >= time.time() + PATCH_WINDOW_SECONDS:
+        # The clock was far ahead when the line was written. Later rounds must not wait that long.
+        due_at = 0
+    return PatchProgress(due_at, from_json(PatchStep | str, match[2]), match[3])
 
 
 def read_patch_progress(paths: Paths) -> PatchProgress:
-    """How far this node is."""
-    now = parse_patch_progress(read_optional_text(paths.config_dir / "patched") or "")
-    # Before that restart nothing is tried: it may be what a new systemd needs to work.
-    boot = read_boot_id(paths)
-    has_restarted = now.step == PatchStep.REBOOTING and now.detail.split(" ")[0] != boot
-    return now._replace(is_on_trial=has_restarted and now.is_within_deadline)
+    """Return the saved progress of the OS updates, noting whether the node has rebooted since."""
+    progress = parse_patch_progress(read_optional_text(paths.config_dir / "patched") or "")
+    # The trial starts only after the reboot, because an upgraded systemd may not work until then.
+    boot_id = read_boot_id(paths)
+    has_rebooted = progress.step == PatchStep.REBOOTING and progress.detail.split(" ")[0] != boot_id
+    return progress._replace(is_on_trial=has_rebooted and progress.is_within_deadline)
 
 
 def apply_patch_progress(
-    members: ClusterContext, now: PatchProgress, release: Release
+    context: ClusterContext, progress: PatchProgress, release: Release
 ) -> ClusterContext:
-    """The members with how far this one is with the updates that a release asks for."""
-    last, drained = now.last_install, members.node_name in release.drained
-    is_due = now.step == PatchStep.WAITING and now.due_at == release.find_patch_due_time(
-        time.time()
+    """Return the context with the state of this node's OS updates added to its local status."""
+    last_install = progress.last_install
+    drained = context.node_name in release.drained
+    is_waiting = progress.step == PatchStep.WAITING
+    is_due = is_waiting and progress.due_at == release.find_patch_due_time(time.time())
+    pending = None
+    if progress.is_in_progress or (is_due and not drained):
+        kind = UpdateKind.OS_PATCH_IN_PROGRESS if progress.is_in_progress else UpdateKind.OS_PATCH
+        was_requested = progress.due_at == release.patch_requested_at
+        skipped_node = release.patch_skipped_node if was_requested else None
+        pending = PendingUpdate(kind, progress.due_at, OS_PATCH_REASON, skipped_node or None)
+    return context.with_local_status(
+        pending_update=pending,
+        patch_level=last_install.due_at if last_install.step == PatchStep.DONE else 0,
+        is_patching=progress.is_in_progress or progress.is_on_trial,
+        patch_failed=bool(last_install.describe_failure(drained=drained)),
     )
-    without = release.patch_skipped_node if now.due_at == release.patch_requested_at else None
-    kind = UpdateKind.OS_PATCH_IN_PROGRESS if now.is_in_progress else UpdateKind.OS_PATCH
-    pending = PendingUpdate(kind, now.due_at, OS_PATCH_REASON, without or None)
-    return members.with_local_status(
-        pending_update=pending if now.is_in_progress or (is_due and not drained) else None,
-        patch_level=last.due_at if last.step == PatchStep.DONE else 0,
-        is_patching=now.is_in_progress or now.is_on_trial,
-        patch_failed=bool(last.describe_failure(drained=drained)),
-    )
+
+
+def sync_patch_window_flag(paths: Paths, release: Release) -> None:
+    """Create or remove the flag file that says whether the cluster has a window for OS updates."""
+    flag = paths.config_dir / "has_patch_window"
+    if release.settings.patch_window:
+        if not flag.exists():
+            flag.touch()
+    elif flag.exists():
+        flag.unlink()
+
+
+def is_healthy_after_patching(
+    release: Release, result: CycleResult, unfit_reason: Reason | None
+) -> bool:
+    """Return whether the node has run enough good cycles, with no fault that OS updates explain."""
+    if result.state.good_cycles < MIN_READY_CYCLES:
+        return False
+    if not unfit_reason:
+        return True
+    # An application version that has not served yet, or has failed, is not the updates' fault.
+    if release.application and not result.context.local.proven_version:
+        return True
+    # A health check that queries the service fails on every passive node, updated or not.
+    passive_peers = [marker for marker in result.view.markers.values() if not marker.is_active]
+    return any(unfit_reason == peer.node_outage for peer in passive_peers)
+
+
+def is_turn_to_patch(result: CycleResult) -> bool:
+    """Return whether this node is passive, has a pending update, and is next in line."""
+    if not result.context.local.pending_update or result.state.has_role:
+        return False
+    return bool(find_update_due_reason(result.context, result.view.markers, is_active=False))
 
 
 def advance_patching(
-    paths: Paths, release: Release, outcome: CycleResult, unable: Reason | None
+    paths: Paths, release: Release, result: CycleResult, unfit_reason: Reason | None
 ) -> None:
-    """Begin the step that is next, if this node may now. Raises `OSError`.
+    """Start the next step of the OS updates, if one is due and this node may take it.
 
-    Each node lists its updates at once: where there are none, nobody has to hand over for them.
+    All nodes list their updates immediately, so that a node without any need not hand over the
+    active role. They install and reboot one at a time. Raises `OSError`.
     """
-    has_window, window = paths.config_dir / "has_patch_window", release.settings.patch_window
-    if bool(window) != has_window.exists():
-        (has_window.touch if window else has_window.unlink)()
-    now, wall_seconds = read_patch_progress(paths), time.time()
-    since, installs = (
-        release.find_patch_due_time(wall_seconds),
-        release.find_patch_install_time(wall_seconds),
-    )
-    is_ordered = (
-        now.due_at == release.patch_requested_at and not release.patch_list_only
-    )  # whatever a clock says
-    members, seen = outcome.context, outcome.view.markers
-    pending = members.local.pending_update
-    turn = (
-        pending
-        and not outcome.state.has_role
-        and find_update_due_reason(members, seen, is_active=False)
-    )
-    # A check that asks the service fails on every passive node, before its updates, too.
-    is_usual = any(
-        unable == one.node_outage for one in seen.values() if unable and not one.is_active
-    )
-    if is_usual or (release.application and not members.local.proven_version):
-        unable = None  # of a version that has not served yet, or has failed: not for the updates
-    is_well = not unable and outcome.state.good_cycles >= MIN_READY_CYCLES
-    if now.is_on_trial and is_well:
-        save_patch_progress(
-            paths, PatchProgress(now.due_at, PatchStep.DONE, now.detail.partition(" ")[2])
-        )
+    sync_patch_window_flag(paths, release)
+    progress = read_patch_progress(paths)
+    wall_seconds = time.time()
+    due_at = release.find_patch_due_time(wall_seconds)
+    is_install_due = bool(release.find_patch_install_time(wall_seconds))
+    # An operator's request to install stays valid, whatever this node's clock says.
+    was_requested = progress.due_at == release.patch_requested_at and not release.patch_list_only
+    is_before_install = progress.step in (PatchStep.LISTING, PatchStep.WAITING)
+    is_listing = progress.step in (PatchStep.LISTING, PatchStep.LISTING_ONLY)
+
+    if progress.is_on_trial and is_healthy_after_patching(release, result, unfit_reason):
+        _boot_id, _, detail = progress.detail.partition(" ")
+        save_patch_progress(paths, PatchProgress(progress.due_at, PatchStep.DONE, detail))
     elif (
-        now.step in (PatchStep.LISTING, PatchStep.WAITING)
-        and now.is_within_deadline
-        and not (installs or is_ordered)
+        is_before_install and progress.is_within_deadline and not (is_install_due or was_requested)
     ):
-        save_patch_progress(paths, PatchProgress(now.due_at, PatchStep.CANCELLED))
-    elif since > now.due_at and not now.is_in_progress:
-        tells = PatchProgress(since, PatchStep.LISTING_ONLY, str(now.last_install))
-        start_patch_service(paths, PatchProgress(since, PatchStep.LISTING) if installs else tells)
-    elif now.step in (PatchStep.LISTING, PatchStep.LISTING_ONLY) and since == now.due_at:
-        start_patch_service(paths, now)
-    elif turn and now.step == PatchStep.REBOOTING:
-        run_systemd_command("systemctl", "reboot")
-    elif turn:
-        start_patch_service(paths, PatchProgress(now.due_at, PatchStep.INSTALLING))
+        save_patch_progress(paths, PatchProgress(progress.due_at, PatchStep.CANCELLED))
+    elif due_at > progress.due_at and not progress.is_in_progress:
+        if is_install_due:
+            new_round = PatchProgress(due_at, PatchStep.LISTING)
+        else:
+            new_round = PatchProgress(due_at, PatchStep.LISTING_ONLY, str(progress.last_install))
+        start_patch_service(paths, new_round)
+    elif is_listing and due_at == progress.due_at:
+        start_patch_service(paths, progress)  # The listing may have been interrupted.
+    elif is_turn_to_patch(result):
+        if progress.step == PatchStep.REBOOTING:
+            run_systemd_command("systemctl", "reboot")
+        else:
+            start_patch_service(paths, PatchProgress(progress.due_at, PatchStep.INSTALLING))
 
 
-def save_patch_progress(paths: Paths, now: PatchProgress) -> None:
-    """Write how far this node is. Raises `OSError`."""
-    write_atomic(paths.config_dir / "patched", f"{now}\n", sync=True)
+def save_patch_progress(paths: Paths, progress: PatchProgress) -> None:
+    """Write the progress of the OS updates durably to the file that `patch.sh` reads."""
+    write_atomic(paths.config_dir / "patched", f"{progress}\n", sync=True)
 
 
-def start_patch_service(paths: Paths, step: PatchProgress) -> None:
-    """Have systemd run patch.sh, unless it does: whatever it was at, it does that again."""
-    if read_patch_progress(paths) != step:
-        save_patch_progress(paths, step)
+def start_patch_service(paths: Paths, progress: PatchProgress) -> None:
+    """Save the step to perform, and have systemd start `patch.sh` unless it is already running."""
+    if read_patch_progress(paths) != progress:
+        save_patch_progress(paths, progress)
     run_systemd_command("systemctl", "start", "--no-block", "patch.service")
 
 
-def describe_patch_status(paths: Paths, outcome: CycleResult) -> Reason | None:
-    """What is to be said of this node's updates, None for nothing."""
-    now, members, seen = read_patch_progress(paths), outcome.context, outcome.view.markers
-    drained = members.node_name in members.drained
-    away = [name for name in members.peers if name not in seen]
-    if failure := now.last_install.describe_failure(drained=drained):
-        remedy = f"start {' and '.join(away)}, and run `patch`" if away else "run `patch`"
-        if len(away) == 1:
-            remedy += f", or `patch --without {away[0]}`"
-        why = f"{failure}: {remedy}" if now.step == PatchStep.WAITING else failure
-        return Reason("updates_failed", why)
-    if now.last_install.step == PatchStep.CANCELLED:
+def format_patch_retry_hint(missing_peers: list[str]) -> str:
+    """Return advice on how to repeat OS updates that timed out while waiting for other nodes."""
+    if not missing_peers:
+        return "run `patch`"
+    hint = f"start {' and '.join(missing_peers)}, and run `patch`"
+    if len(missing_peers) == 1:
+        hint += f", or `patch --without {missing_peers[0]}`"
+    return hint
+
+
+def describe_patch_status(paths: Paths, result: CycleResult) -> Reason | None:
+    """Return a status message about this node's OS updates, or None if there is nothing to say."""
+    progress = read_patch_progress(paths)
+    context = result.context
+    markers = result.view.markers
+    drained = context.node_name in context.drained
+    failure = progress.last_install.describe_failure(drained=drained)
+    if failure:
+        if progress.step == PatchStep.WAITING:
+            missing_peers = [name for name in context.peers if name not in markers]
+            failure += f": {format_patch_retry_hint(missing_peers)}"
+        return Reason("updates_failed", failure)
+    if progress.last_install.step == PatchStep.CANCELLED:
         return Reason("updates_called_off", "updates were called off: `patch` installs them")
-    if now.step == PatchStep.WAITING and drained:
+    if progress.step == PatchStep.WAITING and drained:
         return Reason("updates_wait", "updates wait until it is undrained")
-    if now.step == PatchStep.WAITING:
-        first = describe_update_blocker(members, seen, is_active=outcome.state.has_role)
-        return Reason("updates_wait", f"updates wait for {first or 'their turn'}")
-    return (
-        Reason("updating", PATCH_STEP_DESCRIPTIONS[now.step], step=str(now.step))
-        if now.step in PATCH_STEP_DESCRIPTIONS
-        else None
-    )
+    if progress.step == PatchStep.WAITING:
+        blocker = describe_update_blocker(context, markers, is_active=result.state.has_role)
+        return Reason("updates_wait", f"updates wait for {blocker or 'their turn'}")
+    if progress.step in PATCH_STEP_DESCRIPTIONS:
+        return Reason("updating", PATCH_STEP_DESCRIPTIONS[progress.step], step=str(progress.step))
+    return None

@@ -1,4 +1,4 @@
-"""Asks the other nodes for their markers about this one."""
+"""Fetch the markers, the signed heartbeat pages that the peers publish for this node."""
 
 import functools
 import time
@@ -12,91 +12,112 @@ from agent.util.background import BackgroundTasks, BackgroundWorker
 from agent.util.http_client import http_request
 from agent.util.http_types import ConnectionClosedError, HttpResponse, RequestError
 
+# Apache's mod_evasive blocks a client until 10 s after its last request.
+RATE_LIMIT_BACKOFF_SECONDS = 11
+
 
 def format_node_url(address: str, port: int) -> str:
-    """The URL of a node's web server."""
+    """Return the base URL of a node's web server."""
     return f"http://{address}" + (f":{port}" if port != 80 else "")
 
 
 class PeerClient:
-    """The other nodes, as this one asks them."""
+    """Polls the other nodes in parallel, with one thread and one connection for each."""
 
-    def __init__(self, members: ClusterContext, state: ElectionState) -> None:
-        self.node_name, self.peer_names, self.timing = (
-            members.node_name,
-            members.peers,
-            members.timing,
-        )
+    def __init__(self, context: ClusterContext, state: ElectionState) -> None:
+        self.node_name = context.node_name
+        self.peer_names = context.peers
+        self.timing = context.timing
         self.tasks = BackgroundTasks()
         self.fetchers: dict[str, BackgroundWorker[HttpResponse]] = {
-            name: self.tasks.create_worker() for name in members.peers
+            name: self.tasks.create_worker() for name in context.peers
         }
-        self.last_errors: dict[str, str] = {}  # peer -> why its last answer was missing
-        self.round_trip_seconds: dict[
-            str, float
-        ] = {}  # peer -> seconds of its fastest answer in this run
-        self.blocked_until: dict[str, float] = {}  # peer -> when to ask it again
-        self.not_yet_reached = set(members.peers)  # have not answered in this run
-        self.peers_with_marker = {
-            name for name, stamps in state.acked_ms.items() if stamps
-        }  # at last
+        self.last_errors: dict[str, str] = {}  # A peer's entry is "" after a successful request.
+        self.round_trip_seconds: dict[str, float] = {}  # This is each peer's fastest in this run.
+        self.blocked_until: dict[str, float] = {}  # A peer is not polled before this time.
+        self.not_yet_reached = set(context.peers)  # These peers have not responded in this run.
+        # These peers had a marker for this node when they last responded.
+        self.peers_with_marker = {name for name, acked in state.acked_ms.items() if acked}
 
-    def poll(self, sites: Mapping[str, str], wait_for: frozenset[str]) -> dict[str, HttpResponse]:
-        """Ask all at once, at these URLs. A late answer counts in a later poll."""
-        replies: dict[str, HttpResponse] = {}
-        self.collect_responses(replies, frozenset())  # answers that were too late for the last poll
+    def poll(
+        self, base_urls: Mapping[str, str], wait_for: frozenset[str]
+    ) -> dict[str, HttpResponse]:
+        """Request every peer's heartbeat page in parallel, and return the responses by node name.
+
+        Only the peers in `wait_for` are waited for. A late response is returned by a later poll.
+        """
+        responses: dict[str, HttpResponse] = {}
+        self.collect_responses(responses, frozenset())  # These were too late for the last poll.
         for name in self.peer_names:
-            refused = time.monotonic() < self.blocked_until.get(name, 0.0)
-            if not self.fetchers[name].is_pending and not refused:
-                self.fetchers[name].submit(functools.partial(self.fetch_marker, name, sites[name]))
-        self.collect_responses(replies, wait_for)
-        return replies
+            fetcher = self.fetchers[name]
+            is_blocked = time.monotonic() < self.blocked_until.get(name, 0.0)
+            if not fetcher.is_pending and not is_blocked:
+                fetcher.submit(functools.partial(self.fetch_marker, name, base_urls[name]))
+        self.collect_responses(responses, wait_for)
+        return responses
 
-    def collect_responses(self, replies: dict[str, HttpResponse], wait_for: frozenset[str]) -> None:
-        """Collect the answers that have arrived, and wait for those of some peers."""
+    def collect_responses(
+        self, responses: dict[str, HttpResponse], wait_for: frozenset[str]
+    ) -> None:
+        """Add finished requests to `responses`, waiting only for the peers in `wait_for`."""
         deadline = time.monotonic() + self.timing.request_timeout_seconds
         pending = {name for name, fetcher in self.fetchers.items() if fetcher.is_pending}
         for name in (*wait_for, *(pending - wait_for)):
-            patience_seconds = deadline - time.monotonic() if name in wait_for else 0.0
-            outcome = self.fetchers[name].result(patience_seconds)
-            if outcome is None:
+            timeout_seconds = deadline - time.monotonic() if name in wait_for else 0.0
+            result = self.fetchers[name].result(timeout_seconds)
+            if result is None:
                 self.last_errors[name] = self.last_errors.get(name) or "no answer yet"
                 continue
-            replies.pop(name, None)
-            if isinstance(outcome, RequestError):
-                if str(outcome) == self.last_errors.get(name) == "status 403":
-                    # mod_evasive blocks for 10 s after the last request.
-                    self.blocked_until[name] = time.monotonic() + 11
-                self.last_errors[name] = str(outcome)
+            responses.pop(name, None)
+            if isinstance(result, RequestError):
+                self._record_error(name, str(result))
             else:
-                self.last_errors[name], replies[name] = "", outcome
-                (
-                    self.peers_with_marker.add
-                    if outcome.status == 200
-                    else self.peers_with_marker.discard
-                )(name)
-                self.not_yet_reached.discard(name)
+                responses[name] = result
+                self._record_response(name, result)
 
-    def fetch_marker(self, name: str, site: str, session: requests.Session) -> HttpResponse:
-        """Ask a peer for its marker about us."""
-        times = self.timing
-        session.headers["Cache-Control"] = "no-cache"  # or a cache answers with old markers
-        url = f"{site}/{self.node_name}.html"
-        # No poll waits for the first answer, so it may take longer.
-        is_first = name in self.not_yet_reached
-        patience = times.connect_timeout_seconds if is_first else times.request_timeout_seconds
-        began = time.monotonic()
+    def _record_error(self, name: str, message: str) -> None:
+        """Remember why a request to a peer failed, and back off after a repeated status 403."""
+        if message == "status 403" and self.last_errors.get(name) == message:
+            self.blocked_until[name] = time.monotonic() + RATE_LIMIT_BACKOFF_SECONDS
+        self.last_errors[name] = message
+
+    def _record_response(self, name: str, response: HttpResponse) -> None:
+        """Remember that a peer responded, and whether it had a heartbeat page for this node."""
+        self.last_errors[name] = ""
+        if response.status == 200:
+            self.peers_with_marker.add(name)
+        else:
+            self.peers_with_marker.discard(name)
+        self.not_yet_reached.discard(name)
+
+    def fetch_marker(self, name: str, base_url: str, session: requests.Session) -> HttpResponse:
+        """Fetch the heartbeat page (marker) that a peer publishes for this node.
+
+        Returns a response with status 200 or 404, and raises `RequestError` for anything else.
+        """
+        session.headers["Cache-Control"] = "no-cache"  # A cache would return stale markers.
+        url = f"{base_url}/{self.node_name}.html"
+        if name in self.not_yet_reached:
+            # No poll waits for a peer's first response, so the request may take longer.
+            timeout = self.timing.connect_timeout_seconds
+            round_trips = 2  # Opening the connection takes one of them.
+        else:
+            timeout = self.timing.request_timeout_seconds
+            round_trips = 1
+        started_at = time.monotonic()
         try:
-            marker = http_request(session, url, timeout_seconds=patience)
-        except ConnectionClosedError:  # try again, on a new connection
-            marker = http_request(session, url, timeout_seconds=patience)
-        seconds = (time.monotonic() - began) / (1 + is_first)  # a new connection takes one, too
+            response = http_request(session, url, timeout_seconds=timeout)
+        except ConnectionClosedError:
+            # The peer closed the idle connection, so retry on a new one.
+            response = http_request(session, url, timeout_seconds=timeout)
+        seconds = (time.monotonic() - started_at) / round_trips
         self.round_trip_seconds[name] = min(seconds, self.round_trip_seconds.get(name, seconds))
-        if marker.status not in (200, 404):
-            raise RequestError(f"status {marker.status}")
-        # A peer that no longer sees us has removed only this page. Somebody else deletes all.
-        if marker.status == 404 and name in self.peers_with_marker:
-            status = http_request(session, f"{site}/status.json", timeout_seconds=patience).status
-            if status == 404:
+        if response.status not in (200, 404):
+            raise RequestError(f"status {response.status}")
+        # A peer that cannot reach this node removes only the marker. If its status page is gone as
+        # well, another program has emptied its document root.
+        if response.status == 404 and name in self.peers_with_marker:
+            status_page = http_request(session, f"{base_url}/status.json", timeout_seconds=timeout)
+            if status_page.status == 404:
                 raise RequestError("all its pages were deleted")
-        return marker
+        return response

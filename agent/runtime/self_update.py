@@ -1,4 +1,7 @@
-"""How a run takes releases, and replaces its own agent and files."""
+"""Fetch new releases, and update the agent and its files when it is this node's turn.
+
+An update is on trial at first: it is rolled back unless the agent completes two good runs in a row.
+"""
 
 import contextlib
 import shutil
@@ -6,7 +9,7 @@ import time
 from functools import partial
 
 from agent.config.keys import read_keys, write_keys
-from agent.config.release import load_current_release
+from agent.config.release import Release, load_current_release
 from agent.protocol.context import UpdateKind
 from agent.protocol.marker import compute_key_id
 from agent.rules.effects import CycleResult
@@ -32,116 +35,144 @@ from agent.util.paths import Paths
 
 
 class SelfUpdater:
-    """The releases that come during a run, and the trial of the last one.
+    """Checks for new releases during one run, and tracks the trial of the last update.
 
-    The web site is asked as a run begins, and then before each look as long as it answers, and can
-    say that nothing has changed.
+    The release site is contacted when the run starts. It is then polled before each cycle, for as
+    long as it responds and supports conditional requests.
     """
 
-    def __init__(self, paths: Paths, url: str, background: BackgroundTasks, until: float) -> None:
-        self.paths, self.background = paths, background
-        self.run_deadline = until  # the end of this run, of `time.monotonic()`
-        self.can_poll = False  # the last answer came, and there is no other question
-        self.trial_id, self.last_good_trial_id = (
-            read_trial_id(paths),
-            read_optional_text(paths.trial_good_run),
-        )
+    def __init__(
+        self, paths: Paths, url: str, background: BackgroundTasks, run_deadline: float
+    ) -> None:
+        self.paths = paths
+        self.background = background
+        self.run_deadline = run_deadline  # This is a value of `time.monotonic()`.
+        self.can_poll = False  # The last request succeeded, and no other one is pending.
+        self.trial_id = read_trial_id(paths)
+        self.last_good_trial_id = read_optional_text(paths.trial_good_run)
+        # Only a run that ends well writes this file again.
         paths.trial_good_run.unlink(missing_ok=True)
         self.initial_release = load_current_release(paths)
         self.first_request: BackgroundWorker[ReleaseSyncResult] = background.create_worker()
         self.later_requests: BackgroundWorker[ReleaseSyncResult] = background.create_worker()
         self.fetch_new_release = partial(
-            fetch_new_release, url=url, paths=paths, run_deadline=until
+            fetch_new_release, url=url, paths=paths, run_deadline=run_deadline
         )
         if url:
             self.first_request.submit(
-                partial(sync_release, url=url, paths=paths, run_deadline=until)
+                partial(sync_release, url=url, paths=paths, run_deadline=run_deadline)
             )
 
     def may_have_new_release(self) -> bool:
-        """Whether there may be another release on this node since the last call."""
+        """Return whether a background check may have stored a new release since the last call."""
         results = [self.first_request.result(0), self.later_requests.result(0)]
         if ReleaseSyncResult.NOT_MODIFIED in results or ReleaseSyncResult.DECIDED in results:
             self.can_poll = True
         return any(result not in (None, ReleaseSyncResult.NOT_MODIFIED) for result in results)
 
-    def poll_release(self, look_seconds: float) -> None:
-        """Ask for a newer release, unless the next run does so just as soon."""
-        if self.can_poll and time.monotonic() + look_seconds < self.run_deadline:
+    def poll_release(self, cycle_seconds: float) -> None:
+        """Check for a newer release in the background, unless the next period is about to start."""
+        if self.can_poll and time.monotonic() + cycle_seconds < self.run_deadline:
             self.can_poll = False
             self.later_requests.submit(self.fetch_new_release)
 
     def wait_for_release(self) -> None:
-        """Give the check of a new agent time to end."""
-        self.first_request.result(
-            min(COMMAND_TIMEOUT_SECONDS, self.run_deadline - time.monotonic())
-        )
+        """Wait briefly for the period's first release check, which may be testing a new agent."""
+        remaining_seconds = self.run_deadline - time.monotonic()
+        self.first_request.result(min(COMMAND_TIMEOUT_SECONDS, remaining_seconds))
 
     def recover_with_new_release(self) -> None:
-        """After a run that failed, try a release that has come in it: it may be the remedy."""
-        self.wait_for_release()
-        newest, build = load_current_release(self.paths), hash_file(self.paths.agent_file)[:12]
-        # Of one that was held before, the others say whose turn it is, or where it has failed.
-        is_new = newest and newest != self.initial_release and newest.build != build
-        if (
-            newest
-            and is_new
-            and not (self.trial_id or find_build_rejection(self.paths, newest.build))
-        ):
-            with contextlib.suppress(OSError):
-                replace_agent(newest, self.paths)
+        """Install the agent of a release that has just arrived, in case it fixes a failing agent.
 
-    def finish_run(self, *, saw_majority: bool, features_proven: bool) -> None:
-        """End a trial after good runs. Without an answer and a majority it goes on.
-
-        Else it may be the agent that can't ask: it would not take the remedy either.
+        A release that was already stored is not installed this way. For such a release, the peers
+        determine whose turn it is, and report whether it has failed elsewhere.
         """
         self.wait_for_release()
+        release = load_current_release(self.paths)
+        installed_build = hash_file(self.paths.agent_file)[:12]
+        if not release or release == self.initial_release or release.build == installed_build:
+            return
+        if self.trial_id or find_build_rejection(self.paths, release.build):
+            return
         with contextlib.suppress(OSError):
-            if self.trial_id and not (saw_majority and not self.first_request.is_pending):
+            replace_agent(release, self.paths)
+
+    def finish_run(self, *, saw_majority: bool, features_proven: bool) -> None:
+        """Count this run as a success for an update that is on trial, or extend the trial.
+
+        The trial is extended if no majority was reachable or the release check did not finish. The
+        new agent could be the cause, and it would then be unable to fetch a fix.
+        """
+        self.wait_for_release()
+        if not self.trial_id:
+            return
+        with contextlib.suppress(OSError):
+            if not saw_majority or self.first_request.is_pending:
                 extend_trial(self.trial_id, self.paths)
-            elif self.trial_id and features_proven:
+            elif features_proven:
                 record_good_trial_run(self.trial_id, self.last_good_trial_id, self.paths)
 
 
-def rehearse_lease_expiry(machine: EffectExecutor) -> None:
-    """While something new is on trial, see that a keeper would end a lease. Raises `OSError`."""
-    if machine.context.local.on_trial:
-        fail_trial_on_file_conflict(machine.paths, machine.outdated_files)
-    elif not read_patch_progress(machine.paths).is_on_trial:
+def rehearse_lease_expiry(executor: EffectExecutor) -> None:
+    """Verify after an agent or OS update that the keeper process still ends an expired lease.
+
+    This takes a very short lease without publishing the probe, and raises `OSError` unless the
+    keeper removes the staged probe. It does nothing if no update is on trial.
+    """
+    paths = executor.paths
+    if executor.context.local.on_trial:
+        fail_trial_on_file_conflict(paths, executor.outdated_files)
+    elif not read_patch_progress(paths).is_on_trial:
         return
-    machine.paths.keeper.unlink(missing_ok=True)  # of the last time
-    machine.renew_lease(read_raw_clock() + 0.5, time.time() + 0.5)
-    deadline = time.monotonic() + 3
-    while machine.paths.staged_probe.exists():
+    paths.keeper.unlink(missing_ok=True)  # The previous rehearsal may have left this file.
+    lease_seconds = 0.5
+    timeout_seconds = 3
+    executor.renew_lease(read_raw_clock() + lease_seconds, time.time() + lease_seconds)
+    deadline = time.monotonic() + timeout_seconds
+    while paths.staged_probe.exists():
         if time.monotonic() > deadline:
             raise OSError("the keeper ends no lease")
         time.sleep(0.05)
 
 
-def prepare_next_run(machine: EffectExecutor, outcome: CycleResult) -> None:
-    """At the end of a run: which agent comes next, and what it signs with. Raises `OSError`."""
-    members, markers, paths = machine.context, outcome.view.markers, machine.paths
-    held, keys = machine.release, members.keys
-    shown = {marker.key_id for marker in markers.values()}
-    if keys[1:] and len(markers) == len(members.peers) and shown == {compute_key_id(keys[-1])}:
-        now = read_keys(paths)  # a release may have brought another one since this run began
-        write_keys(now[now.index(keys[-1]) :], paths)  # all nodes have it by now
-    pending = outcome.context.local.pending_update
-    if held and not (pending and pending.kind == UpdateKind.AGENT):
-        advance_patching(paths, held, outcome, find_unfit_reason(outcome))
-    elif (
-        held
-        and not outcome.state.has_role
-        and find_update_due_reason(outcome.context, markers, is_active=False)
-    ):
-        if (
-            held.build == members.local.build
-            or not (paths.agent_unit.parent / "undo.timer").exists()
-        ):
-            start_installer(paths)
+def prepare_next_run(executor: EffectExecutor, result: CycleResult) -> None:
+    """Retire old cluster keys, advance a pending agent or OS update, and delete old releases."""
+    paths = executor.paths
+    retire_old_keys(executor, result)
+    if executor.release:
+        pending = result.context.local.pending_update
+        if pending and pending.kind == UpdateKind.AGENT:
+            update_agent_if_due(executor, executor.release, result)
         else:
-            replace_agent(held, paths)
-    for folder in paths.releases_dir.glob("*"):
-        if folder.name.isdecimal() and int(folder.name) < members.generation:
-            shutil.rmtree(folder)
+            advance_patching(paths, executor.release, result, find_unfit_reason(result))
+    for directory in paths.releases_dir.glob("*"):
+        if directory.name.isdecimal() and int(directory.name) < executor.context.generation:
+            shutil.rmtree(directory)
+
+
+def retire_old_keys(executor: EffectExecutor, result: CycleResult) -> None:
+    """Delete the older cluster keys once every peer reports that it has the newest key."""
+    keys = executor.context.keys
+    markers = result.view.markers
+    if len(keys) < 2 or len(markers) != len(executor.context.peers):
+        return
+    newest_key = keys[-1]
+    if {marker.key_id for marker in markers.values()} == {compute_key_id(newest_key)}:
+        # The keys are read again, because a release may have added one during this run.
+        stored_keys = read_keys(executor.paths)
+        write_keys(stored_keys[stored_keys.index(newest_key) :], executor.paths)
+
+
+def update_agent_if_due(executor: EffectExecutor, release: Release, result: CycleResult) -> None:
+    """Install the release's agent or files, if this node is passive and it is its turn."""
+    if result.state.has_role:
+        return
+    if not find_update_due_reason(result.context, result.view.markers, is_active=False):
+        return
+    paths = executor.paths
+    # The agent is replaced only once the timer that would roll it back has been installed.
+    rollback_timer = paths.agent_unit.parent / "undo.timer"
+    if release.build != executor.context.local.build and rollback_timer.exists():
+        replace_agent(release, paths)
+    else:
+        start_installer(paths)

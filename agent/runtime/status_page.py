@@ -1,4 +1,4 @@
-"""Reports each look: in the log, in `status.json` and in `metrics`."""
+"""Report each election cycle in `status.json`, the metrics, the history and the log."""
 
 import contextlib
 import difflib
@@ -49,183 +49,220 @@ class CycleSummary(NamedTuple):
 
 
 def build_release_status(
-    machine: EffectExecutor, outcome: CycleResult, wall_seconds: float
+    executor: EffectExecutor, result: CycleResult, wall_seconds: float
 ) -> dict[str, Any]:
-    """The part of `status.json` about releases and what they ask for now."""
-    members, release = outcome.context, machine.release
-    answer = read_json(machine.paths.last_release_check) or {}
-    refused = parse_reason(answer.get("refused"))
-    codes = answer.get("codes", {})
-    is_done = release and release.build == members.local.build and members.local.is_proven
-    if release and not (refused or is_done):
-        why = machine.build_rejection or read_optional_text(machine.paths.install_blocker)
-        number, sentence = str(release.generation), f"generation {release.generation}: {why}"
-        refused = Reason("release_refused", sentence, generation=number) if why else None
+    """Return the `status.json` entries about the current release and the operator's commands."""
+    context = result.context
+    release = executor.release
+    last_check = read_json(executor.paths.last_release_check) or {}
+    refused = parse_reason(last_check.get("refused"))
+    codes = last_check.get("codes", {})
+    runs_release = release and release.build == context.local.build and context.local.is_proven
+    if release and not (refused or runs_release):
+        blocker = executor.build_rejection or read_optional_text(executor.paths.install_blocker)
+        if blocker:
+            message = f"generation {release.generation}: {blocker}"
+            refused = Reason("release_refused", message, generation=str(release.generation))
         codes = collect_reason_fields({"refused": refused})
-    maintained = release and release.is_in_maintenance(wall_seconds)
-    generation, markers = members.generation, outcome.view.markers
-    waits_for = [n for n in members.peers if n in markers and markers[n].generation != generation]
-    request = read_json(machine.paths.releases_dir / f"{generation}/request.json") or {}
+    in_maintenance = release and release.is_in_maintenance(wall_seconds)
+    is_update_pending = release and not (runs_release or in_maintenance)
+    generation = context.generation
+    markers = result.view.markers
+    waits_for = [
+        name for name in context.peers if name in markers and markers[name].generation != generation
+    ]
+    request = read_json(executor.paths.releases_dir / f"{generation}/request.json") or {}
     return {
         "release": {
             "held": generation,
             "effective": generation,
-            "runs": members.local.build,
-            "proven": members.local.is_proven,
+            "runs": context.local.build,
+            "proven": context.local.is_proven,
             "refused": refused or "",
-            "ignored": answer.get("ignored") or machine.edited_file_warning or "",
+            "ignored": last_check.get("ignored") or executor.edited_file_warning or "",
             "waits_for": waits_for,
-            "pending": bool(refused or waits_for or (release and not (is_done or maintained))),
+            "pending": bool(refused or waits_for or is_update_pending),
             "asked": request.get("asked", ""),
             "signed_by": request.get("signed_by", ""),
         },
-        "drained": members.node_name in members.drained,
-        "prefer": members.preferred_node,
-        "maintenance_until": release.maintenance_until if release and maintained else None,
+        "drained": context.node_name in context.drained,
+        "prefer": context.preferred_node,
+        "maintenance_until": release.maintenance_until if release and in_maintenance else None,
         "failback": release.settings.failback if release else "auto",
         "role_stays": release.find_no_failback_reason(wall_seconds) if release else "",
         "codes": codes,
     }
 
 
-def find_unfit_reason(outcome: CycleResult) -> Reason | None:
-    """Why this node could not serve, or None."""
-    members, service = outcome.context, outcome.view.observation.service
-    return members.local.unfit_reason or find_local_fault(members, service)
+def find_unfit_reason(result: CycleResult) -> Reason | None:
+    """Return why this node cannot take the active role, or None if it can."""
+    context = result.context
+    service = result.view.observation.service
+    return context.local.unfit_reason or find_local_fault(context, service)
 
 
-def build_status_page(machine: EffectExecutor, outcome: CycleResult) -> dict[str, Any]:
-    """The content of `status.json`. All lengths of time count from `at`."""
-    members, state, seen = outcome.context, outcome.state, outcome.view
-    identity, disk = machine.identity, machine.paths.shared_disk
-    times, moment = members.timing, machine.observe()
-    now = moment.now_seconds
-    vote = state.vote and state.vote.to_grant(now)
-    lease_seconds = compute_lease_expiry(members, state) - now
-    rests = compute_backoff_seconds(state.failures) - (now - state.last_failed_at)
-    votes = {name: m.vote.candidate for name, m in seen.markers.items() if m.vote}
-    active = (
-        name for name, marker in seen.markers.items() if marker.is_active and marker.is_serving
-    )
-    updates = describe_patch_status(machine.paths, outcome)
+def build_peer_status(executor: EffectExecutor, result: CycleResult, name: str) -> dict[str, Any]:
+    """Return one peer's entry in `status.json`: its connectivity, its vote and its addresses."""
+    marker = result.view.markers.get(name)
+    is_responding = name in result.view.responding_peers
+    round_trip_seconds = executor.peer_client.round_trip_seconds.get(name, 0.0)
     return {
-        "node": members.node_name,
+        "sees": is_responding,
+        "seen_by": marker is not None,
+        "votes_for": marker.vote.candidate if marker and marker.vote else None,
+        "silent": "" if is_responding else executor.peer_client.last_errors.get(name, ""),
+        "round_trip_seconds": round(round_trip_seconds, 3) or None,
+        "private_ip": executor.nodes[name]["private_ip"],
+        "public_ip": executor.nodes[name]["public_ip"],
+    }
+
+
+def find_serving_node_name(result: CycleResult) -> str:
+    """Return the name of the node that this node sees serving clients, or "" if it sees none."""
+    if result.state.role == RolePhase.SERVING:
+        return result.context.node_name
+    for name, marker in result.view.markers.items():
+        if marker.is_active and marker.is_serving:
+            return name
+    return ""
+
+
+def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str, Any]:
+    """Return the content of `status.json`. Remaining times count from the timestamp in `at`."""
+    context = result.context
+    state = result.state
+    identity = executor.identity
+    timing = context.timing
+    observation = executor.observe()
+    now = observation.now_seconds
+    vote = state.vote.to_grant(now) if state.vote else None
+    lease_seconds = compute_lease_expiry(context, state) - now
+    backoff_seconds = compute_backoff_seconds(state.failures) - (now - state.last_failed_at)
+    updates = describe_patch_status(executor.paths, result)
+    disk_used_percent = None
+    if state.has_role and os.path.ismount(executor.paths.shared_disk):
+        disk_used_percent = measure_disk_usage_percent(executor.paths.shared_disk)
+    return {
+        "node": context.node_name,
         "zone": identity.zone,
         "role": "active" if state.role == RolePhase.SERVING else "passive",
-        "active": members.node_name if state.role == RolePhase.SERVING else next(active, ""),
+        "active": find_serving_node_name(result),
         "term": state.term if state.has_role else state.highest_voted_term.number,
-        "reason": outcome.reason,
-        "at": format_utc(moment.wall_seconds),
-        **{key: round(seconds, 1) for key, seconds in timing_settings(times).items()},
-        "fresh_seconds": round(times.max_marker_age_seconds, 1),
-        "host_clock": False,  # for readers of earlier versions
+        "reason": result.reason,
+        "at": format_utc(observation.wall_seconds),
+        **{key: round(seconds, 1) for key, seconds in timing_settings(timing).items()},
+        "fresh_seconds": round(timing.max_marker_age_seconds, 1),
+        "host_clock": False,  # Older clients expect this key.
         "version": __version__,
-        "generation": members.local.build,  # programs read the build by this name
-        "unfit": find_unfit_reason(outcome) or "",
-        "outage": outcome.cluster_outage or "",
-        "disk_used_percent": measure_disk_usage_percent(disk)
-        if state.has_role and os.path.ismount(disk)
-        else None,
+        "generation": context.local.build,  # Clients read the build under this key.
+        "unfit": find_unfit_reason(result) or "",
+        "outage": result.cluster_outage or "",
+        "disk_used_percent": disk_used_percent,
         "private_ip": identity.private_ip,
         "public_ip": identity.public_ip,
-        "needed": members.majority,
-        "reachable": list_reachable_nodes(outcome),
-        "peers": {
-            n: {
-                "sees": n in seen.responding_peers,
-                "seen_by": n in seen.markers,
-                "votes_for": votes.get(n),
-                "silent": ""
-                if n in seen.responding_peers
-                else machine.peer_client.last_errors.get(n, ""),
-                "round_trip_seconds": round(machine.peer_client.round_trip_seconds.get(n, 0.0), 3)
-                or None,
-                **{way: machine.nodes[n][way] for way in ("private_ip", "public_ip")},
-            }
-            for n in members.peers
-        },
-        "vote": vote and {"candidate": vote.candidate, "seconds": vote.remaining_seconds},
+        "needed": context.majority,
+        "reachable": list_reachable_nodes(result),
+        "peers": {name: build_peer_status(executor, result, name) for name in context.peers},
+        "vote": {"candidate": vote.candidate, "seconds": vote.remaining_seconds} if vote else None,
         "lease_seconds": round(max(0.0, lease_seconds), 1) if state.has_role else None,
         "holding_seconds": round(max(0.0, state.holdoff_ends_at - now), 1) or None,
-        "resting_seconds": round(rests, 1) if rests > 0 else None,
-        "worst_case_failover_seconds": round(compute_max_failover_seconds(times), 1),
-        "start_seconds": machine.settings.start_seconds if members.local.service_units else 0,
-        **build_release_status(machine, outcome, moment.wall_seconds),
-        "updates_failed": members.local.patch_failed,
+        "resting_seconds": round(backoff_seconds, 1) if backoff_seconds > 0 else None,
+        "worst_case_failover_seconds": round(compute_max_failover_seconds(timing), 1),
+        "start_seconds": executor.settings.start_seconds if context.local.service_units else 0,
+        **build_release_status(executor, result, observation.wall_seconds),
+        "updates_failed": context.local.patch_failed,
         **({"updates": updates} if updates else {}),
     }
 
 
 def report_cycle(
-    machine: EffectExecutor,
-    outcome: CycleResult,
-    more: Mapping[str, Any],
-    last: CycleSummary | None,
+    executor: EffectExecutor,
+    result: CycleResult,
+    feature_status: Mapping[str, Any],
+    last_summary: CycleSummary | None,
 ) -> CycleSummary:
-    """Write the pages. If roles, connections, votes or faults differ from `last`, log them, too.
+    """Publish an election cycle's status, metrics and history, and return a summary of it.
 
-    Returns these for the next look. `more`: what features say.
+    The cycle is also logged if its summary differs from `last_summary`, the previous cycle's.
     """
-    paths, state, seen, warning = machine.paths, outcome.state, outcome.view, more["warning"]
+    paths = executor.paths
+    state = result.state
+    view = result.view
+    warning = feature_status["warning"]
     votes = {
         name: marker.vote.candidate if marker.vote else None
-        for name, marker in seen.markers.items()
+        for name, marker in view.markers.items()
     }
-    now = CycleSummary(
+    summary = CycleSummary(
         role=state.role,
-        responding_peers=seen.responding_peers,
+        responding_peers=view.responding_peers,
         peer_votes=votes,
         own_vote=state.vote.candidate if state.vote else None,
         warning=warning,
-        unfit_reason=find_unfit_reason(outcome),
-        has_cluster_outage=bool(outcome.cluster_outage),
+        unfit_reason=find_unfit_reason(result),
+        has_cluster_outage=bool(result.cluster_outage),
     )
-    status = {**build_status_page(machine, outcome), **more}
+    status = {**build_status_page(executor, result), **feature_status}
     status["codes"] |= collect_reason_fields(status)
     try:
         write_atomic(paths.status, json.dumps(to_json(status)))
         write_metrics(paths.metrics, status)
     except OSError as error:
         logging.error("Can't write %s: %s", error.filename, error.strerror)
-    machine.history.record_cycle(status, outcome)
-    if now != last:
-        log_cycle_trace(machine, outcome)
+    executor.history.record_cycle(status, result)
+    if summary != last_summary:
+        log_cycle_trace(executor, result)
         if warning:
             logging.warning(warning)
-        is_new = warning not in outcome.reason.message
-        reason = f"{outcome.reason}. {warning}" if is_new else outcome.reason.message
+        reason = result.reason.message
+        if warning not in reason:
+            reason += f". {warning}"
         log_role(paths, status["role"], reason, warning=bool(warning))
-    return now
+    return summary
 
 
 def format_public_error(paths: Paths, error: Exception) -> str:
-    """Why a run failed, for everybody to read: without quotes, which may be a misplaced secret."""
+    """Return a description of an error that is safe to publish on the status page.
+
+    It never quotes a file's content, which could contain a misplaced secret.
+    """
     if isinstance(error, OSError) and error.errno:
         return f"{error.filename or type(error).__name__}: {os.strerror(error.errno)}"
     if not isinstance(error, ConfigError):
         return f"a fault of the agent ({type(error).__name__})"
-    if (sentence := str(error)) == UNKNOWN_IDENTITY_MESSAGE:
-        return sentence
-    files = (path for path in vars(paths).values() if sentence.startswith(f"{path}: "))
-    file = next(files, paths.loader_conf)
-    if file != paths.loader_conf:
-        return f"{file} is missing or wrong"
-    words = re.findall(r"\w+", sentence.removeprefix(f"{file}: ").lower())[:2]  # unknown 'perod'
-    near = [name for word in words for name in difflib.get_close_matches(word, SETTING_NAMES, 1)]
-    return f"{file} is wrong" + (f": look at {near[0]}" if near else "")
+    message = str(error)
+    if message == UNKNOWN_IDENTITY_MESSAGE:
+        return message
+    # The message of a `ConfigError` starts with the path of the file, if it is about one.
+    named_paths = (path for path in vars(paths).values() if message.startswith(f"{path}: "))
+    path = next(named_paths, paths.loader_conf)
+    if path != paths.loader_conf:
+        return f"{path} is missing or wrong"
+    # The first two words name the setting, but it may be misspelled, as in "unknown 'perod'".
+    for word in re.findall(r"\w+", message.removeprefix(f"{path}: ").lower())[:2]:
+        similar_settings = difflib.get_close_matches(word, SETTING_NAMES, 1)
+        if similar_settings:
+            return f"{path} is wrong: look at {similar_settings[0]}"
+    return f"{path} is wrong"
 
 
 def write_failure_status(paths: Paths, error: Exception) -> None:
-    """Say in status.json that this node takes no part, and why. The time stays that of its look."""
-    last: Any = None
+    """Update `status.json` and the metrics to say that an error has made this node passive.
+
+    The page keeps the timestamp of the last completed election cycle.
+    """
+    previous_status: Any = None
     with contextlib.suppress(ValueError, RecursionError):
-        last = json.loads(read_page(paths.status))
-    known, cause = read_json(paths.identity, Identity), format_public_error(paths, error)
+        previous_status = json.loads(read_page(paths.status))
+    identity = read_json(paths.identity, Identity)
+    cause = format_public_error(paths, error)
     status: dict[str, Any] = {
-        "node": known.name if known else os.uname().nodename,
-        "at": format_utc(time.time() - read_boot_clock()),  # if there was no look since
+        "node": identity.name if identity else os.uname().nodename,
+        # The boot time is used if no cycle has completed since then.
+        "at": format_utc(time.time() - read_boot_clock()),
     }
-    status |= last if isinstance(last, dict) else {}
+    if isinstance(previous_status, dict):
+        status |= previous_status
     reason = Reason("run_failed", f"{status['node']} takes no part: {cause}")
     outage = f"Nobody is active, as far as {status['node']} knows: {reason}"
     unfit = f"{cause}: `sudo journalctl -u loader -n 5` there says why"
@@ -236,9 +273,10 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
         "unfit": Reason("run_failed", unfit),
         "reachable": [],
         "lease_seconds": None,
-        "fresh_seconds": 0.1,  # the rest is out of date
+        "fresh_seconds": 0.1,  # This tells clients that the other entries are stale.
     }
     status["codes"] = collect_reason_fields(status)
     try_write_atomic(paths.status, json.dumps(to_json(status)))
-    with contextlib.suppress(Exception):  # the old page may have been anybody's
+    # Another program may have written the previous page, so its entries can be anything.
+    with contextlib.suppress(Exception):
         write_metrics(paths.metrics, status)

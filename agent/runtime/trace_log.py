@@ -1,4 +1,4 @@
-"""Log the state of each peer and the result of a run."""
+"""Log an election cycle in detail, in the wording that operators know from the original design."""
 
 import logging
 
@@ -8,62 +8,68 @@ from agent.rules.observation import CycleView
 from agent.runtime.executor import EffectExecutor
 
 
-def list_reachable_nodes(outcome: CycleResult) -> list[str]:
-    """The node itself and those that it sees both ways, in order of preference."""
-    seen = {outcome.context.node_name, *outcome.view.markers}
-    return [name for name in outcome.context.order if name in seen]
+def list_reachable_nodes(result: CycleResult) -> list[str]:
+    """Return this node and the peers that it has two-way contact with, in order of preference."""
+    reachable = {result.context.node_name, *result.view.markers}
+    return [name for name in result.context.order if name in reachable]
 
 
 def log_peer_connectivity(
-    machine: EffectExecutor, seen: CycleView, name: str, address: str
+    executor: EffectExecutor, view: CycleView, name: str, address: str
 ) -> None:
-    """Log what a peer answered in this look."""
-    me, page = machine.context.node_name, machine.paths.document_root / f"{name}.html"
-    node = f"Node Name: {name} with public IP: {address}"
-    logging.info("%s is remote, perform connectivity test", node)
-    if name not in seen.responding_peers:
-        why = machine.peer_client.last_errors.get(name, "not asked in this look")
-        logging.warning("HTTP Connectivity failed to %s: %s", address, why)
-        logging.info("Not able to reach %s, making sure %s does not exist", name, page)
+    """Log whether this node reached a peer in the last cycle, and whether the peer reached it."""
+    local_name = executor.context.node_name
+    marker_path = executor.paths.document_root / f"{name}.html"
+    logging.info(
+        "Node Name: %s with public IP: %s is remote, perform connectivity test", name, address
+    )
+    if name not in view.responding_peers:
+        error = executor.peer_client.last_errors.get(name, "not asked in this look")
+        logging.warning("HTTP Connectivity failed to %s: %s", address, error)
+        logging.info("Not able to reach %s, making sure %s does not exist", name, marker_path)
         return
     logging.info("HTTP Connectivity is successful to %s", address)
-    known = f"creating {page} to let remote know connection from local to remote works"
-    logging.info("Able to reach %s, %s", name, known)
-    logging.info("Now check if remote can see local by lookup %s.html on %s", name, me)
-    if name in seen.markers:
-        logging.info("Confirmed %s can see %s", address, me)
-        added = "can see each other, add remote public IP to reachable list"
-        logging.info("Both %s and %s %s", me, name, added)
+    action = f"creating {marker_path} to let remote know connection from local to remote works"
+    logging.info("Able to reach %s, %s", name, action)
+    logging.info("Now check if remote can see local by lookup %s.html on %s", name, local_name)
+    if name in view.markers:
+        logging.info("Confirmed %s can see %s", address, local_name)
+        conclusion = "can see each other, add remote public IP to reachable list"
+        logging.info("Both %s and %s %s", local_name, name, conclusion)
     else:
-        why = seen.marker_errors.get(name) or "it has heard nothing new of this node yet"
-        logging.warning("Not confirmed that %s can see %s: %s", address, me, why)
+        error = view.marker_errors.get(name) or "it has heard nothing new of this node yet"
+        logging.warning("Not confirmed that %s can see %s: %s", address, local_name, error)
 
 
-def format_role_verdict(me: str, outcome: CycleResult) -> str:
-    """The outcome in the log's original words."""
-    if outcome.state.role == RolePhase.SERVING:
-        return f"Node {me} reachability reach quorum and is preferred, set as active"
-    reach = "reach quorum but not preferred" if outcome.view.had_quorum else "does not reach quorum"
-    return f"Node {me} reachability {reach}, set as passive"
+def format_role_verdict(local_name: str, result: CycleResult) -> str:
+    """Return the log line that says whether this node has a quorum, and whether it is active."""
+    if result.state.role == RolePhase.SERVING:
+        return f"Node {local_name} reachability reach quorum and is preferred, set as active"
+    verdict = (
+        "reach quorum but not preferred" if result.view.had_quorum else "does not reach quorum"
+    )
+    return f"Node {local_name} reachability {verdict}, set as passive"
 
 
-def log_cycle_trace(machine: EffectExecutor, outcome: CycleResult) -> None:
-    """Log a look, in the lines that operators know from the original design."""
-    members, addresses, needed = machine.context, machine.addresses, machine.context.majority
+def log_cycle_trace(executor: EffectExecutor, result: CycleResult) -> None:
+    """Log each peer's connectivity, the quorum and the resulting role for one election cycle."""
+    context = executor.context
+    addresses = executor.addresses
+    majority = context.majority
     for name, address in addresses.items():
-        if name == members.node_name:
+        if name == context.node_name:
             logging.info("Node Name: %s with public IP: %s is local, skip", name, address)
         else:
-            log_peer_connectivity(machine, outcome.view, name, address)
-    reachable = list_reachable_nodes(outcome)
-    reached = [addresses[name] for name in reachable]
-    logging.info("All reachable nodes (including local node): %s", reached)
+            log_peer_connectivity(executor, result.view, name, address)
+    reachable = list_reachable_nodes(result)
+    reachable_addresses = [addresses[name] for name in reachable]
+    logging.info("All reachable nodes (including local node): %s", reachable_addresses)
     count = len(reachable)
-    enough = "more than or equal to" if count >= needed else "less than"
-    logging.info("Total reachable nodes %d is %s majority nodes %d", count, enough, needed)
-    ordered = [(name, dict(machine.nodes[name])) for name in reachable]
-    logging.info("Filtered reachable ordered nodes %s", ordered)
-    logging.info("%s", format_role_verdict(members.node_name, outcome))
-    logging.info("%s", outcome.reason)
-    if not outcome.state.has_role and not machine.paths.probe.exists():
+    comparison = "more than or equal to" if count >= majority else "less than"
+    logging.info("Total reachable nodes %d is %s majority nodes %d", count, comparison, majority)
+    reachable_entries = [(name, dict(executor.nodes[name])) for name in reachable]
+    logging.info("Filtered reachable ordered nodes %s", reachable_entries)
+    logging.info("%s", format_role_verdict(context.node_name, result))
+    logging.info("%s", result.reason)
+    if not result.state.has_role and not executor.paths.probe.exists():
         logging.info("probe.html already does not exist")
