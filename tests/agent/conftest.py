@@ -1,4 +1,4 @@
-"""The nodes of these tests, each with a folder, a port and a systemd of its own."""
+"""Fixtures that provide a `World`: one node with its own directory, servers and systemd."""
 
 from contextlib import ExitStack
 
@@ -9,7 +9,7 @@ from tests.agent.support.world import open_world
 
 @pytest.fixture
 def open_node(tmp_path, monkeypatch):
-    """Opens a node of a cluster, node1 of three at first."""
+    """Yield a function that creates a `World` with the given options."""
     with ExitStack() as opened:
 
         def open_one(**options):
@@ -20,13 +20,13 @@ def open_node(tmp_path, monkeypatch):
 
 @pytest.fixture
 def world(open_node):
-    """Node1 of three."""
+    """Return node1 of three. Both peers vote for it."""
     return open_node()
 
 
 @pytest.fixture
 def node2(open_node):
-    """Node2, while node1 is active."""
+    """Return node2 of three, while node1 is active."""
     node = open_node(me="node2")
-    node.leads("node1")
+    node.set_peer_active("node1")
     return node

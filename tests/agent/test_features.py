@@ -1,4 +1,4 @@
-"""A feature of the agent comes and goes with a file, and two lines of `loader.py`."""
+"""Test that adding or removing a feature takes one file and two lines of `loader.py`."""
 
 import re
 import shutil
@@ -6,7 +6,7 @@ import shutil
 from deploy.release.bundle import bundle_modules
 from deploy.util.checkout import CHECKOUT_DIR
 
-AWAY = '''"""An administrator works on this machine."""
+AWAY_FEATURE = '''"""An administrator works on this machine."""
 
 from agent.runtime.feature import Feature
 from agent.protocol.context import LocalStatus
@@ -24,9 +24,9 @@ class Away(Feature):
 '''
 
 
-def test_the_agent_runs_without_any_of_its_features_and_with_a_new_one(world, tmp_path):
-    for folder in ("agent", "systemd"):
-        shutil.copytree(CHECKOUT_DIR / folder, tmp_path / folder)
+def test_agent_runs_with_all_features_removed_and_new_one_added(world, tmp_path):
+    for directory in ("agent", "systemd"):
+        shutil.copytree(CHECKOUT_DIR / directory, tmp_path / directory)
     program = tmp_path / "agent/loader.py"
     text = program.read_text()
     features = re.findall(r"^from agent\.features\.(\w+) import (\w+)\n", text, re.M)
@@ -35,13 +35,15 @@ def test_the_agent_runs_without_any_of_its_features_and_with_a_new_one(world, tm
         (tmp_path / f"agent/features/{module}.py").unlink()
         text, lines = re.subn(rf"^(from .* import |    ){name},?\n", "", text, flags=re.M)
         assert lines == 2
-    (tmp_path / "agent/features/away.py").write_text(AWAY)
-    text = text.replace("\nfrom agent.c", "\nfrom agent.features.away import Away\nfrom agent.c", 1)
-    program.write_text(text.replace("...] = (\n", "...] = (\n    Away,\n"))
-    world.saw_its_peers()
-    world.leads("node2")
-    world.paths.agent_file.write_text(world.installed(bundle_modules(tmp_path)))
+    (tmp_path / "agent/features/away.py").write_text(AWAY_FEATURE)
+    text = text.replace("\nfrom agent.", "\nfrom agent.features.away import Away\nfrom agent.", 1)
+    text, replaced = re.subn(r"^FEATURES\b.*\(\n", r"\g<0>    Away,\n", text, flags=re.M)
+    assert replaced == 1
+    program.write_text(text)
+    world.start_as_passive()
+    world.set_peer_active("node2")
+    world.paths.agent_file.write_text(world.localize_agent(bundle_modules(tmp_path)))
     (world.paths.config_dir / "away").touch()
     assert world.run().code == 0
     reason = "node1 leaves the role to others: somebody works on it; node2 is active"
-    assert world.status()["reason"] == reason
+    assert world.read_status()["reason"] == reason

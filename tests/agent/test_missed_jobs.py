@@ -1,4 +1,4 @@
-"""Nothing starts a job whose time came while no node served. So `status` names it."""
+"""Tests for reporting timer jobs that were due while no node was active."""
 
 import time
 
@@ -6,67 +6,68 @@ import pytest
 
 from tests.agent.support import loader
 
-TIMER, JOB = "invoices.timer", "invoices.service"
+TIMER = "invoices.timer"
+JOB = "invoices.service"
 HOUR = 3600
 
 
-def is_due(world, at, state="waiting"):
-    """What this node's systemd says of the timer."""
+def set_timer_due(world, at, state="waiting"):
+    """Make systemd report that the timer is due, or was triggered, at the time `at`."""
     text = time.strftime("%a %Y-%m-%d %H:%M:%S %Z", time.localtime(at))
-    told = {"LastTriggerUSec" if state == "running" else "NextElapseUSecRealtime": text}
+    due = {"LastTriggerUSec" if state == "running" else "NextElapseUSecRealtime": text}
     daily = {"Triggers": JOB, "TimersCalendar": "{ OnCalendar=daily }", "SubState": state}
-    world.systemd.properties = {TIMER: daily | told, JOB: {"Type": "oneshot", "TriggeredBy": TIMER}}
+    world.systemd.properties = {TIMER: daily | due, JOB: {"Type": "oneshot", "TriggeredBy": TIMER}}
 
 
 @pytest.fixture
 def world(world):
-    world.joins(TIMER)
+    world.join_unit(TIMER)
     world.systemd.units[JOB] = "inactive"
     return world
 
 
-def takes_over(world, due):
-    """node1 serves after node2, which last said that the timer is due then."""
-    world.leads(
+def take_over_and_read_warning(world, due):
+    """Fail over from node2, which advertised the due time, and return node1's warning."""
+    world.set_peer_active(
         "node2", term=7, job_due_times={TIMER: due}, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1)
     )
     world.run()
-    assert not world.active
-    world.is_off("node2")
-    world.passes(60)
+    assert not world.is_active
+    world.take_offline("node2")
+    world.advance_clock(60)
     world.run()
-    assert world.active
-    return world.status()["warning"]
+    assert world.is_active
+    return world.read_status()["warning"]
 
 
-def test_a_job_that_was_due_between_two_tenures_is_told_until_its_next_time(world):
+def test_job_missed_during_failover_is_reported_until_next_due_time(world):
     now = int(loader.time.time())
-    is_due(world, now + 2 * HOUR)
-    said = takes_over(world, now + 30)
-    assert said.startswith(
+    set_timer_due(world, now + 2 * HOUR)
+    warning = take_over_and_read_warning(world, now + 30)
+    assert warning.startswith(
         f"the job of {TIMER} was due at {loader.format_utc(now + 30)}, and no node"
     )
     assert JOB not in world.systemd.started
-    world.passes(HOUR)
+    world.advance_clock(HOUR)
     world.run()
-    assert world.status()["warning"] == said
-    world.passes(2 * HOUR)
-    world.leads("node2", term=8, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1))
+    assert world.read_status()["warning"] == warning
+    world.advance_clock(2 * HOUR)
+    world.set_peer_active("node2", term=8, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1))
     world.run()
-    assert world.status()["warning"] == ""
+    assert world.read_status()["warning"] == ""
 
 
-def test_a_job_that_is_still_to_come_was_not_missed(world):
+def test_future_job_is_not_reported_as_missed(world):
     later = int(loader.time.time()) + HOUR
-    is_due(world, later)
-    assert takes_over(world, later) == ""
+    set_timer_due(world, later)
+    assert take_over_and_read_warning(world, later) == ""
 
 
 @pytest.mark.parametrize(("state", "seconds"), [("waiting", HOUR), ("running", -60)])
-def test_the_active_node_tells_the_others_of_a_job_until_it_has_ended(world, state, seconds):
+def test_active_node_publishes_due_time_of_waiting_or_running_job(world, state, seconds):
     at = int(loader.time.time()) + seconds
-    is_due(world, at, state)
+    set_timer_due(world, at, state)
     world.run()
     world.run()
-    assert world.shown_to("node2").job_due_times == {TIMER: at}
-    assert world.status()["warning"] == ""
+    assert world.read_marker_for("node2").job_due_times == {TIMER: at}
+    assert world.read_status()["warning"] == ""

@@ -1,4 +1,4 @@
-"""What should happen again and again: whoever stops it is named in time, with the remedy."""
+"""Tests for reporting recurring tasks that have failed for too long."""
 
 import json
 import time
@@ -12,82 +12,82 @@ from deploy.status.cluster_view import ClusterView
 from deploy.status.fetch import FetchResult
 from deploy.status.node_view import build_node_view
 from tests.agent.support import loader
-from tests.agent.test_metrics import shown
-from tests.agent.test_notify import has_a_hook, messages, runs
+from tests.agent.support.metrics import read_metrics
+from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 from tests.support.http_server import NOT_FOUND
 
 DAY = 86_400
 
 
-def has_patch_days(world, **changes):
-    release = world.release(**changes)
+def set_patch_window(world, **changes):
+    release = world.make_release(**changes)
     release["settings"]["patch_window"] = "Sun 02:00"
-    world.goes_by(release)
+    world.adopt_release(release)
 
 
-def loses_its_web_site(world):
-    has_a_hook(world)
-    world.site("release.json", NOT_FOUND)
-    world.paths.last_release_check.unlink()  # the last answer was long ago
+def break_release_site(world):
+    configure_webhook(world)
+    world.serve_release_file("release.json", NOT_FOUND)
+    world.paths.last_release_check.unlink()  # Forget the last successful check.
 
 
-def has_a_web_hook_that_was_revoked(world):
-    has_a_hook(world, NOT_FOUND)
+def revoke_webhook(world):
+    configure_webhook(world, NOT_FOUND)
 
 
-def has_updates_that_wait(world):
-    has_patch_days(world)
+def stall_updates(world):
+    set_patch_window(world)
     (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time()) - DAY} waits\n")
 
 
-def keeps_packages_back(world):
-    has_patch_days(world)
+def keep_packages_back(world):
+    set_patch_window(world)
     (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} done\n")
     (world.paths.config_dir / "kept_back").touch()
 
 
-def has_an_old_system(world):
+def outlive_os_support(world):
     (world.root / "etc/os-release").write_text('NAME="x"\nVERSION_CODENAME=jammy\n')
     loader.time.ahead_seconds += 2 * 365 * DAY
 
 
-def has_ubuntu_pro(world):
+def attach_ubuntu_pro(world):
     file = world.root / loader.UBUNTU_PRO_ATTACHMENT_PATH
     file.parent.mkdir(parents=True)
     file.touch()
 
 
-def goes_without(world):
-    world.goes_by(world.release())
+def disable_features(world):
+    world.adopt_release(world.make_release())
 
 
-STOPPED = {
+FAILURES = {
     "orders": (
-        loses_its_web_site,
+        break_release_site,
         "`sudo grep Releases: /var/log",
-        lambda world: world.settings(bootstrap_url=""),
+        lambda world: world.write_settings(bootstrap_url=""),
     ),
-    "messages": (has_a_web_hook_that_was_revoked, "publish another `notify`", goes_without),
+    "messages": (revoke_webhook, "publish another `notify`", disable_features),
     "updates": (
-        has_updates_that_wait,
+        stall_updates,
         "run `patch`",
-        lambda world: has_patch_days(world, drained=["node1"]),
+        lambda world: set_patch_window(world, drained=["node1"]),
     ),
-    "packages": (keeps_packages_back, "`sudo apt-get dist-upgrade`", goes_without),
-    "support": (has_an_old_system, "upgrade one node after the other", has_ubuntu_pro),
+    "packages": (keep_packages_back, "`sudo apt-get dist-upgrade`", disable_features),
+    "support": (outlive_os_support, "upgrade one node after the other", attach_ubuntu_pro),
 }
-"""What stops each clock, the remedy, and after what nobody expects it to go."""
+"""For each task: how to make it fail, the expected hint, and how to disable it."""
 
 
-def lasts(world, seconds):
-    """What fails has failed for so long, in which the node was on."""
+def backdate_failures(world, seconds):
+    """Pretend that all current failures have lasted for `seconds` of uptime."""
     file = world.paths.runtime_dir / "overdue.json"
     at, since = json.loads(file.read_text())
     file.write_text(json.dumps([at, dict.fromkeys(since, at - seconds)]))
 
 
-def in_status(world):
-    """What the operator reads under the table."""
+def render_status_output(world):
+    """Return what the operator's `status` command prints for this node."""
     date = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(loader.time.time()))
     status = FetchResult(200, date=date, body=world.paths.status.read_bytes())
     node = build_node_view(
@@ -97,78 +97,79 @@ def in_status(world):
     )
     view = ClusterView("served", "", "node1", (), "node1", "", (node,))
     console = Console(width=400)
-    with console.capture() as said:
+    with console.capture() as captured:
         console.print(render_status(view))
-    return said.get().replace("\n  ", " ")
+    return captured.get().replace("\n  ", " ")
 
 
 @pytest.mark.parametrize("name", loader.RECURRING_TASKS)
-def test_what_has_not_happened_for_too_long_is_told_with_the_remedy_while_it_is_expected(
-    world, name
-):
-    stop, remedy, ends = STOPPED[name]
+def test_overdue_task_is_reported_with_hint_until_disabled(world, name):
+    stop, hint, disable = FAILURES[name]
     stop(world)
-    runs(world, 2)
+    run_periods(world, 2)
     days = loader.RECURRING_TASKS[name].grace_days
-    lasts(world, days * DAY - 60)
-    runs(world)
-    assert (world.status()["overdue"][name], shown(world)[f"overdue {name}"]) == ("", 0)
-    lasts(world, days * DAY)
-    runs(world, 2)
-    assert remedy in world.status()["overdue"][name]
-    assert remedy in in_status(world)
-    assert shown(world)[f"overdue {name}"] == 1
-    assert world.shown_to("node2").overdue_tasks == (name,)
-    ends(world)
-    runs(world, 2)
-    assert not world.status()["overdue"][name]
+    backdate_failures(world, days * DAY - 60)
+    run_periods(world)
+    assert world.read_status()["overdue"][name] == ""
+    assert read_metrics(world)[f"overdue {name}"] == 0
+    backdate_failures(world, days * DAY)
+    run_periods(world, 2)
+    assert hint in world.read_status()["overdue"][name]
+    assert hint in render_status_output(world)
+    assert read_metrics(world)[f"overdue {name}"] == 1
+    assert world.read_marker_for("node2").overdue_tasks == (name,)
+    disable(world)
+    run_periods(world, 2)
+    assert not world.read_status()["overdue"][name]
 
 
-def test_a_new_cluster_is_silent_and_so_is_one_without_these_features(world):
-    world.settings(bootstrap_url=world.web_site)  # which has no release yet
-    runs(world, 2)
+def test_new_cluster_has_no_overdue_tasks(world):
+    world.write_settings(bootstrap_url=world.release_url)  # The site has no release yet.
+    run_periods(world, 2)
     assert json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1] == {}
     assert not (world.paths.runtime_dir / "news.json").exists()
 
 
-def test_a_new_cluster_has_time_until_its_first_patch_day_is_over(world):
-    has_patch_days(world)
-    runs(world, 2)
-    for seconds, is_told in ((7 * DAY + loader.PATCH_WINDOW_SECONDS, False), (8 * DAY, True)):
-        lasts(world, seconds)
-        runs(world, 2)
-        assert bool(world.status()["overdue"]["updates"]) == is_told
+def test_updates_are_not_overdue_before_first_patch_window_ends(world):
+    set_patch_window(world)
+    run_periods(world, 2)
+    for seconds, is_reported in ((7 * DAY + loader.PATCH_WINDOW_SECONDS, False), (8 * DAY, True)):
+        backdate_failures(world, seconds)
+        run_periods(world, 2)
+        assert bool(world.read_status()["overdue"]["updates"]) == is_reported
 
 
 @pytest.mark.parametrize("name", loader.RECURRING_TASKS)
-def test_a_month_in_which_the_node_was_off_does_not_count_nor_does_another_date(world, name):
-    STOPPED[name][0](world)
+def test_downtime_and_clock_steps_do_not_make_tasks_overdue(world, name):
+    FAILURES[name][0](world)
     for days in (0, 30, 400, -400):
         loader.time.ahead_seconds += days * DAY
-        runs(world, 2)
-        assert not any(world.status()["overdue"].values()), days
+        run_periods(world, 2)
+        assert not any(world.read_status()["overdue"].values()), days
 
 
-def test_the_active_node_sends_one_message_for_all(world):
-    has_a_hook(world)
-    runs(world, 2)
+def test_active_node_sends_one_message_for_overdue_tasks_of_peers(world):
+    configure_webhook(world)
+    run_periods(world, 2)
     for peer in world.peers:
-        world.votes(peer, overdue_tasks=("messages", "updates") if peer == "node3" else ())
-    runs(world, 3)
-    assert messages(world)[1:] == ["lab: Overdue on node3: updates. `status` says what to do."]
+        world.set_peer_voting(
+            peer, overdue_tasks=("messages", "updates") if peer == "node3" else ()
+        )
+    run_periods(world, 3)
+    assert list_messages(world)[1:] == ["lab: Overdue on node3: updates. `status` says what to do."]
 
 
 @pytest.mark.parametrize(
     ("last", "now", "since"),
     [
-        ((0, {}), 10 * DAY, 10 * DAY),  # it begins
+        ((0, {}), 10 * DAY, 10 * DAY),  # The failure begins.
         ((9 * DAY, {"x": 8 * DAY}), 9 * DAY + 60, 8 * DAY),
-        ((9 * DAY, {"x": 8 * DAY}), 39 * DAY, 38 * DAY),  # the node was off for a month
-        ((399 * DAY, {"x": 398 * DAY}), 9 * DAY, 8 * DAY),  # its clock had been a year ahead
-        ((9 * DAY, {"x": 99 * DAY}), 9 * DAY + 60, 9 * DAY + 60),  # a time in the future
+        ((9 * DAY, {"x": 8 * DAY}), 39 * DAY, 38 * DAY),  # The node was off for a month.
+        ((399 * DAY, {"x": 398 * DAY}), 9 * DAY, 8 * DAY),  # The clock was a year ahead.
+        ((9 * DAY, {"x": 99 * DAY}), 9 * DAY + 60, 9 * DAY + 60),  # The start lies in the future.
     ],
 )
-def test_time_counts_in_which_the_node_was_on(last, now, since):
+def test_failure_duration_counts_only_uptime(last, now, since):
     assert loader.update_task_failures(loader.TaskFailures(*last), ["x"], now) == (
         now,
         {"x": since},
@@ -176,18 +177,18 @@ def test_time_counts_in_which_the_node_was_on(last, now, since):
     assert loader.update_task_failures(loader.TaskFailures(*last), [], now) == (now, {})
 
 
-def test_a_node_that_restarts_goes_on_from_the_disk_which_is_written_once_an_hour(world):
-    loses_its_web_site(world)
-    runs(world, 2)
+def test_overdue_state_is_saved_hourly_and_restored_after_reboot(world):
+    break_release_site(world)
+    run_periods(world, 2)
     saved = world.paths.overdue_state.read_text()
-    runs(world, 2)
+    run_periods(world, 2)
     assert world.paths.overdue_state.read_text() == saved
     (world.paths.runtime_dir / "overdue.json").unlink()
-    runs(world, 2)
+    run_periods(world, 2)
     assert (
         json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
         == json.loads(saved)[1]
     )
-    world.passes(3600)
-    runs(world)
+    world.advance_clock(3600)
+    run_periods(world)
     assert world.paths.overdue_state.read_text() != saved

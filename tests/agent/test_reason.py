@@ -1,4 +1,4 @@
-"""A reason is a sentence for people, and has a code for programs."""
+"""Tests for `Reason`, which has a message for people and a code for programs."""
 
 import re
 
@@ -8,11 +8,12 @@ from deploy.status.hints import format_hint
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.loader import Reason
+from tests.agent.support.world import insert_after_definition
 
 FAILED = Reason("service_failed", "its service failed: a.service", unit="a.service", disk="")
 
 
-def test_a_reason_passes_for_a_sentence_and_keeps_its_code_when_words_are_added():
+def test_reason_serializes_as_message_and_suffix_keeps_code():
     assert str(FAILED) == "its service failed: a.service"
     assert loader.to_json([FAILED]) == ["its service failed: a.service"]
     longer = FAILED.with_suffix("; the next try is in 5 s")
@@ -21,7 +22,7 @@ def test_a_reason_passes_for_a_sentence_and_keeps_its_code_when_words_are_added(
     assert longer.describe_code() == FAILED.describe_code() == expected
 
 
-def test_a_larger_sentence_has_a_code_of_its_own_and_names_its_cause():
+def test_nested_reason_reports_own_code_and_cause():
     larger = Reason("gave_up", f"node1 gave the role up: {FAILED}", cause=FAILED)
     assert larger.describe_code() == {"code": "gave_up", "cause": FAILED.describe_code()}
     stored = loader.parse_reason(loader.to_json(larger))
@@ -30,35 +31,42 @@ def test_a_larger_sentence_has_a_code_of_its_own_and_names_its_cause():
     assert Reason("gave_up", "it gave up", cause=stored).describe_code() == {"code": "gave_up"}
 
 
-def a_unit_fails(world):
-    world.joins("a.service")
-    world.systemd.starts_as = "failed"
+REWORD_REASONS = """
+def _init_reworded(self, code, message, *args, _init=Reason.__init__, **fields):
+    _init(self, code, f"<{code}>", *args, **fields)
+
+Reason.__init__ = _init_reworded
+"""
 
 
-def setup_fails(world):
+def fail_unit(world):
+    world.join_unit("a.service")
+    world.systemd.state_after_start = "failed"
+
+
+def fail_setup(world):
     (world.paths.config_dir / "setup.sha256").touch()
     (world.paths.config_dir / "setup.failed").write_text("setup.sh failed (exit code 7)\n")
 
 
-def a_health_check_fails(world):
+def fail_health_check(world):
     write_program(world.paths.config_dir / "health.d/disk", "exit 1")
     world.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk failed (exit code 1)\n")
 
 
 @pytest.mark.parametrize(
-    ("happens", "remedy"),
+    ("cause_fault", "hint"),
     [
-        (a_unit_fails, "`sudo systemctl reset-failed a.service`"),
-        (setup_fails, "`sudo cat /etc/bootstrap/setup.said`"),
-        (a_health_check_fails, "`sudo cat /run/bootstrap/health.said`"),
+        (fail_unit, "`sudo systemctl reset-failed a.service`"),
+        (fail_setup, "`sudo cat /etc/bootstrap/setup.said`"),
+        (fail_health_check, "`sudo cat /run/bootstrap/health.said`"),
     ],
 )
-def test_an_agent_whose_sentences_are_all_others_gets_the_same_advice(world, happens, remedy):
-    happens(world)
-    source, sentence = world.installed(loader.SOURCE), "code=code, message=message"
-    assert source.count(sentence) == 1
-    world.paths.agent_file.write_text(source.replace(sentence, 'code=code, message=f"<{code}>"'))
+def test_hints_depend_on_reason_codes_not_on_messages(world, cause_fault, hint):
+    cause_fault(world)
+    agent = insert_after_definition(world.localize_agent(loader.SOURCE), "Reason", REWORD_REASONS)
+    world.paths.agent_file.write_text(agent)
     assert world.run().code == 0
-    said = world.status()
-    assert re.fullmatch(r"<\w+>", said["unfit"])
-    assert remedy in format_hint(said["codes"]["unfit"])
+    status = world.read_status()
+    assert re.fullmatch(r"<\w+>", status["unfit"])
+    assert hint in format_hint(status["codes"]["unfit"])

@@ -20,7 +20,7 @@ from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import get_state_dir
 from tests.agent.support.loader import SOURCE
-from tests.agent.support.world import installed
+from tests.agent.support.world import localize_agent
 from tests.deploy.support.site import read_site_files
 from tests.support.http_server import Page, open_web_servers
 from tests.support.ssh_keys import make_ssh_key
@@ -103,7 +103,7 @@ class Host:
 
     def agent(self, *changes):
         """Return the agent's source for this directory, with (old, new) replacements applied."""
-        source = installed(SOURCE, str(self.root), self.metadata)
+        source = localize_agent(SOURCE, str(self.root), self.metadata)
         for old, new in changes:
             assert old in source
             source = source.replace(old, new)

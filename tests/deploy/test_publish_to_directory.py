@@ -60,15 +60,15 @@ def test_publish_works_without_hard_links_or_chmod(run_cli, tmp_path, monkeypatc
 def test_agent_accepts_published_release(tmp_path, monkeypatch, run_cli):
     assert run_cli("publish", "--to", str(tmp_path))[0] == 0
     site = tmp_path / "bootstrap"
-    with open_world(tmp_path / "node", monkeypatch, period=20, look=2) as world:
-        world.settings(pause_seconds=5)
+    with open_world(tmp_path / "node", monkeypatch, period=20, cycle_seconds=2) as world:
+        world.write_settings(pause_seconds=5)
         for path in (world.paths.allowed_signers, world.paths.cluster_name):
             path.unlink()  # Nodes that predate releases lack these files.
         world.paths.agent_file.write_bytes((site / "loader.py").read_bytes())
         for path in site.rglob("*.*"):
-            world.site(str(path.relative_to(site)), Page(path.read_bytes()))
+            world.serve_release_file(str(path.relative_to(site)), Page(path.read_bytes()))
         until = time.monotonic() + 10
-        loader.sync_release(loader.create_session(), world.web_site, world.paths, until)
+        loader.sync_release(loader.create_session(), world.release_url, world.paths, until)
         release = loader.load_current_release(world.paths)
         assert release.generation == 1
         assert [*release.nodes] == [*NODES]

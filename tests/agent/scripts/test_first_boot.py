@@ -70,7 +70,7 @@ class FirstBoot:
         self.key = make_ssh_key(self.root / "operator" / "id_ed25519", "me")
         self.publish(agent)
         signers = format_allowed_signers([read_public_key(self.key)])
-        text = make_user_data(bootstrap_url=world.web_site, allowed_signers=signers)
+        text = make_user_data(bootstrap_url=world.release_url, allowed_signers=signers)
         self.files = {f["path"]: f["content"] for f in yaml.safe_load(text)["write_files"]}
         self.bin = self.root / "stand-ins"
         self.bin.mkdir()
@@ -158,7 +158,7 @@ def boot(world):
 
 
 def test_first_boot_installs_packages_and_agent(world):
-    boot = FirstBoot(world, world.installed(SOURCE))
+    boot = FirstBoot(world, world.localize_agent(SOURCE))
     result = boot.start()
     assert result.code == 0, result.errors
     boot.assert_installed()

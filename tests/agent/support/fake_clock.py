@@ -1,12 +1,12 @@
-"""The agent's clock in a test: what it waits for takes no time, no busy machine makes it late.
+"""A fake clock for the agent, on which waiting takes no real time.
 
-It counts half of a run's own processor time, as a busy machine may double that, and beside it what
-the agent sleeps. An answer that is on its way is waited for, however long that really takes; time
-passes where nobody is at work: while the agent waits for those that are silent. So a run of twenty
-seconds takes a tenth of one, its looks are where they belong, and a test may have time pass.
+The clock advances by the time that the agent sleeps, plus half of the run's processor time, since a
+busy host may double the latter. It stands still while a response is really in transit, and jumps
+ahead once every request waits for a silent server. A run of 20 s thus takes about 0.1 s, and load
+on the host does not make its cycles late.
 
-The server says how late an answer is, in the agent's seconds, or that it comes byte by byte without
-an end: in the headers `Late` and `Endless`.
+A server simulates delays with two headers. `Late` gives the delay in fake seconds, and `Endless`
+marks a response that trickles in forever.
 """
 
 import queue
@@ -18,60 +18,63 @@ import requests
 
 from tests.support.patching import ExistingGlobals
 
-LONG = 1000  # real seconds: what takes so long hangs
-REQUEST = requests.Session.request
+LONG = 1000  # Anything that takes this many real seconds is considered hung.
+REAL_REQUEST = requests.Session.request
 
 
-def half_of_this_process():
+def read_half_cpu_time():
     return time.process_time() / 2
 
 
 class Clock:
-    """Stands for the module `time`. `now`: the boot clock, shared by a test and its runs."""
+    """A replacement for the module `time`. A test and its runs share `now`, the boot clock."""
 
-    def __init__(self, now, ahead_seconds, spent=float):
-        self.now, self.ahead_seconds = now, ahead_seconds  # of the wall clock
-        self.spent, self.counted = spent, spent()
+    def __init__(self, now, ahead_seconds, read_cpu_time=float):
+        self.now = now
+        self.ahead_seconds = ahead_seconds  # The offset of the wall clock.
+        self.read_cpu_time = read_cpu_time
+        self.counted_cpu_time = read_cpu_time()
         self.lock = threading.Lock()
-        self.asked = 0  # questions without an answer
-        self.waiting = {}  # for whom a thread waits -> until when
-        self.beside = int  # what others do as soon as the agent sleeps
+        self.pending_requests = 0  # Background tasks that have no result yet.
+        self.waiting = {}  # This maps the event of each sleeping thread to its wake-up time.
+        self.on_sleep = lambda: None  # A callback for every sleep of the agent.
 
     def __reduce__(self):
-        """What a run gets: there it goes on with what that takes."""
-        return Clock, (self.now, self.ahead_seconds, half_of_this_process)
+        """Pickle the clock for a run's process, where it also counts processor time."""
+        return Clock, (self.now, self.ahead_seconds, read_half_cpu_time)
 
     def __getattr__(self, name):
         return getattr(time, name)
 
     def sleep(self, seconds):
-        time.sleep(min(seconds, 0.001))  # for whoever is at work beside
-        self.beside()
+        time.sleep(min(seconds, 0.001))  # Let other threads run.
+        self.on_sleep()
         with self.lock:
             self.now.value += seconds
         now = self.monotonic()
-        for late, until in [*self.waiting.items()]:
+        for wakeup, until in [*self.waiting.items()]:
             if until <= now:
-                del self.waiting[late]
-                late.set()
+                del self.waiting[wakeup]
+                wakeup.set()
 
-    def count(self, questions):
+    def add_pending_requests(self, count):
         with self.lock:
-            self.asked += questions
+            self.pending_requests += count
 
     def wait(self, seconds):
-        """For an answer that is late: in a thread, until others let the time pass."""
+        """Wait for a late response. Only the main thread advances the clock."""
         if threading.current_thread() is threading.main_thread():
             self.sleep(seconds)
         else:
-            late = threading.Event()
-            self.waiting[late] = self.monotonic() + seconds
-            late.wait()
+            wakeup = threading.Event()
+            self.waiting[wakeup] = self.monotonic() + seconds
+            wakeup.wait()
 
     def monotonic(self):
         with self.lock:
-            before, self.counted = self.counted, self.spent()
-            self.now.value += self.counted - before
+            before = self.counted_cpu_time
+            self.counted_cpu_time = self.read_cpu_time()
+            self.now.value += self.counted_cpu_time - before
             return self.now.value
 
     def clock_gettime(self, _):
@@ -81,83 +84,83 @@ class Clock:
         return self.monotonic() + self.ahead_seconds
 
 
-def asks_by(clock):
-    """`requests.Session.request`, by this clock."""
+def make_request_method(clock):
+    """Return a replacement for `requests.Session.request` that times out on `clock`."""
 
-    def request(*words, timeout, **options):
-        answer = REQUEST(*words, timeout=LONG, **options)
-        if "Endless" in answer.headers:
+    def request(*args, timeout, **options):
+        response = REAL_REQUEST(*args, timeout=LONG, **options)
+        if "Endless" in response.headers:
             clock.wait(float("inf"))
-        late_seconds = float(answer.headers.get("Late", 0))
+        late_seconds = float(response.headers.get("Late", 0))
         if late_seconds:
             clock.wait(min(late_seconds, timeout))
         if late_seconds > timeout:
-            answer.close()
+            response.close()
             raise requests.ReadTimeout
-        return answer
+        return response
 
     return request
 
 
-def patiently(run_program):
-    """The agent's `run_program`, for programs that end."""
+def without_timeout(run_command):
+    """Wrap the agent's `run_command` so that a busy host can't make it time out."""
 
-    return lambda *words, **options: run_program(*words, **(options | {"timeout_seconds": LONG}))
+    return lambda *args, **options: run_command(*args, **(options | {"timeout_seconds": LONG}))
 
 
-def counted(question, clock, unanswered):
-    """The question, which is none any more where it ends its thread."""
+def track_request(task, clock, error_type):
+    """Wrap a task so that it stops counting as pending if it kills its thread."""
 
-    def ask(session):
+    def run_task(session):
         try:
-            return question(session)
-        except unanswered:
+            return task(session)
+        except error_type:
             raise
         except BaseException:
-            clock.count(-1)
+            clock.add_pending_requests(-1)
             raise
 
-    return ask
+    return run_task
 
 
-def queue_by(clock, unanswered):
-    """`queue.SimpleQueue` for the questions that the agent's threads are asked, and the answers."""
+def make_queue_class(clock, error_type):
+    """Return a `SimpleQueue` class for tasks and results that times out on `clock`."""
 
     class Queue(queue.SimpleQueue):
         def put(self, item):
             if callable(item):
-                clock.count(1)
-                super().put(counted(item, clock, unanswered))
+                clock.add_pending_requests(1)
+                super().put(track_request(item, clock, error_type))
             else:
                 super().put(item)
-                clock.count(-1)
+                clock.add_pending_requests(-1)
 
         def get(self, timeout=None):
             if timeout is None:
                 return super().get()
             until = clock.monotonic() + timeout
             while True:
-                # Looked at before the queue: then no answer is missed.
-                nobody_works = clock.asked == len(clock.waiting)
+                # Check this before the queue, so that no result is missed.
+                is_idle = clock.pending_requests == len(clock.waiting)
                 try:
-                    return super().get(timeout=0 if nobody_works else 0.005)
+                    return super().get(timeout=0 if is_idle else 0.005)
                 except queue.Empty:
                     now = clock.monotonic()
                     if now >= until:
                         raise
-                    if nobody_works:
+                    if is_idle:
                         clock.sleep(max(0.0, min([until, *clock.waiting.values()]) - now))
 
     return Queue
 
 
-def goes_by(agent, clock):
-    """Give an agent this clock, in a process that was made for one run of it."""
-    clock.counted = clock.spent()
-    requests.Session.request = asks_by(clock)
+def install_clock(agent, clock):
+    """Make `agent` use `clock`. This can't be undone, so call it only in a run's process."""
+    clock.counted_cpu_time = clock.read_cpu_time()
+    requests.Session.request = make_request_method(clock)
     patched = ExistingGlobals(agent)
     patched.time = clock
-    patched.run_command = patiently(agent.run_command)
+    patched.run_command = without_timeout(agent.run_command)
     patched.queue = SimpleNamespace(
-        SimpleQueue=queue_by(clock, agent.RequestError), Empty=queue.Empty
+        SimpleQueue=make_queue_class(clock, agent.RequestError), Empty=queue.Empty
     )

@@ -1,7 +1,6 @@
-"""Stands for systemd and its units, where a test can't boot one: it is asked as the agent asks.
+"""A fake systemd that answers the agent's `systemctl` and `systemd-run` calls.
 
-Strict in what it takes, and real in what it knows: what was started is there until it is stopped.
-The lab has the real one.
+It rejects unexpected commands and tracks the state of units. The lab tests use the real systemd.
 """
 
 import os
@@ -13,187 +12,205 @@ from pathlib import Path
 
 from tests.agent.support import loader
 
-TARGET, STOP = loader.ACTIVE_TARGET, loader.STOP_UNIT
-UPDATES, SETUP = "patch.service", "setup.service"
+TARGET = loader.ACTIVE_TARGET
+STOP = loader.STOP_UNIT
+UPDATES = "patch.service"
+SETUP = "setup.service"
 
 
 SYSTEMD_RUN = """
 while [ $# -gt 2 ]; do shift; done
 echo "$1 $PPID" > {keeper}
 """
-"""For an agent of which no test has changed anything: it must not find the machine's. The agent's
-own process stands for the keeper's: it is there, and may be asked about.
+"""A `systemd-run` for an agent that is started without the fakes, and must not find the host's.
+
+The agent's own process stands in for the keeper.
 """
 
 
 def write_program(path, script):
-    """Put a script of the shell there that can be run: a program of the machine's, or a check."""
+    """Write an executable shell script."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
 
 
-def ask(address, clock, *words):
-    """`ask_systemd` in the process of a run."""
-    with Client(address) as link:
-        link.send(words)
-        late_seconds, said = link.recv()
+def call_systemd(address, clock, *argv):
+    """Replace `run_systemd_command` in a run's process, by forwarding calls to the fake."""
+    with Client(address) as connection:
+        connection.send(argv)
+        late_seconds, output = connection.recv()
     limit_seconds = (
         loader.SYSTEMD_QUERY_TIMEOUT_SECONDS
-        if "show" in words
+        if "show" in argv
         else loader.SYSTEMD_COMMAND_TIMEOUT_SECONDS
     )
     if late_seconds:
         clock.wait(min(late_seconds, limit_seconds))
     if late_seconds > limit_seconds:
         raise OSError(f"can't reach systemd: no answer in {limit_seconds:g} s")
-    if isinstance(said, OSError):
-        raise said
-    if callable(said):
-        clock.beside, said = said, ""
-    return said
+    if isinstance(output, OSError):
+        raise output
+    if callable(output):
+        clock.on_sleep = output
+        output = ""
+    return output
 
 
 class Systemd:
-    """`calls`: each program with its verb or unit, and the node's pages then; but for questions."""
+    """The fake's state, which tests set and inspect directly.
+
+    `queries` records the `show` commands and `calls` all others. Each entry is a pair of the
+    command and the names of the node's pages at that time.
+    """
 
     def __init__(self, paths):
-        self.paths, self.address = paths, str(paths.runtime_dir.parent / "asked")
-        self.calls, self.questions = [], []
-        self.units = {}  # joined units and active.target -> ActiveState
-        self.unloaded = {}  # unit -> why not: its LoadState
-        self.properties = {}  # unit -> others that it has
-        self.asked = {}  # unit -> when it was asked to stop, in seconds, since it was last started
-        self.starts_as, self.stops_as = "active", "inactive"
-        self.stops_in_seconds = 0.0
-        self.stopped_at, self.to_stop = float("inf"), self.units  # by the agent's clock
-        self.environment, self.started = [], []
-        self.installs = []  # what a unit outside of the run was to do
-        self.keepers = []  # the terms of those that were started
-        self.answers = True
-        self.deaf = []  # verbs that it does not hear the next time
-        self.busy_until = 0.0  # by the agent's clock: then it answers
-        self.ends_leases = True  # a keeper whose time has come removes the staged probe
+        self.paths = paths
+        self.address = str(paths.runtime_dir.parent / "asked")
+        self.calls = []
+        self.queries = []
+        self.units = {}  # The ActiveState of active.target and of each joined unit.
+        self.load_states = {}  # The LoadState of each unit that is not loaded.
+        self.properties = {}  # Further properties, by unit.
+        self.stop_requested_at = {}  # In seconds, by unit. A start clears the entry.
+        self.state_after_start = "active"
+        self.state_after_stop = "inactive"
+        self.stop_seconds = 0.0
+        self.stopped_at = float("inf")
+        self.stopping_units = self.units  # This time is on the agent's clock.
+        self.environment = []
+        self.started = []
+        self.installs = []  # The commands of the transient installer units.
+        self.keepers = []  # The term of each keeper that was started.
+        self.is_responding = True
+        self.verbs_to_drop = []  # Each entry makes one call with that verb time out.
+        self.busy_until = 0.0  # Responses are delayed until this time on the agent's clock.
+        self.ends_leases = True  # Whether a test keeper removes the staged probe.
         self.listener = Listener(self.address)
         threading.Thread(target=self._serve, daemon=True).start()
 
     def _serve(self):
         while True:
             try:
-                link = self.listener.accept()
+                connection = self.listener.accept()
             except (OSError, EOFError):
                 return
-            with link, suppress(OSError, EOFError):
-                words, late_seconds = link.recv(), self.busy_until - loader.read_boot_clock()
+            with connection, suppress(OSError, EOFError):
+                argv = connection.recv()
+                late_seconds = self.busy_until - loader.read_boot_clock()
                 try:
-                    link.send((max(0.0, late_seconds), self.ask(*words)))
+                    connection.send((max(0.0, late_seconds), self.execute(*argv)))
                 except OSError as error:
-                    link.send((0, error))
+                    connection.send((0, error))
 
-    def is_busy(self, seconds):
-        """From now on, for so long: who asks has to wait."""
+    def stay_busy(self, seconds):
+        """Delay all responses until `seconds` from now."""
         self.busy_until = loader.read_boot_clock() + seconds
 
-    def ask(self, program, verb, *words):
-        """What it does, and says."""
+    def execute(self, program, verb, *argv):
+        """Execute a command, and return its output."""
         html = loader.Paths(self.paths.root).document_root
         pages = " ".join(page.name for page in html.iterdir())
-        call = " ".join([program, verb, *words]) if program == "systemctl" else program
-        (self.questions if verb == "show" else self.calls).append((call, pages))
-        if verb in self.deaf:
-            self.deaf.remove(verb)
+        call = " ".join([program, verb, *argv]) if program == "systemctl" else program
+        (self.queries if verb == "show" else self.calls).append((call, pages))
+        if verb in self.verbs_to_drop:
+            self.verbs_to_drop.remove(verb)
             raise OSError("can't reach systemd: no answer in 2 s")
-        if not self.answers:
+        if not self.is_responding:
             raise OSError("can't reach systemd: no answer in 2 s")
         if loader.read_boot_clock() >= self.stopped_at:
-            self.units, self.stopped_at = dict.fromkeys(self.to_stop, self.stops_as), float("inf")
+            self.units = dict.fromkeys(self.stopping_units, self.state_after_stop)
+            self.stopped_at = float("inf")
             self.paths.stopping_flag.unlink(missing_ok=True)
         if program == "systemd-run":
-            return self._run([verb, *words])
-        verbs = {"show": self._show, "start": self._start, "set-environment": self._set}
-        verbs |= {"reset-failed": self._forget, "daemon-reload": self._reload}
-        return verbs[verb](*words) if verb in verbs else self._restart(verb, *words)
+            return self._run_transient_unit([verb, *argv])
+        verbs = {"show": self._show, "start": self._start, "set-environment": self._set_environment}
+        verbs |= {"reset-failed": self._reset_failed, "daemon-reload": self._reload}
+        return verbs[verb](*argv) if verb in verbs else self._accept_other_command(verb, *argv)
 
-    def _restart(self, *words):
-        usual = ("restart", "undo.timer"), ("restart", "rollback.timer"), ("reboot",)
-        assert words in (*usual, ("stop", SETUP))
+    def _accept_other_command(self, *argv):
+        expected = ("restart", "undo.timer"), ("restart", "rollback.timer"), ("reboot",)
+        assert argv in (*expected, ("stop", SETUP))
         return ""
 
-    def _forget(self, *names):
+    def _reset_failed(self, *names):
         assert {*names} <= {*self.units} - {TARGET}
         failed = [name for name in names if self.units[name] == "failed"]
         self.units |= dict.fromkeys(failed, "inactive")
         return ""
 
     def _reload(self):
-        """generator.sh gives each unit its condition."""
+        """Write each unit's start guard, as generator.sh does."""
         for name in loader.known_units(self.paths):
-            known = self.paths.generator_dir / f"{name}.d"
-            known.mkdir(parents=True, exist_ok=True)
-            (known / loader.START_GUARD_DROP_INS[0]).touch()
+            entries = self.paths.generator_dir / f"{name}.d"
+            entries.mkdir(parents=True, exist_ok=True)
+            (entries / loader.START_GUARD_DROP_INS[0]).touch()
         return ""
 
-    def _set(self, value):
+    def _set_environment(self, value):
         self.environment.append(value)
         return ""
 
-    def _run(self, words):
-        options = dict(word[2:].partition("=")[::2] for word in words if word.startswith("--"))
+    def _run_transient_unit(self, argv):
+        options = dict(word[2:].partition("=")[::2] for word in argv if word.startswith("--"))
         if options["unit"] == loader.INSTALLER_UNIT:
-            self.installs.append(" ".join(words[-2:]))
+            self.installs.append(" ".join(argv[-2:]))
             return ""
-        *_, script, term, html = words
-        assert (options["unit"], html) == (
-            f"keeper-{term}",
-            str(loader.Paths(self.paths.root).document_root),
-        )
+        *_, script, term, html = argv
+        assert options["unit"] == f"keeper-{term}"
+        assert html == str(loader.Paths(self.paths.root).document_root)
         assert Path(script).read_text() == loader.EMBEDDED_FILES["stop.sh"]
-        # It needs no unit or script of the node, which may be another release's.
-        assert f"--property=ExecStopPost={' '.join(words[-4:])}" in words
+        # The keeper must not depend on installed files, which may belong to another release.
+        assert f"--property=ExecStopPost={' '.join(argv[-4:])}" in argv
         self.keepers.append(int(term))
         self.paths.keeper.write_text(f"{term} {os.getpid()}\n")
         ends_lease = partial(Path.unlink, self.paths.staged_probe, missing_ok=True)
         return ends_lease if term == "0" and self.ends_leases else ""
 
-    def keeper_dies(self):
-        self.paths.keeper.write_text(f"{self.keepers[-1]} {1 << 22}\n")  # nobody has that number
+    def kill_keeper(self):
+        self.paths.keeper.write_text(f"{self.keepers[-1]} {1 << 22}\n")  # No process has this PID.
 
     def _show(self, properties, end, *names):
-        assert (properties, end) == (f"--property={','.join(loader.UNIT_PROPERTIES)}", "--")
+        assert properties == f"--property={','.join(loader.UNIT_PROPERTIES)}"
+        assert end == "--"
         return "\n\n".join(
-            "\n".join(f"{key}={self._told(name).get(key, '')}" for key in loader.UNIT_PROPERTIES)
+            "\n".join(
+                f"{key}={self._get_properties(name).get(key, '')}" for key in loader.UNIT_PROPERTIES
+            )
             for name in names
         )
 
-    def _told(self, name):
-        if name.startswith("wanted@"):  # it was up from the first second on
-            asked = self.asked.get(name.removeprefix("wanted@").removesuffix(".target"), 0)
-            known = {
+    def _get_properties(self, name):
+        if name.startswith("wanted@"):  # A sentinel has been active since second 1.
+            stop_requested_at = self.stop_requested_at.get(
+                name.removeprefix("wanted@").removesuffix(".target"), 0
+            )
+            entries = {
                 "Id": name,
                 loader.ACTIVE_ENTER: "1000000",
-                loader.INACTIVE_ENTER: f"{asked * 10**6}",
+                loader.INACTIVE_ENTER: f"{stop_requested_at * 10**6}",
             }
-            return known | self.properties.get(name, {})
-        loaded = self.unloaded.get(name, "loaded")
+            return entries | self.properties.get(name, {})
+        loaded = self.load_states.get(name, "loaded")
         state = self.units.get(name, "inactive")
-        known = {"Id": name, "LoadState": loaded, "ActiveState": state}
-        known |= {"ConditionResult": "yes" if name in self.units else "no"}
-        known["ConditionTimestampMonotonic"] = "1"
+        entries = {"Id": name, "LoadState": loaded, "ActiveState": state}
+        entries |= {"ConditionResult": "yes" if name in self.units else "no"}
+        entries["ConditionTimestampMonotonic"] = "1"
         if name == TARGET:
             links = self.paths.agent_unit.parent.glob(f"{TARGET}.wants/*")
-            known["Wants"] = " ".join(link.name for link in links)
+            entries["Wants"] = " ".join(connection.name for connection in links)
         else:
-            known["Wants"] = loader.sentinel_name(name)  # by generator.sh
-        more = self.properties.get(name, {})
-        changed = more.get("InactiveEnterTimestampMonotonic", "")  # its last change was a stop
-        return known | {"StateChangeTimestampMonotonic": changed} | more
+            entries["Wants"] = loader.sentinel_name(name)  # generator.sh adds this.
+        overrides = self.properties.get(name, {})
+        changed = overrides.get("InactiveEnterTimestampMonotonic", "")  # A stop came last.
+        return entries | {"StateChangeTimestampMonotonic": changed} | overrides
 
     def _start(self, mode, name, *_):
-        """At once: what starts `active.target` with what joined it, or what stops both."""
+        """Start one unit, active.target with all its units, or the unit that stops them."""
         assert mode == "--no-block"
         if name in self.units.keys() - {TARGET, STOP}:
-            self.units[name] = self.starts_as
-            self.asked.pop(name, None)
+            self.units[name] = self.state_after_start
+            self.stop_requested_at.pop(name, None)
             return ""
         assert name in (TARGET, STOP, UPDATES, SETUP)
         if name in (UPDATES, SETUP):
@@ -201,27 +218,30 @@ class Systemd:
         return self.start(name)
 
     def start(self, name):
-        starts, before = name == TARGET, self.units
-        if not starts and self.stops_in_seconds:
-            if STOP not in before:  # else it is under way
+        starts = name == TARGET
+        before = self.units
+        if not starts and self.stop_seconds:
+            if STOP not in before:  # Otherwise the stop is already in progress.
                 self.units = {**before, STOP: "activating"}
                 with suppress(FileNotFoundError):
                     self.paths.start_allowed_flag.replace(self.paths.stopping_flag)
-                self.to_stop = before
-                self.stopped_at = loader.read_boot_clock() + self.stops_in_seconds
+                self.stopping_units = before
+                self.stopped_at = loader.read_boot_clock() + self.stop_seconds
             return ""
         if (
             starts and not self.paths.start_allowed_flag.exists()
-        ):  # the condition of all that joined
+        ):  # This is the start guard of all joined units.
             return ""
-        self.asked = {} if starts else dict.fromkeys(before, 2)
-        left_out = (
+        self.stop_requested_at = {} if starts else dict.fromkeys(before, 2)
+        inhibited = (
             {path.name for path in self.paths.inhibited_units_dir.glob("*")} if starts else ()
         )
         if starts:
-            self.started += [unit for unit in before if unit not in (TARGET, *left_out)]
-        self.units = dict.fromkeys(before, self.starts_as if starts else self.stops_as)
-        self.units |= dict.fromkeys(left_out, "inactive")
+            self.started += [unit for unit in before if unit not in (TARGET, *inhibited)]
+        self.units = dict.fromkeys(
+            before, self.state_after_start if starts else self.state_after_stop
+        )
+        self.units |= dict.fromkeys(inhibited, "inactive")
         if not starts:
             for path in (self.paths.start_allowed_flag, self.paths.stopping_flag):
                 path.unlink(missing_ok=True)

@@ -1,8 +1,11 @@
-"""A node in a folder, and the cloud around it on loopback: peers, metadata, the web site.
+"""The test harness for one node: the real agent in a temporary directory, with fakes around it.
 
-One real web server answers for all of them; who is asked is told by the address. A node's files lie
-under a temporary root, and systemd is a stand-in on its socket that notes what it was asked. The
-agent's clock is one that a test has in its hand (tests/agent/support/fake_clock.py).
+A test arranges a `World`, calls `world.run()`, and inspects the result and the node's files. Each
+run is a separate process that executes the bundled agent's `main`.
+
+One HTTP server fakes the peers (127.0.1.N), the instance metadata service (127.0.2.N), the node's
+own Apache (127.0.3.N) and the release site. See fake_systemd.py for systemd, and fake_clock.py for
+the clock that makes waiting take no real time.
 """
 
 import contextlib
@@ -13,12 +16,14 @@ import itertools
 import json
 import multiprocessing
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
@@ -29,19 +34,28 @@ from typing import NamedTuple
 import requests
 
 from tests.agent.support import loader
-from tests.agent.support.fake_clock import LONG, Clock, asks_by, goes_by, patiently
-from tests.agent.support.fake_systemd import SYSTEMD_RUN, Systemd, ask, write_program
+from tests.agent.support.fake_clock import (
+    LONG,
+    Clock,
+    install_clock,
+    make_request_method,
+    without_timeout,
+)
+from tests.agent.support.fake_systemd import SYSTEMD_RUN, Systemd, call_systemd, write_program
 from tests.agent.support.loader import SOURCE
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
 from tests.support.patching import ExistingGlobals
 from tests.support.ssh_keys import make_ssh_key
 
-RUN_PROGRAM = loader.run_command
-_HOOKS = {}  # In a forked process: functions of the agent by name, and what wraps each.
+REAL_RUN_COMMAND = loader.run_command
+_HOOKS = {}  # In a run's process, this maps the names of agent functions to their decorators.
+CLONE_NEWNS = 0x20000
+ACTIVE_REASON = "node1 has the votes of a majority"
 KEY = "5e" * 32
 PUBLIC_ADDRESS = "198.51.100.4"
 WEB_SITE_HOST = "127.0.0.253"
-INSTANCE, LOAD_BALANCER = "/metadata/instance", "/metadata/loadbalancer"
+INSTANCE = "/metadata/instance"
+LOAD_BALANCER = "/metadata/loadbalancer"
 EVENTS = "/metadata/scheduledevents"
 PIPE_BYTES = 1 << 20
 PERIOD = 4
@@ -50,7 +64,7 @@ PROCESSES.set_forkserver_preload(["tests.agent.support.world"])
 
 
 QUICK_OPENSSL = f"""
-# The real one, without the iterations that make a weak password strong: a key needs none.
+# Run the real openssl with one PBKDF2 iteration instead of 100000, to save time.
 for word; do
     shift
     [ "$word" != 100000 ] || word=1
@@ -61,47 +75,45 @@ exec {shutil.which("openssl")} "$@"
 
 
 class Operator:
-    """Somebody with an SSH key of their own, who may sign releases or not."""
+    """An operator with an SSH key for signing releases."""
 
     def __init__(self, number):
-        self.home = tempfile.TemporaryDirectory(prefix="operator")  # gone with this process
+        self.home = tempfile.TemporaryDirectory(prefix="operator")  # Removed at exit.
         self.key = make_ssh_key(Path(self.home.name) / "key", f"operator {number}")
 
     @property
     def signers(self):
-        """A file of allowed signers with this one alone."""
+        """Return an allowed_signers file that lists only this operator."""
         public = self.key.with_suffix(".pub").read_text()
         return f'operator namespaces="{loader.SIGNATURE_NAMESPACE}" {public}'
 
     def sign(self, data, namespace=loader.SIGNATURE_NAMESPACE):
-        words = ["ssh-keygen", "-Y", "sign", "-f", str(self.key), "-n", namespace]
-        ran = subprocess.run(words, input=data, check=True, capture_output=True)
-        return ran.stdout
+        argv = ["ssh-keygen", "-Y", "sign", "-f", str(self.key), "-n", namespace]
+        result = subprocess.run(argv, input=data, check=True, capture_output=True)
+        return result.stdout
 
 
 @cache
-def operator(number=1):
-    """The operators of all tests, of whom the first may sign."""
+def get_operator(number=1):
+    """Return a cached operator. By default, nodes trust only operator 1."""
     return Operator(number)
 
 
-def conditional(body):
-    """A web site's file, with an ETag and answers to conditional requests."""
+def make_etag_page(body):
+    """Return a handler that serves `body` with an ETag and honours If-None-Match."""
     data = body.encode() if isinstance(body, str) else body
     etag = f'"{hashlib.sha256(data).hexdigest()[:16]}"'
 
-    def page(asked):
-        if asked.headers.get("If-None-Match") == etag:
+    def page(request):
+        if request.headers.get("If-None-Match") == etag:
             return Page("", 304, {"ETag": etag})
         return Page(data, headers={"ETag": etag})
 
     return page
 
 
-def by_clock(page):
-    """A silent or slow page, as the agent's clock has it."""
-    if callable(page):
-        return lambda asked: by_clock(page(asked))
+def adapt_to_fake_clock(page):
+    """Convert a silent or slow page into one that is delayed on the fake clock."""
     if page == SILENT:
         return Page(headers={"Late": "inf"})
     if isinstance(page, Page) and page.pause_seconds:
@@ -109,60 +121,64 @@ def by_clock(page):
     return page
 
 
-class Ran(NamedTuple):
-    """What came of one run of the agent."""
+class RunResult(NamedTuple):
+    """The result of one run of the agent."""
 
     code: int
-    journal: str  # standard output, without the line's end
-    errors: str  # standard error
-    log: list[str]  # "LEVEL - text" of the lines of this run
-    seconds: float  # by the agent's clock
+    journal: str  # Standard output, stripped.
+    errors: str  # Standard error.
+    log: list[str]  # This run's log lines, as "LEVEL - text".
+    seconds: float  # The duration on the agent's clock.
 
-    def said(self, text):
-        """Whether a line of the log holds this text."""
+    def has_logged(self, text):
+        """Return whether a log line contains `text`."""
         return any(text in line for line in self.log)
 
 
 class Run:
-    """A run as `main` does it, in a process forked from one that has imported the agent."""
+    """A run of the agent in a child process."""
 
-    def __init__(self, world, words, first, env):
-        self.world, self.before, self.began = world, len(world.log()), loader.read_boot_clock()
+    def __init__(self, world, argv, prepare, env):
+        self.world = world
+        self.log_offset = len(world.read_log())
+        self.started_at = loader.read_boot_clock()
         self.pipes, ends = zip(*(PROCESSES.Pipe(duplex=False) for _ in "oe"), strict=True)
         clock = loader.time if isinstance(loader.time, Clock) else None
-        steps = [partial(_surround, os.environ | env, ends), *first]
-        systemd = partial(ask, world.systemd.address)
-        arguments = str(world.root), (world.metadata_url, systemd), clock, steps, words
-        self.process = PROCESSES.Process(target=_main, args=arguments, daemon=True)
+        steps = [partial(_set_up_process, os.environ | env, ends), *prepare]
+        systemd = partial(call_systemd, world.systemd.address)
+        arguments = str(world.root), (world.metadata_url, systemd), clock, steps, argv
+        self.process = PROCESSES.Process(target=_run_agent, args=arguments, daemon=True)
         world.process = None
         self.process.start()
         world.process = self.process
         for end in ends:
             end.close()
 
-    def end(self):
-        """What came of it, once it is over."""
+    def wait(self):
+        """Wait for the process to exit, and return its `RunResult`."""
         self.process.join(LONG)
         code = self.process.exitcode
         self.process.kill()
-        assert code is not None, f"the run goes on after {LONG} s"
-        out, errors = (_read(pipe.fileno()) for pipe in self.pipes)
+        assert code is not None, f"the run has not ended after {LONG} s"
+        out, errors = (_read_pipe(pipe.fileno()) for pipe in self.pipes)
         assert "Traceback" not in errors, errors
-        seconds = loader.read_boot_clock() - self.began
-        return Ran(code, out.strip(), errors, self.world.log()[self.before :], seconds)
+        seconds = loader.read_boot_clock() - self.started_at
+        return RunResult(
+            code, out.strip(), errors, self.world.read_log()[self.log_offset :], seconds
+        )
 
 
-def _read(pipe):
-    """What was said; who was started by the run may still have the other end."""
+def _read_pipe(pipe):
+    """Read a pipe without blocking, since a child of the run may still hold it open."""
     os.set_blocking(pipe, False)
     with contextlib.suppress(BlockingIOError):
         return os.read(pipe, PIPE_BYTES).decode()
     return ""
 
 
-def _surround(env, ends):
-    """Give this process what systemd would, and its output to the test."""
-    os.setsid()  # some agents kill their process group
+def _set_up_process(env, ends):
+    """Set the process's environment, and redirect its output to the test's pipes."""
+    os.setsid()  # Some test agents kill their process group.
     os.environ.clear()
     os.environ.update(env)
     for number, end in enumerate(ends, 1):
@@ -171,14 +187,14 @@ def _surround(env, ends):
         end.close()
 
 
-def _block_before(name, argument, folder):
+def _block_before(name, argument, directory):
     """Make the agent in this process wait on a pipe before it calls a function with `argument`."""
 
     def wrap(real):
         def block_and_call(*args, **kwargs):
             if argument in args:
-                (folder / "still").touch()
-                (folder / "pipe").read_bytes()
+                (directory / "blocked").touch()
+                (directory / "pipe").read_bytes()
             return real(*args, **kwargs)
 
         return block_and_call
@@ -186,13 +202,14 @@ def _block_before(name, argument, folder):
     _HOOKS[name] = wrap
 
 
-def _main(root, surroundings, clock, steps, words):
-    """What a forked process does: `main` of the agent that is installed under `root`."""
+def _run_agent(root, fakes, clock, steps, argv):
+    """Connect the agent that is installed under `root` to the fakes, and call its `main`."""
     for step in steps:
         step()
-    agent, path = loader, Path(root, "etc/bootstrap/loader.py")
-    metadata_url, systemd = surroundings
-    if path.read_text() != installed(SOURCE, root, metadata_url):
+    agent = loader
+    path = Path(root, "etc/bootstrap/loader.py")
+    metadata_url, systemd = fakes
+    if path.read_text() != localize_agent(SOURCE, root, metadata_url):
         spec = spec_from_file_location("loader", path)
         agent = module_from_spec(spec)
         spec.loader.exec_module(agent)
@@ -201,93 +218,108 @@ def _main(root, surroundings, clock, steps, words):
     patched.METADATA_URL = metadata_url
     patched.run_systemd_command = partial(systemd, clock)
     if clock:
-        goes_by(agent, clock)
+        install_clock(agent, clock)
     for name, wrap in _HOOKS.items():
         setattr(agent, name, wrap(getattr(agent, name)))
-    sys.exit(agent.main(list(words)))
+    sys.exit(agent.main(list(argv)))
 
 
-def installed(source, root, metadata_url):
-    """The agent as a file of a node: the same source, with that root and that cloud."""
-    for usual, own in (
+def localize_agent(source, root, metadata_url):
+    """Return the agent's source with a different root directory and metadata URL."""
+    for original, replacement in (
         ('root: str = "/"', f"root: str = {root!r}"),
         ("http://169.254.169.254/metadata", metadata_url),
     ):
-        assert source.count(usual) == 1, usual
-        source = source.replace(usual, own)
+        assert source.count(original) == 1, original
+        source = source.replace(original, replacement)
     return source
 
 
-def mount_for_itself(script, at_its_end):
-    """Go on as a process with mounts of its own, which the script makes; say so much at its end."""
-    ctypes.CDLL(None).unshare(0x20000)  # CLONE_NEWNS
+def insert_after_definition(source, name, code):
+    """Return `source` with `code` after the top-level function or class `name`.
+
+    `code` can redefine `name`, so a test can change the agent without quoting any function body.
+    """
+    pattern = rf"^(?:def|class) {name}\b.*?\n\n\n(?=\S)"
+    (definition,) = re.finditer(pattern, source, re.MULTILINE | re.DOTALL)
+    return f"{source[: definition.end()]}{code}\n\n\n{source[definition.end() :]}"
+
+
+def enter_mount_namespace(script, exit_script):
+    """Continue in a new mount namespace, between the shell scripts `script` and `exit_script`."""
+    ctypes.CDLL(None).unshare(CLONE_NEWNS)
     shell = "sh", "-e", "-c"
     subprocess.run([*shell, f"mount --make-rprivate /\n{script}"], check=True)
     if child := os.fork():
         _, status = os.waitpid(child, 0)
-        subprocess.run([*shell, at_its_end], check=False)
+        subprocess.run([*shell, exit_script], check=False)
         os._exit(os.waitstatus_to_exitcode(status))
 
 
-def die_at(number, *folders):
-    """From now on the process is killed as it takes that step which changes names in folders."""
+def kill_at_step(number, *directories):
+    """Kill this process just before its `number`th change to an entry in `directories`."""
     steps = itertools.count()
 
-    def dying(real):
-        def call(*words, **named):
-            if str(words[0]).startswith(folders) and next(steps) == number:
+    def wrap(real):
+        def call(*argv, **kwargs):
+            if str(argv[0]).startswith(directories) and next(steps) == number:
                 os.kill(os.getpid(), signal.SIGKILL)
-            return real(*words, **named)
+            return real(*argv, **kwargs)
 
         return call
 
     for name in ("mkdir", "link", "replace", "rename", "unlink"):
-        setattr(os, name, dying(getattr(os, name)))
+        setattr(os, name, wrap(getattr(os, name)))
 
 
 class World:
-    """A booted node `me` of a cluster whose other nodes vote for it, and see it."""
+    """The booted node `me` and its surroundings. Initially, all peers vote for the node."""
 
-    def __init__(self, root, cloud, *, me="node1", nodes=3, period=PERIOD, look=0):
-        self.cloud, self.me, self.root, self.period = cloud, me, root, period
-        self.look = look or period  # a run of one look ends as soon as that is settled
-        self.process = None  # the run that was begun
-        self.stop = 0  # seconds that a service may take to stop, where one has joined
+    def __init__(self, root, cloud, *, me="node1", nodes=3, period=PERIOD, cycle_seconds=0):
+        self.cloud = cloud
+        self.me = me
+        self.root = root
+        self.period = period
+        self.cycle_seconds = cycle_seconds or period  # By default, a run has one cycle.
+        self.handler_errors = []  # The tracebacks of page handlers that have raised.
+        self.process = None  # The process of the latest run.
+        self.stop_seconds = 0  # The service's stop timeout, once a unit has joined.
         self.paths = loader.Paths(str(root))
         self.metadata_host = f"127.0.2.{me[4:]}"
+        self.own_host = f"127.0.3.{me[4:]}"
         self.hosts = {f"node{i}": f"127.0.1.{i}" for i in range(1, nodes + 1)}
-        self.nodes = {name: self._entry(name) for name in self.hosts}
-        self.programs = root / "bin"  # found before the machine's
-        for folder in (
+        self.nodes = {name: self._make_node_entry(name) for name in self.hosts}
+        self.bin_dir = root / "bin"  # This directory comes first in PATH.
+        for directory in (
             self.paths.config_dir,
             self.paths.document_root,
             self.paths.runtime_dir,
-            self.programs,
+            self.bin_dir,
         ):
-            folder.mkdir(parents=True)
+            directory.mkdir(parents=True)
         self.paths.agent_unit.parent.mkdir(parents=True)
-        (self.paths.agent_unit.parent / "undo.timer").touch()  # there is a way back
+        (self.paths.agent_unit.parent / "undo.timer").touch()  # Updates need a rollback unit.
         self.systemd = Systemd(self.paths)
-        write_program(self.programs / "systemd-run", SYSTEMD_RUN.format(keeper=self.paths.keeper))
-        write_program(self.programs / "openssl", QUICK_OPENSSL)
+        write_program(self.bin_dir / "systemd-run", SYSTEMD_RUN.format(keeper=self.paths.keeper))
+        write_program(self.bin_dir / "openssl", QUICK_OPENSSL)
         self.paths.nodes_info.write_text(json.dumps(self.nodes))
         self.paths.cluster_key.write_text(KEY)
-        self.paths.agent_file.write_text(self.installed(SOURCE))
+        self.paths.agent_file.write_text(self.localize_agent(SOURCE))
         self.paths.cluster_name.write_text("lab\n")
-        self.paths.allowed_signers.write_text(operator().signers)
-        self.keys = (KEY,)  # the peers sign with all, and accept any
-        self.generation = 0  # of the newest release that was published
-        self.peers_hold = None  # None: the newest
-        self.builds = {}  # peer -> its agent, and whether it is proven
-        self.paths.boot_timestamp.write_text("0.0")  # long ago: the hold after boot is over
-        self.settings()
-        self.metadata(me)
-        self.own_apache(Page("", 403))
+        self.paths.allowed_signers.write_text(get_operator().signers)
+        self.keys = (KEY,)  # Peers sign with all these keys, and accept any of them.
+        self.generation = 0  # The generation that was published last.
+        self.peer_generation = None  # The generation that peers report. None means the latest.
+        self.peer_builds = {}  # This maps a peer to its build and whether that is proven.
+        self.paths.boot_timestamp.write_text("0.0")  # The vote holdoff after boot is over.
+        self.write_settings()
+        self.serve_identity(me)
+        self.serve_own_pages(Page("", 403))
         for name in self.peers:
-            self.page(name, "/status.json", Page())
-            self.votes(name)
+            self.serve_peer_page(name, "/status.json", Page())
+            self.set_peer_voting(name)
 
-    def _entry(self, name):
+    def _make_node_entry(self, name):
         return {
             "ip_configuration_name": "default",
             "network_interface_id": f"/networkInterfaces/{name}-nic",
@@ -300,34 +332,51 @@ class World:
         return [name for name in self.hosts if name != self.me]
 
     @property
-    def times(self):
-        return loader.derive_timing(self.period, self.look, 0, self.stop)
+    def timing(self):
+        return loader.derive_timing(self.period, self.cycle_seconds, 0, self.stop_seconds)
 
     @property
-    def web_site(self):
+    def release_url(self):
         return f"http://{WEB_SITE_HOST}:{self.cloud.port}/bootstrap"
 
-    def installed(self, source):
-        """The agent as a file of this node."""
-        return installed(source, str(self.root), self.metadata_url)
+    def localize_agent(self, source):
+        """Return `source`, adapted to this node's root directory and metadata service."""
+        return localize_agent(source, str(self.root), self.metadata_url)
 
     @property
     def metadata_url(self):
         return f"http://{self.metadata_host}:{self.cloud.port}/metadata"
 
-    # -- what the node is told
+    def serve(self, host, path, page):
+        """Serve a `Page`, or a handler that returns one for each request.
 
-    def settings(self, **values):
-        known = {
+        To the agent, a handler that raises looks like a closed connection. The exception is
+        therefore recorded, and fails the test.
+        """
+
+        def handle(request):
+            try:
+                return adapt_to_fake_clock(page(request))
+            except Exception:
+                self.handler_errors.append(traceback.format_exc())
+                raise
+
+        self.cloud.site(host).pages[path] = handle if callable(page) else adapt_to_fake_clock(page)
+
+    # ---- Configuration, metadata and releases
+
+    def write_settings(self, **values):
+        """Replace loader.conf with this world's timing and the given settings."""
+        entries = {
             "period_seconds": self.period,
-            "look_seconds": self.look,
+            "look_seconds": self.cycle_seconds,
             "pause_seconds": 0,
         } | values
-        text = "".join(f"{key} = {value}\n" for key, value in known.items())
+        text = "".join(f"{key} = {value}\n" for key, value in entries.items())
         self.paths.loader_conf.write_text(f"[loader]\n{text}")
 
-    def metadata(self, name):
-        """Azure's two documents for this node, as far as the agent reads them."""
+    def serve_identity(self, name):
+        """Serve the instance and load balancer metadata that identify this node as `name`."""
         private = self.nodes[name]["private_ip"]
         address = {"privateIpAddress": private, "publicIpAddress": ""}
         instance = {
@@ -336,60 +385,63 @@ class World:
         }
         front = {"frontendIpAddress": PUBLIC_ADDRESS, "privateIpAddress": private}
         balancer = {"loadbalancer": {"publicIpAddresses": [front]}}
-        self.metadata_says(INSTANCE, Page(json.dumps(instance)))
-        self.metadata_says(LOAD_BALANCER, Page(json.dumps(balancer)))
+        self.serve_metadata(INSTANCE, Page(json.dumps(instance)))
+        self.serve_metadata(LOAD_BALANCER, Page(json.dumps(balancer)))
 
-    def joins(self, unit, state="inactive"):
-        """A service runs with the role, on every node of the cluster."""
-        folder = self.paths.agent_unit.parent / "active.target.wants"
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / unit).symlink_to(f"../{unit}")
-        (folder.parent / loader.STOP_UNIT).touch()
-        known = self.paths.generator_dir / f"{unit}.d"
-        known.mkdir(parents=True)
-        (known / loader.START_GUARD_DROP_INS[0]).touch()
+    def join_unit(self, unit, state="inactive"):
+        """Enable `unit` under active.target, so that it runs on the active node."""
+        directory = self.paths.agent_unit.parent / "active.target.wants"
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / unit).symlink_to(f"../{unit}")
+        (directory.parent / loader.STOP_UNIT).touch()
+        entries = self.paths.generator_dir / f"{unit}.d"
+        entries.mkdir(parents=True)
+        (entries / loader.START_GUARD_DROP_INS[0]).touch()
         self.systemd.units |= {unit: state, "active.target": state}
-        self.stop = 10
+        self.stop_seconds = 10
 
-    def own_apache(self, page):
-        """What this node's Apache answers for the probe of a lease that is over; else its files."""
+    def serve_own_pages(self, page):
+        """Fake this node's Apache: serve its files, and `page` for the expired-probe check."""
 
-        def file(asked):
-            if asked.query:
+        def serve_file(request):
+            if request.query:
                 return page
             with contextlib.suppress(OSError):
-                return Page((self.paths.document_root / asked.path[1:]).read_bytes())
+                return Page((self.paths.document_root / request.path[1:]).read_bytes())
             return NOT_FOUND
 
         names = ("probe.html", "status.json", *(f"{peer}.html" for peer in self.peers))
-        self.own_pages = self.cloud.site(f"127.0.3.{self.me[4:]}").pages
-        self.own_pages |= {"/": Page(), **{f"/{name}": by_clock(file) for name in names}}
+        self.serve(self.own_host, "/", Page())
+        for name in names:
+            self.serve(self.own_host, f"/{name}", serve_file)
 
-    def announces(self, *kinds, **changes):
-        """What Azure announces for this node from now on; `changes` of its own fields."""
-        plain = {"Resources": [self.me.upper()], "EventStatus": "Scheduled", "NotBefore": "soon"}
-        events = [{"EventId": f"the {kind}", "EventType": kind} | plain | changes for kind in kinds]
-        self.metadata_says(EVENTS, Page(json.dumps({"DocumentIncarnation": 2, "Events": events})))
+    def announce_events(self, *kinds, **changes):
+        """Announce scheduled events for this node. `changes` overrides their fields."""
+        defaults = {"Resources": [self.me.upper()], "EventStatus": "Scheduled", "NotBefore": "soon"}
+        events = [
+            {"EventId": f"the {kind}", "EventType": kind} | defaults | changes for kind in kinds
+        ]
+        self.serve_metadata(EVENTS, Page(json.dumps({"DocumentIncarnation": 2, "Events": events})))
 
-    def approved(self):
-        """The ids that this node has told Azure to go on with, in every request that it heard."""
-        asked = self.cloud.site(self.metadata_host).asked_for(EVENTS)
-        contents = [json.loads(one.content) for one in asked if one.content]
+    def list_approved_events(self):
+        """Return the event IDs in all approvals that the node has sent, including repeats."""
+        request = self.cloud.site(self.metadata_host).asked_for(EVENTS)
+        contents = [json.loads(request.content) for request in request if request.content]
         return [each["EventId"] for content in contents for each in content["StartRequests"]]
 
-    def metadata_says(self, path, page):
-        self.cloud.site(self.metadata_host).pages[path] = by_clock(page)
+    def serve_metadata(self, path, page):
+        self.serve(self.metadata_host, path, page)
 
-    def site(self, name, page):
-        """What the web site has under a name."""
-        self.cloud.site(WEB_SITE_HOST).pages[f"/bootstrap/{name}"] = by_clock(page)
+    def serve_release_file(self, name, page):
+        """Serve `page` under `name` on the release site."""
+        self.serve(WEB_SITE_HOST, f"/bootstrap/{name}", page)
 
-    def release(self, agent=None, **changes):
-        """The next release: this node's agent and nodes, or others."""
+    def make_release(self, agent=None, **changes):
+        """Return the next release, by default with the node's current agent and node list."""
         code = (self.paths.agent_file.read_text() if agent is None else agent).encode()
         digest = hashlib.sha256(code).hexdigest()
-        self.site(f"releases/{digest}/loader.py", Page(code))
-        plain = {
+        self.serve_release_file(f"releases/{digest}/loader.py", Page(code))
+        defaults = {
             "cluster": "lab",
             "generation": self.generation + 1,
             "published": "2026-11-27T12:00:00Z",
@@ -397,7 +449,7 @@ class World:
             "nodes": self.nodes,
             "settings": {
                 "period_seconds": self.period,
-                "look_seconds": self.look,
+                "look_seconds": self.cycle_seconds,
                 "pause_seconds": 0,
                 "peer_address": "public",
                 "scheduled_events": True,
@@ -406,60 +458,62 @@ class World:
             "drained": [],
             "prefer": None,
             "maintenance_until": None,
-            "allowed_signers": operator().signers,
+            "allowed_signers": get_operator().signers,
             "cluster_key": None,
         }
-        return plain | changes
+        return defaults | changes
 
     def publish(self, release, *, by=None, newest=True):
-        """Sign a release and put it on the web site, as the newest or as one that was missed."""
+        """Sign and publish a release. Unless `newest` is set, only its archived copy is served."""
         data = release if isinstance(release, bytes) else json.dumps(release).encode()
         self.generation = generation = json.loads(data)["generation"]
-        signature = (by or operator()).sign(data)
-        self.site(f"releases/{generation}/release.json.sig", Page(signature))
-        self.site(f"releases/{generation}/release.json", Page(data))
+        signature = (by or get_operator()).sign(data)
+        self.serve_release_file(f"releases/{generation}/release.json.sig", Page(signature))
+        self.serve_release_file(f"releases/{generation}/release.json", Page(data))
         if newest:
-            self.site("release.json", conditional(data))
-        self.settings(bootstrap_url=self.web_site)
+            self.serve_release_file("release.json", make_etag_page(data))
+        self.write_settings(bootstrap_url=self.release_url)
 
-    def goes_by(self, release):
-        """Publish a release; the node has taken it."""
+    def adopt_release(self, release):
+        """Publish a release, and make it the node's current release without a run."""
         self.publish(release)
         until = loader.time.monotonic() + LONG
-        loader.sync_release(loader.create_session(), self.web_site, self.paths, until)
+        loader.sync_release(loader.create_session(), self.release_url, self.paths, until)
         assert loader.load_current_release(self.paths).generation == self.generation
 
-    def has_all_files(self):
-        """The node has all files that its agent brings."""
+    def install_all_files(self):
+        """Install all files that the agent ships."""
         settings = loader.load_effective_settings(self.paths, None)
         files = loader.find_outdated_files(self.paths, settings, None)
         loader.update_manifest(self.paths, files)
         loader.apply_file_changes(files)
         self.paths.installed_flag.touch()
 
-    # -- what the peers say
+    # ---- Peers
 
-    def page(self, peer, path, page):
-        self.cloud.site(self.hosts[peer]).pages[path] = by_clock(page)
+    def serve_peer_page(self, peer, path, page):
+        self.serve(self.hosts[peer], path, page)
 
-    def says(self, peer, page):
-        """What the peer's marker about this node is."""
-        self.page(peer, f"/{self.me}.html", page)
+    def serve_marker(self, peer, page):
+        """Serve `page` as the peer's marker for this node."""
+        self.serve_peer_page(peer, f"/{self.me}.html", page)
 
-    def is_off(self, *peers, page=CLOSES):
-        """Nothing but that comes from these peers."""
+    def take_offline(self, *peers, page=CLOSES):
+        """Make these peers unreachable. By default, they close every connection."""
         for peer in peers:
-            self.says(peer, page)
+            self.serve_marker(peer, page)
 
-    def cluster(self, name, **changes):
+    def make_context(self, name, **changes):
+        """Return the `ClusterContext` of the node `name`."""
         keys = tuple(bytes.fromhex(key) for key in self.keys)
-        found = loader.ClusterContext(name, tuple(self.nodes), keys, self.times)
-        return found._replace(**changes)
+        context = loader.ClusterContext(name, tuple(self.nodes), keys, self.timing)
+        return context._replace(**changes)
 
-    def marker(self, peer, **fields):
-        """A marker of the peer about this node, written now by one that has read this node's."""
-        shown, (build, proven) = self.shown_to(peer), self.builds.get(peer, ("", True))
-        plain = loader.Marker(
+    def make_marker(self, peer, **fields):
+        """Return a fresh marker from `peer` that acknowledges this node's latest marker."""
+        own_marker = self.read_marker_for(peer)
+        build, proven = self.peer_builds.get(peer, ("", True))
+        defaults = loader.Marker(
             sender=peer,
             receiver=self.me,
             incarnation_id=f"epoch of {peer}",
@@ -470,122 +524,132 @@ class World:
             in_vote_holdoff=False,
             vote=None,
             relinquished_ms=0,
-            acked_ms={shown.incarnation_id: shown.request_ms} if shown else {},
+            acked_ms={own_marker.incarnation_id: own_marker.request_ms} if own_marker else {},
             build=build,
             is_proven=proven,
-            generation=self.generation if self.peers_hold is None else self.peers_hold,
+            generation=self.generation if self.peer_generation is None else self.peer_generation,
         )
-        return plain._replace(**fields)
+        return defaults._replace(**fields)
 
-    def signed(self, marker, **changes):
-        """The marker's page; `changes`: of the cluster in whose name it is signed."""
-        return loader.format_marker(self.cluster(marker.sender, **changes), marker, {})
+    def sign_marker(self, marker, **changes):
+        """Return the signed page for a marker. `changes` overrides the signer's context."""
+        return loader.format_marker(self.make_context(marker.sender, **changes), marker, {})
 
-    def shown_to(self, peer):
-        """The marker that this node has for the peer, as the peer reads it."""
+    def read_marker_for(self, peer):
+        """Parse the marker that this node publishes for `peer`, or return None."""
         try:
             body = (self.paths.document_root / f"{peer}.html").read_bytes()
-        except FileNotFoundError:
+        except (FileNotFoundError, IsADirectoryError):
             return None
-        answer = loader.HttpResponse(200, body, {}, is_complete=True)
-        return loader.parse_marker(self.cluster(peer), self.me, answer)
+        response = loader.HttpResponse(200, body, {}, is_complete=True)
+        return loader.parse_marker(self.make_context(peer), self.me, response)
 
-    def vote_of(self, peer):
-        """The peer's vote for whatever this node asks for now."""
-        shown = self.shown_to(peer)
-        if shown is None or not shown.is_candidate:
+    def make_vote(self, peer):
+        """Return the peer's vote for this node's current request, or None without a request."""
+        own_marker = self.read_marker_for(peer)
+        if own_marker is None or not own_marker.is_candidate:
             return None
-        promise = self.times.promise_seconds
+        promise = self.timing.promise_seconds
         return loader.Grant(
-            self.me, shown.incarnation_id, shown.request_ms, promise, 1.0, shown.term
+            self.me, own_marker.incarnation_id, own_marker.request_ms, promise, 1.0, own_marker.term
         )
 
-    def votes(self, peer, *, unfit=False, **fields):
-        """The peer is up, sees this node and votes for each of its requests. `fields`: others."""
+    def set_peer_voting(self, peer, *, unfit=False, **fields):
+        """Make `peer` vote for every request of this node. `fields` overrides its marker."""
         if unfit:
             fields["rank"] = loader.Rank(loader.Tier.UNFIT, 0, 0)
 
         def page(_):
-            return Page(self.signed(self.marker(peer, vote=self.vote_of(peer), **fields)))
+            return Page(
+                self.sign_marker(self.make_marker(peer, vote=self.make_vote(peer), **fields))
+            )
 
-        self.says(peer, page)
+        self.serve_marker(peer, page)
 
-    def meanwhile(self, peer, step):
-        """Do this before each of the peer's answers."""
+    def before_each_response(self, peer, step):
+        """Call `step` before each response to a request for the peer's marker."""
         honest = self.cloud.site(self.hosts[peer]).pages[f"/{self.me}.html"]
 
-        def page(asked):
+        def page(request):
             step()
-            return honest(asked) if callable(honest) else honest
+            return honest(request) if callable(honest) else honest
 
-        self.says(peer, page)
+        self.serve_marker(peer, page)
 
-    def leads(self, peer, **fields):
-        """The peer is active, and asks for votes with a new stamp once in a while."""
+    def set_peer_active(self, peer, **fields):
+        """Make `peer` report that it is the active node. `fields` overrides its marker."""
 
         def page(_):
-            return Page(self.signed(self.marker(peer, is_candidate=True, is_active=True, **fields)))
+            return Page(
+                self.sign_marker(
+                    self.make_marker(peer, is_candidate=True, is_active=True, **fields)
+                )
+            )
 
-        self.says(peer, page)
+        self.serve_marker(peer, page)
 
-    # -- runs
+    # ---- Runs
 
-    def begin(self, *words, first=(), **env):
-        """A run that goes on beside the test. `first`: to be called in its process before."""
-        return Run(self, words, first, env)
+    def start_run(self, *argv, prepare=(), **env):
+        """Start a run in the background. Its process first calls the functions in `prepare`."""
+        return Run(self, argv, prepare, env)
 
-    def run(self, *words, first=(), **env):
-        """A whole run."""
-        return self.begin(*words, first=first, **env).end()
+    def run(self, *argv, prepare=(), **env):
+        """Run the agent with the given arguments and environment, and return its `RunResult`."""
+        return self.start_run(*argv, prepare=prepare, **env).wait()
 
     @property
     def pid(self):
-        """Of the run that was begun, also for who is asked by it."""
+        """Return the PID of the latest run. A page handler may have to wait for it."""
         wait_until(lambda: self.process)
         return self.process.pid
 
-    def passes(self, seconds):
-        """Have time pass, for the agent as for the test."""
+    def advance_clock(self, seconds):
+        """Advance the clock that the test shares with the agent."""
         loader.time.sleep(seconds)
 
-    def at_phase(self, seconds):
-        """Go on until so long after a tick: what systemd's timer does."""
-        self.passes((seconds - loader.time.time()) % self.period)
+    def advance_to_phase(self, seconds):
+        """Advance the clock to `seconds` after a period boundary."""
+        self.advance_clock((seconds - loader.time.time()) % self.period)
 
-    def begin_until(self, function, argument):
-        """Begin a run that blocks before it passes `argument` to `function`, until it `goes_on`."""
+    def start_blocked_run(self, function, argument):
+        """Start a run, and wait until it blocks before passing `argument` to `function`."""
         (name,) = [name for name, value in vars(loader).items() if value is function]
         os.mkfifo(self.paths.runtime_dir / "pipe")
-        run = self.begin(first=[partial(_block_before, name, argument, self.paths.runtime_dir)])
-        wait_until((self.paths.runtime_dir / "still").exists)
+        run = self.start_run(
+            prepare=[partial(_block_before, name, argument, self.paths.runtime_dir)]
+        )
+        wait_until((self.paths.runtime_dir / "blocked").exists)
         return run
 
-    def goes_on(self, run):
-        """What comes of a run that stood still."""
-        (self.paths.runtime_dir / "pipe").write_bytes(b"go on")
-        return run.end()
+    def resume_run(self, run):
+        """Unblock a run from `start_blocked_run`, and return its result."""
+        (self.paths.runtime_dir / "pipe").write_bytes(b"resume")
+        return run.wait()
 
-    def was_active(self):
-        """The node's files as a run leaves them that became active a moment ago."""
-        now, promise = loader.read_raw_clock(), self.times.promise_seconds
-        epoch, stamp = "epoch of this boot", int(now * 1000)
+    def start_as_active(self):
+        """Write the files of a node that has just become active."""
+        now = loader.read_raw_clock()
+        promise = self.timing.promise_seconds
+        incarnation_id = "epoch of this boot"
+        request_ms = int(now * 1000)
         state = loader.ElectionState(
-            incarnation_id=epoch,
+            incarnation_id=incarnation_id,
             holdoff_ends_at=promise,
-            vote=loader.Vote(self.me, epoch, stamp, now + promise, promise),
-            grants=dict.fromkeys(self.nodes, (stamp, promise)),
-            request_ms=stamp,
+            vote=loader.Vote(self.me, incarnation_id, request_ms, now + promise, promise),
+            grants=dict.fromkeys(self.nodes, (request_ms, promise)),
+            request_ms=request_ms,
             is_candidate=True,
             role="serving",
             acked_ms={peer: {} for peer in self.peers},
             good_cycles=2,
             wall_offset_seconds=loader.time.time() - now,
         )
-        moment = loader.Observation(now, now + state.wall_offset_seconds, probe_exists=True)
+        observation = loader.Observation(now, now + state.wall_offset_seconds, probe_exists=True)
         for name, marker in loader.build_outgoing_markers(
-            self.cluster(self.me), state, moment, {}
+            self.make_context(self.me), state, observation, {}
         ).items():
-            page = loader.format_marker(self.cluster(self.me), *marker)
+            page = loader.format_marker(self.make_context(self.me), *marker)
             (self.paths.document_root / f"{name}.html").write_text(page)
         private = self.nodes[self.me]["private_ip"]
         identity = loader.Identity(self.me, private, PUBLIC_ADDRESS, "1")
@@ -596,68 +660,71 @@ class World:
         self.paths.last_logged_role.write_text('"active"')
         self.paths.boot_timestamp.unlink(missing_ok=True)
 
-    def saw_its_peers(self):
-        """The node's files as a run leaves them that saw every peer, and no vote."""
-        self.was_active()
+    def start_as_passive(self):
+        """Write the files of a passive node that has seen all peers and has no votes."""
+        self.start_as_active()
         self.paths.probe.unlink()
         self.paths.last_logged_role.unlink()
-        self.change_state(role="", asks=False, grants={}, vote=None)
+        self.update_state(role="", asks=False, grants={}, vote=None)
 
-    # -- what came of it
+    # ---- Results
 
-    def log(self):
-        """The log, each line without its time."""
+    def read_log(self):
+        """Return the lines of the log file without their timestamps."""
         if not self.paths.logfile.is_file():
             return []
         lines = self.paths.logfile.read_text(encoding="utf-8").splitlines()
         return [line.partition(" - ")[2] for line in lines if " - " in line]
 
-    def lease_end(self):
-        """When its keeper ends the lease, by the agent's boot clock."""
+    def read_lease_end(self):
+        """Return the time on the boot clock at which the keeper ends the lease."""
         return int(self.paths.lease.read_text().split()[1]) / 100
 
     @property
-    def active(self):
+    def is_active(self):
+        """Return whether the probe page exists."""
         return self.paths.probe.exists()
 
-    def status(self):
+    def read_status(self):
         return json.loads(self.paths.status.read_text())
 
-    def state(self):
+    def read_state(self):
         return json.loads(self.paths.state.read_text())
 
-    def change_state(self, **fields):
-        self.paths.state.write_text(json.dumps(self.state() | fields))
+    def update_state(self, **fields):
+        """Overwrite keys of state.json."""
+        self.paths.state.write_text(json.dumps(self.read_state() | fields))
 
-    def listing(self):
-        """Every file and folder under the root: its size, mode and time of change."""
+    def snapshot_files(self):
+        """Return the size, mode and modification time of everything under the root."""
         paths = sorted(self.root.rglob("*"))
-        stats = {str(path): path.lstat() for path in paths if path.parent != self.programs}
+        stats = {str(path): path.lstat() for path in paths if path.parent != self.bin_dir}
         return {name: (st.st_size, st.st_mode, st.st_mtime_ns) for name, st in stats.items()}
 
 
 def wait_until(condition, seconds=LONG):
-    """Wait for the condition; fails when it does not come true in time."""
+    """Wait until `condition` returns true, and fail after `seconds` of real time."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
 
 
 @contextmanager
-def open_world(root, monkeypatch, *, real=False, **options):
-    """A world whose agent finds its files under `root`, and its programs before the machine's.
+def open_world(root, monkeypatch, *, real_clock=False, **options):
+    """Yield a `World` under `root`, and fail afterwards if a page handler has raised.
 
-    `real`: it goes by the machine's clocks.
+    With `real_clock`, the agent uses the host's clocks instead of the fake one.
     """
-    if not real:
+    if not real_clock:
         now = PROCESSES.Value("d", loader.read_boot_clock(), lock=False)
         ExistingGlobals(loader, monkeypatch).time = Clock(now, time.time() - now.value)
-        ExistingGlobals(loader, monkeypatch).run_command = patiently(RUN_PROGRAM)
-        monkeypatch.setattr(requests.Session, "request", asks_by(loader.time))
+        ExistingGlobals(loader, monkeypatch).run_command = without_timeout(REAL_RUN_COMMAND)
+        monkeypatch.setattr(requests.Session, "request", make_request_method(loader.time))
     with open_web_servers() as cloud:
         world = World(root, cloud, **options)
-        monkeypatch.setenv("PATH", str(world.programs), prepend=":")
-        ExistingGlobals(loader, monkeypatch).run_systemd_command = world.systemd.ask
+        monkeypatch.setenv("PATH", str(world.bin_dir), prepend=":")
+        ExistingGlobals(loader, monkeypatch).run_systemd_command = world.systemd.execute
         yield world
         world.systemd.listener.close()
+        assert not world.handler_errors, f"a page handler raised:\n{world.handler_errors[0]}"

@@ -1,4 +1,4 @@
-"""What takes a release back, beside the end of its trial, and after a backup."""
+"""Tests for a rollback that races with the end of a trial, and for restored backups."""
 
 import os
 import shutil
@@ -10,14 +10,14 @@ from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.world import wait_until
 
 UNDO = (CHECKOUT_DIR / "agent/scripts/undo.sh").read_text(encoding="utf-8")
-BLOCKS = """
-# The first `ln` waits until somebody opens the gate.
+BLOCKING_LN = """
+# The first `ln` blocks until the test writes to the gate.
 mkdir {root}/begun 2> /dev/null && cat {root}/gate
 exec /bin/ln "$@"
 """
 
 
-def test_an_undo_that_has_begun_wins_against_the_end_of_the_trial(tmp_path):
+def test_rollback_in_progress_completes_even_if_trial_ends(tmp_path):
     paths = loader.Paths(str(tmp_path))
     for path in (
         paths.agent_file,
@@ -30,7 +30,7 @@ def test_an_undo_that_has_begun_wins_against_the_end_of_the_trial(tmp_path):
         paths, [paths.agent_file, paths.agent_unit], "undo.timer", "0123456789ab\n"
     )
     paths.rollback_ready_flag.touch()
-    write_program(tmp_path / "bin/ln", BLOCKS.format(root=tmp_path))
+    write_program(tmp_path / "bin/ln", BLOCKING_LN.format(root=tmp_path))
     os.mkfifo(tmp_path / "gate")
     for path in (paths.agent_file, paths.agent_unit):
         path.write_text("new\n")
@@ -39,7 +39,7 @@ def test_an_undo_that_has_begun_wins_against_the_end_of_the_trial(tmp_path):
     with subprocess.Popen(["sh", "-c", script], env=env) as undo:
         wait_until((tmp_path / "begun").exists)
         trial = loader.read_trial_id(paths)
-        loader.record_good_trial_run(trial, trial, paths)  # the second good run in a row ends now
+        loader.record_good_trial_run(trial, trial, paths)  # The second good run ends here.
         (tmp_path / "gate").write_text("")
     assert undo.returncode == 0
     assert [path.read_text() for path in (paths.agent_file, paths.agent_unit)] == [
@@ -47,31 +47,32 @@ def test_an_undo_that_has_begun_wins_against_the_end_of_the_trial(tmp_path):
     ] * 2
 
 
-def test_files_that_are_newer_than_a_restored_backup_are_still_the_clusters(tmp_path, monkeypatch):
-    paths, unit = loader.Paths(str(tmp_path)), "systemd/new.service"
+def test_restoring_config_backup_keeps_ownership_of_newer_files(tmp_path, monkeypatch):
+    paths = loader.Paths(str(tmp_path))
+    unit = "systemd/new.service"
     paths.config_dir.mkdir(parents=True)
     monkeypatch.setattr(loader, "read_nodes", lambda _: {"node1": {}})
 
-    def installs():
-        """Why a release can't bring its files; they are there after that."""
+    def install():
+        """Install all files. Return the file conflict, or an empty string."""
         changed = loader.find_outdated_files(paths, loader.AgentSettings(), None)
-        why = paths.installed_flag.exists() and loader.find_file_conflict(paths, changed)
+        reason = paths.installed_flag.exists() and loader.find_file_conflict(paths, changed)
         loader.update_manifest(paths, changed)
         loader.apply_file_changes(changed)
         paths.installed_flag.touch()
-        return why or ""
+        return reason or ""
 
-    def brings(text):
+    def install_unit(text):
         monkeypatch.setitem(loader.EMBEDDED_FILES, unit, text)
-        return installs()
+        return install()
 
-    installs()
+    install()
     shutil.copytree(paths.config_dir, tmp_path / "backup")
-    assert brings("[Unit]\n") == ""
+    assert install_unit("[Unit]\n") == ""
     shutil.rmtree(paths.config_dir)
     shutil.copytree(tmp_path / "backup", paths.config_dir)
-    assert brings("[Unit]\n") == ""  # this release is still in effect
-    assert brings("[Unit]\nDescription=Another text\n") == ""
+    assert install_unit("[Unit]\n") == ""  # This release is still current.
+    assert install_unit("[Unit]\nDescription=Another text\n") == ""
     (paths.agent_unit.parent / "other.service").write_text("[Unit]\n")
     unit = "systemd/other.service"
-    assert "is not the cluster's" in brings("[Unit]\nDescription=Ours\n")
+    assert "is not the cluster's" in install_unit("[Unit]\nDescription=Ours\n")

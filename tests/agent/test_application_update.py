@@ -1,0 +1,178 @@
+"""Tests for setting up a release's application on one node.
+
+tests/protocol/test_rollout.py covers rollouts across whole clusters, including bad versions.
+"""
+
+import hashlib
+from functools import cache, partial
+
+import pytest
+
+from deploy.release.signing import encrypt_text
+from tests.agent.support import loader
+from tests.agent.support.world import kill_at_step
+
+OLD, NEW = (f"{hashlib.sha256(text).hexdigest()}  setup.sh" for text in (b"old", b"new"))
+
+STEP = loader.RolloutStep(5, 1, "2 0b0b0b0b", 0, "sets up", "node3", "", 1)
+
+
+@pytest.fixture
+def world(open_node):
+    """Return passive node3 with its first application, selected by node1 for the next version."""
+    node = open_node(me="node3")
+    (node.paths.config_dir / "setup.done").touch()
+    node.paths.setup_checksums.write_text(f"{OLD}\n")
+    build = loader.hash_file(node.paths.agent_file)[:12]
+    node.peer_builds = dict.fromkeys(node.peers, (build, True))
+    node.set_peer_active(
+        "node1", proven_version="1 0a0a0a0a", installed_version="", rollout_step=STEP
+    )
+    return node
+
+
+def adopt_application(world, files, version="2 0b0b0b0b", **more):
+    """Adopt a release whose application has these files."""
+    secret = encrypt_text(f"# salt\n{files}", world.paths.cluster_key)
+    application = {"version": version, "files": secret, **more}
+    world.adopt_release(world.make_release(application=application))
+    world.install_all_files()
+
+
+def run_and_read_progress(world):
+    """Run the agent, and return its advertised version and its `application_due` status."""
+    assert world.run().code == 0
+    return world.read_marker_for("node1").proven_version, world.read_status()["application_due"]
+
+
+def list_setup_starts(world):
+    return [
+        call for call, _ in world.systemd.calls if call.endswith("start --no-block setup.service")
+    ]
+
+
+def test_selected_node_sets_up_new_version_and_reports_progress(world):
+    assert run_and_read_progress(world) == (None, "")  # No release has an application.
+    adopt_application(world, NEW)
+    for _ in range(3):
+        shown, due = run_and_read_progress(world)
+        assert shown in (None, "", "unknown"), due
+    assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
+    assert (world.paths.config_dir / "setup.version").read_text() == "0b0b0b0b\n"
+    assert run_and_read_progress(world) == ("", "sets 2 0b0b0b0b up")
+    for code, hint in (
+        (1, ""),
+        (3, ": does it ask for the service? That runs on the active node only"),
+    ):
+        failure = f"setup.sh failed (exit code {code})"
+        (world.paths.config_dir / "setup.failed").write_text(f"{failure}\n")
+        assert run_and_read_progress(world) == ("", f"sets 2 0b0b0b0b up: {failure}{hint}")
+    (world.paths.config_dir / "setup.done").touch()
+    assert run_and_read_progress(world) == ("", "tries 2 0b0b0b0b once it gets the role")
+
+
+def test_pending_application_extends_promise_duration(world):
+    """Otherwise the node with the new version could never become active for its trial."""
+    with_service = loader.derive_timing(*world.timing[:3], stop_seconds=10).promise_seconds
+    run_and_read_progress(world)
+    assert world.read_marker_for("node1").promise_seconds < with_service
+    adopt_application(world, NEW)
+    run_and_read_progress(world)
+    assert loader.known_units(world.paths) == ()
+    assert world.read_marker_for("node1").promise_seconds == with_service
+
+
+@pytest.mark.parametrize(
+    ("wanted_by", "error"),
+    [
+        ("active.target", "web.service is not enabled, and nothing else starts it"),
+        ("store.service", ""),  # That unit starts it.
+    ],
+)
+def test_unit_not_enabled_by_setup_is_reported_as_application_error(world, wanted_by, error):
+    files = f"{NEW}\n{hashlib.sha256(b'').hexdigest()}  web.service"
+    adopt_application(world, files)
+    while not list_setup_starts(world):
+        run_and_read_progress(world)
+    systemd = world.paths.agent_unit.parent
+    (systemd / "web.service").write_text(f"[Install]\nWantedBy=multi-user.target {wanted_by}\n")
+    world.paths.managed_units.write_text("web.service active.target\n")  # It has PartOf=.
+    (world.paths.config_dir / "setup.done").touch()
+    run_and_read_progress(world)
+    assert world.read_marker_for("node1").application_error == error
+    wants = systemd / "active.target.wants"
+    wants.mkdir(exist_ok=True)
+    (wants / "web.service").symlink_to(systemd / "web.service")
+    run_and_read_progress(world)
+    assert world.read_marker_for("node1").application_error == ""
+
+
+def test_kill_during_update_keeps_old_version_or_resumes_setup(world):
+    etc = world.paths.config_dir
+    adopt_application(world, NEW)
+    run_and_read_progress(world)
+    before = world.paths.application_state.read_text()
+    directories = f"{etc}/setup", f"{etc}/.setup", f"{etc}/.application"
+    for step in range(20):
+        world.paths.application_state.write_text(before)
+        world.paths.setup_checksums.write_text(f"{OLD}\n")
+        (etc / "setup.done").touch()
+        world.systemd.calls.clear()
+        ended = world.run(prepare=[partial(kill_at_step, step, *directories)]).code == 0
+        # At boot, setup.service starts if there is a file list and no setup.done.
+        boots_old = (
+            world.paths.setup_checksums.exists()
+            and world.paths.setup_checksums.read_text() == f"{OLD}\n"
+        )
+        assert (etc / "setup.done").exists() or not boots_old, step
+        for _ in range(3 * (not list_setup_starts(world))):
+            assert world.run().code == 0
+        assert list_setup_starts(world)
+        assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
+        assert not (etc / "setup.done").exists()
+        assert {*(etc / "setup.before").read_text().splitlines()} == {OLD}  # setup.sh reads this.
+        if ended:
+            break
+    assert 5 < step < 19
+
+
+def test_new_version_waits_for_running_setup_to_finish(world):
+    adopt_application(world, NEW)
+    (world.paths.config_dir / "setup.tries").touch()  # setup.sh is running apt for the old version.
+    for _ in range(4):
+        run_and_read_progress(world)
+    assert world.paths.setup_checksums.read_text() == f"{OLD}\n"
+    assert not [call for call, _ in world.systemd.calls if call.endswith("stop setup.service")]
+    (world.paths.config_dir / "setup.tries").unlink()
+    run_and_read_progress(world)
+    assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
+    assert len(list_setup_starts(world)) == 1
+
+
+def test_manually_installed_version_is_recorded_without_setup(world):
+    adopt_application(world, NEW, installed=True)
+    run_and_read_progress(world)
+    assert run_and_read_progress(world) == ("2 0b0b0b0b", "")
+    assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
+    assert list_setup_starts(world) == []
+
+
+def test_file_list_encrypted_with_wrong_key_is_reported(world, tmp_path):
+    key = tmp_path / "key"
+    key.write_text("7f" * 32)
+    world.adopt_release(
+        world.make_release(application={"version": "0b0b0b0b", "files": encrypt_text(NEW, key)})
+    )
+    run_and_read_progress(world)
+    assert "failed to be decrypted" in run_and_read_progress(world)[1]
+
+
+def test_first_service_set_up_during_run_waits_for_next_run(open_node):
+    """The run has a service's timing, but would become active without starting the unit."""
+    world = open_node(me="node3", period=20, cycle_seconds=2)
+    world.set_peer_active("node1")
+    adopt_application(world, NEW)
+    world.advance_to_phase(0.02)
+    world.before_each_response("node1", cache(partial(world.join_unit, "web.service")))
+    world.run()
+    assert world.read_status()["unfit"] == "web.service has joined since its run began"

@@ -1,0 +1,118 @@
+"""Tests for the agent's command line: `--dry-run`, `bootup`, `leave` and usage."""
+
+import os
+import re
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.world import ACTIVE_REASON, INSTANCE
+from tests.support.http_server import Page
+
+
+@pytest.mark.parametrize("role", ["active", "new"])
+def test_dry_run_prints_vote_and_changes_no_files(world, role):
+    if role == "active":
+        world.run()
+    before = world.snapshot_files()
+    result = world.run("--dry-run")
+    assert result.code == 0
+    assert result.errors == ""
+    assert world.snapshot_files() == before
+    assert {"active": "can see each other", "new": "heard nothing new"}[role] in result.journal
+    expected_vote = {"active": r"node1 for \d s more", "new": "nobody"}[role]
+    assert re.fullmatch(
+        rf"Would vote for {expected_vote}. Nothing was changed.", result.journal.splitlines()[-1]
+    )
+
+
+def test_dry_run_without_metadata_fails_unless_identity_is_cached(world):
+    world.serve_metadata(INSTANCE, Page("", 500))
+    before = world.snapshot_files()
+    result = world.run("--dry-run")
+    assert result.code == 2
+    assert world.snapshot_files() == before
+    assert result.errors == "loader.py: the instance metadata service gives status 500\n"
+    world.start_as_active()
+    result = world.run("--dry-run")
+    assert result.code == 0
+    assert result.errors == ""
+    assert ACTIVE_REASON in result.journal
+
+
+def test_bootup_removes_only_probe_and_markers(world):
+    world.run()
+    html = world.paths.document_root
+    gone = html / "node9.html"  # This node has left the cluster.
+    gone.write_text((html / "node2.html").read_text())
+    world.paths.staged_probe.touch()
+    theirs = {"index.html": "front", "about.html": "us", "nodes.html": "all", "app.js": "1"}
+    for name, text in theirs.items():
+        (html / name).write_text(text)
+    (html / "manual.html").mkdir()
+    (html / "lost.html").symlink_to("nowhere")
+    os.mkfifo(html / "pipe.html")
+    result = world.run("bootup")
+    assert result.code == 0
+    assert result.journal == ""
+    others = {"manual.html", "lost.html", "pipe.html", "history.jsonl"}
+    assert {path.name for path in html.iterdir()} == {*theirs, *others}
+    assert {name: (html / name).read_text() for name in theirs} == theirs
+    assert world.paths.lease_until.read_text() == ""  # Apache refuses the probe with a 403.
+
+
+def test_manual_bootup_keeps_election_state(world):
+    world.start_as_active()
+    before = world.read_state()
+    world.run("bootup")
+    assert world.read_state() == before
+    assert not world.paths.boot_timestamp.exists()
+
+
+def test_leave_hands_over_role_and_exits_once_peer_is_active(world):
+    world.start_as_active()
+
+    def page(_):
+        released = world.read_marker_for("node2").relinquished_ms > 0
+        return Page(
+            world.sign_marker(world.make_marker("node2", is_candidate=True, is_active=released))
+        )
+
+    world.serve_marker("node2", page)
+    result = world.run("leave")
+    assert result.code == 0
+    assert not world.is_active
+    assert world.read_status()["role"] == "passive"
+    reason = "node1 leaves the role to others: it is leaving; node2 is active"
+    assert result.journal == f"passive: {reason}"
+    assert result.seconds < 1.5 * world.period
+
+
+def test_leave_returns_immediately_on_passive_node(node2):
+    node2.start_as_passive()
+    result = node2.run("leave")
+    assert result.code == 0
+    assert result.journal == ""
+    assert result.log == []
+    assert result.seconds < 0.5
+
+
+def test_concurrent_run_is_refused_and_keeps_state(world):
+    world.start_as_active()
+    with loader.acquire_agent_lock(world.paths, 0):
+        before = world.paths.state.read_text()
+        result = world.run()
+        assert world.run("--dry-run").code == 0
+    assert result.code == 2
+    assert world.is_active
+    assert "another run of loader.py is under way: `loader.py --dry-run` shows" in result.journal
+    assert world.paths.state.read_text() == before
+
+
+@pytest.mark.parametrize("argv", [["fly"], ["leave", "now"], ["--help"]])
+def test_help_and_unknown_arguments_print_usage(world, argv):
+    result = world.run(*argv)
+    published = result.journal if argv == ["--help"] else result.errors
+    assert "loader.py --dry-run" in published
+    assert result.code == (0 if argv == ["--help"] else 2)
+    assert world.read_log() == []

@@ -1,0 +1,347 @@
+"""Tests for valid and invalid settings, node lists and cluster keys."""
+
+import json
+import os
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.loader import SOURCE, ConfigError
+from tests.agent.support.world import insert_after_definition
+
+SETTINGS = "[loader] takes period_seconds, look_seconds, "
+DIVISORS = "use a divisor of 60 between 2 and 60."
+
+
+# ---- Settings
+
+
+@pytest.mark.parametrize(
+    ("period", "cycle_seconds"), [(2, 2), (3, 3), (4, 2), (5, 5), (15, 3), (20, 2), (60, 2)]
+)
+def test_default_cycle_is_smallest_divisor_of_period_from_two_seconds(
+    tmp_path, period, cycle_seconds
+):
+    path = tmp_path / "loader.conf"
+    path.write_text(f"[loader]\nperiod_seconds = {period}\npause_seconds = 0\n")
+    assert loader.read_agent_settings(path).timing == loader.derive_timing(period, cycle_seconds, 0)
+
+
+WRONG_SETTINGS = {
+    "unknown setting": ("[loader]\nperiod = 20\n", f"unknown 'period': {SETTINGS}"),
+    "unknown section": ("[agent]\nperiod_seconds = 20\n", "'[agent]' comes first"),
+    "a second section": ("[loader]\n[tags]\nteam = web\n", f"unknown '[tags]': {SETTINGS}"),
+    "duplicate section": ("[loader]\n[loader]\n", "[loader] is there twice: keep one."),
+    "default section": ("[DEFAULT]\nperiod_seconds = 2\n", "'[DEFAULT]' comes first"),
+    "no section": ("period_seconds = 20\n", "'period_seconds = 20' comes first: begin with a line"),
+    "duplicate setting": (
+        "[loader]\nperiod_seconds = 20\nPeriod_Seconds = 2\n",
+        "Period_Seconds is there twice",
+    ),
+    "no number": ("[loader]\nperiod_seconds = soon\n", "period_seconds = soon: not a number."),
+    "not a divisor": ("[loader]\nperiod_seconds = 7\n", f"period_seconds = 7: {DIVISORS}"),
+    "a fraction": ("[loader]\nperiod_seconds = 2.5\n", f"period_seconds = 2.5: {DIVISORS}"),
+    "one": ("[loader]\nperiod_seconds = 1\n", f"period_seconds = 1: {DIVISORS}"),
+    "not a value": ("[loader]\nperiod_seconds = nan\n", f"period_seconds = nan: {DIVISORS}"),
+    "cycle is not a divisor": (
+        "[loader]\nlook_seconds = 3\n",
+        "look_seconds = 3: use a divisor of period_seconds = 20, 2 or more.",
+    ),
+    "cycle too short": ("[loader]\nlook_seconds = 1\n", "look_seconds = 1: use a divisor"),
+    "fractional cycle": ("[loader]\nlook_seconds = 2.5\n", "look_seconds = 2.5: use a divisor"),
+    "events": (
+        "[loader]\nscheduled_events = maybe\n",
+        "scheduled_events = maybe: use true or false.",
+    ),
+    "no port": (
+        "[loader]\ncluster_port = 65536\n",
+        "cluster_port = 65536: use a number from 1 to 65535.",
+    ),
+    "UTF-16": ("[loader]\n".encode("utf-16"), "not UTF-8: save the settings there"),
+    "a folder": (None, "Is a directory"),
+}
+
+
+@pytest.mark.parametrize(("content", "reason"), WRONG_SETTINGS.values(), ids=WRONG_SETTINGS)
+def test_invalid_settings_error_names_file_and_value(tmp_path, content, reason):
+    path = tmp_path / "loader.conf"
+    if content is None:
+        path.mkdir()
+    else:
+        path.write_bytes(content if isinstance(content, bytes) else content.encode())
+    with pytest.raises(ConfigError) as refused:
+        loader.read_agent_settings(path)
+    message = str(refused.value)
+    assert message.startswith(f"{path}: ")
+    assert reason in message
+    assert "\n" not in message
+
+
+ALL_TIMINGS = [
+    (period, cycle_seconds, pause, stop)
+    for period in range(2, 61)
+    for cycle_seconds in range(2, period + 1)
+    for pause in (0, 0.5, 5, 60)
+    for stop in (0, 1, 10, 60)
+    if 60 % period == 0 and period % cycle_seconds == 0
+]
+
+
+def test_all_valid_timings_satisfy_protocol_inequalities():
+    """The numbers refer to docs/protocol.md section 2."""
+    rho = loader.MAX_CLOCK_DRIFT
+    slew = loader.MAX_CLOCK_SLEW
+    for settings in ALL_TIMINGS:
+        times = loader.derive_timing(*settings)
+        (_, cycle_seconds, pause, _) = settings
+        lease_seconds = times.lease_seconds
+        promise_seconds = times.promise_seconds
+        fence_seconds = lease_seconds - times.fence_margin_seconds
+        apart_seconds = cycle_seconds
+        round_seconds = times.request_timeout_seconds + times.poll_interval_seconds
+        spread_seconds = fence_seconds - apart_seconds - round_seconds
+        kept = {
+            1: (lease_seconds + pause) * (1 + rho) <= promise_seconds * (1 - rho) + 1e-9,
+            2: fence_seconds >= apart_seconds + round_seconds + 0.5,
+            3: times.max_last_cycle_seconds + times.request_timeout_seconds < cycle_seconds,
+            5: apart_seconds + spread_seconds < times.max_marker_age_seconds,
+            6: (fence_seconds + times.kill_seconds) / (1 - slew) + 0.2 <= lease_seconds,
+            "a first request that is lost is made good": times.connect_timeout_seconds
+            < spread_seconds,
+        }
+        assert [rule for rule, holds in kept.items() if not holds] == [], settings
+
+
+def test_promise_duration_grows_only_when_a_service_has_joined(tmp_path):
+    paths = loader.Paths(str(tmp_path))
+    paths.loader_conf.parent.mkdir(parents=True)
+    paths.loader_conf.write_text("[loader]\nstop_seconds = 5\n")
+    without_key = loader.derive_timing(20, 20, 5)
+    paths.agent_unit.parent.mkdir(parents=True)
+    paths.agent_unit.write_text("Type=oneshot\n")
+    assert loader.load_effective_settings(paths, None).timing == without_key
+    joined = paths.agent_unit.parent / "active.target.wants"
+    joined.mkdir()
+    assert loader.load_effective_settings(paths, None).timing == without_key
+    (joined / "writer.service").symlink_to("nowhere")
+    times = loader.load_effective_settings(paths, None).timing
+    assert times == loader.derive_timing(20, 20, 5, 5)
+    assert 1.5 < times.promise_seconds - without_key.promise_seconds < 1.7
+
+
+# ---- Node list
+
+
+def make_entry(number, **changes):
+    return {
+        "ip_configuration_name": "default",
+        "network_interface_id": "/nic",
+        "private_ip": f"10.0.0.{number}",
+        "public_ip": f"198.51.100.{number}",
+    } | changes
+
+
+THREE_NODES = {f"node{number}": make_entry(number) for number in (1, 2, 3)}
+
+
+def without_key(key):
+    kept = {name: value for name, value in make_entry(3).items() if name != key}
+    return THREE_NODES | {"node3": kept}
+
+
+WRONG_NODES = {
+    "nothing": ("", "not JSON: Expecting value"),
+    "nested": ("[" * 100_000, "not JSON: "),
+    "a list": ("[]", "use an object, node name -> addresses, in order of preference."),
+    "one": ({"node1": make_entry(1)}, "1 nodes: use an odd number, 3 or more."),
+    "four": (THREE_NODES | {"node4": make_entry(4)}, "4 nodes: use an odd number, 3 or more."),
+    "the same name": (
+        json.dumps(THREE_NODES).replace("node3", "node1"),
+        "'node1' is there twice: each name once.",
+    ),
+    "a path as name": (THREE_NODES | {"../etc": make_entry(4)}, "'../etc' is no name for a node"),
+    "a long name": (THREE_NODES | {"n" * 65: make_entry(4)}, "is no name for a node"),
+    "the probe's name": (THREE_NODES | {"probe": make_entry(4)}, "'probe' is no name for a node"),
+    "the page's name": (THREE_NODES | {"index": make_entry(4)}, "'index' is no name for a node"),
+    "no object": (
+        THREE_NODES | {"node3": "10.0.0.3"},
+        "node3 needs the text 'ip_configuration_name'.",
+    ),
+    "no configuration": (
+        without_key("ip_configuration_name"),
+        "node3 needs the text 'ip_configuration_name'.",
+    ),
+    "a number": (
+        THREE_NODES | {"node3": make_entry(3, public_ip=7)},
+        "node3 needs the text 'public_ip'.",
+    ),
+    "a path as address": (
+        THREE_NODES | {"node3": make_entry(3, private_ip="10.0.0.3/x?")},
+        "node3: '10.0.0.3/x?' is no private_ip.",
+    ),
+    "a path as machine": (
+        THREE_NODES | {"node3": make_entry(3, virtual_machine_name="web/3")},
+        "node3: 'web/3' is no virtual_machine_name.",
+    ),
+    "the same machine": (
+        THREE_NODES | {"node3": make_entry(3, virtual_machine_name="node1")},
+        "node1 and node3 have the same virtual_machine_name node1.",
+    ),
+    "the same public address": (
+        THREE_NODES | {"node3": make_entry(3, public_ip="198.51.100.2")},
+        "node2 and node3 have the same public_ip 198.51.100.2.",
+    ),
+}
+
+
+@pytest.mark.parametrize(("content", "reason"), WRONG_NODES.values(), ids=WRONG_NODES)
+def test_invalid_node_list_error_names_the_entry(content, reason, tmp_path):
+    text = content if isinstance(content, str) else json.dumps(content)
+    paths = loader.Paths(str(tmp_path))
+    paths.config_dir.mkdir(parents=True)
+    paths.nodes_info.write_text(text)
+    with pytest.raises(ConfigError) as refused:
+        loader.read_nodes(paths)
+    message = str(refused.value)
+    assert message.startswith(f"{paths.nodes_info}: ")
+    assert reason in message
+    assert message.endswith(".")
+    assert "\n" not in message
+
+
+# ---- Complete runs with invalid input
+
+
+def find_input_file(world, kind):
+    """Return the path of the input file that a test case spoils."""
+    paths = world.paths
+    return {"conf": paths.loader_conf, "key": paths.cluster_key, "nodes_info": paths.nodes_info}[
+        kind
+    ]
+
+
+BAD_FILES = {
+    "settings": ("conf", "[loader]\nperiod = 20\n", "loader.conf: unknown 'period'"),
+    "nodes": ("nodes_info", "{}", "nodes_info.json: 0 nodes: use an odd number"),
+    "missing nodes": (
+        "nodes_info",
+        None,
+        "nodes_info.json: No such file or directory: put the nodes in order of preference there.",
+    ),
+    "nodes not text": ("nodes_info", b"\xff", "nodes_info.json: not UTF-8: put the nodes"),
+    "local node missing": (
+        "nodes_info",
+        json.dumps({f"other{number}": make_entry(number) for number in (1, 2, 3)}),
+        "nodes_info.json: 'node1', this node, is not in it: add it.",
+    ),
+    "missing key": ("key", None, "cluster.key: No such file or directory: put the cluster's key"),
+    "short key": ("key", "5e" * 31, "cluster.key: not a key: use 64 hexadecimal digits."),
+}
+
+
+@pytest.mark.parametrize(("file", "content", "reason"), BAD_FILES.values(), ids=BAD_FILES)
+def test_invalid_input_file_demotes_active_node_and_logs_reason(world, file, content, reason):
+    world.start_as_active()
+    path = find_input_file(world, file)
+    path.unlink()
+    if content is not None:
+        path.write_bytes(content if isinstance(content, bytes) else content.encode())
+    result = world.run()
+    assert result.code == 2
+    assert not world.is_active
+    assert result.journal.startswith("passive: ")
+    assert reason in result.journal
+    assert "\n" not in result.journal
+    assert result.has_logged("INFO - Removing")
+    assert result.has_logged(f"ERROR - {result.journal.removeprefix('passive: ')}, set as passive")
+    assert world.paths.lease_until.read_text() == "0"
+    assert result.seconds < 0.5 * world.period
+
+
+CAUSES = {
+    "a misspelt setting": (
+        "conf",
+        "[loader]\nperod_seconds = hunter2\n",
+        "loader.conf is wrong: look at period_seconds",
+    ),
+    "invalid value": (
+        "conf",
+        "[loader]\ncluster_port = hunter2\n",
+        "loader.conf is wrong: look at cluster_port",
+    ),
+    "inconsistent timing": (
+        "conf",
+        "[loader]\nlook_seconds = 3\n",
+        "loader.conf is wrong: look at look_seconds",
+    ),
+    "a secret in the wrong place": ("conf", "hunter2\n", "loader.conf is wrong"),
+    "invalid key": ("key", "hunter2", "cluster.key is missing or wrong"),
+    "invalid node list": ("nodes_info", '{"hunter2": 1}', "nodes_info.json is missing or wrong"),
+}
+
+
+@pytest.mark.parametrize(("file", "content", "reason"), CAUSES.values(), ids=CAUSES)
+def test_status_names_invalid_file_and_setting_but_not_value(world, file, content, reason):
+    find_input_file(world, file).write_text(content)
+    assert world.run().code == 2
+    status = world.read_status()
+    assert status["role"] == "passive"
+    assert status["reason"].startswith(f"{status['node']} takes no part: ")
+    assert status["reason"].endswith(f"/etc/bootstrap/{reason}")
+    assert reason in status["unfit"]
+    assert "hunter2" not in json.dumps(status)
+
+
+def test_failed_run_keeps_timestamp_of_last_cycle_in_status(world):
+    world.paths.loader_conf.write_text("[agent]\n")
+    assert world.run().code == 2
+    status = world.read_status()  # Without a cached identity, the host name is used.
+    assert status["node"] == os.uname().nodename
+    assert status["fresh_seconds"] < 1
+    world.write_settings()
+    assert world.run().code == 0
+    before = world.read_status()
+    world.paths.loader_conf.write_text("[agent]\n")
+    world.advance_clock(10)
+    assert world.run().code == 2
+    status = world.read_status()
+    assert status["node"] == "node1"
+    assert status["at"] == before["at"]
+    assert status["fresh_seconds"] < 1
+    assert status.keys() == before.keys()
+
+
+def test_status_names_exception_type_but_not_its_message(world):
+    world.run()
+    crash = "def record_vm_pauses(*_, **__):\n    raise KeyError('hunter2')"
+    agent = insert_after_definition(world.localize_agent(SOURCE), "record_vm_pauses", crash)
+    world.paths.agent_file.write_text(agent)
+    assert world.run().code == 1
+    assert world.read_status()["reason"] == "node1 takes no part: a fault of the agent (KeyError)"
+
+
+def test_failed_run_does_not_publish_target_of_status_symlink(world):
+    secret = world.root / "secret.json"
+    secret.write_text('{"password": "hunter2"}')
+    world.paths.status.symlink_to(secret)
+    world.paths.loader_conf.write_text("[agent]\n")
+    assert world.run().code == 2
+    assert "hunter2" not in world.paths.status.read_text()
+    assert "hunter2" in secret.read_text()
+
+
+WRONG_KEYS = {
+    "long": (b"5e" * 33, "not a key: use 64 hexadecimal digits."),
+    "two lines": (b"5e" * 16 + b"\n" + b"5e" * 16, "not a key: use 64 hexadecimal digits."),
+    "not hexadecimal": (b"zz" * 32, "not a key: use 64 hexadecimal digits."),
+    "not text": (b"\xff" * 64, "not UTF-8: put the cluster's key there, 64 hexadecimal digits."),
+}
+
+
+@pytest.mark.parametrize(("content", "reason"), WRONG_KEYS.values(), ids=WRONG_KEYS)
+def test_invalid_cluster_key_is_rejected(tmp_path, content, reason):
+    path = tmp_path / "cluster.key"
+    path.write_bytes(content)
+    with pytest.raises(ConfigError) as refused:
+        loader.read_key(path)
+    assert str(refused.value) == f"{path}: {reason}"

@@ -1,0 +1,80 @@
+"""Tests for runs on full or read-only file systems."""
+
+import re
+import subprocess
+import time
+from functools import partial
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.world import ACTIVE_REASON, enter_mount_namespace
+
+
+def run_in_mount_namespace(world, prepare):
+    """Run the agent after the script `prepare`, then print its pages and lease file."""
+    if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
+        pytest.skip("needs the right to mount a small file system")
+    script = f"""
+        full() {{ cp -a "$1" "$1.kept"; mount -t tmpfs -o size=64k tmpfs "$1"
+            cp -a "$1.kept/." "$1"; cat /dev/zero > "$1/filler" 2> /dev/null || true; }}
+        read_only() {{ mount --bind "$1" "$1"; mount -o remount,bind,ro "$1"; }}
+        html={world.paths.document_root} run={world.paths.runtime_dir}
+        log={world.paths.logfile.parent}
+        {prepare}"""
+    published = f"ls -A {world.paths.document_root}; cat {world.paths.lease_until}"
+    return world.run(prepare=[partial(enter_mount_namespace, script, published)])
+
+
+def test_full_disk_does_not_extend_lease_and_is_reported(world):
+    world.start_as_active()
+    end = loader.time.time() + world.timing.lease_seconds
+    result = run_in_mount_namespace(world, 'full "$html"')
+    reason, *pages, limit = result.journal.splitlines()
+    assert result.code == 0
+    assert reason.startswith(f"active: {ACTIVE_REASON}; it can't write /")
+    assert reason.endswith(".html: No space left on device")
+    assert "probe.html" in pages
+    # Apache refuses the probe after this time, even if fencing can't remove it.
+    assert limit <= time.strftime("%Y%m%d%H%M%S", time.gmtime(end))
+    assert world.read_marker_for("node2").incarnation_id == world.read_state()["epoch"]
+
+
+def test_marker_is_not_updated_if_state_cannot_be_saved(world):
+    world.start_as_active()
+    before = world.read_marker_for("node2")
+    result = run_in_mount_namespace(world, 'full "$run"')
+    assert f"can't write {world.paths.state}: No space left on device" in result.journal
+    assert world.read_marker_for("node2") == before
+    assert world.systemd.calls == []
+
+
+def test_vote_is_not_published_if_term_cannot_be_saved(node2):
+    node2.write_settings(pause_seconds=30)  # The first vote must outlast a slow run.
+    node2.set_peer_active("node1", term=1000)
+    node2.run()
+    node2.set_peer_active("node1", term=1001)
+    result = run_in_mount_namespace(node2, f"read_only {node2.paths.config_dir}")
+    assert f"can't write {node2.paths.highest_voted_term}: Read-only file system" in result.journal
+    assert node2.read_marker_for("node1").vote.term == 1000
+
+
+def test_node_stays_active_if_unit_list_and_log_are_unwritable(world):
+    world.join_unit("writer.service")
+    world.systemd.properties = {"mailer.service": {"PartOf": "writer.service"}}
+    world.systemd.properties["writer.service"] = {"ConsistsOf": "mailer.service"}
+    world.run()
+    units = world.paths.managed_units
+    assert units.read_text() == "mailer.service writer.service\n"
+    units.write_text("")
+    result = run_in_mount_namespace(world, f'mount --bind {units} {units}; full "$log"')
+    assert result.code == 0
+    assert result.errors == ""
+    assert world.is_active
+    assert units.read_text() == ""
+
+
+def test_passive_node_with_read_only_document_root_stays_passive(world):
+    result = run_in_mount_namespace(world, 'read_only "$html"')
+    assert re.match(r"passive: node1 .*can't write /", result.journal), result.journal
+    assert not world.is_active

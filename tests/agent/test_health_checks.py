@@ -1,0 +1,196 @@
+"""Tests for the operator's health checks, and for how the agent uses their results."""
+
+import subprocess
+
+import pytest
+
+from agent.update.embedded_files import EMBEDDED_FILES
+from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
+
+SCRIPT = EMBEDDED_FILES["health.sh"]
+
+
+class Node:
+    """The files that health.sh reads and writes."""
+
+    def __init__(self, root):
+        self.root = root
+        self.paths = loader.Paths(str(root))
+        for directory in (self.paths.config_dir / "health.d", self.paths.runtime_dir):
+            directory.mkdir(parents=True)
+        script = SCRIPT
+        for path in ("/etc/bootstrap", "/run/bootstrap"):
+            assert path in script
+            script = script.replace(path, f"{root}{path}")
+        self.script = root / "health.sh"
+        self.script.write_text(script)
+
+    def write_check(self, name, script):
+        write_program(self.paths.config_dir / "health.d" / name, script)
+
+    def run_rounds(self, count=1):
+        """Run health.sh `count` times. Return the failure, or an empty string if healthy."""
+        for _ in range(count):
+            result = subprocess.run(
+                ["sh", str(self.script)], capture_output=True, text=True, check=True
+            )
+            assert result.stdout == ""
+            assert result.stderr == ""
+        settings = loader.read_agent_settings(self.paths.loader_conf)
+        return loader.format_reason(loader.find_health_failure(self.paths, settings))
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+def test_node_is_unhealthy_after_three_failures_and_healthy_after_two_passes(node):
+    node.write_check("disk", "exit 3")
+    assert node.run_rounds(2) == ""
+    node.write_check("disk", "exit 0")
+    assert node.run_rounds() == ""  # The failure count is reset.
+    node.write_check("disk", "echo looking; echo the disk is full >&2; exit 3")
+    reason = "its health check disk failed (exit code 3)"
+    assert [node.run_rounds() for _ in range(3)] == ["", "", reason]
+    node.write_check("disk", "exit 0")
+    assert [node.run_rounds() for _ in range(2)] == [reason, ""]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"unhealthy_after = 1\nhealthy_after = 3\n",
+        b"  Unhealthy_After: 1\r\n  healthy_after\t=\t3\r\n",
+        b"bootstrap_url = http://w/b\n  unhealthy_after = 1\n\thealthy_after = 3\n",
+    ],
+    ids=["usual", "CRLF, colon and capitals", "indented below another"],
+)
+def test_agent_and_health_script_parse_same_thresholds(node, text):
+    node.paths.loader_conf.write_bytes(b"[loader]\n" + text)
+    assert loader.read_agent_settings(node.paths.loader_conf).healthy_after == 3
+    node.write_check("disk", "exit 7")
+    assert node.run_rounds() == "its health check disk failed (exit code 7)"
+    node.write_check("disk", "exit 0")
+    assert node.run_rounds(2) == "its health check disk failed (exit code 7)"
+    assert node.run_rounds() == ""
+
+
+def test_checks_run_in_name_order_until_first_failure(node):
+    node.paths.loader_conf.write_text("[loader]\nunhealthy_after = 1\n")
+    node.write_check("30-last", "touch last")
+    node.write_check("20-fails", "echo no")
+    (node.paths.config_dir / "health.d" / "10-notes").write_text("not a program: left out")
+    assert node.run_rounds() == ""
+    (node.paths.config_dir / "last").unlink()
+    node.write_check("20-fails", "echo no; exit 1")
+    assert node.run_rounds() == "its health check 20-fails failed (exit code 1)"
+    assert not (node.paths.config_dir / "last").exists()
+
+
+def test_hidden_and_backup_files_are_not_run_as_checks(node):
+    node.paths.loader_conf.write_text("[loader]\nunhealthy_after = 1\n")
+    for name in (".disk", "disk~", "disk.bak", "disk.dpkg-old", "disk.swp"):
+        node.write_check(name, "exit 1")
+    assert loader.find_health_failure(node.paths, loader.AgentSettings()) is None
+    node.write_check("other", "exit 0")
+    assert node.run_rounds() == ""
+
+
+def test_hanging_check_is_killed_and_fails(node):
+    node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
+    node.write_check("hangs", "trap '' TERM; echo waits; while :; do read -r _ < /dev/zero; done")
+    assert node.run_rounds() == "its health check hangs failed (no end in 1 s)"
+    assert (node.paths.runtime_dir / "health.said").read_text() == "waits\n"
+
+
+def test_check_output_is_sanitized_and_readable_only_by_root(node):
+    node.paths.loader_conf.write_text("[loader]\nunhealthy_after = 1\n")
+    node.write_check(
+        "talks", r"printf 'token=\033[31m\0b\n\n'; head -c 100000 /dev/zero; echo; exit 1"
+    )
+    assert node.run_rounds() == "its health check talks failed (exit code 1)"
+    assert "token" not in node.paths.health.read_text()
+    output_file = node.paths.runtime_dir / "health.said"
+    assert output_file.read_text() == "token=[31mb\n"
+    assert output_file.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("command", ["yes", "tr '\\0' x < /dev/zero"])
+def test_check_with_endless_output_uses_bounded_memory(node, command):
+    node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
+    node.write_check("talks", f"exec {command}")
+    node.script.write_text(f"ulimit -v 50000\n{node.script.read_text()}")
+    assert node.run_rounds() == "its health check talks failed (no end in 1 s)"
+    assert len((node.paths.runtime_dir / "health.said").read_text()) <= 1000
+
+
+def test_check_output_in_legacy_health_file_is_not_published(node):
+    node.write_check("disk", "exit 1")
+    node.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk says: token=secret\n")
+    assert (
+        loader.find_health_failure(node.paths, loader.AgentSettings()).message
+        == "its health check disk failed"
+    )
+
+
+def test_full_disk_keeps_previous_health_result(node):
+    node.write_check("disk", "exit 1")
+    node.run_rounds()
+    before = node.paths.health.read_text()
+    full = ["sh", "-c", 'trap "" XFSZ; ulimit -f 0; . "$0"', str(node.script)]
+    result = subprocess.run(full, capture_output=True, text=True, check=False)
+    assert result.returncode != 0
+    assert node.paths.health.read_text() == before
+
+
+def test_missing_or_stale_health_result_fails_only_if_checks_exist(node):
+    settings = loader.AgentSettings()
+    assert loader.find_health_failure(node.paths, settings) is None
+    node.write_check("disk", "exit 0")
+    assert loader.find_health_failure(node.paths, settings).message == "its health is not known yet"
+    node.paths.health.write_text("half a li")
+    assert loader.find_health_failure(node.paths, settings).message == "its health is not known yet"
+    node.paths.health.write_text(f"{loader.read_boot_clock() - 34} 0 5 0\n\n")
+    reason = "its health checks have told nothing for 33 s"
+    assert loader.find_health_failure(node.paths, settings).message == reason
+    node.write_check("memory", "exit 0")  # Two checks may take longer.
+    assert loader.find_health_failure(node.paths, settings) is None
+    (node.paths.config_dir / "health.d" / "memory").unlink()
+    (node.paths.config_dir / "health.d" / "disk").unlink()
+    assert loader.find_health_failure(node.paths, settings) is None
+
+
+# ---- Complete runs
+
+
+@pytest.fixture
+def world(world):
+    """Return node1 of three, with a failed check."""
+    write_program(world.paths.config_dir / "health.d/disk", "exit 3")
+    world.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk failed (exit code 3)\n")
+    return world
+
+
+def test_non_executable_check_warns_without_demoting_node(world):
+    checks = world.paths.config_dir / "health.d"
+    (checks / "disk").write_text("#!/bin/sh\nexit 1\n")
+    (checks / "disk").chmod(0o644)
+    (checks / "notes").write_text("what the checks are for\n")
+    world.run()
+    output_file = "its health check disk does not run: give it mode 755"
+    assert world.is_active
+    assert world.read_status()["unfit"] == ""
+    assert world.read_status()["warning"] == output_file
+    assert output_file in world.run("check").errors
+
+
+@pytest.mark.parametrize(("unhealthy", "stays"), [("stay", True), ("stop", False)])
+def test_unhealthy_setting_decides_role_when_no_peer_is_healthy(world, unhealthy, stays):
+    for peer in world.peers:
+        world.set_peer_voting(peer, unfit=True)
+    world.start_as_active()
+    world.write_settings(unhealthy=unhealthy)
+    world.run()
+    assert world.is_active == stays

@@ -1,0 +1,60 @@
+"""Tests for runs in which the metadata service is slow or fails."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.agent.support.world import ACTIVE_REASON, INSTANCE, LOAD_BALANCER
+from tests.support.http_server import SILENT, Page
+
+
+@pytest.mark.parametrize(
+    ("page", "reason"), [(SILENT, "no answer yet"), (Page("oops", 500), "status 500")]
+)
+def test_metadata_outage_does_not_demote_node_with_cached_identity(world, page, reason):
+    world.start_as_active()
+    world.serve_metadata(INSTANCE, page)
+    result = world.run()
+    assert result.code == 0
+    assert result.journal == f"active: {ACTIVE_REASON}"
+    assert world.is_active
+    assert result.has_logged(f"Instance metadata service: {reason}")
+    assert result.has_logged("Using the identity known for this boot")
+    assert result.seconds < 0.95 * world.period
+
+
+def test_node_without_identity_turns_passive_within_one_period(world):
+    world.paths.probe.touch()
+    world.serve_metadata(INSTANCE, SILENT)
+    result = world.run()
+    assert result.code == 2
+    assert not world.is_active
+    message = "the instance metadata service does not say who this node is"
+    assert result.journal == f"passive: {message}"
+    assert result.has_logged(f"ERROR - {message}, set as passive")
+    assert result.seconds < 0.95 * world.period
+
+
+@pytest.mark.parametrize("cycle_seconds", [2, 20])
+def test_booting_node_becomes_active_despite_slow_metadata(open_node, cycle_seconds):
+    world = open_node(period=20, cycle_seconds=cycle_seconds)
+    world.advance_to_phase(0.02)
+    page = world.cloud.site(world.metadata_host).pages[INSTANCE]
+    world.serve_metadata(INSTANCE, replace(page, headers={"Late": "10"}))
+    result = world.run()
+    assert result.code == 0
+    assert world.is_active
+    assert 10 < result.seconds < 20
+
+
+def test_identity_tolerates_letter_case_and_missing_load_balancer(world):
+    page = world.cloud.site(world.metadata_host).pages[INSTANCE]
+    world.serve_metadata(INSTANCE, replace(page, body=page.body.replace("node1", "Node1")))
+    world.serve_metadata(LOAD_BALANCER, SILENT)
+    result = world.run()
+    assert result.code == 0
+    assert world.is_active
+    assert world.read_status()["node"] == "node1"
+    assert world.read_marker_for("node2").sender == "node1"
+    assert result.has_logged("Local node public IP: not known, in no pool yet")
+    assert result.seconds < 0.95 * world.period

@@ -1,0 +1,81 @@
+"""Tests for an agent process that runs for months: it must not leak resources."""
+
+import re
+import time
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.world import PERIOD
+
+WATCHED = {"WATCHDOG_USEC": "1"}  # Without a watchdog, the agent exits after one run.
+
+
+def measure_process(pid):
+    """Return a process's thread count, open file count and resident memory in KB."""
+    process = Path(f"/proc/{pid}")
+    status = (process / "status").read_text()
+    fields = dict(re.findall(r"(\w+):\s+(\d+)", status))
+    return int(fields["Threads"]), len([*(process / "fd").iterdir()]), int(fields["VmRSS"])
+
+
+def measure_growth(world, runs):
+    """Measure an active node's process after a tenth of the runs, and after all of them."""
+    world.start_as_active()
+    sizes = []
+    began = loader.read_boot_clock()
+
+    def sample():
+        passed = loader.read_boot_clock() - began
+        if len(sizes) < 2 and passed > (0.1, 1)[len(sizes)] * runs * PERIOD:
+            sizes.append(measure_process(world.pid))
+        if len(sizes) == 2:
+            world.paths.lock_wanted_flag.touch()
+
+    world.set_peer_voting("node2")
+    world.before_each_response("node2", sample)
+    result = world.run(**WATCHED)
+    assert result.code == 0
+    assert world.is_active
+    return sizes
+
+
+def simulate_recycling(monkeypatch, seen=2, **state):
+    """Return the minute and node of each process restart in two simulated hours."""
+    clock = SimpleNamespace(**vars(time))
+    monkeypatch.setattr(loader, "time", clock)
+    order = ("node1", "node2", "node3")
+    times = loader.derive_timing(20, 2, 5)
+    ended = []
+    began = dict.fromkeys(order, 0.0)
+    own = loader.ElectionState("epoch", 0, **state)
+    view = loader.CycleView(None, markers=dict.fromkeys(range(seen)))
+    for now in range(0, 7200, 20):
+        clock.time = clock.monotonic = lambda now=now: float(now)
+        for name in order:
+            context = loader.ClusterContext(name, order, (), times)
+            if loader.should_recycle_process(
+                loader.CycleResult(own, context, view, ""), began[name]
+            ):
+                began[name] = now
+                ended.append((now // 60, name))
+    return ended
+
+
+def test_passive_agents_restart_periodically_one_at_a_time(monkeypatch):
+    ended = simulate_recycling(monkeypatch)
+    assert [name for _, name in ended[:6]] == 2 * ["node2", "node3", "node1"]
+    assert all(after - before >= 10 for (before, _), (after, _) in pairwise(ended))
+    assert simulate_recycling(monkeypatch, role="serving") == []
+    assert simulate_recycling(monkeypatch, seen=1) == [], "the others would be no majority"
+
+
+@pytest.mark.parametrize("runs", [100, pytest.param(2000, marks=pytest.mark.long)])
+def test_long_running_agent_leaks_no_threads_files_or_memory(world, runs):
+    (threads, files, memory), later = measure_growth(world, runs)
+    assert later[0] <= threads + 3  # Requests may be in flight.
+    assert later[1] <= files + 3
+    assert later[2] <= memory + 1024

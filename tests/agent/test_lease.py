@@ -1,0 +1,113 @@
+"""Tests for how the keeper and Apache enforce the lease of the active node."""
+
+import calendar
+import time
+
+import pytest
+
+from tests.agent.support import loader
+from tests.support.http_server import SILENT, Page
+
+
+def test_keeper_and_apache_get_lease_end_before_probe_appears(world):
+    result = world.run()
+    ((call, pages),) = world.systemd.calls
+    assert call == "systemd-run"
+    assert result.code == 0
+    assert world.is_active
+    assert "probe.html" not in pages.split()
+    limit = calendar.timegm(time.strptime(world.paths.lease_until.read_text(), "%Y%m%d%H%M%S"))
+    lease_seconds = world.timing.lease_seconds - world.timing.fence_margin_seconds
+    assert loader.time.time() < limit <= loader.time.time() + lease_seconds
+    assert (
+        loader.read_boot_clock()
+        < world.read_lease_end()
+        <= loader.read_boot_clock() + lease_seconds
+    )
+    before = world.read_lease_end()
+    world.systemd.is_responding = False  # Renewing a lease does not need systemd.
+    result = world.run()
+    assert result.journal == ""
+    assert world.is_active
+    assert world.read_lease_end() > before
+    assert world.systemd.keepers == [world.read_status()["term"]]
+
+
+def test_stall_after_reading_clock_does_not_extend_lease(world, monkeypatch):
+    settings = loader.read_agent_settings(world.paths.loader_conf)
+    executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)
+    ahead_seconds = loader.time.time() - loader.read_raw_clock()
+
+    def read_clock_and_stall():
+        now = loader.read_boot_clock()
+        world.advance_clock(0.5)
+        return now
+
+    monkeypatch.setattr(loader, "read_raw_clock", read_clock_and_stall)
+    observation = executor.observe()
+    assert observation.wall_seconds - observation.now_seconds <= ahead_seconds + 0.001
+    until_seconds = observation.now_seconds + 60  # Allow for a busy host.
+    assert executor.renew_lease(until_seconds, 0)
+    assert world.read_lease_end() <= until_seconds
+
+
+def test_node_stays_passive_and_frees_votes_if_keeper_cannot_start(
+    world,
+):
+    world.systemd.is_responding = False
+    result = world.run()
+    assert result.code == 0
+    assert not world.is_active
+    assert not world.paths.staged_probe.exists()
+    reason = "can't reach systemd: no answer in 2 s"
+    assert result.journal == f"passive: node1 leaves the role to others: {reason}"
+    assert world.read_status()["role"] == "passive"
+    assert world.read_status()["unfit"] == reason
+    assert world.read_status()["reachable"] == ["node1", "node2", "node3"]
+    published = world.read_marker_for("node2")
+    state = world.read_state()
+    assert published.is_candidate is False
+    assert published.relinquished_ms > 0
+    assert state["grants"] == {}
+    assert state["failures"] == 1
+
+
+def test_losing_keeper_or_probe_ends_term_and_next_term_gets_new_keeper(world):
+    world.run()
+    first = world.read_status()["term"]
+    world.systemd.kill_keeper()
+    result = world.run()
+    assert result.has_logged("Removing")
+    assert world.read_state()["trouble"].startswith("its probe had gone")
+    world.run()  # The peers have had one cycle to take over.
+    second = world.read_status()["term"]
+    assert world.systemd.keepers == [first, second]
+    loader.demote_node(world.paths)  # The keeper does this when the lease ends.
+    world.run()
+    assert world.read_state()["failures"] == 2
+    assert world.read_status()["term"] > second
+
+
+@pytest.mark.parametrize(("role", "status"), [("active", 200), ("passive", 404)])
+def test_warns_if_apache_does_not_refuse_expired_probe(world, monkeypatch, role, status):
+    monkeypatch.setenv("JOURNAL_STREAM", "8:1")
+    world.serve_own_pages(Page("", status))
+    if role == "active":
+        world.start_as_active()
+    else:
+        world.take_offline(*world.peers)
+    result = world.run()
+    assert world.read_status()["role"] == role
+    assert world.read_status()["probe_expires"] is False
+    assert result.has_logged(f"WARNING - {loader.LEASE_IGNORED_REASON}")
+    assert result.journal.startswith(f"<4>{role}: node1 ")
+    assert result.journal.endswith(f". {loader.LEASE_IGNORED_REASON}")
+
+
+def test_run_does_not_wait_for_unresponsive_local_apache(world):
+    world.serve_own_pages(SILENT)
+    result = world.run()
+    assert world.is_active
+    assert world.read_status()["probe_expires"] is None
+    assert not result.has_logged(loader.LEASE_IGNORED_REASON.message)
+    assert result.seconds < 0.5 * world.period

@@ -1,0 +1,69 @@
+"""Tests for what a run writes to the log file and the journal."""
+
+import re
+
+import pytest
+
+from tests.agent.support.world import ACTIVE_REASON
+
+EXPECTED_LOG_LINES = [
+    "Local node name: {me}",
+    "Local node public IP: 198.51.100.4",
+    "There are total: 3 nodes in the cluster",
+    "Require minimum 2 majority nodes",
+    "HTTP Connectivity is successful to {ip}",
+    "Confirmed {ip} can see {me}",
+    "Both {me} and {peer} can see each other",
+    "All reachable nodes (including local node): ",
+    "Total reachable nodes 3 is more than or equal to majority nodes 2",
+    "Node {me} reachability reach quorum {verdict}",
+]
+"""The log lines that operators search for, in order."""
+
+
+@pytest.mark.parametrize(
+    ("me", "peer", "verdict"),
+    [
+        ("node1", "node3", "and is preferred, set as active"),
+        ("node2", "node3", "but not preferred, set as passive"),
+    ],
+)
+def test_log_has_documented_lines_in_order_with_timestamps(open_node, me, peer, verdict):
+    node = open_node(me=me)
+    if me == "node1":
+        node.start_as_active()
+    else:
+        node.start_as_passive()
+        node.set_peer_active("node1")
+    result = node.run()
+    assert result.seconds < 0.5  # There are no faults and no release site to wait for.
+    log = "\n".join(result.log)
+    ip = node.nodes[peer]["public_ip"]
+    positions = [
+        log.find(text.format(me=me, peer=peer, ip=ip, verdict=verdict))
+        for text in EXPECTED_LOG_LINES
+    ]
+    assert -1 not in positions, log
+    assert positions == sorted(positions)
+    line_prefix = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} - (INFO|WARNING) - .")
+    assert all(map(line_prefix.match, node.paths.logfile.read_text().splitlines()))
+
+
+def test_journal_logs_only_changes_and_warns_on_role_change(world, monkeypatch):
+    monkeypatch.setenv("JOURNAL_STREAM", "8:1")
+    assert [world.run().journal for _ in range(2)] == [f"<4>active: {ACTIVE_REASON}", ""]
+    world.paths.last_logged_role.write_text(
+        '"passive"'
+    )  # An older agent wrote this during a rollback.
+    assert world.run().journal == f"<4>active: {ACTIVE_REASON}"
+    key = world.paths.cluster_key.rename(world.paths.cluster_key.with_suffix(".kept"))
+    for _ in range(2):  # Every failed run is logged.
+        assert world.run().journal.startswith("<4>passive: ")
+    key.rename(world.paths.cluster_key)
+    world.take_offline(*world.peers)
+    reason = "node1 sees no majority: 0 of the other nodes, and it needs 1"
+    assert [world.run().journal for _ in range(2)] == [f"<5>passive: {reason}", ""]
+    assert [line for line in world.read_log() if "Role changed" in line] == [
+        *["WARNING - Role changed from passive to active"] * 2,
+        "WARNING - Role changed from active to passive",
+    ]

@@ -1,0 +1,155 @@
+"""Tests for webhook notifications: their content, frequency and failure handling."""
+
+import json
+from itertools import cycle
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.fake_clock import LONG
+from tests.agent.support.notifications import (
+    OK,
+    WEBHOOK_HOST,
+    configure_webhook,
+    list_messages,
+    run_periods,
+)
+from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
+
+pytestmark = pytest.mark.slow
+
+
+def test_new_webhook_gets_message_immediately(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    configure_webhook(world, address="/secret#new")  # A new URL for the same endpoint.
+    run_periods(world, 3)
+    assert list_messages(world) == ["lab: node1 is active."] * 2
+
+
+def test_failover_message_names_previous_node_and_lost_redundancy(open_node):
+    node = open_node(me="node2")
+    node.set_peer_active("node1")
+    configure_webhook(node)
+    run_periods(node)
+    node.serve_marker("node1", CLOSES)
+    node.advance_clock(node.timing.promise_seconds)
+    run_periods(node, 4)
+    weak = "The cluster can't bear another failure: node2 does not see node1."
+    assert list_messages(node) == [f"lab: node2 is active, after node1. {weak}"]
+
+
+def lose_node3(world):
+    """Make node3 unreachable for longer than the alert delay."""
+    world.serve_marker("node3", CLOSES)
+    run_periods(world)
+    assert len(list_messages(world)) == 1
+    news = json.loads((world.paths.runtime_dir / "news.json").read_text())
+    news["since"]["weak"] -= loader.ALERT_DELAY_SECONDS
+    (world.paths.runtime_dir / "news.json").write_text(json.dumps(news))
+    run_periods(world, 2)
+
+
+def test_unreachable_node_is_reported_after_alert_delay(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    lose_node3(world)
+    weak = "The cluster can't bear another failure: node1 does not see node3."
+    assert list_messages(world)[1:] == [f"lab: {weak}"]
+
+
+def test_webhook_that_rejected_message_is_retried_with_current_state(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    world.cloud.site(WEBHOOK_HOST).pages["/secret"] = NOT_FOUND  # The webhook was revoked.
+    lose_node3(world)
+    world.set_peer_voting("node3")
+    run_periods(world, 2)
+    assert "messages" in json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
+    world.cloud.site(WEBHOOK_HOST).pages["/secret"] = OK
+    world.advance_clock(loader.MAX_WEBHOOK_BACKOFF_SECONDS)
+    run_periods(world, 3)
+    assert list_messages(world)[-1] == "lab: node1 is active."
+    assert "messages" not in json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
+
+
+def test_failed_os_updates_are_reported_once(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    for peer in world.peers:
+        world.set_peer_voting(peer, patch_failed=peer == "node3")
+    run_periods(world, 3)
+    failed = "Updates of the operating system are missing on node3: `status` says why."
+    assert list_messages(world)[1:] == [f"lab: {failed}"]
+
+
+@pytest.mark.parametrize("alerted", [False, True], ids=["nobody else did", "another did"])
+def test_last_node_sends_outage_alert_only_if_no_peer_did(open_node, alerted):
+    node = open_node(me="node3")
+    configure_webhook(node)
+    node.adopt_release(
+        node.make_release(
+            drained=["node3"], notify=loader.load_current_release(node.paths).encrypted_webhook_url
+        )
+    )
+    fields = {"outage_alert_sent": alerted, "rank": loader.Rank(loader.Tier.UNFIT, 0, 0)}
+    for peer in node.peers:
+        node.serve_marker(
+            peer, lambda _, peer=peer: Page(node.sign_marker(node.make_marker(peer, **fields)))
+        )
+    run_periods(node)
+    node.advance_clock(loader.ALERT_DELAY_SECONDS)
+    run_periods(node)
+    assert list_messages(node) == []  # node1 is first in line to send the alert.
+    node.advance_clock(4 * node.period)
+    run_periods(node, 2)
+    reason = "node3 leaves the role to others: the operator drained it"
+    assert list_messages(node) == [f"lab: Nobody is active: {reason}."] * (not alerted)
+
+
+def test_hanging_webhook_gets_one_message_and_delays_no_run(world):
+    configure_webhook(world, SILENT)
+    run_periods(world, 3)
+    assert world.is_active
+    assert list_messages(world) == ["lab: node1 is active."]
+
+
+def test_post_succeeds_if_webhook_hangs_after_accepting():
+    with open_web_servers() as web:
+        site = web.site(WEBHOOK_HOST)
+        site.pages["/secret"] = Page("ok", pause_seconds=LONG)
+        loader.post_to_webhook(loader.create_session(), f"{site.url}/secret", "{}", 5)
+    assert len(site.asked) == 1
+
+
+def test_webhook_errors_cause_few_duplicate_messages(world):
+    answers = cycle([Page("done", 302), Page("done", 502)])
+    configure_webhook(world, lambda _: next(answers))
+    copies = [run_periods(world) or len(list_messages(world)) for _ in range(24)]
+    assert copies[1] == 2
+    assert copies[-1] == 4
+
+
+def test_webhook_is_contacted_directly_if_proxy_fails(world, monkeypatch):
+    configure_webhook(world)
+    proxy = world.cloud.site("127.0.4.2")  # This proxy responds with 404.
+    monkeypatch.setenv("http_proxy", proxy.url)
+    for name in ("NO_PROXY", "no_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    run_periods(world, 2)
+    assert [one.path for one in proxy.asked if one.content] == [
+        f"{world.cloud.site(WEBHOOK_HOST).url}/secret"
+    ]
+    assert list_messages(world) == ["lab: node1 is active."]
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "https://prod-03.westeurope.logic.azure.com:443/workflows/1/triggers/manual/paths/invoke",
+        "https://9.4a.environment.api.powerplatform.com:443/powerautomate/workflows/1",
+    ],
+)
+def test_teams_webhook_payload_is_a_card(address):
+    message = json.loads(loader.format_webhook_payload(address, "node1 is active."))
+    assert message["attachments"][0]["content"]["body"][0]["text"] == "node1 is active."

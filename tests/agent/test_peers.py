@@ -1,0 +1,255 @@
+"""Tests for runs in which peers fail or serve invalid markers."""
+
+import hashlib
+import hmac
+import json
+import re
+
+from tests.agent.support import loader
+from tests.agent.support.world import KEY
+from tests.support.http_server import CLOSES, SILENT, Page
+
+# ---- Responses
+
+LARGE = b"x" * (64 << 20)
+BAD_PEERS = {
+    "slow response": (Page("x" * 5000, pause_seconds=0.05), "no answer"),
+    "64 MB": (Page(LARGE), "its marker is too large"),
+    "64 MB and a redirect": (Page(LARGE, 302, {"Location": "http://127.0.1.2/"}), "status 302"),
+    "status 500": (Page("", 500), "status 500"),
+    "closed connection": (CLOSES, "no connection"),
+    "truncated": (Page("half", promised_bytes=100), "its answer is not whole"),
+    "silent": (SILENT, "no answer"),
+    "no marker": (Page("", 404), "it has no marker for us (status 404)"),
+}
+
+
+def run_with_bad_peers(open_node, cases, break_peer):
+    """Run node1 with a majority of good peers, and one bad peer for each case.
+
+    `break_peer` applies a case to a peer. Return the world, the result and each case's peer.
+    """
+    names = list(cases)
+    world = open_node(nodes=2 * len(names) + 1)
+    world.start_as_passive()
+    bad = dict(zip(names, reversed(world.peers), strict=False))
+    for case, peer in bad.items():
+        break_peer(world, peer, case)
+    result = world.run()
+    assert result.code == 0
+    assert world.is_active
+    assert result.seconds < 0.95 * world.period
+    return world, result, bad
+
+
+def find_log_lines(world, result, peer, text):
+    """Return the log lines about `peer` that contain `text`."""
+    return [line for line in result.log if world.nodes[peer]["public_ip"] in line and text in line]
+
+
+def test_misbehaving_peers_are_ignored_and_logged_without_delaying_run(open_node):
+    def break_peer(world, peer, case):
+        world.serve_marker(peer, BAD_PEERS[case][0])
+
+    world, result, bad = run_with_bad_peers(open_node, BAD_PEERS, break_peer)
+    for case, (_, reason) in BAD_PEERS.items():
+        peer = bad[case]
+        (message,) = find_log_lines(world, result, peer, "WARNING")
+        assert peer not in world.read_status()["reachable"], case
+        assert reason in message, case
+        if "64 MB" in case:  # The agent must stop reading early.
+            assert "/node1.html" in world.cloud.site(world.hosts[peer]).cut_off
+
+
+def test_losing_quorum_demotes_node_without_backoff(world):
+    world.start_as_active()
+    world.take_offline(*world.peers, page=SILENT)
+    runs = [world.run() for _ in range(2)]
+    assert world.read_status()["reachable"] == ["node1"]
+    assert not world.is_active
+    assert world.paths.lease_until.read_text() == "0"
+    assert runs[-1].has_logged("Node node1 reachability does not reach quorum, set as passive")
+    assert all(run.seconds < world.period + 2 for run in runs)
+    assert world.read_state()["failures"] == 0
+
+
+def test_hung_node_removes_probe_before_polling_peers_and_backs_off(world):
+    world.start_as_active()
+    world.advance_clock(world.timing.lease_seconds)
+    probes = []
+
+    def respond_as_candidate(_):
+        probes.append(world.is_active)
+        return Page(world.sign_marker(world.make_marker("node2", is_candidate=True)))
+
+    world.serve_marker("node2", respond_as_candidate)
+    result = world.run()
+    assert set(probes) == {False}
+    assert not world.is_active
+    lost = "it lost the role once (its lease ended before it was renewed)"
+    message = (
+        rf"passive: node1 leaves the role to others: {re.escape(lost)}, and rests for \d+ s more"
+    )
+    assert re.fullmatch(message, result.journal), result.journal
+    world.advance_clock(3)
+    assert world.run().journal == ""
+    assert "rests for" in world.read_status()["reason"]
+
+
+def test_marker_is_kept_for_flaky_peer_and_removed_for_offline_peer(world):
+    world.start_as_active()
+    honest = world.cloud.site(world.hosts["node3"]).pages["/node1.html"]
+    missing = iter([True] * 2)
+    kept = []  # The agent retries a closed connection once.
+
+    def page(asked):
+        kept.append(world.read_marker_for("node3") is not None)
+        return CLOSES if next(missing, False) else honest(asked)
+
+    world.serve_marker("node3", page)
+    world.take_offline("node2")  # The agent has to wait for node3's vote.
+    result = world.run()
+    assert world.is_active
+    assert len(kept) > 2
+    assert all(kept) is True
+    assert result.code == 0
+    assert world.read_marker_for("node2") is None
+    assert result.has_logged("Not able to reach node2, making sure")
+
+
+# ---- Markers
+
+
+def resign_marker(page, without=("mac",), **fields):
+    """Change a marker's fields, and sign it as in docs/protocol.md section 3."""
+    head, opening, rest = page.partition(loader.MARKER_OPEN_TAG)
+    content = json.loads(rest.partition("</script>")[0]) | fields
+    content = {name: value for name, value in content.items() if name not in without}
+    text = json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
+    mac = hmac.new(bytes.fromhex(KEY), text, hashlib.sha256).hexdigest()
+    return f"{head}{opening}{json.dumps(content | {'mac': mac})}</script>\n"
+
+
+def with_fields(**fields):
+    """Return a function that renders a marker with these fields replaced."""
+    return lambda world, marker: resign_marker(world.sign_marker(marker), **fields)
+
+
+def with_vote(**fields):
+    """Return a function that renders a marker with these fields of its vote replaced."""
+
+    def render(world, marker):
+        # Until node1 has requested votes, there is no real vote to change.
+        vote = marker.vote or loader.Grant(world.me, "unknown", 0, 1.0, 1.0, 0)
+        return with_fields(vote=loader.to_json(vote) | fields)(world, marker)
+
+    return render
+
+
+def with_acked_ms(value):
+    """Return a function that renders a marker with `value` as the acknowledged timestamp."""
+    return lambda world, marker: with_fields(heard=dict.fromkeys(marker.acked_ms, value))(
+        world, marker
+    )
+
+
+OTHER_VERSION = "another version of the agent: "
+BAD_MARKERS = {
+    "forged": (lambda world, marker: world.sign_marker(marker, keys=(b"x" * 32,)), "not signed"),
+    "unsigned": (
+        lambda world, marker: world.sign_marker(marker).replace('"mac"', '"mac2"'),
+        "not whole",
+    ),
+    "altered": (
+        lambda world, marker: world.sign_marker(marker).replace(
+            '"proven": true', '"proven": false'
+        ),
+        "not signed",
+    ),
+    "for node2": (
+        lambda world, marker: world.sign_marker(marker._replace(receiver="node2")),
+        "another to",
+    ),
+    "from node2": (
+        lambda world, marker: world.sign_marker(marker._replace(sender="node2")),
+        "another from",
+    ),
+    "other members": (
+        lambda world, marker: world.sign_marker(marker, order=(*world.nodes, "node98", "node99")),
+        "another members",
+    ),
+    "too large": (lambda world, marker: world.sign_marker(marker) + " " * 8192, "too large"),
+    "truncated": (lambda world, marker: world.sign_marker(marker)[:-200], "not whole"),
+    "nested": (lambda *_: loader.MARKER_OPEN_TAG + "[" * 8000, "not whole"),
+    "a number": (lambda *_: f"{loader.MARKER_OPEN_TAG}12</script>", "not whole"),
+    "no marker": (lambda *_: "<html><h1>I see node1</h1></html>", "no marker"),
+    "string for a number": (with_fields(stamp="12"), f"{OTHER_VERSION}stamp is '12'"),
+    "number for a string": (with_fields(epoch=12), f"{OTHER_VERSION}epoch is '12'"),
+    "a number for true": (with_fields(holding=0), f"{OTHER_VERSION}holding is '0'"),
+    "true for a number": (with_fields(stamp=True), f"{OTHER_VERSION}stamp is 'True'"),
+    "a huge number": (with_fields(released=10**400), f"{OTHER_VERSION}released is '1000"),
+    "NaN": (with_fields(stamp=float("nan")), f"{OTHER_VERSION}stamp is 'nan'"),
+    "a short rank": (with_fields(rank=[2]), f"{OTHER_VERSION}'turn'"),
+    "string in the vote": (with_vote(stamp="12"), f"{OTHER_VERSION}stamp is '12'"),
+    "fewer fields": (with_fields(vote={"candidate": "node1"}), f"{OTHER_VERSION}'epoch'"),
+    "no acknowledgement": (with_fields(heard={}), "heard nothing new"),
+    "string acknowledgement": (with_acked_ms("12"), "heard nothing new"),
+    "huge acknowledgement": (with_acked_ms(10**400), "heard nothing new"),
+}
+
+
+def serve_bad_marker(world, peer, case):
+    """Make `peer` serve an invalid marker, whose vote for node1 must not count."""
+    bad, _ = BAD_MARKERS[case]
+    world.serve_marker(
+        peer, lambda _: Page(bad(world, world.make_marker(peer, vote=world.make_vote(peer))))
+    )
+
+
+def test_invalid_markers_are_ignored_and_logged_once(open_node):
+    world, result, bad = run_with_bad_peers(open_node, BAD_MARKERS, serve_bad_marker)
+    assert set(bad.values()).isdisjoint(
+        {*world.read_status()["reachable"], *world.read_state()["grants"]}
+    )
+    for case, (_, reason) in BAD_MARKERS.items():
+        (message,) = find_log_lines(world, result, bad[case], "onfirmed")
+        address = world.nodes[bad[case]]["public_ip"]
+        assert message.startswith(f"WARNING - Not confirmed that {address} can see node1: ")
+        assert reason in message
+
+
+def test_markers_are_compatible_with_first_release(world):
+    """The peer's marker is signed by hand, and has a field that no version knows."""
+    first = {"candidate": False, "quorum_runs": 5, "yields_to": None, "at": "", "unfit": ""}
+    ours = ("mac", "rank", "asks", "promise_seconds")
+
+    def page(_):
+        marker = world.make_marker("node3", vote=world.make_vote("node3"))
+        return Page(resign_marker(world.sign_marker(marker), ours, mood="good", **first))
+
+    world.serve_marker("node3", page)
+    world.take_offline("node2")
+    world.run()
+    assert world.is_active
+    published = (world.paths.document_root / "node3.html").read_text()
+    assert all(f'"{name}": ' in published for name in first)
+
+
+def test_peer_with_stale_marker_counts_as_unreachable(world):
+    world.run()
+    world.serve_marker("node3", Page(world.sign_marker(world.make_marker("node3"))))
+    world.run()
+    assert world.read_status()["reachable"] == ["node1", "node2", "node3"]
+    world.advance_clock(world.timing.max_marker_age_seconds)
+    result = world.run()
+    assert world.read_status()["reachable"] == ["node1", "node2"]
+    assert not world.read_status()["peers"]["node3"]["seen_by"]
+    assert result.has_logged("heard nothing new")
+
+
+def test_marker_page_is_human_readable_and_omits_key(world):
+    world.run()
+    page = (world.paths.document_root / "node2.html").read_text()
+    assert page.startswith("<!doctype html><title>node1 sees node2</title>\n")
+    assert "<p>node1 sees node2 and votes for node1.</p>" in page
+    assert "5e5e5e5e" not in page

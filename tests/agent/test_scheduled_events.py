@@ -1,0 +1,209 @@
+"""Tests for Azure's scheduled events: handing over the role, approving and recovering."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.world import EVENTS
+from tests.support.http_server import SILENT, Page
+
+EVENT_PENDING_RANK = loader.Rank(loader.Tier.LAST_RESORT, 0, 0)
+
+
+@pytest.fixture
+def world(world):
+    """Return active node1. node2 takes over as soon as the role is free."""
+    world.start_as_active()
+    set_peer_taking_over(world, "node2")
+    return world
+
+
+def set_peer_taking_over(world, peer):
+    """Make `peer` a candidate once this node's rank drops, and active once it relinquishes."""
+
+    def page(_):
+        shown = world.read_marker_for(peer)
+        is_candidate = shown is not None and shown.rank.tier >= loader.Tier.LAST_RESORT_ACTIVE
+        fields = {
+            "is_candidate": is_candidate,
+            "is_active": is_candidate and shown.relinquished_ms > 0,
+            "vote": world.make_vote(peer),
+        }
+        return Page(world.sign_marker(world.make_marker(peer, **fields)))
+
+    world.serve_marker(peer, page)
+
+
+def assert_handed_over(world, result, kind):
+    reason = f"node1 leaves the role to others: Azure announces {kind}"
+    assert result.code == 0
+    assert not world.is_active
+    assert world.read_status()["reason"].partition(";")[0] == reason
+
+
+# ---- Handover and approval
+
+
+def test_scheduled_event_causes_handover_then_single_approval(world):
+    world.announce_events("Freeze")
+    assert_handed_over(world, world.run(), "Freeze")
+    assert world.list_approved_events() == []  # The load balancer has to notice first.
+    assert world.read_state()["vote"][0] == "node2"  # The node keeps voting.
+    result = world.run()
+    assert_handed_over(world, result, "Freeze")
+    assert "Azure may go on with its Freeze: node2 is active" in result.journal
+    world.announce_events("Freeze", "Reboot")
+    assert_handed_over(world, world.run(), "Freeze, Reboot")
+    assert_handed_over(world, world.run(), "Freeze, Reboot")
+    assert world.list_approved_events() == ["the Freeze", "the Reboot"]
+    world.announce_events()
+    world.run()
+    assert world.is_active
+
+
+def test_started_event_causes_handover_without_approval(world):
+    kinds = ("Preempt", "Reboot", "Redeploy", "Terminate")
+    world.announce_events(*kinds, EventStatus="Started", NotBefore="")
+    assert_handed_over(world, world.run(), ", ".join(kinds))
+    world.run()
+    assert world.list_approved_events() == []
+
+
+@pytest.mark.parametrize("response", [Page("", 500), SILENT])
+def test_failed_approval_is_resent_in_next_run(world, response):
+    world.start_as_passive()
+    world.set_peer_active("node2")
+    world.announce_events("Freeze")
+    document = world.cloud.site(world.metadata_host).pages[EVENTS]
+    world.serve_metadata(EVENTS, lambda asked: response if asked.content else document)
+    assert_handed_over(world, world.run(), "Freeze")
+    world.serve_metadata(EVENTS, document)
+    assert_handed_over(world, world.run(), "Freeze")
+    assert_handed_over(world, world.run(), "Freeze")
+    assert world.list_approved_events() == ["the Freeze", "the Freeze"]
+
+
+@pytest.mark.parametrize("azures_names", [["node1", "Node2"], ["web_1", "Web_2"]])
+def test_event_shared_with_active_node_is_approved_after_its_handover(world, azures_names):
+    """Azure's VM names may differ from the node names, and come in any letter case."""
+    for node, machine in zip(("node1", "node2"), azures_names, strict=True):
+        if machine.lower() != node:
+            world.nodes[node]["virtual_machine_name"] = machine.lower()
+    world.paths.nodes_info.write_text(json.dumps(world.nodes))
+    world.serve_identity("node1")
+    world.announce_events("Freeze", Resources=azures_names)
+    for _ in range(2):
+        assert_handed_over(world, world.run(), "Freeze")
+    assert world.list_approved_events() == []  # node2 is active and has the same event.
+    world.set_peer_voting("node2")
+    world.set_peer_active("node3")
+    world.run()
+    assert world.list_approved_events() == ["the Freeze"]
+
+
+def test_preferred_node_delays_approval_until_peer_has_rebooted(world):
+    """Otherwise both nodes would be down at once, and the third has no majority."""
+    world.start_as_passive()
+    world.set_peer_active("node3")
+    world.set_peer_voting("node2", rank=EVENT_PENDING_RANK)
+    world.announce_events("Reboot")
+    assert_handed_over(world, world.run(), "Reboot")
+    world.serve_marker("node2", Page("", 503))
+    assert_handed_over(world, world.run(), "Reboot")  # node2 is rebooting.
+    assert world.list_approved_events() == []
+    world.set_peer_voting("node2")
+    for _ in range(2):  # The peer has to acknowledge a marker first.
+        assert_handed_over(world, world.run(), "Reboot")
+    assert world.list_approved_events() == ["the Reboot"]
+
+
+def test_less_preferred_node_approves_reboot_without_waiting_for_peer(open_node):
+    world = open_node(me="node2")
+    world.start_as_passive()
+    world.set_peer_active("node3")
+    world.set_peer_voting("node1", rank=EVENT_PENDING_RANK)
+    world.announce_events("Reboot")
+    world.run()
+    assert world.list_approved_events() == ["the Reboot"]
+
+
+def test_node_stays_active_and_approves_if_no_peer_can_take_over(world):
+    for peer in world.peers:
+        world.set_peer_voting(peer, rank=EVENT_PENDING_RANK)
+    world.announce_events("Freeze")
+    result = world.run()
+    assert result.code == 0
+    assert world.is_active
+    assert world.list_approved_events() == ["the Freeze"]
+    assert "Azure may go on with its Freeze: no other node can be" in result.journal
+
+
+# ---- Irrelevant responses
+
+
+IRRELEVANT_RESPONSES = {
+    "another node's": lambda world: world.announce_events("Freeze", Resources=["node2", "node10"]),
+    "broken": lambda world: world.serve_metadata(EVENTS, Page("", 500)),
+    "silent": lambda world: world.serve_metadata(EVENTS, SILENT),
+    "endless": lambda world: world.serve_metadata(EVENTS, Page("x" * 5000, pause_seconds=0.05)),
+}
+
+
+@pytest.mark.parametrize("arrange", IRRELEVANT_RESPONSES.values(), ids=IRRELEVANT_RESPONSES)
+def test_unrelated_events_and_metadata_errors_do_not_demote_or_delay(world, arrange):
+    arrange(world)
+    result = world.run()
+    assert result.code == 0
+    assert world.is_active
+    assert world.list_approved_events() == []
+    assert result.seconds < 0.5 * world.period
+
+
+# ---- Events from an earlier run
+
+
+@pytest.mark.parametrize("response", [Page("", 429), SILENT])
+def test_known_event_persists_through_metadata_errors_until_disabled(world, response):
+    """Otherwise every late response would make the node take the role back briefly."""
+    world.announce_events("Freeze")
+    assert_handed_over(world, world.run(), "Freeze")
+    world.serve_metadata(EVENTS, response)
+    assert_handed_over(world, world.run(), "Freeze")
+    world.write_settings(scheduled_events="false")
+    world.run()
+    assert world.is_active
+    assert len(world.cloud.site(world.metadata_host).asked_for(EVENTS)) == 2
+
+
+# ---- Runs of several cycles
+
+
+def test_events_are_fetched_once_per_run_and_late_response_is_used(
+    open_node,
+):
+    world = open_node(period=20, cycle_seconds=2)
+    world.advance_to_phase(0.02)
+    world.start_as_active()
+    set_peer_taking_over(world, "node2")
+    world.announce_events("Freeze")
+    site = world.cloud.site(world.metadata_host)
+    world.serve_metadata(EVENTS, replace(site.pages[EVENTS], headers={"Late": "1"}))
+    result = world.run()
+    assert_handed_over(world, result, "Freeze")
+    assert result.journal.startswith("active: ")
+    world.advance_to_phase(0.02)
+    world.run()
+    asked = site.asked_for(EVENTS)
+    assert all(one.headers["Metadata"] == "true" for one in asked)
+    contents = [one.content and json.loads(one.content) for one in asked]
+    assert contents == [None, None, {"StartRequests": [{"EventId": "the Freeze"}]}]
+
+
+def test_default_timing_hands_over_within_30_second_preempt_notice():
+    """The notice must cover one fetch per run, two cycles and the load balancer's probe."""
+    times = loader.AgentSettings().timing
+    probe_seconds = 5
+    known_seconds = times.period_seconds
+    assert known_seconds + 2 * times.look_seconds + probe_seconds <= 30
