@@ -202,7 +202,7 @@ BASE_TIMING_SETTINGS = ("period_seconds", "look_seconds", "pause_seconds")
 
 
 def timing_settings(timing: Timing) -> dict[str, float]:
-    """Return the configurable timing by their names in `loader.conf` and `status.json`."""
+    """Return the configurable durations by their names in `loader.conf` and `status.json`."""
     return {
         "period_seconds": timing.period_seconds,
         "look_seconds": timing.look_seconds,

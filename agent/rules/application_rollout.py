@@ -348,7 +348,7 @@ def advance_proven_step(rollout: RolloutContext) -> RolloutStep:
 def choose_next_rollout_node(rollout: RolloutContext) -> RolloutStep:
     """Return the step that names the next node to install a version that passed its trial.
 
-    The step names no node if none can install it at the observation, or if all have it.
+    The step names no node if none can install it at the moment, or if all have it.
     """
     last = rollout.last_step
     peers = rollout.eligible_peers
