@@ -1,4 +1,4 @@
-"""Services live as real ones do. Once one node could serve, clients are served in time."""
+"""Check that clients are served in time whenever some node could run the service."""
 
 from dataclasses import replace
 
@@ -13,7 +13,8 @@ from tests.protocol.support.mutations import AVAILABILITY, CONTROL
 
 SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10)
 RESTARTS = replace(SERVICE, restart_seconds=0.1)
-SLOWLY = replace(SERVICE, restart_seconds=10)  # `Restart=always` that systemd's own limit allows
+# Slow enough for systemd's default start limit.
+SLOW_RESTARTS = replace(SERVICE, restart_seconds=10)
 HOUR = 3600.0
 
 
@@ -21,25 +22,25 @@ def start_cluster(rough=SERVICE, *, seed=1, agent=AGENT):
     return clusters.start_cluster(rough, seed=seed, agent=agent)
 
 
-def serving(simulation):
-    """Which node answers clients."""
+def list_serving_nodes(simulation):
+    """Return the nodes that serve clients."""
     return [name for name, node in simulation.nodes.items() if simulation.serves_clients(node)]
 
 
-def served_after(simulation, most_seconds):
-    """How long it takes until clients get answers for ten seconds in a row."""
+def measure_recovery(simulation, most_seconds):
+    """Return the seconds until clients are served for ten seconds in a row."""
     began = simulation.now
     since = None
     while simulation.now < began + most_seconds:
         simulation.run_for(0.5)
-        since = (since or simulation.now) if serving(simulation) else None
+        since = (since or simulation.now) if list_serving_nodes(simulation) else None
         if since and simulation.now >= since + 10:
             return since - began
     pytest.fail(f"nobody serves {most_seconds:.0f} s later")
 
 
-def starts(simulation):
-    """Counts how often the agents start the service from now on."""
+def record_service_starts(simulation):
+    """Return a list that receives the node's name whenever an agent starts the service."""
     nodes_with_reason = []
     start = simulation._handlers[simulation.agent.StartService]
 
@@ -54,45 +55,43 @@ def starts(simulation):
 @pytest.mark.parametrize("how", ["ends", "fails", "hangs"])
 @pytest.mark.parametrize("rough", [SERVICE, RESTARTS], ids=["no Restart=", "Restart="])
 @pytest.mark.parametrize(("away_seconds", "most_seconds"), [(20, 30), (300, 75)])
-def test_a_service_comes_back_by_itself_once_its_database_does(
-    rough, how, away_seconds, most_seconds
-):
+def test_service_recovers_after_database_outage(rough, how, away_seconds, most_seconds):
     simulation = start_cluster(rough)
     simulation.set_service_fault(simulation.order, how, away_seconds)
     simulation.run_for(away_seconds)
-    assert served_after(simulation, 600) < most_seconds
+    assert measure_recovery(simulation, 600) < most_seconds
 
 
-def test_a_service_without_restart_may_crash_once_on_each_node():
-    """Long apart, and nobody looks after the units that failed."""
+def test_occasional_service_crashes_recover_without_restart_setting():
+    """The crashes are far apart, and nobody resets the failed units."""
     simulation = start_cluster()
     for _ in range(4):
         simulation.run_for(1000)
-        (active,) = serving(simulation)
+        (active,) = list_serving_nodes(simulation)
         simulation.fail_service(active)
-        assert served_after(simulation, 60) < 15
+        assert measure_recovery(simulation, 60) < 15
 
 
-def test_a_service_that_ends_after_each_start_moves_though_systemd_starts_it_again():
-    simulation = start_cluster(SLOWLY)
+def test_crash_looping_service_fails_over_despite_systemd_restarts():
+    simulation = start_cluster(SLOW_RESTARTS)
     simulation.set_service_fault(["node1"], "ends")
     simulation.run_for(90)
-    assert served_after(simulation, 60) == 0.5
-    assert serving(simulation) == ["node2"]
+    assert measure_recovery(simulation, 60) == 0.5
+    assert list_serving_nodes(simulation) == ["node2"]
 
 
-def test_the_role_leaves_a_node_whose_apache_is_wrong_though_the_others_rest():
+def test_node_refusing_probe_hands_over_to_node_in_backoff():
     simulation = start_cluster(DEFAULT_PACE)
     simulation.refuse_probe(simulation.order, 60)
     simulation.run_for(59)
     (wrong,) = [name for name, node in simulation.nodes.items() if node.probe]
     simulation.refuse_probe([wrong])
     simulation.run_for(1)
-    assert served_after(simulation, 600) < 60
+    assert measure_recovery(simulation, 600) < 60
 
 
 @pytest.mark.parametrize("how", ["ends", "fails", "waits", "hangs"])
-def test_a_node_that_is_broken_for_good_does_not_take_the_role_back(how):
+def test_no_failback_to_node_with_permanently_broken_service(how):
     simulation = start_cluster()
     simulation.set_service_fault(["node1"], how)
     simulation.run_for(HOUR / 3)
@@ -100,65 +99,66 @@ def test_a_node_that_is_broken_for_good_does_not_take_the_role_back(how):
     assert len(simulation.losses) == 1
 
 
-def test_nor_does_one_whose_service_never_gets_ready():
+def test_node_whose_service_never_starts_gets_only_one_failback():
     simulation = start_cluster()
     simulation.crash("node1")
     simulation.set_service_fault(["node1"], "waits")
     simulation.run_for(60)
     simulation.boot("node1")
     simulation.run_for(HOUR / 3)
-    assert serving(simulation) == ["node2"]
-    assert len(simulation.losses) == 2  # it has tried once
+    assert list_serving_nodes(simulation) == ["node2"]
+    assert len(simulation.losses) == 2  # The crash, and one attempt to fail back.
 
 
 @pytest.mark.parametrize("how", ["ends", "fails"])
-def test_a_service_that_is_broken_everywhere_is_tried_once_a_minute(how):
+def test_service_broken_everywhere_is_retried_once_per_minute(how):
     simulation = start_cluster()
     simulation.set_service_fault(simulation.order, how)
     simulation.run_for(400)
-    nodes_with_reason = starts(simulation)
+    nodes_with_reason = record_service_starts(simulation)
     simulation.run_for(HOUR / 4)
     assert 10 <= len(nodes_with_reason) <= 16
     turns = [{*nodes_with_reason[first : first + 5]} for first in range(len(nodes_with_reason) - 4)]
-    assert all(names == {*simulation.order} for names in turns)  # nobody is passed over for long
+    # Every node gets its turn.
+    assert all(names == {*simulation.order} for names in turns)
 
 
 @pytest.mark.parametrize("names", [("node1",), ("node1", "node2", "node3")], ids=len)
-def test_of_two_services_the_well_one_is_served_though_the_other_one_fails(names):
+def test_healthy_unit_keeps_serving_while_another_unit_fails(names):
     simulation = start_cluster()
     simulation.set_service_fault(names, "lacks a part")
     served = 0
     for _ in range(900):
         simulation.run_for(1)
-        served += bool(serving(simulation))
+        served += bool(list_serving_nodes(simulation))
     assert served > 850
     assert len(simulation.losses) == min(len(names), 2)
-    (active,) = serving(simulation)
+    (active,) = list_serving_nodes(simulation)
     simulation.set_service_fault(names, "", 0)
     simulation.run_for(30)
     assert not simulation.nodes[active].part_failed
 
 
-def test_a_unit_that_never_gets_ready_costs_the_others_one_start_on_each_node():
+def test_unit_stuck_starting_everywhere_stops_causing_failovers():
     simulation = start_cluster()
-    (active,) = serving(simulation)
+    (active,) = list_serving_nodes(simulation)
     simulation.set_service_fault(simulation.order, "a part hangs")
     simulation.fail_service(active)
-    assert served_after(simulation, 300) < 2 * 70
+    assert measure_recovery(simulation, 300) < 2 * 70
     simulation.losses.clear()
     simulation.run_for(HOUR / 2)
     assert simulation.losses == []
 
 
 @pytest.mark.parametrize("start_seconds", [62, 200])
-def test_a_start_that_was_late_on_each_node_gets_more_time(start_seconds):
+def test_start_timeout_grows_until_slow_service_starts(start_seconds):
     slow = replace(SERVICE, service_starts_seconds=(start_seconds, start_seconds))
     simulation = Simulation(slow, 1, AGENT)
     simulation.compute_allowed_outage_seconds = lambda: float("inf")
-    assert served_after(simulation, 1000) < 5 * start_seconds
+    assert measure_recovery(simulation, 1000) < 5 * start_seconds
 
 
-def test_nodes_that_are_wrong_about_their_apache_seldom_move_the_role():
+def test_probe_refused_on_all_nodes_causes_few_failovers():
     simulation = start_cluster(DEFAULT_PACE)
     simulation.refuse_probe(simulation.order)
     simulation.run_for(HOUR)
@@ -166,19 +166,19 @@ def test_nodes_that_are_wrong_about_their_apache_seldom_move_the_role():
 
 
 @seeds(1, 10)
-def test_the_only_node_that_could_serve_is_found(seed):
+def test_role_reaches_only_node_with_working_service(seed):
     simulation = start_cluster(seed=seed)
     simulation.set_service_fault(simulation.order, "ends")
     simulation.run_for(simulation.random.uniform(0, HOUR / 3))
     simulation.set_service_fault([simulation.random.choice(simulation.order)], "", 0)
-    assert served_after(simulation, 600) < simulation.compute_allowed_outage_seconds()
+    assert measure_recovery(simulation, 600) < simulation.compute_allowed_outage_seconds()
 
 
-# each rule, broken, must show
+# Mutations
 
 
-def lives(agent, seed):
-    """It is broken everywhere for long, then on all nodes but one, each time in another way."""
+def break_and_repair_service(agent, seed):
+    """Break the service everywhere for long, then repair one node. Do so for two faults."""
     simulation = start_cluster(seed=seed, agent=agent)
     for how in ("ends", "waits"):
         simulation.set_service_fault(simulation.order, how)
@@ -188,12 +188,12 @@ def lives(agent, seed):
 
 
 @pytest.mark.parametrize("rule", AVAILABILITY)
-def test_a_broken_rule_leaves_clients_alone_and_the_agent_does_not(rule):
+def test_liveness_check_detects_mutated_availability_rule(rule):
     broken = load_agent(AVAILABILITY[rule])
     for seed in range(1, 4):
         try:
-            lives(broken, seed)
+            break_and_repair_service(broken, seed)
         except NotServed:
-            lives(load_agent(CONTROL), seed)
+            break_and_repair_service(load_agent(CONTROL), seed)
             return
     pytest.fail(f"no seed shows that {rule}")

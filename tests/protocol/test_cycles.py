@@ -1,4 +1,4 @@
-"""Looks on a virtual clock: the gap between two runs, processes that die, hang or come twice."""
+"""Check the timing of cycles and runs, with agent processes that die, hang or start twice."""
 
 from configparser import ConfigParser
 from dataclasses import replace
@@ -24,7 +24,7 @@ from tests.protocol.support.clusters import (
 PERIOD = 20
 CYCLE = 2
 SEEDS = (1, 2)
-WHOSE = pytest.mark.parametrize(
+AFFECTED_NODES = pytest.mark.parametrize(
     "names",
     [
         ("node1",),
@@ -35,65 +35,64 @@ WHOSE = pytest.mark.parametrize(
 )
 
 
-def looking(seed, agent=AGENT, **others):
-    """A cluster in whose period node1 has looked six times, and node1."""
+def start_mid_run(seed, agent=AGENT, **others):
+    """Return a cluster that is six cycles into a run, and its active node."""
     simulation = start_cluster(replace(DEFAULT_PACE, **others), seed=seed, agent=agent)
     simulation.run_for(10.9)
-    simulation.losses.clear()  # who is first after a boot may be another one
+    simulation.losses.clear()  # Another node may have been active first after the boot.
     del simulation.elections[:-1]
     return simulation, simulation.nodes["node1"]
 
 
-def kept(simulation):
-    """Whether node1 has served all the time."""
-    found = simulation.active(), simulation.losses, simulation.refusals
-    return found == (["node1"], [], [])
+def stayed_active(simulation):
+    """Return whether node1 has been active without interruption."""
+    return simulation.active() == ["node1"] and not simulation.losses and not simulation.refusals
 
 
 # the gap between two runs
 
 
 @seeds(1, 50)
-def test_crossing_twenty_boundaries_on_busy_machines_costs_no_role(seed):
-    simulation, _ = looking(seed, nodes=3 if seed % 2 else 5, start_up_seconds=(0.15, 0.6))
+def test_active_node_keeps_role_across_runs_on_busy_vms(seed):
+    simulation, _ = start_mid_run(seed, nodes=3 if seed % 2 else 5, start_up_seconds=(0.15, 0.6))
     simulation.run_for(20 * PERIOD)
-    assert kept(simulation)
+    assert stayed_active(simulation)
 
 
-@pytest.mark.parametrize("goes_on", [True, False], ids=["run after run", "a process for each run"])
-def test_a_machine_so_busy_that_python_starts_seconds_late_keeps_the_role(monkeypatch, goes_on):
-    simulation, node = looking(1)
+@pytest.mark.parametrize("goes_on", [True, False], ids=["long-lived process", "process per run"])
+def test_slow_python_start_causes_failover_only_with_process_per_run(monkeypatch, goes_on):
+    simulation, node = start_mid_run(1)
     node.degradation = Degradation(late_periods=(0.15, 0.25))
     if not goes_on:
         monkeypatch.setattr(simulation, "_is_long_lived", lambda _: False)
     simulation.run_for(20 * PERIOD)
-    assert kept(simulation) == goes_on
+    assert stayed_active(simulation) == goes_on
 
 
-@WHOSE
+@AFFECTED_NODES
 @pytest.mark.parametrize("where", ["exit", "start-up"])
-def test_a_process_that_dies_in_the_gap_and_is_started_again_costs_no_role(where, names):
+def test_agent_crash_between_runs_causes_no_failover(where, names):
     for seed in SEEDS:
-        simulation, _ = looking(seed)
+        simulation, _ = start_mid_run(seed)
         for name in names:
             simulation.nodes[name].dies_at = where
             if where == "start-up":
                 simulation.kill_agent(name)
         simulation.run_for(PERIOD)
         assert not any(simulation.nodes[name].dies_at for name in names)
-        assert kept(simulation)
+        assert stayed_active(simulation)
 
 
-# A run may start so late: its look collects its votes in a round, before the fence of the last one.
+# A run may start this late and still collect its votes before the previous fence is due.
 TIMING = AGENT.derive_timing(PERIOD, CYCLE, 0)
 START_UP = 0.2
 UNTIL = TIMING.lease_seconds - TIMING.fence_margin_seconds
 LATEST = UNTIL - AGENT.compute_renewal_seconds(TIMING) - START_UP
 
 
-def late_by(seconds, seed, agent=AGENT):
-    """node1's next run starts so late; its last look began at 18 s of its period."""
-    simulation, node = looking(seed, agent, start_up_seconds=(START_UP, START_UP))
+def delay_next_run(seconds, seed, agent=AGENT):
+    """Delay node1's next run by `seconds`. Its last cycle began 18 s into the period."""
+    simulation, node = start_mid_run(seed, agent, start_up_seconds=(START_UP, START_UP))
     simulation.run_until(3 * PERIOD - 0.01)
     node.late_seconds = seconds
     simulation.kill_agent("node1")
@@ -101,19 +100,19 @@ def late_by(seconds, seed, agent=AGENT):
     return simulation
 
 
-def test_a_run_that_starts_late_keeps_the_role_while_its_lease_lasts():
+def test_late_run_keeps_active_role_until_lease_expires():
     for seed in SEEDS:
-        assert kept(late_by(0.8, seed))
-        assert late_by(LATEST, seed).losses == []
-        simulation = late_by(5.5, seed)
+        assert stayed_active(delay_next_run(0.8, seed))
+        assert delay_next_run(LATEST, seed).losses == []
+        simulation = delay_next_run(5.5, seed)
         assert simulation.losses[0][1] == "node1"
         assert simulation.elections[1][1] != "node1"
 
 
-# processes
+# Processes
 
 
-def test_the_simulation_starts_a_run_that_fails_as_often_as_systemd_does():
+def test_simulated_start_limit_matches_systemd_unit():
     unit = ConfigParser(interpolation=None, strict=False)
     unit.read(CHECKOUT / "systemd/loader.service")
     assert unit.getint("Unit", "StartLimitBurst") == runs.START_LIMIT
@@ -121,40 +120,40 @@ def test_the_simulation_starts_a_run_that_fails_as_often_as_systemd_does():
     assert limit_seconds == runs.START_LIMIT_PERIODS * PERIOD
 
 
-def test_a_start_by_hand_finds_the_run_under_way_and_goes_away():
+def test_manually_started_second_agent_exits_without_effect():
     for seed in SEEDS:
-        simulation, node = looking(seed)
+        simulation, node = start_mid_run(seed)
         simulation.run_until(3 * PERIOD - 0.4)
         simulation.start("node1")
         simulation.run_for(PERIOD)
         assert node.run is node.process is not None
-        assert kept(simulation)
+        assert stayed_active(simulation)
 
 
-@WHOSE
+@AFFECTED_NODES
 @pytest.mark.parametrize("kind", ["PollPeers", "SaveState", "Advertise", "RenewLease", "Sleep"])
-def test_a_process_killed_in_the_middle_of_a_look_is_started_again_and_the_role_kept(kind, names):
-    simulation, _ = looking(1)
+def test_agent_killed_mid_cycle_restarts_without_failover(kind, names):
+    simulation, _ = start_mid_run(1)
     killed = set()
 
-    def once(name):
-        def kills(_run, _before, this):
-            first = this == kind and name not in killed
+    def kill_once(name):
+        def kills(_run, _before, effect_kind):
+            first = effect_kind == kind and name not in killed
             killed.update({name} if first else ())
             return first
 
         return kills
 
     for name in names:
-        simulation.nodes[name].degradation = Degradation(killed=once(name))
+        simulation.nodes[name].degradation = Degradation(killed=kill_once(name))
     simulation.run_for(2 * PERIOD)
     assert killed >= ({"node1"} & set(names) if kind == "RenewLease" else set(names))
-    assert kept(simulation)
+    assert stayed_active(simulation)
 
 
-def test_a_process_that_is_not_started_again_before_the_next_tick_costs_one_failover():
+def test_killed_agent_without_restart_causes_failover_and_failback():
     for seed in SEEDS:
-        simulation, node = looking(seed)
+        simulation, node = start_mid_run(seed)
         simulation.kill_agent("node1", restarted=False)
         killed_at = simulation.now
         simulation.run_until(3 * PERIOD - 0.5)
@@ -166,9 +165,9 @@ def test_a_process_that_is_not_started_again_before_the_next_tick_costs_one_fail
         assert simulation.active() == ["node1"]
 
 
-def test_a_process_that_stands_still_loses_the_role_and_is_replaced_at_its_time_limit():
+def test_stalled_agent_loses_role_and_is_restarted_by_watchdog():
     for seed in SEEDS:
-        simulation, node = looking(seed)
+        simulation, node = start_mid_run(seed)
         stalled = node.process
         simulation.stall("node1")
         simulation.run_until(3 * PERIOD - 0.5)
@@ -179,8 +178,8 @@ def test_a_process_that_stands_still_loses_the_role_and_is_replaced_at_its_time_
         assert simulation.active() == ["node1"]
 
 
-def leaves(simulation):
-    """node1 is told to leave, and another node takes the role at once. When node1 lost it."""
+def assert_quick_handover(simulation):
+    """Stop node1 gracefully, assert a quick takeover, and return when node1 lost the role."""
     cycle_seconds = simulation.timing.look_seconds
     simulation.losses.clear()
     simulation.leave("node1")
@@ -194,35 +193,39 @@ def leaves(simulation):
 
 
 @BOTH_PACES
-def test_a_handover_begins_with_the_next_look_and_is_over_within_it(calm):
-    """Who is about to leave says so as it begins: its voters do not go before they are free."""
+def test_graceful_stop_hands_over_in_next_cycle(calm):
+    """The node announces the stop as its cycle begins, so its voters wait to be released."""
     for seed in SEEDS:
         simulation = start_cluster(calm, seed=seed)
-        simulation.run_for(4)  # its look is over
+        simulation.run_for(4)  # Its current cycle has ended by then.
         left_at = simulation.now
-        assert left_at < leaves(simulation) < left_at + 1.5 * simulation.timing.look_seconds
+        assert (
+            left_at
+            < assert_quick_handover(simulation)
+            < left_at + 1.5 * simulation.timing.look_seconds
+        )
 
 
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (60, 60)])
 @pytest.mark.parametrize("late", [0.02, 0.3, 1.5])
-def test_a_stop_at_the_full_minute_when_all_look_leaves_no_gap_either(pace, late):
-    """As `shutdown -r 02:00` does. The run that it ends may not have renewed the lease yet."""
+def test_graceful_stop_at_period_boundary_hands_over_quickly(pace, late):
+    """`shutdown -r 02:00` stops a run that may not have renewed its lease yet."""
     conditions = replace(
         ONE_CYCLE_PER_RUN, period_seconds=pace[0], look_seconds=pace[1], pause_seconds=5
     )
     for seed in SEEDS:
         simulation = start_cluster(conditions, seed=seed)
         simulation.run_until((simulation.now // 60 + 1) * 60 + late)
-        leaves(simulation)
+        assert_quick_handover(simulation)
 
 
-# the grid of looks
+# Alignment of cycles
 
 
 @pytest.mark.parametrize("pause", [0, 5])
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (10, 5)])
-def test_looks_that_are_apart_by_what_is_stated_cost_no_answer_of_the_probe(pace, pause):
-    """Apache's limit is a whole second, cut."""
+def test_documented_clock_skew_never_interrupts_probe(pace, pause):
+    """Apache's limit is truncated to whole seconds."""
     conditions = replace(
         ONE_CYCLE_PER_RUN, period_seconds=pace[0], look_seconds=pace[1], pause_seconds=pause
     )
@@ -238,26 +241,27 @@ def test_looks_that_are_apart_by_what_is_stated_cost_no_answer_of_the_probe(pace
             assert simulation.active() == [active], (late, simulation.now % pace[0])
 
 
-def looks_of(simulation, name, seconds):
-    """How long each look of a node takes, of those that begin and end in so many seconds."""
+def measure_cycles(simulation, name, seconds):
+    """Run for `seconds`, and return the duration of each complete cycle of one node."""
     lengths = []
     cycle_seconds = simulation.agent.run_cycle
 
-    def noted(context, *rest):
+    def run_timed_cycle(context, *rest):
         began = simulation.now
         cycle_result = yield from cycle_seconds(context, *rest)
-        lengths.extend([simulation.now - began] if context.node_name == name else [])
+        if context.node_name == name:
+            lengths.append(simulation.now - began)
         return cycle_result
 
-    simulation.agent.run_cycle = noted
+    simulation.agent.run_cycle = run_timed_cycle
     simulation.run_for(seconds)
     simulation.agent.run_cycle = cycle_seconds
     return lengths
 
 
 @pytest.mark.parametrize("pace", [(20, 2), (10, 5), (60, 20), (60, 30)])
-def test_every_look_begins_once_whatever_the_rates_of_the_clocks(pace):
-    """A pause that ends a little early would begin the same look twice."""
+def test_clock_drift_neither_skips_nor_repeats_cycles(pace):
+    """A sleep that ends slightly early must not start the same cycle twice."""
     period, cycle_seconds = pace
     for drift in (-0.0005, 0.0005):
         simulation = Simulation(
@@ -266,35 +270,35 @@ def test_every_look_begins_once_whatever_the_rates_of_the_clocks(pace):
         for node in simulation.nodes.values():
             node.drift = drift
         simulation.run_for(2 * period + cycle_seconds / 2)
-        assert len(looks_of(simulation, "node2", 3 * period)) == 3 * period / cycle_seconds
-        assert kept(simulation)
+        assert len(measure_cycles(simulation, "node2", 3 * period)) == 3 * period / cycle_seconds
+        assert stayed_active(simulation)
 
 
-def looks_after_a_restart(agent, seed):
-    """How long node1's longest look is after one that was killed; whether it was never refused."""
-    simulation, node = looking(seed, agent)
+def measure_cycles_after_restart(agent, seed):
+    """Kill node1's agent. Return its longest cycle afterwards, and whether it stayed active."""
+    simulation, node = start_mid_run(seed, agent)
     node.degradation = Degradation(killed=lambda _run, _before, kind: kind == "PollPeers")
     process = node.process
     while process.alive:
         simulation.run_for(0.01)
     node.degradation = Degradation()
     simulation.run_for(2 * CYCLE)
-    return max(looks_of(simulation, "node1", PERIOD)), kept(simulation)
+    return max(measure_cycles(simulation, "node1", PERIOD)), stayed_active(simulation)
 
 
-def test_an_active_node_that_was_late_once_is_not_late_for_good():
-    """Else a voter whose clock is ahead reads its last stamp, takes it for new, and is gone."""
+def test_cycles_return_to_normal_length_after_agent_restart():
+    """Otherwise a voter whose clock is ahead takes the old request for new and stops polling."""
     for seed in SEEDS:
-        seconds, was_kept = looks_after_a_restart(AGENT, seed)
+        seconds, was_kept = measure_cycles_after_restart(AGENT, seed)
         assert seconds < CYCLE / 2
         assert was_kept
 
 
-# the bound that is stated
+# The documented failover time
 
 
-def seconds_without(seed, pace, phase):
-    """From the crash of the active node at this moment of a period to its successor."""
+def measure_failover(seed, pace, phase):
+    """Crash the active node at `phase` in its period, and return the seconds until a takeover."""
     busy = (0.15, 0.6) if pace[1] < pace[0] else (0.15, 0.3)
     conditions = Conditions(3 if seed % 4 else 5, *pace, start_up_seconds=busy)
     simulation = start_cluster(conditions, seed=seed)
@@ -310,23 +314,21 @@ def seconds_without(seed, pace, phase):
 
 @pytest.mark.parametrize("crashes", [8, pytest.param(300, marks=pytest.mark.long)])
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (2, 2), (10, 5)])
-def test_whenever_the_active_node_crashes_another_serves_within_the_time_that_is_stated(
-    pace, crashes
-):
-    """Most of the moments lie in the last look before a tick, the worst to crash in."""
+def test_failover_after_crash_stays_within_documented_time(pace, crashes):
+    """Most crashes fall into the last cycle of a period, which is the worst case."""
     period, cycle_seconds = pace
     spread = [0.618034 * number % 1 for number in range(crashes)]
     moments = [period - cycle_seconds * x if n % 3 else period * x for n, x in enumerate(spread)]
-    found = [(seconds_without(n, pace, at), n, at) for n, at in enumerate(moments, 1)]
+    found = [(measure_failover(n, pace, at), n, at) for n, at in enumerate(moments, 1)]
     bound = AGENT.compute_max_failover_seconds(AGENT.derive_timing(*pace, 0))
     print(f"{pace}: longest {max(found)}, stated {bound:g}")
     assert 0.5 * bound < max(found)[0] <= bound
 
 
-# what is made up
+# The simulator's shortcuts
 
 
-def test_markers_that_are_handed_over_do_as_pages_that_are_signed_and_parsed_do():
+def test_simulation_gives_same_result_with_marker_objects_and_signed_pages():
     conditions = conditions_of(4, (2, 2))
     handed, written = (
         simulate(4, conditions=replace(conditions, pages=pages)) for pages in (False, True)

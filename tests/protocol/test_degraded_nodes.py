@@ -1,7 +1,7 @@
-"""Machines that are up and not well, in simulation: who serves then, and for how long nobody does.
+"""Simulate nodes that are up but degraded, and check who serves and for how long nobody does.
 
-A node that asks for votes and cannot serve must lose its preference, whoever notices; a fault that
-passes before the fence is due must cost nothing; and what was recorded must move nobody.
+A candidate that cannot serve must lose its preference. A fault that ends before the fence is due
+must cause no outage. Replayed markers must not move the active role.
 """
 
 import itertools
@@ -19,32 +19,33 @@ from tests.protocol.support.mutations import BELIEVES_OLD_MARKERS
 PERIOD = 20.0
 PACE = replace(ONE_CYCLE_PER_RUN, look_seconds=2, pause_seconds=5)
 TIMING = AGENT.derive_timing(20, 20, 0)
-ROUND = TIMING.request_timeout_seconds + TIMING.poll_interval_seconds
-FENCE_AFTER_TICK = TIMING.lease_seconds - TIMING.fence_margin_seconds - PERIOD  # of the look before
+POLL_SECONDS = TIMING.request_timeout_seconds + TIMING.poll_interval_seconds
+# The fence of the previous cycle.
+FENCE_AFTER_TICK = TIMING.lease_seconds - TIMING.fence_margin_seconds - PERIOD
 EFFECTS = ("PollPeers", "SaveState", "Advertise", "RenewLease", "Demote", "Sleep")
 LONG = pytest.mark.long
-FAILS = pytest.mark.parametrize("kind", ["SaveState", "RenewLease", "Advertise"])
+FAILING_EFFECTS = pytest.mark.parametrize("kind", ["SaveState", "RenewLease", "Advertise"])
 
 
-def at_effect(number):
+def match_effect_number(number):
     return lambda _run, before, _kind: before == number
 
 
-def at_kind(kind, every=1):
-    return lambda run, _before, this: this == kind and run % every == 0
+def match_effect_kind(kind, every=1):
+    return lambda run, _before, effect_kind: effect_kind == kind and run % every == 0
 
 
 SLOW = (0.05 * PERIOD, 0.15 * PERIOD)
-SCHEDULES = {
-    **{f"killed at effect {n}": Degradation(killed=at_effect(n)) for n in range(16)},
-    **{f"killed at {kind}": Degradation(killed=at_kind(kind)) for kind in EFFECTS},
+DEGRADATIONS = {
+    **{f"killed at effect {n}": Degradation(killed=match_effect_number(n)) for n in range(16)},
+    **{f"killed at {kind}": Degradation(killed=match_effect_kind(kind)) for kind in EFFECTS},
     **{
-        f"every second run killed at {kind}": Degradation(killed=at_kind(kind, 2))
+        f"every second run killed at {kind}": Degradation(killed=match_effect_kind(kind, 2))
         for kind in EFFECTS
     },
-    **{f"{kind} fails": Degradation(fails=at_kind(kind)) for kind in EFFECTS[1:5]},
+    **{f"{kind} fails": Degradation(fails=match_effect_kind(kind)) for kind in EFFECTS[1:5]},
     **{
-        f"{kind} fails in every second run": Degradation(fails=at_kind(kind, 2))
+        f"{kind} fails in every second run": Degradation(fails=match_effect_kind(kind, 2))
         for kind in EFFECTS[1:5]
     },
     "late": Degradation(late_periods=(0.8, 0.9)),
@@ -57,25 +58,26 @@ SCHEDULES = {
     "very slow": Degradation(slow_seconds=(0.15 * PERIOD, 0.3 * PERIOD)),
     "one request in four lost": Degradation(lost_share=0.25),
 }
-ALL = [*itertools.product(SCHEDULES, (True, False))]  # while node1 serves, or from the start
-TWO_KINDS = [("every second run killed at RenewLease", True), ("late by chance", False)]
+# Each degradation, with and without an active node1.
+ALL_CASES = [*itertools.product(DEGRADATIONS, (True, False))]
+QUICK_CASES = [("every second run killed at RenewLease", True), ("late by chance", False)]
 
 
-def ails(name, count, running, hours):
-    """One node of three, or two of five, are not well, from the start or while node1 serves.
+def run_degraded_cluster(name, count, running, hours):
+    """Degrade the most preferred minority of nodes, from boot or while node1 is active.
 
-    In which share of the time nobody is active, and how often the role moves in each of `hours`,
-    which may be parts of one.
+    Return the share of time without an active node, and the number of role changes in each of the
+    intervals in `hours`.
     """
     simulation = Simulation(replace(PACE, nodes=count), 1, AGENT)
     if running:
         simulation.run_until(8 * PERIOD + 1)
     for number in range(1, count // 2 + 1):
         node = simulation.nodes[f"node{number}"]
-        node.degradation = SCHEDULES[name]
+        node.degradation = DEGRADATIONS[name]
         node.degraded_runs = 0
     if not running:
-        simulation.run_until(2 * PERIOD)  # nobody votes before the hold after boot is over
+        simulation.run_until(2 * PERIOD)  # Wait for the vote holdoff to end.
     simulation.samples = simulation.outage_samples = 0
     moves = []
     for length in hours:
@@ -88,23 +90,21 @@ def ails(name, count, running, hours):
 @pytest.mark.parametrize(
     ("count", "cases", "hours"),
     [
-        pytest.param(3, TWO_KINDS, [0.25], id="three"),
-        pytest.param(3, ALL, [1, 1, 1], id="three, all", marks=LONG),
-        pytest.param(5, ALL, [1], id="five, all", marks=LONG),
+        pytest.param(3, QUICK_CASES, [0.25], id="three"),
+        pytest.param(3, ALL_CASES, [1, 1, 1], id="three, all", marks=LONG),
+        pytest.param(5, ALL_CASES, [1], id="five, all", marks=LONG),
     ],
 )
-def test_whatever_ails_the_preferred_nodes_another_one_serves_and_the_role_rests(
-    count, cases, hours
-):
-    """Who loses it again and again is preferred only once in an hour."""
+def test_degraded_preferred_nodes_cause_little_outage_and_few_failovers(count, cases, hours):
+    """A node that keeps losing the active role is preferred only once per hour."""
     for name, running in cases:
-        share, (first, *later) = ails(name, count, running, hours)
+        share, (first, *later) = run_degraded_cluster(name, count, running, hours)
         assert share <= 0.07, (name, running, share)
         assert first <= 6, (name, running, first)
         assert max(later, default=0) <= 2, (name, running, later)
 
 
-def test_a_node_that_lost_the_role_once_takes_it_back_soon_and_after_a_reboot_at_once():
+def test_failback_backoff_grows_with_each_failure_and_resets_on_reboot():
     simulation = start_cluster(PACE)
     for seconds, reboots in ((30, False), (900, False), (10, True)):
         simulation.hang("node1")
@@ -114,16 +114,16 @@ def test_a_node_that_lost_the_role_once_takes_it_back_soon_and_after_a_reboot_at
         if reboots:
             simulation.crash("node1")
             simulation.boot("node1")
-        well_at = simulation.now
+        recovered_at = simulation.now
         while simulation.active() != ["node1"]:
             simulation.run_for(1)
-            assert simulation.now < well_at + 1000
-        assert seconds - 20 <= simulation.now - well_at <= seconds + 25
+            assert simulation.now < recovered_at + 1000
+        assert seconds - 20 <= simulation.now - recovered_at <= seconds + 25
 
 
 @BOTH_PACES
-def test_a_disk_that_the_probe_fills_gives_the_role_to_another_node_once(calm):
-    """Without the probe there is room to show markers: it must not come back for that."""
+def test_full_disk_causes_failover_without_flapping(calm):
+    """Removing the probe frees enough space for markers, which must not cause a failback."""
     simulation = start_cluster(calm)
     full = simulation.nodes["node1"]
     full.degradation = Degradation(
@@ -136,36 +136,36 @@ def test_a_disk_that_the_probe_fills_gives_the_role_to_another_node_once(calm):
     assert len(simulation.elections) - elections <= 2
 
 
-@FAILS
-def test_one_failed_call_on_each_node_of_a_cluster_that_starts_costs_no_period(kind):
+@FAILING_EFFECTS
+def test_one_failed_write_per_node_does_not_delay_first_election(kind):
     simulation = Simulation(ONE_CYCLE_PER_RUN, 1, AGENT)
     failed = set()
 
-    def once(name):
-        def fails(_run, _before, this):
-            first = this == kind and name not in failed and simulation.now > 30
+    def fail_once(name):
+        def fails(_run, _before, effect_kind):
+            first = effect_kind == kind and name not in failed and simulation.now > 30
             failed.update({name} if first else ())
             return first
 
         return fails
 
     for name, node in simulation.nodes.items():
-        node.degradation = Degradation(fails=once(name))
+        node.degradation = Degradation(fails=fail_once(name))
     simulation.run_until(60)
     assert "node1" in failed
     assert simulation.elections[0][0] < 42
 
 
 @pytest.mark.parametrize("period", [2, 20])
-def test_a_run_that_fails_on_every_node_at_one_tick_leaves_nobody_for_two_periods_at_most(period):
-    """As with a bad agent that all take at once; a run that fails removes its probe.
+def test_simultaneous_agent_crash_causes_outage_of_at_most_two_periods(period):
+    """All nodes crash as with a bad agent update, and each failed run removes its probe.
 
-    Each time again, while all remember the last one: nobody may be left to wait for.
+    The crash repeats, to check that the backoff from earlier crashes does not delay recovery.
     """
     simulation = Simulation(replace(ONE_CYCLE_PER_RUN, period_seconds=period), 1, AGENT)
     crashes_until = 0.0
 
-    def crashing(name):
+    def make_crash_rule(name):
         node = simulation.nodes[name]
 
         def killed(_run, _before, _kind):
@@ -175,9 +175,10 @@ def test_a_run_that_fails_on_every_node_at_one_tick_leaves_nobody_for_two_period
 
         return killed
 
-    for name, node in simulation.nodes.items():  # starting Python takes a quarter of a second
+    # Python takes a quarter of a second to start.
+    for name, node in simulation.nodes.items():
         node.degradation = Degradation(
-            (0.12, 0.15) if period == 2 else (0, 0), killed=crashing(name)
+            (0.12, 0.15) if period == 2 else (0, 0), killed=make_crash_rule(name)
         )
     simulation.run_until(8 * period - 0.1)
     assert simulation.active() == ["node1"]
@@ -190,10 +191,8 @@ def test_a_run_that_fails_on_every_node_at_one_tick_leaves_nobody_for_two_period
 
 @pytest.mark.parametrize(("names", "most"), [(["node1"], 5), (["node1", "node2", "node3"], 10)])
 @pytest.mark.parametrize("stop", [0, pytest.param(10, marks=LONG)])
-def test_a_health_check_that_fails_under_the_load_of_the_service_moves_the_role_a_few_times(
-    names, most, stop
-):
-    """Where it fails on every node, the role goes on to whoever has rested, and stays there."""
+def test_health_check_failing_under_load_causes_few_failovers(names, most, stop):
+    """If it fails everywhere, the role moves to a node whose backoff has ended and stays there."""
     simulation = start_cluster(replace(PACE, stop_seconds=stop))
     for name in names:
         simulation.fail_health_under_load(name)
@@ -206,7 +205,7 @@ def test_a_health_check_that_fails_under_the_load_of_the_service_moves_the_role_
     assert moves[1] <= len(names) + 1
 
 
-def test_a_firewall_that_lets_nobody_in_is_no_failure_of_the_node():
+def test_inbound_firewall_causes_failover_without_backoff():
     for calm in (PACE, ONE_CYCLE_PER_RUN):
         simulation = start_cluster(calm)
         for name in ("node2", "node3"):
@@ -220,7 +219,7 @@ def test_a_firewall_that_lets_nobody_in_is_no_failure_of_the_node():
 
 
 @pytest.mark.parametrize("stop", [0, 10])
-def test_nor_is_a_long_pause_of_its_host(stop):
+def test_long_vm_pause_causes_failover_without_backoff(stop):
     simulation = start_cluster(replace(PACE, stop_seconds=stop))
     simulation.pause("node1", 15, step_after=0.5)
     simulation.run_for(35)
@@ -228,48 +227,48 @@ def test_nor_is_a_long_pause_of_its_host(stop):
     assert simulation.nodes["node1"].state.failures == 0
 
 
-# a fault at the renewal
+# Faults during a lease renewal
 
 
-def renewal_fault(kind, seconds, seed):
-    """`kind` fails on the active node from a tick on for so many seconds."""
+def simulate_renewal_fault(kind, seconds, seed):
+    """Make the effect `kind` fail on the active node for `seconds` from a period boundary."""
     simulation = start_cluster(seed=seed)
     simulation.run_for(PERIOD - 2)
-    simulation.losses.clear()  # who is first after a boot may be another one
+    simulation.losses.clear()  # Another node may have been active first after the boot.
     over = simulation.now + 1 + seconds
     simulation.nodes["node1"].degradation = Degradation(
-        fails=lambda _run, _before, this: this == kind and simulation.now < over
+        fails=lambda _run, _before, effect_kind: effect_kind == kind and simulation.now < over
     )
     simulation.run_for(4 * PERIOD)
     return simulation
 
 
-@FAILS
-@pytest.mark.parametrize("seconds", [0.5, 2, FENCE_AFTER_TICK - ROUND])
-def test_a_fault_that_passes_before_the_fence_is_due_leaves_no_gap(kind, seconds):
-    """The fence that is armed runs until 3.7 s after the tick, and the last try takes a round."""
+@FAILING_EFFECTS
+@pytest.mark.parametrize("seconds", [0.5, 2, FENCE_AFTER_TICK - POLL_SECONDS])
+def test_write_failure_shorter_than_lease_causes_no_outage(kind, seconds):
+    """The fence is due 3.7 s after the period boundary, and the last attempt takes one poll."""
     for seed in (1, 2):
-        simulation = renewal_fault(kind, seconds, seed)
+        simulation = simulate_renewal_fault(kind, seconds, seed)
         assert simulation.active() == ["node1"]
         assert simulation.losses == []
 
 
-@FAILS
-def test_a_fault_that_outlasts_the_lease_ends_it_and_another_serves(kind):
+@FAILING_EFFECTS
+def test_write_failure_longer_than_lease_causes_failover(kind):
     for seed in (1, 2):
-        simulation = renewal_fault(kind, 1000, seed)
+        simulation = simulate_renewal_fault(kind, 1000, seed)
         assert simulation.active() == ["node2"]
         (lost, _) = simulation.losses[0]
         (taken, _) = simulation.elections[-1]
         assert taken - lost < 1.2 * PERIOD
 
 
-# markers of the past
+# Replayed markers
 
 
 @pytest.mark.parametrize("share", [0.1, 0.3])
-def test_whatever_old_markers_are_mixed_in_the_node_that_would_be_active_is(share):
-    """Of every age, of earlier boots too: who stands between the nodes has recorded them all."""
+def test_replayed_markers_do_not_disturb_election_or_failover(share):
+    """The replayed markers are of any age, including those of earlier boots."""
     simulation = Simulation(replace(ONE_CYCLE_PER_RUN, replayed_share=1e-9), 1, AGENT)
     for name in ("node1", "node3", "node2", "node1"):
         simulation.run_for(6 * PERIOD)
@@ -285,8 +284,8 @@ def test_whatever_old_markers_are_mixed_in_the_node_that_would_be_active_is(shar
     assert simulation.active() == ["node2"]
 
 
-def answers_with_its_past(agent, seed):
-    """node1 is gone; at its address somebody answers with the markers of its boot before."""
+def replay_markers_of_dead_node(agent, seed):
+    """Crash node1 and serve the markers of its previous boot. Return the active nodes."""
     simulation = Simulation(replace(ONE_CYCLE_PER_RUN, replayed_share=1e-9), seed, agent)
     simulation.run_until(40 * PERIOD)
     recorded = {
@@ -306,7 +305,7 @@ def answers_with_its_past(agent, seed):
     impostor.probe = False
 
     def content(target, reader):
-        """Each for a second and a half, oldest first."""
+        """Serve each recorded marker for 1.5 s, oldest first."""
         past = recorded.get(reader.name, []) if target is impostor else []
         number = int((simulation.now - began) / 1.5)
         return past[number] if number < len(past) else honest(target, reader)
@@ -316,28 +315,29 @@ def answers_with_its_past(agent, seed):
     return simulation.active()
 
 
-def test_who_answers_in_a_nodes_place_with_its_markers_of_the_past_moves_nobody():
-    """Were they not to answer a request, the past would stop the cluster."""
+def test_replayed_markers_of_dead_node_do_not_block_failover():
+    """An agent that accepts markers without a fresh acknowledgement is blocked."""
     credulous = load_agent(BELIEVES_OLD_MARKERS)
-    assert {*(answers_with_its_past(AGENT, seed)[0] for seed in range(1, 4))} == {"node2"}
-    assert any(answers_with_its_past(credulous, seed) == [] for seed in range(1, 11))
+    assert {*(replay_markers_of_dead_node(AGENT, seed)[0] for seed in range(1, 4))} == {"node2"}
+    assert any(replay_markers_of_dead_node(credulous, seed) == [] for seed in range(1, 11))
 
 
-# clocks, and settings that differ
+# Clocks, and settings that differ between nodes
 
 
-def test_a_wall_clock_that_is_slewed_fast_costs_no_role():
-    """chrony moves it by up to 83,333 ppm: 1.7 s from one run to the next."""
+def test_fast_wall_clock_slew_causes_no_failover():
+    """chrony slews by up to 83,333 ppm, which is 1.7 s per run."""
     simulation = start_cluster()
-    for _ in range(40):  # in a longer time its looks would leave those of the others
+    # Any longer, and its cycles would no longer overlap with those of its peers.
+    for _ in range(40):
         simulation.run_for(PERIOD / 20)
         simulation.nodes["node1"].wall_offset += 0.0833 * PERIOD / 20
     assert simulation.active() == ["node1"]
     assert simulation.losses == []
 
 
-def voters_reboot_with_a_shorter_period(kept_seconds):
-    """They promised themselves for 27 s, are set to a period of 2 s, and reboot."""
+def reboot_voters_with_shorter_period(kept_seconds):
+    """Reboot the voters with a period of 2 s while their promises of 27 s still bind."""
     simulation = start_cluster()
     simulation.isolate("node1")
     for name in ("node2", "node3"):
@@ -348,14 +348,16 @@ def voters_reboot_with_a_shorter_period(kept_seconds):
     simulation.run_for(2 * PERIOD)
 
 
-def test_a_node_with_another_period_holds_its_vote_for_what_it_promised_before_its_boot():
-    voters_reboot_with_a_shorter_period(TIMING.promise_seconds)
+def test_vote_holdoff_covers_promise_made_before_period_was_shortened():
+    reboot_voters_with_shorter_period(TIMING.promise_seconds)
     with pytest.raises(TwoActive):
-        voters_reboot_with_a_shorter_period(0.0)
+        reboot_voters_with_shorter_period(0.0)
 
 
 @pytest.mark.parametrize(("bound_seconds", "noted"), [(4.0, "4.5"), (24.0, "27")])
-def test_a_shorter_promise_is_noted_only_when_no_vote_binds_longer(tmp_path, bound_seconds, noted):
+def test_shorter_promise_duration_is_saved_only_after_longer_vote_expires(
+    tmp_path, bound_seconds, noted
+):
     paths = AGENT.Paths(str(tmp_path))
     now = 1000.0
     paths.config_dir.mkdir(parents=True)
@@ -371,8 +373,8 @@ OTHER_ORDERS = [
 ]
 
 
-def with_pauses(pauses, cycle_seconds=2):
-    """A cluster, long after its start, of nodes that absorb pauses of different lengths."""
+def start_with_pause_settings(pauses, cycle_seconds=2):
+    """Return a settled cluster in which each node has its own `pause_seconds`."""
     simulation = Simulation(
         replace(ONE_CYCLE_PER_RUN, nodes=len(pauses), look_seconds=cycle_seconds), 1, AGENT
     )
@@ -393,10 +395,8 @@ def with_pauses(pauses, cycle_seconds=2):
         pytest.param((10, 10, 0, 5, 0), 2, marks=LONG),
     ],
 )
-def test_a_node_for_which_its_voters_promise_too_little_leaves_the_role_to_another(
-    pauses, cycle_seconds
-):
-    simulation = with_pauses(pauses, cycle_seconds)
+def test_node_yields_when_voter_promises_are_too_short_for_its_lease(pauses, cycle_seconds):
+    simulation = start_with_pause_settings(pauses, cycle_seconds)
     losses = len(simulation.losses)
     assert simulation.measure_longest_outage(100) == 0
     assert simulation.active() not in ([], ["node1"])
@@ -404,8 +404,8 @@ def test_a_node_for_which_its_voters_promise_too_little_leaves_the_role_to_anoth
 
 
 @pytest.mark.parametrize("pauses", [(10, 5, 0), (0, 5, 10), *OTHER_ORDERS], ids=str)
-def test_whoever_is_lost_of_nodes_with_three_settings_another_one_serves(pauses):
-    simulation = with_pauses(pauses)
+def test_cluster_with_mixed_pause_settings_survives_loss_of_any_node(pauses):
+    simulation = start_with_pause_settings(pauses)
     for gone in simulation.order:
         simulation.crash(gone)
         simulation.run_for(60)
@@ -416,8 +416,8 @@ def test_whoever_is_lost_of_nodes_with_three_settings_another_one_serves(pauses)
 
 @pytest.mark.parametrize("gone", ["node1", "node2"])
 @pytest.mark.parametrize("pace", [(20, 20), (60, 60), pytest.param((10, 5), marks=LONG)])
-def test_whoever_is_lost_while_one_node_looks_at_another_pace_the_others_go_on(pace, gone):
-    """An operator has published other times, and the first node has taken them."""
+def test_cluster_with_mixed_cycle_intervals_survives_node_loss(pace, gone):
+    """Only node3 has accepted the newly published timing."""
     simulation = start_cluster(PACE)
     simulation.set_pace("node3", *pace)
     simulation.run_for(200)
@@ -428,8 +428,8 @@ def test_whoever_is_lost_while_one_node_looks_at_another_pace_the_others_go_on(p
     assert simulation.measure_longest_outage(400) == 0
 
 
-def test_a_node_takes_the_role_back_when_its_voters_have_its_settings():
-    simulation = with_pauses((5, 0, 0))
+def test_preferred_node_becomes_active_once_voters_share_its_settings():
+    simulation = start_with_pause_settings((5, 0, 0))
     for name in ("node2", "node3"):
         timing = AGENT.derive_timing(PERIOD, 2, 5)
         simulation.contexts[name] = simulation.contexts[name]._replace(timing=timing)
@@ -438,8 +438,8 @@ def test_a_node_takes_the_role_back_when_its_voters_have_its_settings():
 
 
 @pytest.mark.parametrize(("pauses", "announced"), [((0, 5, 5), "node1"), ((5, 0, 5), "node2")])
-def test_such_a_node_is_nobodys_heir(pauses, announced):
-    simulation = with_pauses(pauses)
+def test_no_handover_to_node_that_cannot_hold_a_lease(pauses, announced):
+    simulation = start_with_pause_settings(pauses)
     simulation.crash("node3")
     simulation.run_for(60)
     assert simulation.active() == [announced]

@@ -1,4 +1,4 @@
-"""The command that shows that two checkouts behave alike, on a copy of this one."""
+"""Test end_states.py, which compares the behaviour of two checkouts."""
 
 import itertools
 import shutil
@@ -14,34 +14,34 @@ SEED = next(
     for seed in itertools.count(1)
     if (conditions := conditions_of(seed)).pages and conditions.period_seconds == 2
 )
-"""The first one whose markers are written as pages, and whose periods cost little."""
+"""The first seed that writes markers as pages and has a short period."""
 
 
-def copied(directory, found, replaced):
-    """This checkout's agent and simulator, with one text of the agent replaced."""
+def copy_checkout(directory, original, replacement):
+    """Copy the agent and the simulator, and replace a text in the agent."""
     for name in ("agent", "systemd", "tests/protocol", "tests/support"):
         shutil.copytree(CHECKOUT / name, directory / name)
     (directory / "deploy/release").mkdir(parents=True)
     shutil.copy(CHECKOUT / "deploy/release/bundle.py", directory / "deploy/release")
     sources = {path: path.read_text() for path in (directory / "agent").glob("**/*.py")}
-    assert any(found in source for source in sources.values())
+    assert any(original in source for source in sources.values())
     for path, source in sources.items():
-        path.write_text(source.replace(found, replaced))
+        path.write_text(source.replace(original, replacement))
     return directory
 
 
-def end_states(checkout, hours):
+def run_end_states(checkout, hours):
     program = CHECKOUT / "tests/protocol/end_states.py"
     argv = [sys.executable, "-B", program, checkout, "--seeds", str(SEED), "--hours", str(hours)]
     return subprocess.check_output(argv, cwd=checkout, text=True).splitlines()
 
 
-def test_another_name_in_the_agent_changes_no_end_state(tmp_path):
-    other = copied(tmp_path, "ACTIVE_TIER_BY_PASSIVE_TIER", "ANOTHER_NAME")
-    assert end_states(other, 0.05) == end_states(CHECKOUT, 0.05)
+def test_renaming_agent_constant_leaves_end_states_unchanged(tmp_path):
+    other = copy_checkout(tmp_path, "ACTIVE_TIER_BY_PASSIVE_TIER", "ANOTHER_NAME")
+    assert run_end_states(other, 0.05) == run_end_states(CHECKOUT, 0.05)
 
 
-def test_another_rule_in_the_agent_shows_with_seed_and_node(tmp_path):
-    other = copied(tmp_path, "max(0.1, look_seconds / 80)", "max(0.15, look_seconds / 80)")
-    differing = {*end_states(other, 0)} - {*end_states(CHECKOUT, 0)}
+def test_changing_agent_timing_changes_end_states(tmp_path):
+    other = copy_checkout(tmp_path, "max(0.1, look_seconds / 80)", "max(0.15, look_seconds / 80)")
+    differing = {*run_end_states(other, 0)} - {*run_end_states(CHECKOUT, 0)}
     assert any(line.startswith(f"seed {SEED}, 3 nodes: node1 ") for line in differing)

@@ -1,4 +1,4 @@
-"""Nodes that should not serve: they vote, and somebody else has the role, if anybody could."""
+"""Check that unfit nodes and nodes with scheduled Azure events vote, but yield the role."""
 
 import itertools
 from dataclasses import replace
@@ -9,26 +9,26 @@ from tests.protocol.simulator.simulation import Simulation
 from tests.protocol.support.clusters import AGENT, BOTH_PACES, DEFAULT_PACE, seeds, start_cluster
 
 
-def are_to_go(simulation, *names):
-    """Azure announces something for these nodes, and for no other."""
+def schedule_azure_event(simulation, *names):
+    """Announce an Azure event for exactly these nodes."""
     simulation.announced = dict.fromkeys(names, "Azure announces Freeze")
 
 
-def are_unfit(simulation, *names):
-    """These nodes could not serve, and all others could."""
+def make_unfit(simulation, *names):
+    """Make exactly these nodes unfit."""
     simulation.unfit = dict.fromkeys(names, "its application is not set up: no such package")
 
 
-WHY = pytest.mark.parametrize("should_not", [are_to_go, are_unfit])
+BOTH_CAUSES = pytest.mark.parametrize("make_ineligible", [schedule_azure_event, make_unfit])
 
 
 @seeds(1, 5)
 @BOTH_PACES
-@WHY
-def test_a_node_makes_way_and_votes_on_and_takes_the_role_back(should_not, calm, seed):
+@BOTH_CAUSES
+def test_ineligible_node_hands_over_keeps_voting_and_fails_back(make_ineligible, calm, seed):
     simulation = start_cluster(calm, seed=seed)
     before = len(simulation.elections)
-    should_not(simulation, "node1")
+    make_ineligible(simulation, "node1")
     simulation.run_for(100)
     assert simulation.active_history()[before:] == ["node2"]
     shown = simulation.nodes["node1"].markers["node2"]
@@ -37,32 +37,33 @@ def test_a_node_makes_way_and_votes_on_and_takes_the_role_back(should_not, calm,
     simulation.crash("node3")
     losses = len(simulation.losses)
     simulation.run_for(100)
+    # node2 depends on node1's vote.
     assert simulation.active() == ["node2"]
-    assert len(simulation.losses) == losses  # by node1's vote
-    should_not(simulation)
+    assert len(simulation.losses) == losses
+    make_ineligible(simulation)
     simulation.run_for(100)
     assert simulation.active_history()[before:] == ["node2", "node1"]
     assert max(simulation.handover_gaps()) < (1 if calm.look_seconds else 3)
 
 
 @BOTH_PACES
-@WHY
-def test_the_role_goes_past_a_node_that_should_not_serve_either(should_not, calm):
+@BOTH_CAUSES
+def test_handover_skips_ineligible_successor(make_ineligible, calm):
     simulation = start_cluster(calm)
-    should_not(simulation, "node1", "node2")
+    make_ineligible(simulation, "node1", "node2")
     simulation.run_for(100)
     assert simulation.active_history() == ["node1", "node3"]
     assert simulation.handover_gaps()[0] < (0.6 if calm.look_seconds else 3)
 
 
 @BOTH_PACES
-@WHY
-def test_nobody_hands_the_role_back_to_a_node_that_should_not_serve(should_not, calm):
+@BOTH_CAUSES
+def test_no_failback_to_ineligible_node(make_ineligible, calm):
     simulation = start_cluster(calm)
     simulation.crash("node1")
     simulation.run_for(60)
     assert simulation.active() == ["node2"]
-    should_not(simulation, "node1")
+    make_ineligible(simulation, "node1")
     simulation.boot("node1")
     simulation.run_for(120)
     assert simulation.active_history() == ["node1", "node2"]
@@ -70,15 +71,16 @@ def test_nobody_hands_the_role_back_to_a_node_that_should_not_serve(should_not, 
 
 @seeds(1, 5)
 @BOTH_PACES
-@pytest.mark.parametrize(("should_not", "most"), [(are_to_go, 1), (are_unfit, 0)])
-def test_where_none_should_serve_one_serves_on_and_the_role_stays(should_not, most, calm, seed):
+@pytest.mark.parametrize(("make_ineligible", "most"), [(schedule_azure_event, 1), (make_unfit, 0)])
+def test_one_node_stays_active_when_all_are_ineligible(make_ineligible, most, calm, seed):
     simulation = start_cluster(calm, seed=seed)
-    should_not(simulation, *simulation.order)
+    make_ineligible(simulation, *simulation.order)
     simulation.run_for(100)
     active = simulation.active()
     losses = len(simulation.losses)
     assert len(active) == 1
-    assert losses <= most  # some hear of it while the others still seem to stay
+    # A node may hand over before it learns that the others are ineligible too.
+    assert losses <= most
     simulation.run_for(200)
     assert simulation.active() == active
     assert len(simulation.losses) == losses
@@ -86,39 +88,39 @@ def test_where_none_should_serve_one_serves_on_and_the_role_stays(should_not, mo
 
 @BOTH_PACES
 @pytest.mark.parametrize(("count", "active"), [(1, ["node2"]), (3, [])])
-def test_a_node_that_never_could_serve_never_has_the_role(count, active, calm):
+def test_node_unfit_since_boot_never_becomes_active(count, active, calm):
     simulation = Simulation(calm, 1, AGENT)
-    are_unfit(simulation, *simulation.order[:count])
+    make_unfit(simulation, *simulation.order[:count])
     simulation.run_until(6 * calm.period_seconds + 1)
     assert simulation.active_history() == active
 
 
 @BOTH_PACES
-def test_an_unfit_node_stops_where_the_operator_wants_nobody_rather_than_it(calm):
+def test_stop_when_unfit_setting_leaves_no_active_node_if_all_are_unfit(calm):
     simulation = start_cluster(calm)
     for name, context in simulation.contexts.items():
         simulation.contexts[name] = context.with_local_status(stop_when_unfit=True)
-    are_unfit(simulation, "node1")
+    make_unfit(simulation, "node1")
     simulation.run_for(100)
-    assert simulation.active_history() == ["node1", "node2"]  # an heir comes first
+    assert simulation.active_history() == ["node1", "node2"]  # A fit successor still takes over.
     assert simulation.handover_gaps()[0] < (1 if calm.look_seconds else 3)
-    are_unfit(simulation, *simulation.order)
+    make_unfit(simulation, *simulation.order)
     simulation.run_for(100)
     assert simulation.active() == []
 
 
-# what Azure announces comes and goes
+# Scheduled Azure events
 
 
 @BOTH_PACES
 @pytest.mark.parametrize(("gone", "other"), [("node2", "node3"), ("node3", "node2")])
-def test_one_without_an_end_keeps_nobody_from_serving_who_is_the_last_that_can(gone, other, calm):
+def test_node_with_azure_event_serves_when_no_other_node_can(gone, other, calm):
     simulation = start_cluster(calm)
-    are_to_go(simulation, "node1")
+    schedule_azure_event(simulation, "node1")
     simulation.crash(gone)
     simulation.run_for(100)
     assert simulation.active() == [other]
-    are_to_go(simulation, "node1", other)
+    schedule_azure_event(simulation, "node1", other)
     simulation.run_for(100)
     assert len(simulation.active()) == 1
     simulation.boot(gone)
@@ -127,26 +129,26 @@ def test_one_without_an_end_keeps_nobody_from_serving_who_is_the_last_that_can(g
 
 
 @BOTH_PACES
-def test_in_a_star_its_centre_serves_on_whatever_is_announced_for_it(calm):
-    """All others see that one alone: nobody else has a majority."""
+def test_hub_of_star_network_stays_active_despite_azure_event(calm):
+    """All other nodes see only the hub, so none of them has a majority."""
     simulation = start_cluster(replace(calm, nodes=5))
     for a, b in itertools.combinations(simulation.order[1:], 2):
         simulation.cut(a, b)
     simulation.run_for(60)
-    are_to_go(simulation, "node1")
+    schedule_azure_event(simulation, "node1")
     simulation.run_for(100)
     assert simulation.active() == ["node1"]
     assert simulation.losses == []
 
 
-@pytest.mark.parametrize(("name", "heir"), [("node1", "node2"), ("node2", "node1")])
-def test_one_that_comes_and_goes_moves_the_role_with_it_and_no_further(name, heir):
+@pytest.mark.parametrize(("name", "successor"), [("node1", "node2"), ("node2", "node1")])
+def test_recurring_azure_event_moves_role_only_off_affected_node(name, successor):
     simulation = start_cluster(DEFAULT_PACE)
     for _ in range(5):
-        are_to_go(simulation, name)
+        schedule_azure_event(simulation, name)
         simulation.run_for(20)
-        assert simulation.active() == [heir]
-        are_to_go(simulation)
+        assert simulation.active() == [successor]
+        schedule_azure_event(simulation)
         simulation.run_for(20)
         assert simulation.active() == ["node1"]
     assert max(simulation.handover_gaps(), default=0) < 3

@@ -1,4 +1,4 @@
-"""Clusters while a release rolls out: some nodes run the first one's agent, others today's."""
+"""Simulate clusters in which some nodes run the agent of an older release."""
 
 import json
 from dataclasses import replace
@@ -45,7 +45,7 @@ RELEASES = pytest.mark.parametrize(
     ids="-".join,
 )
 @RELEASES
-def test_whoever_runs_which_agent_the_preferred_node_is_active_and_returns(old, release):
+def test_mixed_version_cluster_fails_over_and_fails_back(old, release):
     simulation = make_mixed_cluster(PACE, 1, AGENT, old=old, release=release)
     simulation.run_for(80)
     assert simulation.active() == ["node1"]
@@ -59,7 +59,7 @@ def test_whoever_runs_which_agent_the_preferred_node_is_active_and_returns(old, 
 
 
 @seeds(1, 24)
-def test_nodes_go_over_one_after_another_and_the_role_moves_twice(seed):
+def test_rolling_agent_upgrade_moves_active_role_only_twice(seed):
     simulation = make_mixed_cluster(PACE, seed, AGENT, old=("node1", "node2", "node3"))
     simulation.run_for(100)
     assert simulation.active() == ["node1"]
@@ -69,7 +69,7 @@ def test_nodes_go_over_one_after_another_and_the_role_moves_twice(seed):
         if name == "node1":
             simulation.announced[name] = "its agent is to be replaced"
             simulation.run_for(10)
-        simulation.run_until((simulation.now // 20 + 1) * 20 - 0.4)  # between two runs
+        simulation.run_until((simulation.now // 20 + 1) * 20 - 0.4)  # Between two runs.
         replace_agent(simulation, name, AGENT)
         simulation.announced.clear()
         simulation.run_for(60)
@@ -79,9 +79,7 @@ def test_nodes_go_over_one_after_another_and_the_role_moves_twice(seed):
 
 @pytest.mark.parametrize("old", ["node1", "node3"])
 @pytest.mark.parametrize("release", [Agent03, Agent04, Agent05])
-def test_new_nodes_with_other_times_go_on_beside_one_of_an_earlier_release_and_without(
-    old, release
-):
+def test_mixed_versions_and_timings_survive_loss_of_old_node(old, release):
     simulation = make_mixed_cluster(PACE, 1, AGENT, old=(old,), release=release)
     simulation.run_for(100)
     simulation.losses.clear()
@@ -94,8 +92,8 @@ def test_new_nodes_with_other_times_go_on_beside_one_of_an_earlier_release_and_w
     assert simulation.measure_longest_outage(200) == 0
 
 
-def mixed(seed, seconds, agent=AGENT, release=Agent02, stop_seconds=0):
-    """For so long there are faults, and nodes take one agent or the other at any time."""
+def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_seconds=0):
+    """Inject faults for `seconds`, while nodes switch between the two agents at random."""
     conditions = replace(conditions_of(seed, (20, 2)), pause_seconds=5, stop_seconds=stop_seconds)
     simulation = make_mixed_cluster(
         conditions, seed, agent, old=("node1", "node2"), release=release
@@ -103,17 +101,18 @@ def mixed(seed, seconds, agent=AGENT, release=Agent02, stop_seconds=0):
     simulation.checks_terms = agent is AGENT
     faults = Faults(simulation, every_seconds=14)
 
-    def another():
+    def switch_agent():
         if not faults.enabled:
             return
         name, node = simulation.random.choice([*simulation.nodes.items()])
-        if node.up and not node.probe and node.service == "stopped":  # passive ones alone
+        # Only passive nodes switch.
+        if node.up and not node.probe and node.service == "stopped":
             now = simulation.agents[name]
             replace_agent(simulation, name, release(agent) if now is agent else agent)
-        simulation.at(simulation.now + simulation.random.expovariate(1 / 120), another)
+        simulation.at(simulation.now + simulation.random.expovariate(1 / 120), switch_agent)
 
     faults.start()
-    another()
+    switch_agent()
     simulation.run_for(seconds)
     faults.stop()
     return simulation
@@ -137,19 +136,19 @@ def mixed(seed, seconds, agent=AGENT, release=Agent02, stop_seconds=0):
         (AgentD6d4057b, 10),
     ],
 )
-def test_under_faults_never_two_are_active_and_always_one_is_again(
+def test_mixed_versions_under_random_faults_stay_safe_and_recover(
     seed, seconds, release, stop_seconds
 ):
-    simulation = mixed(seed, seconds, release=release, stop_seconds=stop_seconds)
+    simulation = simulate_mixed_cluster(seed, seconds, release=release, stop_seconds=stop_seconds)
     for name in simulation.order:
         replace_agent(simulation, name, AGENT)
     simulation.run_for(2 * simulation.timing.promise_seconds)
     assert find_recovery_failure(simulation) == ""
-    assert len(simulation.elections) > 2  # else nothing has happened in it
+    assert len(simulation.elections) > 2  # Otherwise the faults had no effect.
 
 
-def test_the_agent_that_is_brought_back_does_not_read_what_was_promised_since(tmp_path):
-    """It takes the state for none, and votes for nobody until all of that is over."""
+def test_rolled_back_agent_discards_new_state_and_holds_off_voting(tmp_path):
+    """The old agent cannot read the new promise, so it must not vote until that has expired."""
     paths = AGENT.Paths(str(tmp_path))
     now = 1000.0
     paths.runtime_dir.mkdir(parents=True)
@@ -164,8 +163,8 @@ def test_the_agent_that_is_brought_back_does_not_read_what_was_promised_since(tm
     assert get(found, "hold_until_seconds") - get(get(found, "clocks"), "slow_seconds") > 10
 
 
-def node3_votes_and_is_brought_back(seed, **how):
-    """It votes for node2 with the new agent, and then reaches node1 alone, which asks."""
+def roll_back_voter(seed, **how):
+    """Let node3 vote for node2, roll its agent back, and connect it only to candidate node1."""
     simulation = make_mixed_cluster(PACE, seed, AGENT, old=("node3",))
     simulation.run_for(100)
     replace_agent(simulation, "node3", AGENT, **how)
@@ -178,15 +177,15 @@ def node3_votes_and_is_brought_back(seed, **how):
     simulation.run_for(20)
 
 
-def test_were_there_two_files_two_nodes_would_be_active():
-    node3_votes_and_is_brought_back(1)
+def test_separate_state_files_per_agent_version_would_allow_two_active_nodes():
+    roll_back_voter(1)
     with pytest.raises(TwoActive):
         for seed in range(1, 20):
-            node3_votes_and_is_brought_back(seed, separate_files=True)
+            roll_back_voter(seed, separate_files=True)
 
 
 @pytest.mark.parametrize("commit", [COMMIT_0_4, COMMIT_0_5])
-def test_earlier_nodes_take_a_release_with_an_application_and_what_nodes_say_of_it(commit):
+def test_old_agents_parse_releases_and_markers_with_application_fields(commit):
     old = load_released_agent(commit)
     nodes = json.loads((CHECKOUT_DIR / "nodes_info.json").read_text())
     newest = make_release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))
@@ -208,6 +207,6 @@ def test_earlier_nodes_take_a_release_with_an_application_and_what_nodes_say_of_
         assert get(get(old, "parse_marker")(receiver, "node2", known), "sender") == "node2"
 
 
-def test_a_field_of_an_earlier_release_that_is_not_supplied_is_an_error():
+def test_make_record_rejects_missing_field():
     with pytest.raises(LookupError, match="needs candidate, epoch"):
         make_record(get(load_released_agent(COMMIT_0_5), "Term"), {"number": 1})

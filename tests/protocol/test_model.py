@@ -1,11 +1,19 @@
-"""The protocol, model-checked: it holds for three nodes, and each of its rules is needed."""
+"""Model-check the protocol: it is safe for three nodes, and each of its rules is necessary."""
 
 import shutil
 from dataclasses import replace
 
 import pytest
 
-from tests.protocol.model.check import HOLDS, INCOMPLETE, REFUTED, SHORT, TOOLS, check, judged
+from tests.protocol.model.check import (
+    HOLDS,
+    INCOMPLETE,
+    REFUTED,
+    SHORT,
+    TOOLS,
+    check,
+    classify_output,
+)
 
 MISSING = [tool for tool in TOOLS if shutil.which(tool) is None]
 needs_spin = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}")
@@ -20,10 +28,11 @@ PROTOCOL, *BROKEN = SHORT
     [(("SHORTEST_PROMISES",), 600_000), pytest.param((), 2_000_000, marks=LONG)],
     ids=["shortest promises", "all promises"],
 )
-def test_no_order_of_steps_makes_two_of_three_nodes_active(more, states):
+def test_model_never_has_two_active_nodes(more, states):
     outcome = check(replace(PROTOCOL, macros=(*PROTOCOL.macros, *more)))
     assert outcome.verdict == HOLDS
-    assert outcome.states > states  # far fewer: the model lost steps, not the protocol errors
+    # Far fewer states would mean that the model has lost transitions.
+    assert outcome.states > states
 
 
 @needs_spin
@@ -34,7 +43,7 @@ def test_no_order_of_steps_makes_two_of_three_nodes_active(more, states):
         for each in BROKEN
     ],
 )
-def test_spin_refutes(variant):
+def test_spin_finds_counterexample_for_mutated_model(variant):
     assert check(variant).verdict == REFUTED
 
 
@@ -43,7 +52,7 @@ def test_spin_refutes(variant):
 @pytest.mark.parametrize(
     "lacks", [{"depth": 12}, {"memory_mb": 300}, {"limit_seconds": 1}], ids=str
 )
-def test_a_search_that_lacks_something_proves_nothing(lacks):
+def test_resource_limited_model_check_is_reported_incomplete(lacks):
     assert check(replace(PROTOCOL, **lacks)).verdict.startswith(INCOMPLETE)
 
 
@@ -55,5 +64,5 @@ def test_a_search_that_lacks_something_proves_nothing(lacks):
         "pan: reached -DMEMLIM bound\nFull statespace search for:\n errors: 0",
     ],
 )
-def test_what_spin_says_of_an_incomplete_search_neither_proves_nor_refutes(output):
-    assert judged(output).startswith(INCOMPLETE)
+def test_truncated_spin_search_is_classified_incomplete(output):
+    assert classify_output(output).startswith(INCOMPLETE)

@@ -1,4 +1,4 @@
-"""The registry of mutations fits the agent, and a change that does not fit is an error."""
+"""Check that all mutations apply to the agent, and that a mismatch is an error."""
 
 import ast
 from types import ModuleType
@@ -9,6 +9,8 @@ from tests.protocol.simulator.agents import compile_statement, load_agent, parse
 from tests.protocol.support import mutations
 from tests.protocol.support.mutator import Mutation, MutationError
 from tests.support.patching import ExistingGlobals
+
+pytestmark = pytest.mark.quick
 
 SOURCE = "def f(a):\n    return g(a,\n  a + 1)  # Comment.\n\ndef h(a):\n    return a + 1"
 
@@ -26,11 +28,11 @@ def test_every_mutation_applies_to_the_agent():
         assert (ast.dump(before) == ast.dump(after)) == (mutation is mutations.CONTROL), mutation
 
 
-def test_the_control_is_a_separate_copy_of_the_agent():
+def test_control_mutation_loads_separate_agent_copy():
     assert load_agent(mutations.CONTROL).ElectionState is not load_agent().ElectionState
 
 
-def test_a_mutation_ignores_formatting_and_stays_in_its_scope():
+def test_mutation_ignores_formatting_and_changes_only_its_scope():
     changed = Mutation("f", "a+1", "0", name="example").apply(ast.parse(SOURCE).body)
     assert [ast.unparse(node.body[0]) for node in changed] == ["return g(a, 0)", "return a + 1"]
 
@@ -39,11 +41,11 @@ def test_a_mutation_ignores_formatting_and_stays_in_its_scope():
     ("scope", "original", "message"),
     [("f", "a", "2 times"), ("f", "a + 2", "0 times"), ("g", "a", "g is defined 0 times")],
 )
-def test_a_mutation_must_match_exactly_once(scope, original, message):
+def test_mutation_must_match_exactly_once(scope, original, message):
     with pytest.raises(MutationError, match=message):
         Mutation(scope, original, "0", name="example").apply(ast.parse(SOURCE).body)
 
 
-def test_replacing_a_global_that_does_not_exist_fails():
+def test_patching_missing_global_raises_error():
     with pytest.raises(AttributeError, match="no global 'missing'"):
         ExistingGlobals(ModuleType("example")).missing = 1

@@ -1,7 +1,4 @@
-"""Patch days of whole clusters: the real `patch()` decides, on real files; apt is made up.
-
-tests/lab/test_patch_days.py has the real apt.
-"""
+"""Simulate OS updates in whole clusters. tests/lab/test_patch_days.py uses the real apt."""
 
 import calendar
 from dataclasses import replace
@@ -34,95 +31,99 @@ SUNDAY = calendar.timegm((2027, 1, 3, 2, 0, 0))
 
 @pytest.fixture
 def make_patching_cluster(tmp_path, monkeypatch):
-    """A cluster of a seed's size, with its agent's clock and systemd."""
+    """Return a factory for clusters. The seed selects the size and the pace."""
 
-    def opened(seed):
-        pace = DEFAULT_PACE if seed % 4 == 0 else ONE_CYCLE_PER_RUN  # ten times the looks
-        made = PatchingCluster(replace(pace, nodes=5 if seed % 5 == 0 else 3), seed, tmp_path)
-        patch_clock_and_systemd(monkeypatch, made)
-        return made
+    def make_cluster(seed):
+        # The default pace takes ten times as long to simulate.
+        pace = DEFAULT_PACE if seed % 4 == 0 else ONE_CYCLE_PER_RUN
+        simulation = PatchingCluster(replace(pace, nodes=5 if seed % 5 == 0 else 3), seed, tmp_path)
+        patch_clock_and_systemd(monkeypatch, simulation)
+        return simulation
 
-    return opened
+    return make_cluster
 
 
-class Operators:
-    """They go on working on a patch day, for half an hour."""
+class RandomOperator:
+    """Publishes random directives during the first half hour of the OS updates."""
 
     def __init__(self, simulation, since):
         self.simulation = simulation
         self.since = since
         self.number = 2
         self.build = OLD_BUILD
-        simulation.at(simulation.now + 10, self.order)
+        simulation.at(simulation.now + 10, self.act)
 
-    def order(self):
+    def act(self):
         simulation = self.simulation
         draw = self.simulation.random
         names = list(simulation.order)
-        orders = {}
+        directives = {}
         is_over = simulation.now > self.since + HOUR / 2
         if not is_over:
             names = draw.sample(names, len(names))
             self.build = draw.choice([self.build, self.build, "1" * 64])
-            orders = self.drawn(names)
-            simulation.at(simulation.now + draw.choice([10, 40, 100, 200]), self.order)
+            directives = self.draw_directives(names)
+            simulation.at(simulation.now + draw.choice([10, 40, 100, 200]), self.act)
         self.number += 1
-        asked = make_release(
-            self.number, " ".join(names), patch_requested_at=self.since, build=self.build, **orders
+        requested = make_release(
+            self.number,
+            " ".join(names),
+            patch_requested_at=self.since,
+            build=self.build,
+            **directives,
         )
-        publish(simulation, asked, after=[draw.choice([0, 0, 5, 20]) for _ in names])
+        publish(simulation, requested, after=[draw.choice([0, 0, 5, 20]) for _ in names])
 
-    def drawn(self, names):
-        """Another order, a switchover, a drained node, or maintenance for a while."""
+    def draw_directives(self, names):
+        """Draw a failback setting, and possibly a drain, a switchover or a maintenance window."""
         draw = self.simulation.random
         now = int(self.simulation.now)
         drained = names[:1] if draw.random() < 0.3 else []
-        orders = {"drained": drained, "failback": draw.choice(["auto", "never", 60])}
+        directives = {"drained": drained, "failback": draw.choice(["auto", "never", 60])}
         if draw.random() < 0.4:
-            orders["preferred"] = AGENT.PreferredNode(names[-1], now + draw.choice([45, 120, 600]))
+            directives["preferred"] = AGENT.PreferredNode(
+                names[-1], now + draw.choice([45, 120, 600])
+            )
         elif draw.random() < 0.3:
-            orders["maintenance_until"] = now + draw.choice([60, 300])
-        return orders
+            directives["maintenance_until"] = now + draw.choice([60, 300])
+        return directives
 
 
-def begin(simulation, **orders):
-    """All nodes hold a release that asks for updates from now on; since when."""
+def request_os_updates(simulation, **directives):
+    """Publish a release that requests OS updates, and return the time of the request."""
     simulation.run_until(81)
     since = int(simulation.now)
     publish(
-        simulation, make_release(2, " ".join(simulation.order), patch_requested_at=since, **orders)
+        simulation,
+        make_release(2, " ".join(simulation.order), patch_requested_at=since, **directives),
     )
     return since
 
 
 @seeds(3, 20)
-def test_updates_and_settings_that_come_seconds_later_do_not_wait_for_each_other(
-    seed, make_patching_cluster
-):
+def test_settings_change_during_os_updates_does_not_deadlock(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)
-    since = begin(simulation)
+    since = request_os_updates(simulation)
     last = simulation.order[-1]
     begins = simulation.random.choice(IN_PROGRESS_STEPS)
     while simulation.read_progress(last).step != begins:
         simulation.run_for(1)
-    asked = make_release(3, " ".join(simulation.order), patch_requested_at=since)
-    publish(simulation, with_start_seconds(asked, 61))
+    requested = make_release(3, " ".join(simulation.order), patch_requested_at=since)
+    publish(simulation, with_start_seconds(requested, 61))
     simulation.run_for(HOUR / 2)
     assert is_fully_patched(simulation, since), simulation.log
     assert {*simulation.start_seconds.values()} == {61}
 
 
 @seeds(2, 60)
-def test_whatever_happens_meanwhile_all_nodes_get_their_updates_one_by_one(
-    seed, make_patching_cluster
-):
+def test_os_updates_reach_all_nodes_one_at_a_time_despite_faults(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)
-    since = begin(simulation)
+    since = request_os_updates(simulation)
     faults = Faults(simulation, every_seconds=120)
     if seed % 3:
         faults.start()
     if seed % 2:
-        Operators(simulation, since)
+        RandomOperator(simulation, since)
     simulation.run_for(HOUR / 2)
     faults.stop()
     while not is_fully_patched(simulation, since):
@@ -131,9 +132,9 @@ def test_whatever_happens_meanwhile_all_nodes_get_their_updates_one_by_one(
 
 
 @seeds(1, 20)
-def test_nobody_waits_for_a_drained_node_and_it_gets_its_updates_later(seed, make_patching_cluster):
+def test_os_updates_skip_drained_node_until_it_is_undrained(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)
-    since = begin(simulation, drained=["node3"])
+    since = request_os_updates(simulation, drained=["node3"])
     simulation.run_for(HOUR / 2)
     steps = {name: simulation.read_progress(name).step for name in simulation.order}
     assert steps == dict.fromkeys(simulation.order, "done") | {"node3": "waits"}
@@ -143,23 +144,21 @@ def test_nobody_waits_for_a_drained_node_and_it_gets_its_updates_later(seed, mak
 
 
 @seeds(1, 20)
-def test_a_node_that_is_off_keeps_updates_away_until_an_operator_does_without_it(
-    seed, make_patching_cluster
-):
+def test_offline_node_blocks_os_updates_until_operator_skips_it(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)
     simulation.run_until(60)
     off = simulation.order[-1]
     simulation.crash(off)
-    since = begin(simulation)
+    since = request_os_updates(simulation)
     simulation.run_for(HOUR / 4)
     others = [name for name in simulation.order if name != off]
     assert {simulation.read_progress(name).step for name in others} == {"waits"}
     since = int(simulation.now)
-    asked = make_release(
+    requested = make_release(
         3, " ".join(simulation.order), patch_requested_at=since, patch_skipped_node=off
     )
     for name in others:
-        simulation.publish(name, asked)
+        simulation.publish(name, requested)
     simulation.run_for(HOUR / 2)
     assert {simulation.read_progress(name)[:2] for name in others} == {(since, "done")}, (
         simulation.log
@@ -167,13 +166,13 @@ def test_a_node_that_is_off_keeps_updates_away_until_an_operator_does_without_it
 
 
 @seeds(1, 20)
-def test_after_off_no_further_node_begins(seed, make_patching_cluster):
+def test_no_node_starts_os_updates_after_cancellation(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)
-    asked = make_release(2, " ".join(simulation.order))
-    asked = asked._replace(settings=asked.settings._replace(patch_window="Thu 00:01"))
-    publish(simulation, asked)  # the clock begins on a Thursday
+    requested = make_release(2, " ".join(simulation.order))
+    requested = requested._replace(settings=requested.settings._replace(patch_window="Thu 00:01"))
+    publish(simulation, requested)  # The simulated clock starts on a Thursday.
     simulation.run_for(simulation.random.uniform(100, 900))
-    off = cancel_patching(asked, int(simulation.now))._replace(generation=3)
+    off = cancel_patching(requested, int(simulation.now))._replace(generation=3)
     publish(simulation, off)
     simulation.run_for(60)
     begun = len(simulation.log)
@@ -186,45 +185,52 @@ def test_after_off_no_further_node_begins(seed, make_patching_cluster):
     ]
 
 
-class Year:
-    """Three nodes with a patch day each week; in bad weeks, one of them is in trouble.
+class WeeklyPatching:
+    """Three nodes with a weekly patch window. In bad weeks, one node has a problem.
 
-    Nobody votes here, and the agents run on patch days alone, three times an hour.
+    There is no election, and the agents run three times per hour on patch days only.
     """
 
     def __init__(self, root, trouble, seed):
-        asked = make_release(1)
-        asked = asked._replace(settings=asked.settings._replace(patch_window="Sun 02:00"))
-        self.nodes = [self.node(AGENT.Paths(f"{root}/{name}"), name, asked) for name in asked.nodes]
+        requested = make_release(1)
+        requested = requested._replace(
+            settings=requested.settings._replace(patch_window="Sun 02:00")
+        )
+        self.nodes = [
+            self.make_node(AGENT.Paths(f"{root}/{name}"), name, requested)
+            for name in requested.nodes
+        ]
         self.trouble = trouble
-        self.ill = self.nodes[seed % 3]
+        self.faulty_node = self.nodes[seed % 3]
         self.is_bad = False
         self.clock_error_seconds = (-52, 52)[seed % 2] * WEEK
         self.now = SUNDAY
         self.boots = 0
         self.current = self.nodes[0]
 
-    def node(self, paths, name, asked):
-        """What its agent knows; some of it is also what the others see in its marker."""
+    def make_node(self, paths, name, requested):
+        """Return an object that serves as both the node's executor and its marker."""
         for directory in (paths.config_dir, paths.boot_id.parent):
             directory.mkdir(parents=True)
         context = AGENT.ClusterContext(
-            name, tuple(asked.nodes), (b"key",), AGENT.derive_timing(20, 2, 5)
+            name, tuple(requested.nodes), (b"key",), AGENT.derive_timing(20, 2, 5)
         )
-        known = {"paths": paths, "release": asked, "settings": AGENT.AgentSettings()}
+        known = {"paths": paths, "release": requested, "settings": AGENT.AgentSettings()}
         known |= {"context": context, "failures": AGENT.TaskFailures(), "application": None}
         return SimpleNamespace(**known, name=name, is_active=name == "node1", generation=0)
 
-    def has(self, trouble, node=None):
-        """Whether this node is in that trouble now, or the one whose agent runs."""
-        return self.is_bad and self.trouble == trouble and self.ill is (node or self.current)
+    def has_trouble(self, trouble, node=None):
+        """Return whether a node, by default the current one, has this problem now."""
+        return (
+            self.is_bad and self.trouble == trouble and self.faulty_node is (node or self.current)
+        )
 
     def wall_seconds(self):
-        """The clock of the node whose agent runs."""
-        return self.now + self.clock_error_seconds * self.has("a wrong clock")
+        """Return the wall clock of the current node."""
+        return self.now + self.clock_error_seconds * self.has_trouble("a wrong clock")
 
     def ask_systemd(self, *argv):
-        """What systemd and patch.sh do there, at once."""
+        """Simulate systemd and patch.sh on the current node, without delay."""
         etc = self.current.paths.config_dir
         now = AGENT.read_patch_progress(self.current.paths)
         if argv[-1] == "reboot":
@@ -233,14 +239,15 @@ class Year:
         elif now.step == "lists":
             (etc / "patched").write_text(f"{now.due_at} waits\n")
             (etc / "kept_back").unlink(missing_ok=True)
-            if self.has("packages kept back"):
+            if self.has_trouble("packages kept back"):
                 (etc / "kept_back").touch()
-        elif not self.has("a full disk"):  # on which it can't even write that it failed
+        # On a full disk, patch.sh cannot even record its failure.
+        elif not self.has_trouble("a full disk"):
             boot = (AGENT.read_optional_text(self.current.paths.boot_id) or "").strip()
             (etc / "patched").write_text(f"{now.due_at} restarts {boot}\n")
 
     def run(self, nodes):
-        """All nodes look, and then each goes on with its updates."""
+        """Let all nodes publish their progress, and then let each take its next step."""
         for self.current in nodes:
             node = self.current
             now = AGENT.read_patch_progress(self.current.paths)
@@ -255,15 +262,15 @@ class Year:
                 node.is_active = False
                 next(iter(seen.values())).is_active = True
             state = SimpleNamespace(has_role=node.is_active, good_cycles=AGENT.MIN_READY_CYCLES)
-            looked = SimpleNamespace(markers=seen)
-            cycle_result = SimpleNamespace(state=state, context=node.context, view=looked)
+            view = SimpleNamespace(markers=seen)
+            cycle_result = SimpleNamespace(state=state, context=node.context, view=view)
             AGENT.advance_patching(node.paths, node.release, cycle_result, None)
             self.is_overdue(
-                [name for name, duty in AGENT.RECURRING_TASKS.items() if duty.is_failing(node)]
+                [name for name, task in AGENT.RECURRING_TASKS.items() if task.is_failing(node)]
             )
 
     def is_overdue(self, failing):
-        """Whether something has failed there for too long; this fails now."""
+        """Record the failing tasks, and return whether any has failed for too long."""
         now = self.wall_seconds()
         self.current.failures = AGENT.update_task_failures(self.current.failures, failing, now)
         since = self.current.failures.failing_since
@@ -272,38 +279,41 @@ class Year:
             for name in since
         )
 
-    def week(self, *, is_bad):
-        """Whether all nodes got all updates in it, and whether people are told at its end."""
+    def run_week(self, *, is_bad):
+        """Simulate a week. Return whether all nodes were patched, and whether any alerts."""
         self.is_bad = is_bad
         began = self.now
         done = []
-        is_told = []
-        nodes = [node for node in self.nodes if not self.has("a node away", node)]
+        alerts = []
+        nodes = [node for node in self.nodes if not self.has_trouble("a node away", node)]
         if not any(node.is_active for node in nodes):
-            self.ill.is_active = False
+            self.faulty_node.is_active = False
             nodes[0].is_active = True
         for self.now in range(began, began + AGENT.PATCH_WINDOW_SECONDS + HOUR, 1200):
             self.run(nodes)
         evening = self.now
         for self.current in nodes:
             due = began + self.wall_seconds() - self.now
-            done.append(self.current.patch_level == due and not self.has("packages kept back"))
+            done.append(
+                self.current.patch_level == due and not self.has_trouble("packages kept back")
+            )
             for self.now in range(evening, began + WEEK, HOUR):
                 is_overdue = self.is_overdue(self.current.failures.failing_since)
-            is_told.append(is_overdue or self.current.context.local.patch_failed)
+            alerts.append(is_overdue or self.current.context.local.patch_failed)
         self.now = began + WEEK
-        return done == [True] * 3, any(is_told)
+        return done == [True] * 3, any(alerts)
 
 
 @seeds(1, 6)
 @pytest.mark.parametrize(
     "trouble", ["a node away", "packages kept back", "a full disk", "a wrong clock"]
 )
-def test_each_week_of_a_year_ends_patched_or_told(seed, trouble, monkeypatch):
-    with TemporaryDirectory(dir="/dev/shm") as root:  # where a sync is quick
-        year = Year(root, trouble, seed)
+def test_every_weekly_patch_window_ends_patched_or_with_alert(seed, trouble, monkeypatch):
+    with TemporaryDirectory(dir="/dev/shm") as root:  # fsync is fast in memory.
+        year = WeeklyPatching(root, trouble, seed)
         patch_clock_and_systemd(monkeypatch, year)
-        weeks = [year.week(is_bad=10 <= number < 20) for number in range(52)]
+        weeks = [year.run_week(is_bad=10 <= number < 20) for number in range(52)]
     assert weeks[:10] + weeks[20:] == [(True, False)] * 42
     silent = [number for number, week in enumerate(weeks) if not any(week)]
-    assert silent == [10] * (trouble == "packages kept back")  # Ubuntu may hold some for days
+    # Ubuntu may hold packages back for a few days, so the first such week raises no alert.
+    assert silent == ([10] if trouble == "packages kept back" else [])

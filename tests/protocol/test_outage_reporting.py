@@ -1,7 +1,7 @@
-"""The law of what people are told: no state in which clients get nothing is silent.
+"""Check that every outage is reported.
 
-Every node looks, and what its page, its metrics and its messages say is compared with what clients
-get. All of them ask one function, `why_unserved`.
+After each cycle, the node's result, `status` and the notifications are compared with what clients
+get.
 """
 
 import json
@@ -17,52 +17,54 @@ from tests.protocol.support import clusters
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
 
 SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10)
-SOON_SECONDS = 60.0
-"""Within so long every node knows: a run asks its own Apache, then votes for a lost node expire."""
+MAX_DETECTION_SECONDS = 60.0
+"""Every node knows of an outage within one probe check and the expiry of the votes."""
 
 
-class Told:
-    """Listens to each look of each node, and gets its messages at once."""
+class ReportChecker:
+    """Checks the result of every cycle, and collects notifications."""
 
     def __init__(self, simulation):
         self.simulation = simulation
         self.agent = simulation.agent
-        self.news = {}
+        self.notifications = {}
         self.messages = []
         self.outcomes = {}
-        self.seemed = True
+        self.seemed_served = True
         self.since = simulation.now
         self.next_handler = simulation._handlers[simulation.agent.CycleResult]
-        simulation._handlers[simulation.agent.CycleResult] = self.hears
+        simulation._handlers[simulation.agent.CycleResult] = self.check_cycle
 
-    def hears(self, process, cycle_result):
-        """A node has looked: it knows whether clients are served, unless that is quite new."""
+    def check_cycle(self, process, cycle_result):
+        """Assert that a cycle reports an outage correctly, unless the situation just changed."""
         simulation = self.simulation
         name = process.node.name
-        # A service that hangs seems to run, until a unit that asks it ends with an error.
-        whole = [
+        # A hung service appears to run until a unit that checks it fails.
+        complete = [
             n for n in simulation.nodes.values() if not n.part_failed and n.part_started_at is None
         ]
-        seems = any(simulation.answers_probe(node) and node.service == "running" for node in whole)
-        if seems != self.seemed:
-            self.seemed = seems
+        seems_served = any(
+            simulation.answers_probe(node) and node.service == "running" for node in complete
+        )
+        if seems_served != self.seemed_served:
+            self.seemed_served = seems_served
             self.since = simulation.now
-        if simulation.now - self.since > SOON_SECONDS and cycle_result.view.had_quorum:
-            said = (
+        if simulation.now - self.since > MAX_DETECTION_SECONDS and cycle_result.view.had_quorum:
+            message = (
                 f"{name} at {simulation.now:.0f} s: {cycle_result.cluster_outage or 'all is well'}"
             )
-            assert seems == (not cycle_result.cluster_outage), said
-            self.is_shown_right(seems)
+            assert seems_served == (not cycle_result.cluster_outage), message
+            self.check_status(seems_served)
         self.outcomes[name] = simulation.now, cycle_result
-        self.gets_messages(name, cycle_result)
+        self.collect_notifications(name, cycle_result)
         return self.next_handler(process, cycle_result)
 
-    def is_shown_right(self, seems):
-        """`status` asks all nodes, if each has looked just now, and the load balancer."""
+    def check_status(self, seems_served):
+        """Assert that `status` has the right verdict, if all nodes have a recent result."""
         simulation = self.simulation
-        looks = [at for at, _ in self.outcomes.values() if simulation.now - at < 5]
+        recent_cycles = [at for at, _ in self.outcomes.values() if simulation.now - at < 5]
         served = [name for name, node in simulation.nodes.items() if simulation.answers_probe(node)]
-        if len(looks) < len(simulation.order) or len(served) > 1:
+        if len(recent_cycles) < len(simulation.order) or len(served) > 1:
             return
         views = []
         for name, (_, cycle_result) in self.outcomes.items():
@@ -77,62 +79,64 @@ class Told:
         cluster = ClusterEndpoints((), "http://balancer", None, 80, is_internal=False)
         balancer = FetchResult(200, body=json.dumps({"node": "".join(served)}).encode())
         view = build_cluster_view(cluster, tuple(views), balancer)
-        assert seems == (view.verdict == "served"), view.summary
+        assert seems_served == (view.verdict == "served"), view.summary
 
-    def gets_messages(self, name, cycle_result):
+    def collect_notifications(self, name, cycle_result):
         empty = self.agent.NotificationState("", {}, [], {})
-        news = self.agent.update_notification_state(
-            self.news.get(name, empty), cycle_result, self.simulation.now
+        notifications = self.agent.update_notification_state(
+            self.notifications.get(name, empty), cycle_result, self.simulation.now
         )
-        if news.pending_messages:
-            self.messages.append(" ".join(news.pending_messages.values()))
-            news = news._replace(
-                notified_topics=[*news.notified_topics, *news.pending_messages], pending_messages={}
+        if notifications.pending_messages:
+            self.messages.append(" ".join(notifications.pending_messages.values()))
+            notifications = notifications._replace(
+                notified_topics=[*notifications.notified_topics, *notifications.pending_messages],
+                pending_messages={},
             )
-        self.news[name] = news
+        self.notifications[name] = notifications
         context = self.simulation.contexts[name]
         self.simulation.contexts[name] = context.with_local_status(
-            outage_alert_sent=self.agent.OUTAGE_TOPIC in news.notified_topics
+            outage_alert_sent=self.agent.OUTAGE_TOPIC in notifications.notified_topics
         )
 
 
 @pytest.mark.parametrize("how", ["ends", "fails", "waits", "hangs"])
-def test_a_service_that_is_broken_everywhere_is_told_once_and_so_is_its_end(how):
+def test_cluster_wide_service_failure_notifies_once_and_again_on_recovery(how):
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
-    people = Told(simulation)
+    checker = ReportChecker(simulation)
     simulation.run_for(30)
     simulation.set_service_fault(simulation.order, how, 600)
     simulation.fail_service("node1")
     simulation.run_for(600)
-    first, *moves, outage = people.messages
+    first, *moves, outage = checker.messages
     assert first == "node1 is active."
-    # One that hangs seems to run until a unit that asks it ends, so the role may have come back.
-    back = ["node1 is active, after node2."] * (how == "hangs")
+    # A hung service appears to run for a while, so the role may have failed back.
+    back = ["node1 is active, after node2."] if how == "hangs" else []
     known = ["node2 is active, after node1.", *back]
     assert [one[:29] for one in moves] == known[: len(moves)]
     reason = "was not there after" if how == "waits" else "failed: writer.service"
     assert f"its service {reason}" in outage
-    people.messages.clear()
-    # A hang lasts up to 35 s. Then a minute each: the last try, the end of the outage, its message.
-    simulation.run_for(400 if how == "waits" else 240)  # late starts have more time
+    checker.messages.clear()
+    # A hang lasts up to 35 s. The last retry, the recovery and its message take a minute each.
+    # Starts that timed out get more time.
+    simulation.run_for(400 if how == "waits" else 240)
     (active,) = simulation.active()
-    assert people.messages[0].startswith(f"{active} is active")
+    assert checker.messages[0].startswith(f"{active} is active")
 
 
-def test_a_node_that_does_not_see_the_active_one_is_no_alarm():
+def test_cut_link_to_active_node_reports_lost_redundancy_but_no_outage():
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
-    people = Told(simulation)
+    checker = ReportChecker(simulation)
     simulation.run_for(30)
     simulation.cut("node1", "node2")
     simulation.run_for(300)
     weak = "The cluster can't bear another failure: node1 does not see node2."
-    assert people.messages == ["node1 is active.", weak]
+    assert checker.messages == ["node1 is active.", weak]
 
 
 @seeds(2, 10)
-def test_whatever_happens_nodes_know_whether_clients_are_served(seed):
+def test_reported_outages_match_real_outages_under_random_faults(seed):
     simulation = clusters.start_cluster(SERVICE, seed=seed, agent=AGENT)
-    Told(simulation)
+    ReportChecker(simulation)
     faults = Faults(simulation, every_seconds=60)
     faults.start()
     simulation.run_for(1800)

@@ -1,7 +1,4 @@
-"""New versions of the application in whole clusters: the agent's feature decides, on real files.
-
-`setup.sh` and the service are made up.
-"""
+"""Roll out new application versions in simulated clusters."""
 
 import pytest
 
@@ -19,7 +16,7 @@ __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
 
 @seeds(1, 40)
-def test_one_node_tries_a_new_version_before_any_other_has_it(seed, make_rollout_cluster):
+def test_new_version_is_proven_on_one_node_before_others_install_it(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.publish_all(2, "two")
     simulation.run_for(600)
@@ -33,14 +30,12 @@ def test_one_node_tries_a_new_version_before_any_other_has_it(seed, make_rollout
     assert simulation.active_history() == ["node1", first, "node1"], simulation.rollout_log
 
 
-RARE = [pytest.param(how, marks=pytest.mark.long) for how in ("fails", "ends", "hangs")]
+RARE_FAULTS = [pytest.param(how, marks=pytest.mark.long) for how in ("fails", "ends", "hangs")]
 
 
-@pytest.mark.parametrize("how", ["setup", "ends after a minute", "waits", *RARE])
+@pytest.mark.parametrize("how", ["setup", "ends after a minute", "waits", *RARE_FAULTS])
 @seeds(1, 20)
-def test_a_bad_version_costs_one_failover_at_most_and_stays_on_one_node(
-    how, seed, make_rollout_cluster
-):
+def test_bad_version_stays_on_one_node_and_causes_limited_outage(how, seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     others = ["one"] * (len(simulation.order) - 1)
     simulation.version_faults["bad"] = how
@@ -50,7 +45,7 @@ def test_a_bad_version_costs_one_failover_at_most_and_stays_on_one_node(
     assert simulation.active() == ["node1"], simulation.rollout_log
     assert simulation.longest_outage_seconds < OUTAGE_SECONDS[how]
     moves = len(simulation.terms)
-    simulation.publish_all(3, "one")  # back to the old files
+    simulation.publish_all(3, "one")  # Go back to the old version.
     simulation.run_for(100)
     assert simulation.installed_versions() == ["one", *others]
     assert simulation.active() == ["node1"]
@@ -58,7 +53,7 @@ def test_a_bad_version_costs_one_failover_at_most_and_stays_on_one_node(
 
 
 @seeds(1, 10)
-def test_a_new_version_may_change_its_data_for_minutes_before_it_serves(seed, make_rollout_cluster):
+def test_new_version_may_migrate_data_for_minutes_on_first_start(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.version_faults["two"] = MIGRATES
     simulation.publish_all(2, "two")
@@ -71,7 +66,7 @@ def test_a_new_version_may_change_its_data_for_minutes_before_it_serves(seed, ma
 
 
 @seeds(1, 10)
-def test_a_new_version_waits_for_a_job_and_says_so(seed, make_rollout_cluster):
+def test_rollout_waits_for_running_job_and_reports_why(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.at(
         simulation.now + 1800, lambda: setattr(simulation.nodes["node1"], "job_started_at", None)
@@ -88,7 +83,7 @@ def test_a_new_version_waits_for_a_job_and_says_so(seed, make_rollout_cluster):
 
 
 @seeds(1, 10)
-def test_a_repaired_version_is_tried_where_the_bad_one_has_failed(seed, make_rollout_cluster):
+def test_fixed_version_rolls_out_after_failed_version(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.version_faults["bad"] = "fails"
     simulation.publish_all(2, "bad")
@@ -103,7 +98,7 @@ def test_a_repaired_version_is_tried_where_the_bad_one_has_failed(seed, make_rol
 
 @pytest.mark.parametrize("name", ["node1", pytest.param("node3", marks=pytest.mark.long)])
 @seeds(1, 10)
-def test_a_machine_made_anew_does_not_serve_with_the_version_that_has_failed(
+def test_replacement_vm_with_failed_version_does_not_become_active(
     seed, name, make_rollout_cluster
 ):
     simulation = make_rollout_cluster(seed)
@@ -118,9 +113,7 @@ def test_a_machine_made_anew_does_not_serve_with_the_version_that_has_failed(
 
 
 @seeds(1, 10)
-def test_the_application_waits_for_no_node_that_is_away_unless_that_was_at_it(
-    seed, make_rollout_cluster
-):
+def test_rollout_skips_offline_node_unless_it_is_the_canary(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.crash("node2")
     simulation.run_for(60)
@@ -136,7 +129,7 @@ def test_the_application_waits_for_no_node_that_is_away_unless_that_was_at_it(
     simulation.run_for(200)
     assert simulation.installed_versions() == ["two"] * 3
     assert simulation.active() == ["node1"]
-    simulation.publish_all(3, "bad")  # it breaks the machine
+    simulation.publish_all(3, "bad")  # This version takes its VM down.
     while simulation.active() != ["node2"]:
         simulation.run_for(5)
     simulation.run_for(20)
@@ -150,7 +143,7 @@ def test_the_application_waits_for_no_node_that_is_away_unless_that_was_at_it(
 
 
 @seeds(1, 10)
-def test_while_somebody_works_on_the_service_no_new_version_comes(seed, make_rollout_cluster):
+def test_rollout_waits_while_service_is_manually_stopped(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.stop_service_manually("node1", 300)
     simulation.run_for(10)
@@ -162,24 +155,25 @@ def test_while_somebody_works_on_the_service_no_new_version_comes(seed, make_rol
 
 
 @seeds(1, 10)
-def test_a_first_release_with_an_application_is_tried_though_nobody_knows_the_old_one(
+def test_first_published_version_is_tried_on_one_node_when_old_version_is_unknown(
     seed, make_rollout_cluster
 ):
     simulation = make_rollout_cluster(seed, first=None)
-    simulation.install("node2", "two")  # made anew since the files have changed
+    # node2 was recreated after the files had changed.
+    simulation.install("node2", "two")
     simulation.run_for(60)
     shown = [node.markers["node1"].proven_version for node in [*simulation.nodes.values()][1:]]
-    assert {*shown} == {None}  # the files differ, and no release names any
+    assert {*shown} == {None}  # The files differ, and no release names a version.
     simulation.version_faults["two"] = "ends"
-    simulation.set_service_fault(["node2"], "ends")  # which has it already
+    simulation.set_service_fault(["node2"], "ends")  # node2 already has the bad version.
     simulation.publish_all(2, "two")
     simulation.run_for(300)
     assert simulation.active() == ["node1"], simulation.rollout_log
     assert simulation.installed_versions() == ["one", "two", "one"]
 
 
-class Operators:
-    """They publish good and bad versions, give orders, install updates and replace machines."""
+class RandomOperator:
+    """Randomly publishes versions and directives, requests OS updates and replaces VMs."""
 
     def __init__(self, simulation):
         self.simulation = simulation
@@ -190,9 +184,9 @@ class Operators:
         self.enabled = True
         simulation.version_faults |= {f"bad {how}": how for how in OUTAGE_SECONDS}
         simulation.version_faults["three"] = MIGRATES
-        self.strike()
+        self.act()
 
-    def strike(self):
+    def act(self):
         if not self.enabled:
             return
         simulation = self.simulation
@@ -206,27 +200,31 @@ class Operators:
             self.patch = now
         elif kind == "machine" and all(map(simulation.is_healthy, names)):
             simulation.replace_vm(names[0], self.text)
-        orders = [
+        directives = [
             {},
             {"drained": names[:1]},
             {"preferred": AGENT.PreferredNode(names[1], now + 200)},
         ]
-        orders += [{"maintenance_until": now + 200}, {"build": NEW_BUILD}, {"failback": "never"}]
-        self.publish(**draw.choice(orders) if kind == "order" else {})
-        simulation.at(simulation.now + draw.choice([20, 150, 300]), self.strike)
+        directives += [
+            {"maintenance_until": now + 200},
+            {"build": NEW_BUILD},
+            {"failback": "never"},
+        ]
+        self.publish(**draw.choice(directives) if kind == "order" else {})
+        simulation.at(simulation.now + draw.choice([20, 150, 300]), self.act)
 
-    def publish(self, **orders):
+    def publish(self, **directives):
         self.generation += 1
         self.simulation.publish_all(
-            self.generation, self.text, patch_requested_at=self.patch, **orders
+            self.generation, self.text, patch_requested_at=self.patch, **directives
         )
 
 
 @seeds(1, 60)
-def test_whatever_happens_meanwhile_the_last_version_comes_to_all_nodes(seed, make_rollout_cluster):
+def test_last_version_reaches_all_nodes_after_random_faults(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     faults = Faults(simulation, every_seconds=60)
-    operators = Operators(simulation)
+    operators = RandomOperator(simulation)
     faults.start()
     simulation.run_for(900)
     faults.stop()

@@ -1,4 +1,4 @@
-"""New versions of the application while nodes still run the agent of 0.6.0, without steps."""
+"""Upgrade the agent from an older release during application rollouts and OS updates."""
 
 import json
 from dataclasses import replace
@@ -21,14 +21,14 @@ from tests.protocol.support.releases import LONG, NEW_BUILD, OLD_BUILD
 from tests.protocol.support.rollouts import SERVICE, RolloutCluster
 
 COMMIT = Agent06.commit
-MOVE_SECONDS = 8  # clients may get nothing for so long while the role moves as planned
+MOVE_SECONDS = 8  # The longest allowed outage during a planned handover.
 
 
-class Mixed(RolloutCluster):
-    """All nodes run that agent, until a release brings today's."""
+class ClusterOf06(RolloutCluster):
+    """All nodes run 0.6.0, which has no rollout steps, until a release updates the agent."""
 
-    def __init__(self, conditions, *argv):
-        super().__init__(replace(conditions, pages=True), *argv)
+    def __init__(self, conditions, *args):
+        super().__init__(replace(conditions, pages=True), *args)
         self.agents = {name: Agent06(AGENT) for name in self.order}
 
     def is_old(self, name):
@@ -57,10 +57,10 @@ class Mixed(RolloutCluster):
         build = process.node.build
         super()._finish_run(process)
         if self.is_old(node.name) and node.build == NEW_BUILD != build:
-            self.replace(node)
+            self.upgrade_agent(node)
 
-    def replace(self, node):
-        """Today's agent reads what the other has kept."""
+    def upgrade_agent(self, node):
+        """Switch a node to the current agent, which reads the old agent's state."""
         adapter = self.agents[node.name]
         self.agents[node.name] = AGENT
         self.features.pop(node.name, None)
@@ -69,11 +69,11 @@ class Mixed(RolloutCluster):
             node.state = AGENT.parse_state(state)
 
 
-class Upgraded(RolloutCluster):
-    """All nodes run a released agent, and go by its rules, until a release brings today's."""
+class ClusterOfRelease(RolloutCluster):
+    """All nodes run a released agent with its own update rules, until a release updates it."""
 
-    def __init__(self, adapter, conditions, *argv):
-        super().__init__(replace(conditions, pages=True), *argv)
+    def __init__(self, adapter, conditions, *args):
+        super().__init__(replace(conditions, pages=True), *args)
         self.agents = {name: adapter(AGENT) for name in self.order}
 
     def get_rules(self, name):
@@ -85,22 +85,24 @@ class Upgraded(RolloutCluster):
         build = process.node.build
         super()._finish_run(process)
         if node.build == NEW_BUILD != build:
-            Mixed.replace(self, node)
+            ClusterOf06.upgrade_agent(self, node)
 
 
 @pytest.fixture(params=[Agent07, AgentD6d4057b])
 def simulation(request, tmp_path, monkeypatch):
-    """A cluster of the last release in which node1 is active."""
-    made = Upgraded(request.param, SERVICE, 1, tmp_path, "one")
-    patch_clock_and_systemd(monkeypatch, made, (AGENT, load_released_agent(request.param.commit)))
-    made.settle()
-    return made
+    """Return a settled cluster that runs 0.7.0 or a later release."""
+    simulation = ClusterOfRelease(request.param, SERVICE, 1, tmp_path, "one")
+    patch_clock_and_systemd(
+        monkeypatch, simulation, (AGENT, load_released_agent(request.param.commit))
+    )
+    simulation.settle()
+    return simulation
 
 
 @pytest.mark.parametrize("state", ["sets up", "moves", "tries", "proven"])
-def test_a_new_agent_goes_on_with_any_step_of_the_last_release(state, simulation):
+def test_upgraded_agent_continues_rollout_from_any_step(state, simulation):
     simulation.publish_all(2, "two")
-    while state not in {told[6] for told in simulation.rollout_log if len(told) > 6}:
+    while state not in {entry[6] for entry in simulation.rollout_log if len(entry) > 6}:
         simulation.run_for(1)
         assert simulation.now < 600, simulation.rollout_log
     moves = len(simulation.active_history())
@@ -109,9 +111,8 @@ def test_a_new_agent_goes_on_with_any_step_of_the_last_release(state, simulation
     assert {*simulation.agents.values()} == {AGENT}
     assert simulation.installed_versions() == ["two"] * 3
     assert simulation.active() == ["node1"]
-    assert (
-        len(simulation.active_history()) <= moves + 4
-    )  # there and back, for the version and the agent
+    # A handover and a failback each for the version and the agent.
+    assert len(simulation.active_history()) <= moves + 4
     assert simulation.longest_outage_seconds < MOVE_SECONDS
 
 
@@ -119,7 +120,7 @@ def test_a_new_agent_goes_on_with_any_step_of_the_last_release(state, simulation
     "name", ["node3", *(pytest.param(n, marks=LONG) for n in ("node1", "node2"))]
 )
 @pytest.mark.parametrize("step", IN_PROGRESS_STEPS)
-def test_a_new_agent_goes_on_with_updates_of_the_last_release(name, step, simulation):
+def test_upgraded_agent_continues_os_updates_in_progress(name, step, simulation):
     since = int(simulation.now)
     simulation.publish_all(2, "one", patch_requested_at=since)
     while simulation.read_progress(name).step != step:
@@ -135,15 +136,15 @@ def test_a_new_agent_goes_on_with_updates_of_the_last_release(name, step, simula
 
 @pytest.fixture
 def upgraded(tmp_path, monkeypatch):
-    """A cluster of 0.6.0 in which node1 is active."""
-    made = Mixed(SERVICE, 1, tmp_path, "one")
-    patch_clock_and_systemd(monkeypatch, made, (AGENT, load_released_agent(COMMIT)))
-    made.settle()
-    return made
+    """Return a settled cluster that runs 0.6.0."""
+    simulation = ClusterOf06(SERVICE, 1, tmp_path, "one")
+    patch_clock_and_systemd(monkeypatch, simulation, (AGENT, load_released_agent(COMMIT)))
+    simulation.settle()
+    return simulation
 
 
 @pytest.mark.parametrize(("text", "have"), [("two", ["two"] * 3), ("bad", ["one", "bad", "one"])])
-def test_one_publish_brings_the_agent_to_all_nodes_and_then_the_version(text, have, upgraded):
+def test_combined_release_updates_agents_before_application(text, have, upgraded):
     upgraded.version_faults["bad"] = "fails"
     upgraded.publish_all(2, text, build=NEW_BUILD)
     upgraded.run_for(700)
@@ -153,11 +154,11 @@ def test_one_publish_brings_the_agent_to_all_nodes_and_then_the_version(text, ha
 
 
 @pytest.mark.parametrize(("text", "reason"), [("two", ""), ("bad", "its service did not start")])
-def test_a_node_that_goes_back_to_the_old_agent_knows_what_has_served(text, reason, upgraded):
+def test_old_agent_reads_application_state_written_by_new_agent(text, reason, upgraded):
     for node in upgraded.nodes.values():
         node.build = NEW_BUILD
         upgraded.kill_agent(node.name)
-        upgraded.replace(node)
+        upgraded.upgrade_agent(node)
     upgraded.version_faults["bad"] = "fails"
     upgraded.publish_all(2, text, build=NEW_BUILD)
     upgraded.run_for(500)
@@ -169,7 +170,7 @@ def test_a_node_that_goes_back_to_the_old_agent_knows_what_has_served(text, reas
     assert bool(known["why"]) == bool(reason)
 
 
-def test_a_version_that_had_failed_is_not_tried_anew_by_the_new_agent(upgraded):
+def test_upgraded_agent_does_not_retry_failed_version(upgraded):
     upgraded.version_faults["bad"] = "fails"
     upgraded.publish_all(2, "bad")
     upgraded.run_for(200)
@@ -179,12 +180,13 @@ def test_a_version_that_had_failed_is_not_tried_anew_by_the_new_agent(upgraded):
     upgraded.run_for(500)
     assert upgraded.installed_versions() == ["one", "one", "bad"]
     assert upgraded.active() == ["node1"]
-    assert upgraded.longest_outage_seconds < MOVE_SECONDS  # the role moves for the new agent alone
+    # The role moves only for the agent update.
+    assert upgraded.longest_outage_seconds < MOVE_SECONDS
     (step,) = {feature.state.rollout_step[4:6] for _, feature in upgraded.features.values()}
     assert step == ("failed", "node3")
 
 
-def test_a_version_on_trial_with_the_old_agent_goes_on_where_it_was(upgraded):
+def test_application_trial_keeps_its_canary_across_agent_upgrade(upgraded):
     upgraded.publish_all(2, "two")
     while upgraded.active() != ["node3"]:
         upgraded.run_for(2)
@@ -195,11 +197,11 @@ def test_a_version_on_trial_with_the_old_agent_goes_on_where_it_was(upgraded):
     assert {line[7] for line in upgraded.rollout_log if line[6:7] == ("moves",)} <= {"node3"}
 
 
-def test_while_a_node_keeps_the_old_agent_no_version_begins(upgraded):
+def test_rollout_waits_while_any_node_runs_old_agent(upgraded):
     for name in ("node1", "node2"):
         upgraded.nodes[name].build = NEW_BUILD
         upgraded.kill_agent(name)
-        upgraded.replace(upgraded.nodes[name])
+        upgraded.upgrade_agent(upgraded.nodes[name])
     upgraded.nodes["node3"].failed_builds.add(NEW_BUILD)
     upgraded.publish_all(2, "two", build=NEW_BUILD)
     upgraded.run_for(300)

@@ -1,6 +1,6 @@
-"""What may happen while the active node leads a new version of the application to the others.
+"""Simulate faults during an application rollout.
 
-node1 is active, and node2 is the first to try a version. test_steps.py has each single decision.
+node1 is active, and node2 is the canary. test_rollout_steps.py covers the single decisions.
 """
 
 import pytest
@@ -12,32 +12,32 @@ from tests.protocol.support.rollouts import RolloutCluster, make_rollout_cluster
 
 __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
-ONE = ["one"] * 3
-TWO = ["two"] * 3
-STAYS = ["one", "bad", "one"]
+ALL_ONE = ["one"] * 3
+ALL_TWO = ["two"] * 3
+BAD_ON_CANARY = ["one", "bad", "one"]
 
 
-def until_active(simulation, name):
-    """Wait until the role has moved there."""
+def run_until_active(simulation, name):
+    """Run until the named node is active."""
     deadline = simulation.now + 300
     while simulation.active() != [name]:
         simulation.run_for(2)
         assert simulation.now < deadline, simulation.rollout_log
 
 
-def steps_since(simulation, line):
-    """The states and nodes of all steps after that line of the story."""
+def list_steps_since(simulation, line):
+    """Return the state and node of each rollout step from that line of the log on."""
     return [entry[6:8] for entry in simulation.rollout_log[line:] if len(entry) > 4]
 
 
-def why_failed(simulation):
-    """What the nodes say of the version that has failed: all of them the same."""
-    (said,) = {feature.state.rollout_step.reason for _, feature in simulation.features.values()}
-    return said
+def get_failure_reason(simulation):
+    """Return the reason for the failed rollout, on which all nodes must agree."""
+    (reason,) = {feature.state.rollout_step.reason for _, feature in simulation.features.values()}
+    return reason
 
 
-class Ends(RolloutCluster):
-    """The version's service ends with exit code 0, as if somebody had stopped it."""
+class ServiceExits(RolloutCluster):
+    """The bad version's service exits with code 0, which looks like a manual stop."""
 
     def _set_service_state(self, node, state):
         super()._set_service_state(node, state)
@@ -45,25 +45,28 @@ class Ends(RolloutCluster):
 
             def ends():
                 if node.service == "running":
-                    super(Ends, self)._set_service_state(node, "stopped")
+                    super(ServiceExits, self)._set_service_state(node, "stopped")
                     node.manually_stopped = True
 
             self.at(self.now + 2, ends, node)
 
 
-class Forgets(RolloutCluster):
-    """No unit of the version joins."""
+class NoUnitEnabled(RolloutCluster):
+    """The bad version enables no unit."""
 
     def _build_context(self, node):
         is_bad = self.installed_version(node.name) == "bad"
         node.service_enabled = not is_bad
         joined = self.paths[node.name].agent_unit.parent / "active.target.wants/writer.service"
-        joined.unlink(missing_ok=True) if is_bad else joined.touch()
+        if is_bad:
+            joined.unlink(missing_ok=True)
+        else:
+            joined.touch()
         return super()._build_context(node)
 
 
-class Kills(RolloutCluster):
-    """Its start kills the machine, which boots again."""
+class StartCrashesVm(RolloutCluster):
+    """Starting the bad version crashes the VM, which then reboots."""
 
     kills = 0
 
@@ -75,8 +78,8 @@ class Kills(RolloutCluster):
             self.at(self.now + 40, lambda: None if node.up else self.boot(node.name))
 
 
-class Firewall(RolloutCluster):
-    """Its setup.sh closes the network at once."""
+class SetupBlocksNetwork(RolloutCluster):
+    """The bad version's setup.sh cuts the node off at once."""
 
     def run_setup_script(self, node):
         super().run_setup_script(node)
@@ -85,8 +88,8 @@ class Firewall(RolloutCluster):
             self.at(self.now + 0.3, lambda: [self.cut(node.name, other) for other in others])
 
 
-class Hangs(RolloutCluster):
-    """Its setup.sh never ends."""
+class SetupHangs(RolloutCluster):
+    """The bad version's setup.sh never finishes."""
 
     def run_setup_script(self, node):
         if self.installed_version(node.name) != "bad":
@@ -96,61 +99,61 @@ class Hangs(RolloutCluster):
 @pytest.mark.parametrize(
     ("kind", "outage_seconds", "expected_reason"),
     [
-        (Ends, 15, "writer.service failed, or has ended"),
-        (Forgets, 1, "no unit of it runs with the role"),
-        (Kills, 25, "it lost the role before it had served for long enough, twice"),
-        (Firewall, 1, ""),
-        (Hangs, 1, "its setup.sh has not ended within 60 minutes"),
+        (ServiceExits, 15, "writer.service failed, or has ended"),
+        (NoUnitEnabled, 1, "no unit of it runs with the role"),
+        (StartCrashesVm, 25, "it lost the role before it had served for long enough, twice"),
+        (SetupBlocksNetwork, 1, ""),
+        (SetupHangs, 1, "its setup.sh has not ended within 60 minutes"),
     ],
 )
-def test_a_version_that_fails_silently_stays_on_one_node(
+def test_silently_failing_version_stays_on_one_node(
     kind, outage_seconds, expected_reason, make_rollout_cluster
 ):
-    pace = {"look_seconds": 20} if kind is Hangs else {}
+    pace = {"look_seconds": 20} if kind is SetupHangs else {}
     simulation = make_rollout_cluster(1, kind=kind, **pace)
     simulation.publish_all(2, "bad")
-    simulation.run_for(4000 if kind is Hangs else 900)
-    assert simulation.installed_versions() == STAYS
+    simulation.run_for(4000 if kind is SetupHangs else 900)
+    assert simulation.installed_versions() == BAD_ON_CANARY
     assert simulation.active() == ["node1"]
     assert simulation.longest_outage_seconds < outage_seconds
-    if kind is not Firewall:  # else node2 has not heard of it
-        assert why_failed(simulation) == expected_reason
-    if kind is Ends:  # `status` says what to read in the journal
+    if kind is not SetupBlocksNetwork:  # An isolated node2 never learns of the failure.
+        assert get_failure_reason(simulation) == expected_reason
+    if kind is ServiceExits:  # `status` names the unit whose journal to read.
         reason = simulation.contexts["node2"].local.unhealthy_reason
         assert reason.code == "application_failed"
         assert reason.fields["unit"] == "writer.service"
-    if kind is Kills:
+    if kind is StartCrashesVm:
         assert simulation.kills == 2
     simulation.heal()
-    simulation.publish_all(3, "one")  # the documented way back
+    simulation.publish_all(3, "one")  # The documented way to roll back.
     simulation.run_for(200)
-    assert simulation.installed_versions() == ONE
+    assert simulation.installed_versions() == ALL_ONE
     assert simulation.active() == ["node1"]
 
 
-class Downloads(RolloutCluster):
-    """Its setup.sh needs the network, and tries again until it succeeds."""
+class SetupNeedsNetwork(RolloutCluster):
+    """setup.sh needs the network, and is retried until it succeeds."""
 
     def run_setup_script(self, node):
         paths = self.paths[node.name]
         text = self.installed_version(node.name)
         self.rollout_log.append((round(self.now), node.name, "sets up", text))
 
-        def tries():
+        def attempt():
             if self.installed_version(node.name) != text:
                 return
             if text == "bad" or any(node.name in pair for pair in self.cuts):
                 (paths.config_dir / "setup.failed").write_text("setup.sh failed (exit code 100)\n")
-                self.at(self.now + 20, tries, node)
+                self.at(self.now + 20, attempt, node)
             else:
                 (paths.config_dir / "setup.failed").unlink(missing_ok=True)
                 (paths.config_dir / "setup.done").touch()
 
-        self.at(self.now + 15, tries, node)
+        self.at(self.now + 15, attempt, node)
 
 
-def sets_up(simulation, text):
-    """Publish a version, and wait until its first node is at it."""
+def publish_until_setup_runs(simulation, text):
+    """Publish a version, and run until the canary is setting it up."""
     simulation.publish_all(2, text)
     while simulation.installed_version("node2") != text:
         simulation.run_for(1)
@@ -159,51 +162,52 @@ def sets_up(simulation, text):
 
 @pytest.mark.parametrize("seconds", [75, 300])
 @pytest.mark.parametrize("loses", ["power", "network"])
-def test_a_good_version_may_lose_its_first_node_for_minutes(loses, seconds, make_rollout_cluster):
-    simulation = make_rollout_cluster(1, kind=Downloads)
-    sets_up(simulation, "two")
-    simulation.crash("node2") if loses == "power" else simulation.isolate("node2")
-    simulation.run_for(seconds)
-    simulation.boot("node2") if loses == "power" else simulation.heal()
+def test_rollout_survives_canary_being_offline_for_minutes(loses, seconds, make_rollout_cluster):
+    simulation = make_rollout_cluster(1, kind=SetupNeedsNetwork)
+    publish_until_setup_runs(simulation, "two")
+    if loses == "power":
+        simulation.crash("node2")
+        simulation.run_for(seconds)
+        simulation.boot("node2")
+    else:
+        simulation.isolate("node2")
+        simulation.run_for(seconds)
+        simulation.heal()
     simulation.run_for(700)
-    assert simulation.installed_versions() == TWO, simulation.rollout_log
+    assert simulation.installed_versions() == ALL_TWO, simulation.rollout_log
     assert simulation.active() == ["node1"], simulation.rollout_log
 
 
-def test_a_setup_that_fails_has_failed_after_a_minute_however_often_its_node_is_away(
-    make_rollout_cluster,
-):
-    simulation = make_rollout_cluster(1, kind=Downloads)
-    sets_up(simulation, "bad")
+def test_failing_setup_fails_rollout_despite_intermittent_network(make_rollout_cluster):
+    simulation = make_rollout_cluster(1, kind=SetupNeedsNetwork)
+    publish_until_setup_runs(simulation, "bad")
     for _ in range(6):
         simulation.run_for(25)
         simulation.isolate("node2")
         simulation.run_for(25)
         simulation.heal()
     simulation.run_for(10)
-    assert why_failed(simulation) == "setup.sh failed (exit code 100)"
+    assert get_failure_reason(simulation) == "setup.sh failed (exit code 100)"
 
 
-class Stuck(RolloutCluster):
-    """On node3, setup.sh waits for ever."""
+class SetupHangsOnNode3(RolloutCluster):
+    """setup.sh never finishes on node3."""
 
     def run_setup_script(self, node):
         if node.name != "node3":
             super().run_setup_script(node)
 
 
-def test_the_preferred_node_gets_the_role_back_though_another_never_gets_the_version(
-    make_rollout_cluster,
-):
-    simulation = make_rollout_cluster(1, kind=Stuck)
+def test_stuck_setup_on_one_node_does_not_block_failback(make_rollout_cluster):
+    simulation = make_rollout_cluster(1, kind=SetupHangsOnNode3)
     simulation.publish_all(2, "two")
     simulation.run_for(500)
     assert simulation.installed_version("node1") == "two", simulation.rollout_log
     assert simulation.active() == ["node1"], simulation.rollout_log
 
 
-def test_updates_wait_an_hour_at_most_for_a_node_that_never_gets_the_version(make_rollout_cluster):
-    simulation = make_rollout_cluster(1, kind=Stuck, look_seconds=20)
+def test_stuck_setup_delays_os_updates_by_about_an_hour(make_rollout_cluster):
+    simulation = make_rollout_cluster(1, kind=SetupHangsOnNode3, look_seconds=20)
     since = int(simulation.now)
     simulation.publish_all(2, "two", patch_requested_at=since)
     simulation.run_for(3600)
@@ -212,9 +216,7 @@ def test_updates_wait_an_hour_at_most_for_a_node_that_never_gets_the_version(mak
     assert is_fully_patched(simulation, since), simulation.log
 
 
-def test_one_that_fails_before_all_have_it_does_not_reach_the_last_node(
-    make_rollout_cluster, monkeypatch
-):
+def test_version_failing_after_trial_does_not_reach_last_node(make_rollout_cluster, monkeypatch):
     monkeypatch.setitem(services.ENDS_AFTER_SECONDS, "ends late", (110, 120))
     simulation = make_rollout_cluster(1, restart_seconds=None)
     simulation.version_faults["bad"] = "ends late"
@@ -225,19 +227,19 @@ def test_one_that_fails_before_all_have_it_does_not_reach_the_last_node(
     assert simulation.installed_version(active) == "one"
 
 
-def test_a_new_agent_during_the_trial_holds_up_nothing(make_rollout_cluster):
+def test_agent_update_during_application_trial_completes_both(make_rollout_cluster):
     simulation = make_rollout_cluster(1)
     simulation.publish_all(2, "two")
-    until_active(simulation, "node2")
+    run_until_active(simulation, "node2")
     simulation.run_for(30)
     simulation.publish_all(3, "two", build=NEW_BUILD)
     simulation.run_for(600)
-    assert simulation.installed_versions() == TWO
+    assert simulation.installed_versions() == ALL_TWO
     assert simulation.active() == ["node1"]
     assert {node.build for node in simulation.nodes.values()} == {NEW_BUILD}
 
 
-def test_what_has_failed_is_tried_again_only_if_the_operator_asks_for_it(make_rollout_cluster):
+def test_failed_version_is_retried_only_when_republished(make_rollout_cluster):
     simulation = make_rollout_cluster(1)
     simulation.version_faults["bad"] = "fails"
     simulation.publish_all(2, "bad")
@@ -250,11 +252,11 @@ def test_what_has_failed_is_tried_again_only_if_the_operator_asks_for_it(make_ro
     simulation.boot("node2")
     simulation.publish_all(4, "bad")
     simulation.run_for(200)
-    assert simulation.installed_versions() == STAYS
+    assert simulation.installed_versions() == BAD_ON_CANARY
     assert simulation.active() == ["node1"]
-    assert {*steps_since(simulation, line)} <= {("failed", "node2")}
+    assert {*list_steps_since(simulation, line)} <= {("failed", "node2")}
 
-    simulation.version_faults.clear()  # it was the node's fault, and is repaired
+    simulation.version_faults.clear()  # The fault was the node's, and has been repaired.
     simulation.set_service_fault(["node2"], "")
     simulation.publish_again("bad")
     simulation.publish_all(5, "bad")
@@ -263,8 +265,8 @@ def test_what_has_failed_is_tried_again_only_if_the_operator_asks_for_it(make_ro
     assert simulation.active() == ["node1"]
 
 
-class Database(RolloutCluster):
-    """Each start of the service needs a second one, until its database is there."""
+class FirstStartFails(RolloutCluster):
+    """The service always needs a second start, because its database is not yet up."""
 
     def _start_service(self, node):
         super()._start_service(node)
@@ -277,8 +279,8 @@ class Database(RolloutCluster):
             )
 
 
-class Asks(RolloutCluster):
-    """A health check asks the service, and so fails on all passive nodes."""
+class CheckNeedsService(RolloutCluster):
+    """A health check queries the service, so it fails on all passive nodes."""
 
     def _build_context(self, node):
         serves = node.service == "running"
@@ -286,34 +288,36 @@ class Asks(RolloutCluster):
         return super()._build_context(node)
 
 
-class Sick(RolloutCluster):
-    """One of node2's checks fails, whatever runs there."""
+class UnhealthyCanary(RolloutCluster):
+    """A health check fails on node2, regardless of the version."""
 
     def _build_context(self, node):
         self.unhealthy["node2"] = "its health check space.sh failed"
         return super()._build_context(node)
 
 
-class Full(RolloutCluster):
-    """node3 has no room for the version: it is a small witness."""
+class WitnessDiskFull(RolloutCluster):
+    """node3 is a small witness without space for the new version."""
 
     def run_setup_script(self, node):
-        self.version_faults["two"] = "setup" * (node.name == "node3")
+        self.version_faults["two"] = "setup" if node.name == "node3" else ""
         super().run_setup_script(node)
 
 
-@pytest.mark.parametrize("kind", [Database, Asks, Sick, Full])
-def test_what_ails_a_node_or_its_old_version_holds_up_no_good_one(kind, make_rollout_cluster):
+@pytest.mark.parametrize(
+    "kind", [FirstStartFails, CheckNeedsService, UnhealthyCanary, WitnessDiskFull]
+)
+def test_unrelated_node_problem_does_not_block_good_version(kind, make_rollout_cluster):
     simulation = make_rollout_cluster(1, kind=kind)
     simulation.publish_all(2, "two")
     simulation.run_for(700)
-    assert simulation.installed_versions() == TWO, simulation.rollout_log
-    assert simulation.active() == ["node2" if kind is Asks else "node1"]
+    assert simulation.installed_versions() == ALL_TWO, simulation.rollout_log
+    assert simulation.active() == ["node2" if kind is CheckNeedsService else "node1"]
 
 
-def test_an_application_that_has_served_for_long_is_not_tried(make_rollout_cluster):
+def test_already_running_version_is_proven_without_trial(make_rollout_cluster):
     simulation = make_rollout_cluster(1, first=None)
-    simulation.fail_service("node1")  # `Restart=always`
+    simulation.fail_service("node1")  # `Restart=always` brings it back.
     simulation.run_for(200)
     newest = make_release(2, application=simulation.application("one"))
     publish(simulation, newest, after=(0, 0, 20))
@@ -324,22 +328,20 @@ def test_an_application_that_has_served_for_long_is_not_tried(make_rollout_clust
     }
 
 
-def test_a_bad_version_stays_on_one_node_though_two_nodes_do_not_see_each_other(
-    make_rollout_cluster,
-):
+def test_bad_version_stays_on_one_node_despite_partial_partition(make_rollout_cluster):
     simulation = make_rollout_cluster(1)
     simulation.version_faults["bad"] = "fails"
     simulation.cut("node2", "node3")
     simulation.run_for(30)
     simulation.publish_all(2, "bad")
     simulation.run_for(300)
-    assert simulation.installed_versions() == STAYS
+    assert simulation.installed_versions() == BAD_ON_CANARY
     assert simulation.active() == ["node1"]
 
 
 @pytest.mark.parametrize("text", ["two", "bad"])
 @pytest.mark.parametrize("number", range(1, 8))
-def test_whoever_leads_may_die_after_any_step(number, text, make_rollout_cluster):
+def test_rollout_survives_coordinator_crash_after_any_step(number, text, make_rollout_cluster):
     simulation = make_rollout_cluster(1)
     simulation.version_faults["bad"] = "hangs"
     simulation.publish_all(2, text)
@@ -357,6 +359,6 @@ def test_whoever_leads_may_die_after_any_step(number, text, make_rollout_cluster
     simulation.at(simulation.now + 60, lambda: simulation.boot(leader))
     simulation.run_for(900)
     have = sorted(simulation.installed_versions())
-    assert have == (TWO if text == "two" else sorted(STAYS)), simulation.rollout_log
+    assert have == (ALL_TWO if text == "two" else sorted(BAD_ON_CANARY)), simulation.rollout_log
     assert simulation.active() == ["node1"]
-    assert simulation.longest_outage_seconds < 70  # two nodes fail in a row
+    assert simulation.longest_outage_seconds < 70  # Two nodes fail in a row.

@@ -1,6 +1,7 @@
-"""A new version beside whatever else happens: orders, updates, agents, faults and new machines.
+"""Combine application rollouts with random directives, updates, faults and new VMs.
 
-A good one reaches all nodes, a bad one never a second node, and nothing waits for ever.
+A good version must reach all nodes, a bad one must never reach a second node, and nothing may wait
+forever.
 """
 
 import random
@@ -12,16 +13,21 @@ from tests.protocol.support.rollouts import OUTAGE_SECONDS, make_rollout_cluster
 
 __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
-MOST_SECONDS = 600
-"""So long each node may take for an agent, settings, an application and updates together."""
-HOME_SECONDS = 120
-"""So long the role may take after that until it is with the first node that can serve."""
+MAX_UPDATE_SECONDS = 600
+"""The time allowed per node for an agent, settings, an application and OS updates together."""
+MAX_FAILBACK_SECONDS = 120
+"""The time allowed afterwards for the role to reach the most preferred eligible node."""
 
-USUAL = {"drained": [], "preferred": None, "maintenance_until": None, "failback": "auto"}
+DEFAULT_DIRECTIVES = {
+    "drained": [],
+    "preferred": None,
+    "maintenance_until": None,
+    "failback": "auto",
+}
 
 
-class Night:
-    """Somebody gives orders, and machines fail."""
+class RandomEvents:
+    """Publishes random directives and versions, and injects faults."""
 
     def __init__(self, simulation, seed):
         self.simulation = simulation
@@ -29,43 +35,48 @@ class Night:
         self.text = "one"
         self.generation = 1
         self.log = []
-        self.told = {
-            **USUAL,
+        self.directives = {
+            **DEFAULT_DIRECTIVES,
             "patch_requested_at": 0,
             "build": OLD_BUILD,
             "order": list(simulation.order),
         }
-        self.told["start_seconds"] = None
+        self.directives["start_seconds"] = None
 
     def publish(self, **changes):
-        """Each node hears of it when it asks."""
+        """Publish a release with these changes to all nodes."""
         self.log.append((round(self.simulation.now), self.text, changes))
-        self.told |= changes
-        prefer = self.told["preferred"]
-        if self.told["maintenance_until"] or (prefer and prefer.node in self.told["drained"]):
-            self.told["preferred"] = None
+        self.directives |= changes
+        prefer = self.directives["preferred"]
+        if self.directives["maintenance_until"] or (
+            prefer and prefer.node in self.directives["drained"]
+        ):
+            self.directives["preferred"] = None
         self.generation += 1
-        self.simulation.publish_all(self.generation, self.text, **self.told)
+        self.simulation.publish_all(self.generation, self.text, **self.directives)
 
-    def orders(self):
-        """An order, another agent, or updates."""
+    def publish_directive(self):
+        """Publish a random directive, agent or request for OS updates."""
         draw = self.draw
         now = int(self.simulation.now)
         names = self.simulation.order
         prefer = AGENT.PreferredNode(draw.choice(names), now + draw.choice([60, 300, 3600]))
-        wishes = [{"drained": [draw.choice(names)]}, {"drained": []}, {"preferred": prefer}]
-        wishes += [{"order": draw.sample(names, len(names))}, {"failback": "never"}]
-        wishes += [{"maintenance_until": now + draw.choice([60, 300])}, {"patch_requested_at": now}]
-        wishes += [{"patch_requested_at": now}, {"start_seconds": draw.randrange(61, 99)}]
-        self.publish(**draw.choice([*wishes, {"build": draw.choice("12") * 64}]))
+        choices = [{"drained": [draw.choice(names)]}, {"drained": []}, {"preferred": prefer}]
+        choices += [{"order": draw.sample(names, len(names))}, {"failback": "never"}]
+        choices += [
+            {"maintenance_until": now + draw.choice([60, 300])},
+            {"patch_requested_at": now},
+        ]
+        choices += [{"patch_requested_at": now}, {"start_seconds": draw.randrange(61, 99)}]
+        self.publish(**draw.choice([*choices, {"build": draw.choice("12") * 64}]))
 
     def version(self):
-        """A new version, the same one again, or an older one."""
+        """Publish a random version, which may be the current or an older one."""
         self.text = self.draw.choice(["one", "two", "three", "bad"])
         self.publish()
 
-    def fails(self):
-        """A machine is lost, cut off, hangs, has a wrong clock, or is made anew."""
+    def inject_fault(self):
+        """Crash, disconnect, hang or replace a node, or step its clock."""
         simulation = self.simulation
         draw = self.draw
         name, other = draw.sample(simulation.order, 2)
@@ -88,14 +99,14 @@ class Night:
         elif what == "anew" and all(map(simulation.is_healthy, simulation.order)):
             simulation.replace_vm(name, self.text)
 
-    def goes_on(self, most):
-        """So many things happen at most."""
-        for _ in range(self.draw.randrange(most)):
-            self.draw.choice([self.orders, self.orders, self.fails])()
+    def run_events(self, limit):
+        """Run fewer than `limit` random directives and faults."""
+        for _ in range(self.draw.randrange(limit)):
+            self.draw.choice([self.publish_directive, self.publish_directive, self.inject_fault])()
             self.simulation.run_for(self.draw.uniform(1, 250))
 
-    def ends(self, off=""):
-        """All is well again, but for a node that is off, and all orders are over."""
+    def recover(self, off=""):
+        """Repair all nodes except `off`, which is powered off, and clear all directives."""
         simulation = self.simulation
         simulation.heal()
         simulation.off = off
@@ -105,35 +116,38 @@ class Night:
             elif name != off and not node.up:
                 simulation.boot(name)
             node.wall_offset = 0
-        self.publish(**USUAL, order=list(simulation.order))
+        self.publish(**DEFAULT_DIRECTIVES, order=list(simulation.order))
 
 
 def has_failed(simulation):
-    """Whether `publish` has ended with that."""
+    """Return whether any node reports a failed rollout."""
     return any(
         feature.state.rollout_step.state == "failed" for _, feature in simulation.features.values()
     )
 
 
-def missing(simulation, told, text):
-    """What was ordered, and is not on all nodes that are there. Updates need all nodes."""
+def find_outdated_nodes(simulation, directives, text):
+    """Return the running nodes that lack each published change. OS updates need all nodes up."""
     names = [name for name in simulation.order if simulation.nodes[name].up]
     lacking = {
         "application": [name for name in names if simulation.installed_version(name) != text],
-        "agent": [name for name in names if simulation.nodes[name].build != told["build"]],
-        "settings": [n for n in names if simulation.start_seconds[n] != told["start_seconds"]],
+        "agent": [name for name in names if simulation.nodes[name].build != directives["build"]],
+        "settings": [
+            n for n in names if simulation.start_seconds[n] != directives["start_seconds"]
+        ],
         "updates": [
             n
             for n in names
-            if simulation.read_progress(n)[:2] != (told["patch_requested_at"], "done")
+            if simulation.read_progress(n)[:2] != (directives["patch_requested_at"], "done")
         ],
     }
-    lacking["updates"] *= bool(told["patch_requested_at"]) and not simulation.off
+    if not directives["patch_requested_at"] or simulation.off:
+        lacking["updates"] = []
     return {what: names for what, names in lacking.items() if names}
 
 
 def has_given_up(simulation, text):
-    """Whether the version has failed since it was last published."""
+    """Return whether the latest publication of this version has failed."""
     wanted = simulation.application(text)
     steps = [feature.state.rollout_step for _, feature in simulation.features.values()]
     return ("failed", wanted.version, wanted.publication) in {
@@ -141,102 +155,110 @@ def has_given_up(simulation, text):
     }
 
 
-def first_able(simulation):
-    """The node that should have the role."""
-    there = [name for name in simulation.order if simulation.nodes[name].up]
+def find_expected_active(simulation):
+    """Return a list with the node that should be active."""
+    running = [name for name in simulation.order if simulation.nodes[name].up]
     active = simulation.active()
-    return [name for name in there if name in active or not is_backing_off(simulation, name)][:1]
+    return [name for name in running if name in active or not is_backing_off(simulation, name)][:1]
 
 
-def play(seed, opened):
-    """A night of orders and faults. So long it then takes until all is done, and the role home."""
-    simulation = opened(seed, look_seconds=5)
-    night = Night(simulation, seed)
+def run_until_converged(seed, make_cluster):
+    """Run random events. Return the seconds until all nodes are current, and until failback."""
+    simulation = make_cluster(seed, look_seconds=5)
+    events = RandomEvents(simulation, seed)
     names = simulation.order
-    simulation.version_faults["bad"] = night.draw.choice([*OUTAGE_SECONDS])
-    for _ in range(night.draw.randrange(2, 12)):
-        night.draw.choice([night.orders, night.orders, night.version, night.fails])()
-        simulation.run_for(night.draw.choice([3, 20, 20, 250]) * night.draw.random())
-    night.text = "last"
-    # To replace an agent or its settings, or to restart, a node needs a majority without it.
-    is_new = (
-        night.told["build"],
-        night.told["start_seconds"],
-        night.told["patch_requested_at"],
-    ) != (
-        OLD_BUILD,
-        None,
-        0,
+    simulation.version_faults["bad"] = events.draw.choice([*OUTAGE_SECONDS])
+    for _ in range(events.draw.randrange(2, 12)):
+        events.draw.choice(
+            [
+                events.publish_directive,
+                events.publish_directive,
+                events.version,
+                events.inject_fault,
+            ]
+        )()
+        simulation.run_for(events.draw.choice([3, 20, 20, 250]) * events.draw.random())
+    events.text = "last"
+    # Updating an agent or its settings, or rebooting, needs a majority without that node.
+    needs_majority = (
+        events.directives["build"] != OLD_BUILD
+        or events.directives["start_seconds"] is not None
+        or events.directives["patch_requested_at"] != 0
     )
-    night.ends(off="" if is_new and len(names) == 3 else night.draw.choice(["", "", "", *names]))
+    events.recover(
+        off="" if needs_majority and len(names) == 3 else events.draw.choice(["", "", "", *names])
+    )
     ended = simulation.now
-    while lacking := missing(simulation, night.told, night.text):
+    while lacking := find_outdated_nodes(simulation, events.directives, events.text):
         simulation.run_for(20)
-        if has_given_up(simulation, "last"):  # as after a node was lost twice with it
+        if has_given_up(simulation, "last"):  # For example, the canary was lost twice.
             simulation.publish_again("last")
-            night.publish()
-        seen = lacking, night.log, simulation.rollout_log, simulation.log
-        assert simulation.now < ended + MOST_SECONDS * len(names), seen
+            events.publish()
+        details = lacking, events.log, simulation.rollout_log, simulation.log
+        assert simulation.now < ended + MAX_UPDATE_SECONDS * len(names), details
     arrived = simulation.now
-    while simulation.active() != first_able(simulation):
+    while simulation.active() != find_expected_active(simulation):
         simulation.run_for(5)
-        seen = simulation.active(), night.log, simulation.rollout_log, simulation.log
-        assert simulation.now < arrived + HOME_SECONDS, seen
+        details = simulation.active(), events.log, simulation.rollout_log, simulation.log
+        assert simulation.now < arrived + MAX_FAILBACK_SECONDS, details
     return arrived - ended, simulation.now - arrived
 
 
 @seeds(3, 600)
-def test_all_that_was_ordered_is_everywhere_in_time_once_faults_have_ended(
-    seed, make_rollout_cluster
-):
-    play(seed, make_rollout_cluster)
+def test_all_published_changes_reach_all_nodes_after_faults_end(seed, make_rollout_cluster):
+    run_until_converged(seed, make_rollout_cluster)
 
 
 @seeds(2, 400)
-def test_a_good_version_reaches_all_nodes_and_a_bad_one_never_a_second(seed, make_rollout_cluster):
+def test_random_events_let_good_version_spread_and_contain_bad_version(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed, look_seconds=5)
-    night = Night(simulation, seed)
-    how = night.draw.choice(["", "", "", *OUTAGE_SECONDS])
+    events = RandomEvents(simulation, seed)
+    how = events.draw.choice(["", "", "", *OUTAGE_SECONDS])
     simulation.version_faults["new"] = how
-    night.goes_on(3)
-    night.text = "new"
-    night.publish()
-    simulation.run_for(night.draw.uniform(1, 250))
-    night.goes_on(4)
+    events.run_events(3)
+    events.text = "new"
+    events.publish()
+    simulation.run_for(events.draw.uniform(1, 250))
+    events.run_events(4)
     simulation.run_for(300)
-    night.ends()
+    events.recover()
     simulation.run_for(1000)
     for _ in range(2):
-        if not how and has_failed(simulation):  # as after a drain: the operator asks once more
+        # For example after a drain. The operator publishes again.
+        if not how and has_failed(simulation):
             simulation.publish_again("new")
-            night.publish()
+            events.publish()
             simulation.run_for(1000)
     simulation.run_for(500)
     simulation.longest_outage_seconds = simulation.outage_seconds = 0.0
     simulation.run_for(100)
 
-    seen = night.log, simulation.rollout_log
-    # A new machine installs what the operator has by then, as its first version.
-    anew = {told[2]: told[0] for told in night.log if "anew" in told and "new" in told}
-    setups = [told[:2] for told in simulation.rollout_log if told[2:] == ("sets up", "new")]
-    begun = {name for when, name in setups if when < anew.get(name, simulation.now)}
+    details = events.log, simulation.rollout_log
+    # A new VM installs the operator's current version, outside the rollout.
+    replaced_at = {entry[2]: entry[0] for entry in events.log if "anew" in entry and "new" in entry}
+    setups = [entry[:2] for entry in simulation.rollout_log if entry[2:] == ("sets up", "new")]
+    begun = {name for when, name in setups if when < replaced_at.get(name, simulation.now)}
     active = simulation.active()
     able = [
         name for name in simulation.order if name in active or not is_backing_off(simulation, name)
     ]
     assert simulation.longest_outage_seconds == 0 or (
         how and "one" not in simulation.installed_versions()
-    ), seen
+    ), details
     if how:
-        assert len(begun) <= 1, seen
+        assert len(begun) <= 1, details
     else:
-        assert simulation.installed_versions() == ["new"] * len(simulation.order), seen
-        assert active == able[:1], seen
+        assert simulation.installed_versions() == ["new"] * len(simulation.order), details
+        assert active == able[:1], details
     others = [name for name in simulation.order if name not in active]
-    # Nobody takes the role from the only node that serves: what is new for it waits for a repair.
+    # If no other node can serve, the active node's own updates wait for a repair.
     states = [simulation.nodes[name].state for name in others]
-    is_spared = all(state.node_outage or state.rank.tier >= AGENT.Tier.UNFIT for state in states)
-    reached = others if is_spared else simulation.order
+    has_no_successor = all(
+        state.node_outage or state.rank.tier >= AGENT.Tier.UNFIT for state in states
+    )
+    reached = others if has_no_successor else simulation.order
     updates = {simulation.read_progress(name).step for name in reached}
-    assert updates == {"done"} or not night.told["patch_requested_at"], seen
-    assert {simulation.nodes[name].build for name in reached} == {night.told["build"]}, seen
+    assert updates == {"done"} or not events.directives["patch_requested_at"], details
+    assert {simulation.nodes[name].build for name in reached} == {events.directives["build"]}, (
+        details
+    )

@@ -1,6 +1,7 @@
-"""Each decision of the active node about a new version, "two", of the application.
+"""Check each decision of the rollout coordinator, node1, about application version "two".
 
-I am node1. test_lead.py has the same in whole clusters.
+A row has the previous step, the situation and the next step, or "-" for no change.
+test_rollout_faults.py covers the same rules in whole clusters.
 """
 
 import re
@@ -17,7 +18,7 @@ TERM = 50
 SWITCHOVER = 3600
 ORDER = ("node1", "node2", "node3")
 
-NODES = {  # what is known of a node besides
+NODES = {  # The marker fields that each phrase sets.
     "has one": {"proven_version": "one"},
     "is ready": {"proven_version": "", "installed_version": "two"},
     "is at it": {"proven_version": ""},
@@ -49,32 +50,34 @@ SERVICES = {
 }
 
 
-def step_of(text):
-    """`moves node2 again, long ago`: a step, and for how long I have led with it."""
+def parse_step(text):
+    """Parse a text like `moves node2 again, long ago` into a step and its age in seconds."""
     state, node, more = re.fullmatch(r"(\D*?)(?: (node\d))?((?: again|,).*)?", text).groups()
     term = TERM - ("earlier" in (more or ""))
-    whys = {
+    reasons = {
         "away": AGENT.ROLLOUT_NODE_UNREACHABLE,
         "failing": NODES["fails to set it up"]["application_error"],
         "again": LOST,
     }
-    whys["the job"] = "backup.service ends first"
-    whys["late"] = f"{AGENT.ROLLOUT_SETUP_HUNG_PREFIX} node2"
-    reason = next((reason for word, reason in whys.items() if word in (more or "")), "")
-    switchover = SWITCHOVER * ("switchover" in text)
+    reasons["the job"] = "backup.service ends first"
+    reasons["late"] = f"{AGENT.ROLLOUT_SETUP_HUNG_PREFIX} node2"
+    reason = next((reason for word, reason in reasons.items() if word in (more or "")), "")
+    switchover = SWITCHOVER if "switchover" in text else 0
     version = "three" if "another version" in (more or "") else "two"
     step = AGENT.RolloutStep(term, 4, version, 0, state, node or "", reason, 1, switchover)
-    return step, 10_000.0 if "long ago" in text else 70.0 if "a minute ago" in text else 5.0
+    if "long ago" in text:
+        return step, 10_000.0
+    return step, 70.0 if "a minute ago" in text else 5.0
 
 
-def decided(last, situation, agent=AGENT):
-    """The next step, in words."""
-    step, seconds = (AGENT.RolloutStep(), 0.0) if last == "nothing" else step_of(last)
+def describe_next_step(last, situation, agent=AGENT):
+    """Return the coordinator's next step in the format of `ROWS`."""
+    step, seconds = (AGENT.RolloutStep(), 0.0) if last == "nothing" else parse_step(last)
     if last == "publishes again":
         step = AGENT.RolloutStep(TERM, 4, "two", 1, "failed", "node3", "why", 1, 0)
     own = {"proven_version": "one", "enabled_units": ("web.service",), "rollout_step": step}
     nodes = {name: {"rollout_step": step} for name in ORDER[1:]}
-    of_release = {}
+    release_fields = {}
     service = AGENT.ServiceStatus("running")
     drained = ()
     for name, what in (one.split(" ", 1) for one in situation.split(", ") if one):
@@ -83,16 +86,16 @@ def decided(last, situation, agent=AGENT):
         elif what == "is drained":
             drained = (*drained, name)
         elif what == "is preferred":
-            of_release["preferred"] = AGENT.PreferredNode(name, SWITCHOVER)
+            release_fields["preferred"] = AGENT.PreferredNode(name, SWITCHOVER)
         elif what in SERVICES:
             service = AGENT.ServiceStatus("running", **SERVICES[what])
         elif what == "is on":
-            of_release["maintenance_until"] = 2000
+            release_fields["maintenance_until"] = 2000
         elif name == "I":
             own |= NODES[what.replace("have", "has").replace("am", "is").replace("fail ", "fails ")]
         else:
             nodes[name] |= NODES[what]
-    prefer = of_release.get("preferred")
+    prefer = release_fields.get("preferred")
     context = AGENT.ClusterContext(
         "node1", ORDER, (), AGENT.derive_timing(20, 2, 5), drained=drained
     )
@@ -105,17 +108,16 @@ def decided(last, situation, agent=AGENT):
     )
     state = AGENT.ElectionState("", 0.0, role="serving", term=TERM)
     wanted = AGENT.Application("two", "")
-    known = make_release(2, application=wanted, **of_release)
+    defaults = make_release(2, application=wanted, **release_fields)
     cycle_result = AGENT.CycleResult(state, context, view, AGENT.parse_reason("it is active"))
     after = agent.decide_rollout_step(
-        AGENT.RolloutContext(step, seconds, known, wanted, cycle_result)
+        AGENT.RolloutContext(step, seconds, defaults, wanted, cycle_result)
     )
     if after == step:
         return "-"
     assert after[:2] == ((TERM, step.number + 1) if step.term == TERM else (TERM, 1))
-    assert after.switchover_until == (
-        SWITCHOVER if prefer else 0
-    )  # it asks for one try, not for more
+    # A switchover requests only one attempt.
+    assert after.switchover_until == (SWITCHOVER if prefer else 0)
     return f"{after.state} {after.node}".strip() + (after.reason and f": {after.reason}")
 
 
@@ -123,21 +125,22 @@ LOST = AGENT.ROLLOUT_ROLE_LOST
 
 
 ROWS = [
-    # Who begins: a node that could keep the role, so not the last one.
+    # Choosing the canary. It should be able to keep the role, so it is not the last node.
     ("nothing", "", "sets up node2"),
     ("nothing", "node2 is away", "sets up node3"),
     ("nothing", "node2 is drained", "sets up node3"),
     ("nothing", "node2 is sick", "sets up node3"),
     ("nothing", "node2 is sick, node3 is sick", "sets up node2"),
-    ("publishes again", "", "sets up node3"),  # where it has failed, there is no other one
-    # What it waits for.
+    # A retry uses the node on which the version failed.
+    ("publishes again", "", "sets up node3"),
+    # Reasons to wait.
     ("nothing", "node3 has an old agent", "waits: all nodes get the new agent first"),
     ("nothing", "node3 has another agent", "waits: all nodes get the new agent first"),
     ("nothing", "I am to get a new agent", "waits: all nodes get the new agent first"),
     (
         "nothing",
         "I am to get a new agent, node2 has the new agent, node3 has the new agent",
-        "sets up node2",  # which may take the role only for that
+        "sets up node2",  # The canary needs the new agent to take over.
     ),
     (
         "nothing",
@@ -162,13 +165,13 @@ ROWS = [
     ("waits node3, away a minute ago", "node3 is away", "-"),
     ("waits node3, away long ago", "node3 is away", "failed node3: it does not answer"),
     ("publishes again", "maintenance is on", "waits: the maintenance ends first"),
-    ("waits", "node3 is at it", "sets up node3"),  # it has no other version
-    # It has served already, or its node of an earlier release was at it.
+    ("waits", "node3 is at it", "sets up node3"),  # node3 has no other version left.
+    # The version has already served, or an older agent began the rollout.
     ("nothing", "node3 has two", "proven node2"),
     ("nothing", "I have two since it was made", "proven node2"),
     ("nothing", "node3 failed with it", "failed node3: web.service failed"),
     ("waits", "I am ready", "tries node1"),
-    # It is set up.
+    # Setting the version up.
     ("sets up node2", "", "-"),
     ("sets up node2", "node2 is at it", "-"),
     ("sets up node2", "node2 is ready", "moves node2"),
@@ -181,8 +184,9 @@ ROWS = [
         "failed node2: no unit of it runs with the role",
     ),
     (
+        # For example, a unit that nothing starts.
         "sets up node2",
-        "node2 failed with it",  # a unit that nothing starts, for example
+        "node2 failed with it",
         "sets up node2: web.service failed",
     ),
     (
@@ -212,12 +216,13 @@ ROWS = [
         "node2 is at it",
         "failed node2: its setup.sh has not ended within 60 minutes",
     ),
-    ("sets up node1", "", "sets up node2"),  # I had to serve meanwhile
-    # It is tried.
+    ("sets up node1", "", "sets up node2"),  # node1 had to become active meanwhile.
+    # The trial.
     ("moves node2", "node2 is ready", "-"),
     ("moves node1", "I am ready", "tries node1"),
     ("moves node2", "backup.service runs here", "moves node2: backup.service ends first"),
-    ("moves node2, after the job, long ago", "", "moves node2"),  # now it has ten minutes
+    # The ten minutes start again.
+    ("moves node2, after the job, long ago", "", "moves node2"),
     ("moves node1 again", "I am ready", f"tries node1: {LOST}"),
     ("tries node1", "I am ready", "-"),
     ("tries node1", "I have two", "proven node2"),
@@ -229,7 +234,7 @@ ROWS = [
         "node2 is ready, service is stopped by hand",
         "waits node2: somebody has stopped the service",
     ),
-    # Its node has lost the role: what that says of the version counts.
+    # The canary has lost the role, and its own report decides.
     ("tries node2, in an earlier term", "node2 has two", "proven node3"),
     (
         "tries node2, in an earlier term",
@@ -249,7 +254,7 @@ ROWS = [
         "node2 is drained",
         f"failed node2: {AGENT.ROLLOUT_NODE_DRAINED}",
     ),
-    # The others get it.
+    # Updating the other nodes.
     ("proven node2", "I have two", "-"),
     ("proven node2", "I have two, node2 has two", "proven node3"),
     ("proven node2", "I have two, node2 fails to set it up", "proven node3"),
@@ -259,15 +264,15 @@ ROWS = [
         "I have two, node2 is at it",
         "proven node3: setup.sh has not ended on node2",
     ),
-    ("proven node2, another version", "node3 has two", "proven node2"),  # the way back
+    ("proven node2, another version", "node3 has two", "proven node2"),  # A rollback.
     ("proven, late node2", "I have two, node2 is at it, node3 has two", "-"),
     ("proven, late node2", "I have two, node2 has two, node3 has two", "-"),
     ("proven node3", "I have two, node2 has two, node3 has two", "proven"),
     ("proven", "I have two, node2 has two, node3 has two", "-"),
-    ("proven", "I have two, node2 has two", "proven node3"),  # it was away
+    ("proven", "I have two, node2 has two", "proven node3"),  # node3 was offline.
     ("proven node3", "I failed with it, node2 has two", "failed node1: web.service failed"),
     ("proven node3", "node2 failed with it", "failed node2: web.service failed"),
-    # It has failed: only the operator can ask for another try.
+    # After a failure, only the operator can request another attempt.
     ("failed node2", "node2 failed with it", "-"),
     ("failed node2", "node3 is preferred", "-"),
     ("failed node2", "node2 is preferred", "sets up node2"),
@@ -276,17 +281,20 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("last", "situation", "expected"), ROWS)
-def test_the_active_node_decides(last, situation, expected):
-    assert decided(last, situation) == expected
+def test_coordinator_chooses_expected_rollout_step(last, situation, expected):
+    assert describe_next_step(last, situation) == expected
 
 
 @pytest.mark.parametrize("rule", ROLLOUT_STEPS)
-def test_a_broken_rule_shows_in_a_row(rule):
+def test_rollout_table_detects_mutated_rule(rule):
     broken = load_agent(ROLLOUT_STEPS[rule])
-    assert any(decided(last, situation, broken) != expected for last, situation, expected in ROWS)
+    assert any(
+        describe_next_step(last, situation, broken) != expected
+        for last, situation, expected in ROWS
+    )
 
 
-def test_an_unchanged_copy_of_the_agent_decides_each_row_alike():
+def test_unmutated_agent_copy_matches_rollout_table():
     control = load_agent(CONTROL)
     for last, situation, expected in ROWS:
-        assert decided(last, situation, control) == expected
+        assert describe_next_step(last, situation, control) == expected

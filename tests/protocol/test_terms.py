@@ -1,4 +1,4 @@
-"""Terms: one for each time that the role is taken, greater than all before, on no second node."""
+"""Check that each promotion has a unique term that is greater than all earlier ones."""
 
 import pytest
 
@@ -12,23 +12,23 @@ from tests.protocol.support.mutations import (
 )
 
 SLOW_SECONDS = 60 * 20_000
-"""So slow that a wall clock gives no term; whole minutes, so that all look at one time."""
+"""Sets wall clocks back too far to supply a term. Whole minutes keep the cycles aligned."""
 
 
-def clocks_are_slow(simulation):
+def set_clocks_back(simulation):
     for node in simulation.nodes.values():
         node.wall_offset -= SLOW_SECONDS
 
 
-def others_reboot(new_disks, slow_seconds):
-    """node1 is gone for good, and who voted for it knows what its disk and its clock say."""
+def reboot_remaining_nodes(new_disks, slow_seconds):
+    """Crash node1 and reboot its voters. Return the promoted nodes in order."""
     simulation = start_cluster()
     simulation.crash("node1")
     for name in ("node2", "node3"):
         node = simulation.nodes[name]
         node.highest_voted_term = None if name in new_disks else node.highest_voted_term
         simulation.crash(name)
-        node.wall_offset -= slow_seconds  # nothing has set it since
+        node.wall_offset -= slow_seconds
         simulation.boot(name)
     simulation.run_for(150)
     return [name for _, name in simulation.terms]
@@ -37,54 +37,52 @@ def others_reboot(new_disks, slow_seconds):
 @pytest.mark.parametrize(
     ("new_disks", "slow_seconds"), [("", SLOW_SECONDS), ("node2", SLOW_SECONDS), ("node2 node3", 0)]
 )
-def test_who_takes_the_role_after_all_rebooted_has_a_greater_term_by_a_disk_or_by_its_clock(
-    new_disks, slow_seconds
-):
-    assert others_reboot(new_disks, slow_seconds) == ["node1", "node2"]
+def test_term_grows_after_reboot_if_a_disk_or_the_clock_is_intact(new_disks, slow_seconds):
+    assert reboot_remaining_nodes(new_disks, slow_seconds) == ["node1", "node2"]
 
 
-def test_where_neither_knows_a_term_is_too_small_where_clocks_are_wrong():
+def test_term_goes_backwards_if_all_disks_are_new_and_clocks_are_wrong():
     with pytest.raises(WrongTerm, match="node2 serves with the term 1 "):
-        others_reboot("node2 node3", SLOW_SECONDS)
+        reboot_remaining_nodes("node2 node3", SLOW_SECONDS)
 
 
-def test_state_that_is_lost_without_a_reboot_repeats_no_term():
-    simulation = start_cluster(prepare=clocks_are_slow)
+def test_term_grows_after_state_file_is_lost():
+    simulation = start_cluster(prepare=set_clocks_back)
     for name in simulation.order:
         simulation.lose_state(name)
     simulation.run_for(150)
     assert simulation.terms == [(1, "node1"), (2, "node1")]
 
 
-# what voters refuse, and candidates learn
+# Candidates with equal terms
 
 
-def node2_asked_with_node1s_term(agent):
-    """Both began with 1, without a clock; node2 never saw node1, which is gone by now."""
+def crash_winner_of_equal_term(agent):
+    """Let node1 and node2 both request term 1 without seeing each other, then crash node1."""
 
-    def begins(simulation):
-        clocks_are_slow(simulation)
+    def prepare_cluster(simulation):
+        set_clocks_back(simulation)
         simulation.cut("node1", "node2")
 
-    simulation = start_cluster(agent=agent, prepare=begins)
+    simulation = start_cluster(agent=agent, prepare=prepare_cluster)
     simulation.crash("node1")
     simulation.run_for(150)
     return simulation
 
 
-def test_who_asked_in_vain_with_the_term_of_another_takes_the_role_with_the_next_one():
-    assert node2_asked_with_node1s_term(AGENT).terms == [(1, "node1"), (2, "node2")]
+def test_losing_candidate_later_wins_with_next_term():
+    assert crash_winner_of_equal_term(AGENT).terms == [(1, "node1"), (2, "node2")]
 
 
-def test_voters_alone_keep_a_term_from_coming_twice():
-    """A candidate that learns nothing gets no vote; one that votes for it again makes it two."""
-    assert node2_asked_with_node1s_term(load_agent(LEARNS_NOTHING)).terms == [(1, "node1")]
+def test_voters_refuse_term_already_granted_to_another_node():
+    """A candidate that never raises its term gets no vote, unless the voters are mutated too."""
+    assert crash_winner_of_equal_term(load_agent(LEARNS_NOTHING)).terms == [(1, "node1")]
     with pytest.raises(WrongTerm, match=r"node2 serves with the term 1 at .*, as node1 did"):
-        node2_asked_with_node1s_term(load_agent(LEARNS_NOTHING, EQUAL_TERM_VOTED_TWICE))
+        crash_winner_of_equal_term(load_agent(LEARNS_NOTHING, EQUAL_TERM_VOTED_TWICE))
 
 
-def node2_asked_in_vain_and_node3_dies(agent):
-    """For a minute it saw node3 alone, and voted for itself; by now it sees node1 again."""
+def crash_node3_after_failed_candidacy(agent):
+    """Let node2 run for election in vain, reconnect it to node1, and then crash node3."""
     simulation = start_cluster(agent=agent)
     simulation.cut("node1", "node2")
     simulation.run_for(60)
@@ -96,9 +94,9 @@ def node2_asked_in_vain_and_node3_dies(agent):
     return simulation
 
 
-def test_who_asked_in_vain_votes_for_the_active_node_again():
-    """It keeps no term of its own that it never served with."""
+def test_losing_candidate_votes_for_active_node_again():
+    """A candidate must not save a term in which it never served."""
     for mutations in ((), (KEEPS_WHAT_IT_ASKED_WITH,)):
-        simulation = node2_asked_in_vain_and_node3_dies(load_agent(*mutations))
+        simulation = crash_node3_after_failed_candidacy(load_agent(*mutations))
         assert simulation.active() == ["node1"]
         assert bool(simulation.losses) == bool(mutations)

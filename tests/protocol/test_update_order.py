@@ -1,4 +1,4 @@
-"""Whose turn it is for updates, as `why_next` says."""
+"""Check which node `find_update_due_reason` allows to install OS updates next."""
 
 import pytest
 
@@ -10,21 +10,21 @@ DUE = 1_800_000_000
 UPDATES = AGENT.PendingUpdate("patched", DUE, AGENT.OS_PATCH_REASON)
 
 
-def turns(kinds):
-    """The nodes that may get updates now, or hand over for them."""
+def find_due_nodes(kinds):
+    """Return the nodes that may now install updates, or hand over in order to install them."""
     kinds = dict(zip(ORDER, kinds.split(", "), strict=True))
     drained = tuple(name for name, kind in kinds.items() if "drained" in kind)
     cluster = AGENT.ClusterContext(
         "", ORDER, (b"key",), AGENT.derive_timing(20, 2, 5), drained=drained
     )
-    at_it = next((name for name, kind in kinds.items() if "application" in kind), "")
-    state = "failed" if "failed" in kinds.get(at_it, "") else "tries"
-    step = AGENT.RolloutStep(state=state, node=at_it)
+    canary = next((name for name, kind in kinds.items() if "application" in kind), "")
+    state = "failed" if "failed" in kinds.get(canary, "") else "tries"
+    step = AGENT.RolloutStep(state=state, node=canary)
     markers = {}
     may = []
     for name, kind in kinds.items():
         if kind != "away":
-            fields = {"is_active": "active" in kind, "patch_level": DUE * ("done" in kind)}
+            fields = {"is_active": "active" in kind, "patch_level": DUE if "done" in kind else 0}
             proven = not any(word in kind for word in ("installs", "has begun", "lacks settings"))
             updating = "has restarted" in kind
             markers[name] = make_marker(name, is_proven=proven, is_patching=updating, **fields)
@@ -50,27 +50,27 @@ def turns(kinds):
         ("active waits, done, done", ["node1"]),
         ("waits, active done, done", ["node1"]),
         ("waits, waits, active waits", ["node2"]),
-        # A node that is away may be one that its updates have broken.
+        # An offline node may have been broken by its updates.
         ("active waits, waits, away", []),
         ("active waits, away, waits", []),
         ("away, active waits, done", []),
-        # One whose updates failed is well, and has not got them.
+        # A node whose updates failed is healthy, but not patched.
         ("active waits, waits, failed", []),
-        # Before others begin, one shows that it is well with its updates.
+        # An updated node must prove healthy before the next one begins.
         ("has restarted, active waits, done", []),
         ("active waits, waits, drained has restarted", []),
-        # An operator works on one, or has switched it off. Its updates may have begun before.
+        # A drained node is skipped, unless its updates have already begun.
         ("active waits, waits, drained waits", ["node2"]),
         ("active waits, done, drained waits", ["node1"]),
         ("active waits, waits, drained installs", []),
-        # One is to restart when others have newer updates to install.
+        # A pending reboot comes before newer updates on other nodes.
         ("active waits, has begun waits, waits", ["node2"]),
-        # It does so whatever else is under way, as soon as the others are enough.
+        # The reboot waits only for a majority of other nodes.
         ("active lacks settings, lacks settings, has begun waits", ["node3"]),
         ("active tries an application, done, has begun waits", ["node3"]),
         ("active waits, away, has begun waits", []),
         ("active waits, lacks settings, waits", []),
-        # One is on trial with a new application. Where that has failed, updates go on.
+        # Updates wait for an application trial, unless it has failed.
         ("active waits, waits, tries an application", []),
         ("active waits, waits, sets an application up waits", []),
         ("active waits, waits, application failed done", ["node2"]),
@@ -78,5 +78,5 @@ def turns(kinds):
         ("active waits, installs, waits", []),
     ],
 )
-def test_one_node_at_a_time_installs_updates_and_the_active_one_is_last(kinds, may):
-    assert turns(kinds) == may
+def test_os_updates_run_one_node_at_a_time_with_active_node_last(kinds, may):
+    assert find_due_nodes(kinds) == may

@@ -1,9 +1,9 @@
-"""Checks protocol.pml: the protocol holds, and with any one of its rules left out it does not.
+"""Check with Spin that protocol.pml is safe, and unsafe without any one of its rules.
 
     python tests/protocol/model/check.py           # D = 2, mutations, witnesses: under a minute
-    python tests/protocol/model/check.py --full    # and all of it with D = 3
+    python tests/protocol/model/check.py --full    # the same with D = 3 as well
 
-Exit status: 0 when all is as expected, 1 when anything is not, 2 without spin or gcc.
+The exit status is 0 if all results are as expected, 1 if not, and 2 without spin or gcc.
 """
 
 import re
@@ -25,20 +25,20 @@ INCOMPLETE = "incomplete"
 
 # Without any one of these rules Spin must find two nodes active.
 MUTATIONS = {
-    "no hold after boot": "NO_HOLD_AFTER_BOOT",
+    "no vote holdoff after boot": "NO_HOLD_AFTER_BOOT",
     "votes again before a promise ends": "VOTE_TWICE",
     "own vote not bound": "OWN_VOTE_NOT_BOUND",
     "lease counted from the read": "LEASE_FROM_READ",
     "lease longer than the promise": "LEASE_LONGER_THAN_PROMISE",
-    "gives up before the probe is gone": "RELEASE_BEFORE_REMOVAL",
-    "counts stamps it gave up": "RELEASED_STAMPS_COUNT",
+    "relinquishes before the probe is gone": "RELEASE_BEFORE_REMOVAL",
+    "counts relinquished requests": "RELEASED_STAMPS_COUNT",
     "fence spares the staged file": "FENCE_SPARES_STAGED",
 }
 
-# What must be able to happen in the model that holds, or that it holds would say nothing.
+# These events must be reachable. Otherwise the model could be safe by doing nothing.
 WITNESSES = {
     "another node becomes active": "ANOTHER_BECOMES_ACTIVE",
-    "handover by giving up": "HANDOVER_BY_RELEASE",
+    "handover by relinquishing votes": "HANDOVER_BY_RELEASE",
     "a voter reboots and votes again": "VOTER_REBOOTS_AND_VOTES",
     "the fence fires, another follows": "FENCE_THEN_ANOTHER",
     "the fence takes a staged file": "FENCE_TAKES_STAGED_FILE",
@@ -48,7 +48,7 @@ WITNESSES = {
 
 @dataclass(frozen=True)
 class Variant:
-    """One build of the model, and what Spin must say of it."""
+    """One build of the model, with its expected verdict."""
 
     name: str
     macros: tuple[str, ...]
@@ -60,14 +60,14 @@ class Variant:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What Spin said: HOLDS, REFUTED, or INCOMPLETE and why."""
+    """Spin's verdict: HOLDS, REFUTED, or INCOMPLETE with a reason."""
 
     verdict: str
     states: int = 0
 
 
-def family(base):
-    """`base`, and what must be refuted of the very model that it builds."""
+def make_variants(base):
+    """Return `base`, followed by its mutations and witnesses, which Spin must refute."""
     changes = [
         *((name, (macro,)) for name, macro in MUTATIONS.items()),
         *((f"never: {name}", ("WITNESS", macro)) for name, macro in WITNESSES.items()),
@@ -79,8 +79,8 @@ def family(base):
     ]
 
 
-SHORT = family(Variant("D=2, the protocol", ("D=2",), HOLDS))
-FULL = SHORT + family(
+SHORT = make_variants(Variant("D=2, the protocol", ("D=2",), HOLDS))
+FULL = SHORT + make_variants(
     Variant(
         "D=3, the protocol",
         ("D=3", "SHORTEST_PROMISES"),
@@ -91,9 +91,8 @@ FULL = SHORT + family(
 )
 
 
-def judged(output):
-    """The verifier's own words, weighed: only a violated assertion refutes, and only a search that
-    left nothing out, for want of depth, memory or exactness, proves."""
+def classify_output(output):
+    """Return the verdict. Only a violated assertion refutes, and only a full search proves."""
     if "assertion violated" in output:
         return REFUTED
     for gap in ("max search depth too small", "-DMEMLIM bound", "out of memory", "not completed"):
@@ -105,11 +104,10 @@ def judged(output):
 
 
 def build(variant, directory):
-    """Spin writes the verifier as C, gcc compiles it. SAFETY and NOREDUCE: assertions, every
-    order of steps."""
+    """Generate and compile a verifier that checks assertions in every order of steps."""
     shutil.copy(MODEL, directory)
     macros = [f"-D{macro}" for macro in variant.macros]
-    effort = "-O2" if variant.expected == HOLDS else "-O0"  # a refutation runs shorter than gcc
+    effort = "-O2" if variant.expected == HOLDS else "-O0"  # Optimizing outlasts a refutation.
     options = [effort, "-w", "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={variant.memory_mb}"]
     for command in (
         ["spin", "-a", *macros, MODEL.name],
@@ -119,8 +117,8 @@ def build(variant, directory):
 
 
 def search(variant, directory):
-    """What the verifier prints. -E: an invalid end state is not a violation; -n: no list of
-    unreached lines."""
+    """Run the verifier and return its output."""
+    # -E ignores invalid end states, and -n omits the list of unreached lines.
     command = ["./pan", "-E", "-n", "-w24", f"-m{variant.depth}"]
     run = subprocess.run(
         command,
@@ -134,7 +132,7 @@ def search(variant, directory):
 
 
 def check(variant):
-    """Builds and runs the verifier of one variant in a directory of its own."""
+    """Build and run the verifier of one variant in a temporary directory."""
     with tempfile.TemporaryDirectory() as directory:
         build(variant, Path(directory))
         try:
@@ -142,7 +140,7 @@ def check(variant):
         except subprocess.TimeoutExpired:
             return Outcome(f"{INCOMPLETE}: over {variant.limit_seconds} s")
     found = re.search(r"([\d.e+]+) states, stored", output)
-    return Outcome(judged(output), int(float(found[1])) if found else 0)
+    return Outcome(classify_output(output), int(float(found[1])) if found else 0)
 
 
 @click.command(help=__doc__)
@@ -151,16 +149,16 @@ def main(*, full):
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
     if missing:
         raise click.UsageError(f"needs {' and '.join(missing)}; install the packages of that name")
-    surprises = 0
+    unexpected = 0
     for variant in FULL if full else SHORT:
         began = time.monotonic()
         outcome = check(variant)
         if outcome.verdict != variant.expected:
-            surprises += 1
+            unexpected += 1
             print("NOT AS EXPECTED: ", end="")
         seconds = time.monotonic() - began
         print(f"{variant.name}: {outcome.verdict}, {outcome.states:,} states, {seconds:.0f} s")
-    raise SystemExit(1 if surprises else 0)
+    raise SystemExit(1 if unexpected else 0)
 
 
 if __name__ == "__main__":

@@ -1,31 +1,33 @@
 /*
- * Votes and leases of three nodes, for Spin: `python tests/protocol/model/check.py` checks it.
+ * A Spin model of the votes and leases of three nodes. Check it with
+ * `python tests/protocol/model/check.py`.
  *
- * Vote, Count and Act are the steps of one poll in docs/protocol.md, section 3. Every step
- * below is atomic, and Spin tries every order of them, any number of times: any number of
- * given up votes, crashes and reboots, none of them counted or bounded.
+ * Vote, Count and Act are the steps of one poll in docs/protocol.md, section 3. Every step below
+ * is atomic. Spin tries every order of steps, with any number of relinquished votes, crashes and
+ * reboots.
  *
- * The claim is the assert where a staged probe is committed: none appears while another node serves
- * one.
+ * The safety claim is the assertion where a staged probe is committed: no probe appears while
+ * another node serves one.
  *
- * What is left out, and why that hides no error:
- * - Ranks, and who sees a quorum. A node here may ask, vote, renew, step down
- *   and give up whenever the rules of safety allow it: the protocol does a part of what is checked.
- *   A hung agent, a frozen node, a cut link and a lost request are nodes that do not take a step.
- * - Time is a global tick. A lease and a promise of the same length D stand for the worst drift:
+ * These simplifications hide no errors:
+ * - There are no ranks, and nodes do not track who sees a quorum. A node may request votes, vote,
+ *   renew, step down and relinquish whenever the safety rules allow it, so the real protocol does
+ *   a subset of what is checked. A hung agent, a frozen node, a cut link and a lost request are
+ *   all modelled as a node that takes no step.
+ * - Time is a global tick. A lease and a promise of the same length D represent the worst drift:
  *   L = D (1 - rho) / (1 + rho) ticks of the slowest clock last no longer than D of the fastest.
- *   D is 2 or 3 ticks instead of 27 s; any number of steps fits into one tick.
- * - Stamps. What matters of one is how long its lease still runs (`left`), and what it is worth to
- *   the node that wrote it: still counted, given up, or forgotten in a reboot. That tells two
- *   stamps apart as (epoch, stamp, released) does, without numbers that grow for ever.
- * - A stamp given up, forgotten or run out that a slow reader still grants: it binds the voter
- *   and helps nobody, as does a voter that takes no step.
- * - Reading a request is no step of its own: a voter may act on any stamp ever shown, however
- *   late. Reading a vote is one, apart from the grant and from the marker that shows it.
+ *   D is 2 or 3 ticks instead of 27 s. Any number of steps fits into one tick.
+ * - A vote request has no timestamp. It is identified by the remaining time of its lease (`left`)
+ *   and by whether its candidate still counts it (`worth`). That distinguishes requests as the
+ *   incarnation ID and the timestamps do, without unbounded numbers.
+ * - Votes for relinquished, forgotten or expired requests are left out. Such a vote binds the
+ *   voter and helps no candidate, which is the same as a voter that takes no step.
+ * - Reading a request is not a separate step: a voter may act on any request ever advertised,
+ *   however late. Granting a vote, advertising it and reading it are three separate steps.
  *
- * Not covered: five nodes; forgery; steps of the wall clock; Apache's check of `lease_until`; a
- * fence that comes late, as on a machine that is frozen as a whole (the clock below waits for it);
- * state lost without a reboot; whether anybody ever becomes active.
+ * The model does not cover five nodes, forged markers, wall clock steps, Apache's check of
+ * `lease_until`, state that is lost without a reboot, or liveness. Nor does it cover a late fence,
+ * as on a frozen VM, because the clock below waits for the fence.
  */
 
 #ifndef D
@@ -34,38 +36,38 @@
 #ifdef LEASE_LONGER_THAN_PROMISE
 #define L (D + 1)
 #else
-#define L D                /* ticks for which a grant lasts for the candidate, from its stamp */
+#define L D                /* ticks for which a grant lasts, counted from the request */
 #endif
 
-/* What a node is. A staged probe is one that is written, fenced, and not yet renamed. */
+/* A node's role. A staged probe is written and covered by the fence, but not yet renamed. */
 #define PASSIVE 0
 #define STAGED 1
 #define ACTIVE 2
 #define OFF 3
 
-/* What a stamp that somebody granted is worth to the candidate that wrote it. */
+/* How a candidate regards a request that was granted. */
 #define COUNTED 0
-#define GIVEN_UP 1         /* given up, and no marker says so yet */
-#define RELEASED 2         /* its marker says so: the voter that reads it is free */
-#define FORGOTTEN 3        /* the candidate rebooted: another epoch */
+#define GIVEN_UP 1         /* relinquished, but not yet advertised as such */
+#define RELEASED 2         /* advertised as relinquished, which frees the voter */
+#define FORGOTTEN 3        /* the candidate has rebooted */
 
 typedef Node {
     unsigned role : 2;
     unsigned fence : 3;        /* ticks until the fence removes probe and staged file, 0: none */
-    unsigned hold : 3;         /* ticks for which it does not vote: it has just booted */
+    unsigned hold : 3;         /* ticks of vote holdoff left after a boot */
 
-    unsigned vote : 2;         /* the candidate it promised itself to */
-    unsigned promise : 3;      /* ticks for which that binds, 0: no promise */
-    unsigned left : 3;         /* ticks that the granted stamp's lease still runs */
+    unsigned vote : 2;         /* the candidate that it voted for */
+    unsigned promise : 3;      /* ticks for which that vote binds, 0: no promise */
+    unsigned left : 3;         /* ticks left of the granted request's lease */
     unsigned worth : 2;        /* COUNTED, GIVEN_UP, RELEASED or FORGOTTEN */
 
-    unsigned asks : 4;         /* every stamp in a marker ever shown, as a set: bit k - 1 is
-                                  the stamp whose lease runs for k more ticks */
-    unsigned shown : 2;        /* the vote in its marker: for whom, */
-    unsigned shown_left : 3;   /* and what is left of that stamp's lease, 0: no vote */
+    unsigned asks : 4;         /* the set of all requests ever advertised: bit k - 1 is
+                                  the request whose lease runs for k more ticks */
+    unsigned shown : 2;        /* the candidate of the vote in its marker */
+    unsigned shown_left : 3;   /* ticks left of that request's lease, 0: no vote */
 
-    unsigned granted_a : 3;    /* ticks left of the newest stamp it saw granted by its peer A */
-    unsigned granted_b : 3     /* and by its peer B */
+    unsigned granted_a : 3;    /* ticks left of the newest grant read from peer A */
+    unsigned granted_b : 3     /* the same for peer B */
 };
 
 Node node[3];
@@ -83,7 +85,7 @@ Node node[3];
 #define serves(n) (node[n].role == ACTIVE)
 #define has_file (ME.role == STAGED || ME.role == ACTIVE)
 
-/* Count: the second newest of three grants is what a majority granted. */
+/* Count: a majority has granted the second newest of the three grants. */
 #ifdef OWN_VOTE_NOT_BOUND
 #define granted_me ((ME.asks & (1 << (L - 1))) -> L : 0)
 #else
@@ -97,7 +99,8 @@ Node node[3];
 #define lease_shown(v) node[v].shown_left
 #endif
 
-/* Without a promise anybody may be granted, with one its holder's newer stamp, but no other boot of it. */
+/* A node without a promise may vote for any candidate. With a promise, it may only grant a newer
+   request of the same incarnation of the same candidate. */
 #ifdef VOTE_TWICE
 #define may_grant(c, k) true
 #else
@@ -106,8 +109,8 @@ Node node[3];
 #define granted_already(c, k) \
     (ME.promise > 0 && ME.vote == c && ME.worth == COUNTED && ME.left >= k)
 
-/* The promise runs for D from the read, which came after the stamp and before now. With
-   SHORTEST_PROMISES it came at once; a longer promise could only forbid more. */
+/* A promise lasts for D from the read, which lies between the request and now. SHORTEST_PROMISES
+   assumes the earliest read, because a longer promise could only forbid more. */
 #define least_promise(k) (D - (L - (k)))
 #ifdef SHORTEST_PROMISES
 #define may_bind_for(k, ticks) ((ticks) == least_promise(k))
@@ -119,7 +122,7 @@ inline forget_promise(n) {
     node[n].promise = 0; node[n].vote = 0; node[n].left = 0; node[n].worth = COUNTED
 }
 
-/* Candidate `me` no longer counts the stamp that n granted. */
+/* Candidate `me` stops counting the request that n granted. */
 inline devalue(n, new_worth) {
     if
     :: node[n].promise > 0 && node[n].vote == me && node[n].worth == COUNTED ->
@@ -132,7 +135,7 @@ inline devalue(n, new_worth) {
     fi
 }
 
-/* A marker now says what was given up; in a crash before that, nobody ever learns of it. */
+/* Advertise a relinquished request. If the node crashes first, its voters never learn of it. */
 inline settle_given_up(n, new_worth) {
     if
     :: node[n].vote == me && node[n].worth == GIVEN_UP -> node[n].worth = new_worth
@@ -148,18 +151,17 @@ inline remove_probe() {
     ME.role = PASSIVE; ME.fence = 0
 }
 
-/* Witnesses: the same model, where the claim gives way to the claim that something never happens.
-   Spin must refute that, or the model would be safe for want of anything happening. They watch and
-   change nothing. */
+/* A witness replaces the safety claim with the claim that some event never happens. Spin must
+   refute it, or the model could be safe by doing nothing. These variables only observe. */
 #ifdef WITNESS
 #define WATCH(x) x
 byte previous;             /* the node that was active last, plus one; 0: none yet */
-bool fenced;               /* the fence took the probe from it */
+bool fenced;               /* the fence removed its probe */
 byte active_ticks[3];      /* ticks for which a node has been active */
-byte freed_ticks[3];       /* ticks for which a promise would bind that were ended by giving up */
+byte freed_ticks[3];       /* ticks left of a promise that was released early */
 bool promised[3];          /* had a promise when it crashed */
-bool rebooted[3];          /* and came up again */
-bool voted_again[3];       /* and voted since */
+bool rebooted[3];          /* has booted since that crash */
+bool voted_again[3];       /* has voted since that boot */
 #define by_other (previous > 0 && previous != me + 1)
 #define voters_any(x) \
     ((x[me] && granted_me > 0) || (x[A] && ME.granted_a > 0) || (x[B] && ME.granted_b > 0))
@@ -169,7 +171,7 @@ bool voted_again[3];       /* and voted since */
 
 #if defined ANOTHER_BECOMES_ACTIVE
 #define SEEN_AT_COMMIT by_other
-#elif defined HANDOVER_BY_RELEASE     /* by a vote that was promised to the other one until then */
+#elif defined HANDOVER_BY_RELEASE     /* with a vote that the previous node released */
 #define SEEN_AT_COMMIT (by_other && voters_any(freed_ticks))
 #elif defined VOTER_REBOOTS_AND_VOTES
 #define SEEN_AT_COMMIT (by_other && voters_any(voted_again))
@@ -189,13 +191,13 @@ bool voted_again[3];       /* and voted since */
 #define SEEN_AT_RENEW false
 #endif
 
-/* Vote. The stamp may be any that c has shown, however long ago it was read. */
+/* Vote for any request that c has advertised, however long ago it was read. */
 #define GRANT(c, k, ticks) \
     :: d_step { up && ME.hold == 0 && (node[c].asks & (1 << (k - 1))) && \
                 may_grant(c, k) && !granted_already(c, k) && may_bind_for(k, ticks) -> \
         ME.vote = c; ME.left = k; ME.worth = COUNTED; ME.promise = ticks; \
         WATCH(voted_again[me] = rebooted[me]) }
-/* No stamp runs for more than L ticks, no promise for more than D: each step less is time. */
+/* No lease exceeds L ticks and no promise exceeds D. Smaller values mean that time has passed. */
 #if L == 2
 #define GRANT_ANY_STAMP(c, ticks) GRANT(c, 1, ticks) GRANT(c, 2, ticks)
 #elif L == 3
@@ -207,14 +209,14 @@ bool voted_again[3];       /* and voted since */
 #define GRANT_ANY(ticks) \
     GRANT_ANY_STAMP(me, ticks) GRANT_ANY_STAMP(A, ticks) GRANT_ANY_STAMP(B, ticks)
 
-/* Count. The newest grant seen is what stays, so that a late or repeated read changes nothing. */
+/* Count: only the newest grant is kept, so a late or repeated read changes nothing. */
 #define READ_VOTE(v, granted) \
     :: d_step { up && node[v].shown == me && node[v].shown_left > 0 && lease_shown(v) > granted -> \
         granted = lease_shown(v) }
 
 active [3] proctype Machine() {
     do
-    /* Show: a marker with a new stamp, this node's vote, and what it has given up. */
+    /* Advertise a marker with a new request, this node's vote, and what it has relinquished. */
     :: d_step { up ->
         ME.asks = ME.asks | (1 << (L - 1));
         if
@@ -233,17 +235,17 @@ active [3] proctype Machine() {
     READ_VOTE(A, ME.granted_a)
     READ_VOTE(B, ME.granted_b)
 
-    /* The candidate's marker shows the granted stamp given up. */
+    /* The candidate's marker says that the granted request is relinquished. */
     :: d_step { ME.promise > 0 && ME.worth == RELEASED ->
         WATCH(freed_ticks[me] = ME.promise);
         forget_promise(me) }
 
-    /* Act, not active: stage the probe, arm the fence for the end of the lease, look at the clock.
-       One step, for the look comes last: a node that was frozen before it goes no further. */
+    /* Act: stage the probe, arm the fence for the end of the lease, and check the clock. This is
+       one step because the check comes last: a node that was frozen before it goes no further. */
     :: d_step { ME.role == PASSIVE && lease > 0 ->
         ME.role = STAGED; ME.fence = lease }
 
-    /* Act: commit by renaming the staged file, however long after the look at the clock. */
+    /* Act: commit by renaming the staged file, however long after the clock check. */
     :: d_step { ME.role == STAGED ->
 #ifndef WITNESS
         assert(!serves(A) && !serves(B));
@@ -252,12 +254,12 @@ active [3] proctype Machine() {
         ME.role = ACTIVE;
         WATCH(previous = me + 1); WATCH(fenced = false); WATCH(active_ticks[me] = 0) }
 
-    /* Act: renewed, so move the fence forward. */
+    /* Act: move the fence forward after a renewal. */
     :: d_step { ME.role == ACTIVE && lease > ME.fence ->
         WATCH(assert(!(SEEN_AT_RENEW)));
         ME.fence = lease }
 
-    /* The fence, somewhere in the last tick of the lease: that tick is the margin F. */
+    /* The fence fires at some point in the last tick of the lease, which is the margin F. */
     :: d_step { has_file && ME.fence == 1 ->
         WATCH(assert(!(SEEN_AT_FENCE)));
         WATCH(fenced = fenced || ME.role == ACTIVE);
@@ -275,7 +277,7 @@ active [3] proctype Machine() {
     :: d_step { has_file ->
         remove_probe() }
 
-    /* Act: give up, once the probe is gone. */
+    /* Act: relinquish the votes once the probe is gone. */
 #ifdef RELEASE_BEFORE_REMOVAL
     :: d_step { up ->
 #else
@@ -290,8 +292,8 @@ active [3] proctype Machine() {
         fi;
         devalue(A, GIVEN_UP); devalue(B, GIVEN_UP) }
 
-    /* A crash takes the probe out of service and /run with it. What it has shown may still be on
-       its way to a reader, and Apache serves it again after the boot. */
+    /* A crash removes the probe and /run. The node's last marker may still be on its way to a
+       reader, and Apache serves it again after the boot. */
     :: d_step { up ->
         WATCH(promised[me] = ME.promise > 0); WATCH(voted_again[me] = false);
         remove_probe();
@@ -312,7 +314,7 @@ active [3] proctype Machine() {
 
 byte n;
 
-/* Time passes everywhere at once; it waits for nobody but a fence that is due. */
+/* Time passes on all nodes at once. It waits only for a fence that is due. */
 active proctype Clock() {
     do
     :: d_step { node[0].fence != 1 && node[1].fence != 1 && node[2].fence != 1 ->

@@ -1,8 +1,8 @@
-"""Nodes that run the agent of an earlier release, beside others in one simulated cluster.
+"""Run the agents of older releases in a simulated cluster, next to the current agent.
 
-Released agents keep their Python names for ever, while today's may change. So a name of a released
-agent is always a string here, and a name of today's agent is always an attribute or a keyword.
-The adapters convert in both directions, and the simulator sees only today's types.
+Released agents keep their Python names, while those of the current agent may change. So a name of
+a released agent is always a string here, and a current name is always an attribute or a keyword.
+The adapters convert in both directions, and the simulator sees only the current types.
 """
 
 import functools
@@ -26,18 +26,18 @@ COMMIT_0_4 = "771115e"
 COMMIT_0_5 = "f3138a6"  # 0.2.0 to 0.5.0
 COMMIT_0_7 = "808af81b"  # 0.7.0
 COMMIT_D6D4057B = "d6d4057b"
-DEFAULT = object()  # Stands for the default of a field that has no counterpart today.
+DEFAULT = object()  # Stands for the default of a field that has no current counterpart.
 
 
 @functools.cache
 def load_released_agent(commit):
-    """The agent of that release, as its nodes run it; skips where the history does not have it."""
+    """Load the bundled agent of a commit. Skip the test if the git history lacks it."""
     argv = ["git", "-C", str(CHECKOUT), "archive", commit, "agent", "deploy", "systemd"]
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs the repository's history: {commit}")
     module = types.ModuleType(f"loader_{commit}")
-    files = tarfile.open(fileobj=io.BytesIO(archive.stdout))  # noqa: SIM115 - of memory alone
+    files = tarfile.open(fileobj=io.BytesIO(archive.stdout))  # noqa: SIM115 - in memory
     with tempfile.TemporaryDirectory() as directory:
         files.extractall(directory, filter="data")
         checkout = Path(directory)
@@ -47,7 +47,7 @@ def load_released_agent(commit):
             code = runpy.run_path(str(bundler))["one_file"](checkout)
         elif join.exists():
             code = runpy.run_path(str(join))["joined"](checkout)
-        else:  # it was one file
+        else:  # The agent was a single file.
             code = (checkout / "agent/loader.py").read_text()
         exec(compile(code, f"loader.py of {commit}", "exec"), module.__dict__)  # noqa: S102
     return module
@@ -72,7 +72,7 @@ def make_record(kind, fields):
 
 @functools.cache
 def make_state_class(current_agent):
-    """Return a subclass of today's state that carries the state of a released agent along."""
+    """Return a subclass of the current state that carries the state of a released agent along."""
 
     @dataclass(frozen=True)
     class StateOfRelease(current_agent.ElectionState):
@@ -82,19 +82,19 @@ def make_state_class(current_agent):
 
 
 class Agent05:
-    """An adapter that gives the agent of 0.5.0 the interface of today's agent."""
+    """An adapter that gives the agent of 0.5.0 the interface of the current agent."""
 
     commit = COMMIT_0_5
-    is_long_lived = False  # One process does run after run.
+    is_long_lived = False  # One process performs many runs.
     leaves_by_itself = False  # No second process hands the role over at a planned stop.
-    kill_delay_seconds = None  # How long after the deadline its service is killed, if it says so.
+    kill_delay_seconds = None  # The delay from the deadline to the kill, if it is defined.
     absent_state = ("late_starts",)
     renamed_status_fields = ()  # Pairs of its name for a field and that of the latest release.
 
     def __init__(self, current_agent):
         self.current_agent = current_agent
         self.old = load_released_agent(self.commit)
-        self.last_release = None, None  # Today's record, and its conversion.
+        self.last_release = None, None  # The current record, and its conversion.
         self.derive_timing = functools.cache(get(self.old, "timing"))
         self.released_result = None  # The latest one, as the released agent made it.
 
@@ -117,7 +117,7 @@ class Agent05:
         return self.derive_timing(*settings)
 
     def local_status_fields(self, local_status):
-        """Return today's condition under all the names that releases have had for its fields."""
+        """Return a `LocalStatus` under all the field names that releases have used."""
         pending = local_status.pending_update
         step = local_status.rollout_step
         fields = {
@@ -172,7 +172,7 @@ class Agent05:
         }
 
     def old_local_status(self, local_status):
-        """Convert today's condition, for releases that have a record for it."""
+        """Convert a `LocalStatus`, for releases that have a record for it."""
         fields = self.local_status_fields(local_status)
         kind = get(self.old, "Condition")
         if "step" in kind._fields:
@@ -201,7 +201,7 @@ class Agent05:
         )
 
     def current_local_status(self, old, given):
-        """Convert a condition back. What the release does not know stays as in `given`."""
+        """Convert back to a `LocalStatus`. What the release does not know stays as in `given`."""
         fields = self.local_status_fields(given) | get_fields(old)
         fields |= {latest: fields[own] for own, latest in self.renamed_status_fields}
         pending = fields["pending"] and {"without": ""} | get_fields(fields["pending"])
@@ -241,7 +241,7 @@ class Agent05:
         )
 
     def context_fields(self, context):
-        """Return today's members under the release's names."""
+        """Return a `ClusterContext` under the release's field names."""
         return self.local_status_fields(context.local) | {
             "me": context.node_name,
             "order": context.order,
@@ -258,11 +258,11 @@ class Agent05:
         }
 
     def old_context(self, context):
-        """Convert today's members."""
+        """Convert a `ClusterContext`."""
         return self.make_old("Members", self.context_fields(context))
 
     def old_node(self, context):
-        """Return what the released agent is told before each look."""
+        """Return the released agent's input for a cycle."""
         return self.old_context(context)
 
     def old_service(self, status):
@@ -291,7 +291,7 @@ class Agent05:
         return self.make_old("Service", fields)
 
     def old_response(self, response):
-        """Convert a peer's HTTP answer."""
+        """Convert a peer's HTTP response."""
         return self.make_old(
             "Answer",
             {
@@ -303,7 +303,7 @@ class Agent05:
         )
 
     def old_effect_result(self, effect, result):
-        """Convert the result of one of today's effects."""
+        """Convert the result of a current effect."""
         if isinstance(effect, self.current_agent.PollPeers):
             return {
                 name: self.old_response(response) for name, response in result.responses.items()
@@ -313,7 +313,7 @@ class Agent05:
         return None
 
     def old_observation(self, observation, effect=None):
-        """Convert the moment after an effect. The two clocks of the first release are one here."""
+        """Convert an `Observation`. Both clocks of the first release get the same time."""
         value = self.old_effect_result(effect, observation.effect_result)
         fields = {
             "now_seconds": observation.now_seconds,
@@ -367,7 +367,7 @@ class Agent05:
         return type(old)(**get_fields(old) | changes)
 
     def current_effect(self, effect, context, observation):  # noqa: C901 - One case for each effect.
-        """Convert an effect. `members` and `moment` are what the agent was last told."""
+        """Convert an effect, given the agent's latest context and observation."""
         current_agent = self.current_agent
         fields = get_fields(effect)
         match type(effect).__name__:
@@ -402,7 +402,7 @@ class Agent05:
         return converted
 
     def current_result(self, cycle_result, context, observation):
-        """Convert an outcome. Its markers are left out: only the release's own rules read them."""
+        """Convert a cycle result. Only the release's own rules read its markers, so omit them."""
         self.released_result = cycle_result
         had_quorum = get(get(cycle_result, "seen"), "had_quorum")
         return self.current_agent.CycleResult(
@@ -420,12 +420,12 @@ class Agent05:
         return self.current_state(old)
 
     def begin_old(self, get_context, arguments, is_leaving):
-        """Start the released agent's generator of looks."""
+        """Start the released agent's generator of cycles."""
         options = {} if self.leaves_by_itself else {"leaving": is_leaving}
         return self.call_old("looks", lambda: self.old_node(get_context()), *arguments, **options)
 
     def run_cycles(self, get_context, state, start, until_seconds, *, leaving=False):
-        """Run the released agent's looks, and yield today's effects."""
+        """Run the released agent's cycles, and yield current effects."""
         context = None
 
         def remember_context():
@@ -447,13 +447,13 @@ class Agent05:
             except StopIteration:
                 return
 
-    def format_marker(self, context, marker, besides):
+    def format_marker(self, context, marker, extra_fields):
         """Return the page for one of the released agent's markers."""
-        return self.call_old("format_marker", self.old_context(context), marker, besides)
+        return self.call_old("format_marker", self.old_context(context), marker, extra_fields)
 
 
 class Agent06(Agent05):
-    """The agent of 0.6.0, whose members hold a record for the condition."""
+    """The agent of 0.6.0, whose context holds a record for the local status."""
 
     commit = "d55b3de"
     absent_state = ()
@@ -498,7 +498,7 @@ class Agent04(Agent05):
 
 
 class Agent03(Agent04):
-    """The agent of 0.3.0, which calls a build a generation, and is told its condition apart."""
+    """The agent of 0.3.0, which calls a build a generation, and gets its status separately."""
 
     commit = COMMIT_0_3
 
@@ -574,7 +574,7 @@ class Agent02(Agent05):
 
 
 def make_mixed_cluster(conditions, seed, agent, *, old, release=Agent02):
-    """A simulation of which these nodes run the agent of that release."""
+    """Return a simulation in which the nodes in `old` run the agent of `release`."""
     simulation = Simulation(replace(conditions, pages=True), seed, agent)
     for name in old:
         simulation.agents[name] = release(agent)
@@ -582,14 +582,14 @@ def make_mixed_cluster(conditions, seed, agent, *, old, release=Agent02):
 
 
 def replace_agent(simulation, name, agent, *, separate_files=False):
-    """Another agent runs on a node from now on: neither reads what the other has promised.
+    """Switch a node to another agent. Neither agent can read the other's state.
 
-    `apart`: each keeps that in a file of its own, and finds it again.
+    With `separate_files`, each agent has its own state file and finds it again later.
     """
     node = simulation.nodes[name]
     before = type(simulation.agents[name])
     simulation.kill_agent(name)
-    # What the disk says: with a service, votes of earlier releases bind for longer.
+    # Save the promise duration. With a service, older releases promise for longer.
     timing = simulation.contexts[name].timing
     promise_seconds = timing.promise_seconds
     if isinstance(adapter := simulation.agents[name], Agent05):

@@ -13,7 +13,7 @@ IN_PROGRESS_STEPS = ("installs", "restarts")
 
 
 class PatchingCluster(Simulation):
-    """A cluster whose nodes have updates to install."""
+    """A cluster whose nodes install OS updates. `current` is the node whose agent is running."""
 
     def __init__(self, conditions, seed, root):
         names = [f"node{number + 1}" for number in range(conditions.nodes)]
@@ -24,18 +24,19 @@ class PatchingCluster(Simulation):
         self.current = None
         self.working = {}
         self.log = []
-        self.start_seconds = dict.fromkeys(names)  # a setting, as `loader.conf` of each node has it
+        # An example setting from each node's loader.conf.
+        self.start_seconds = dict.fromkeys(names)
         super().__init__(conditions, seed, AGENT)
         for node in self.nodes.values():
             node.build = OLD_BUILD
             node.published_release = make_release(1, " ".join(names))
 
     def wall_seconds(self):
-        """The clock of the node whose turn it is in the simulation."""
+        """Return the wall clock of the current node."""
         return self.current.wall_clock(self.now)
 
     def read_progress(self, name):
-        """How far a node is, as its own agent reads that."""
+        """Return a node's patch progress, as its own agent reads it."""
         self.current = self.nodes[name]
         return self.get_rules(name).read_patch_progress(self.paths[name])
 
@@ -57,18 +58,20 @@ class PatchingCluster(Simulation):
         if lacks_settings and not agent:
             reason = AGENT.parse_reason("to change its settings")
             agent = rules.PendingUpdate("build", node.current_release.build, reason)
-        asked = rules.apply_patch_progress(context, updates, node.current_release)
+        requested = rules.apply_patch_progress(context, updates, node.current_release)
         if agent and not updates.is_in_progress:
-            asked = asked.with_local_status(pending_update=agent)
-        asked = rules.apply_release_directives(
-            node.current_release, asked, node.wall_clock(self.now)
+            requested = requested.with_local_status(pending_update=agent)
+        requested = rules.apply_release_directives(
+            node.current_release, requested, node.wall_clock(self.now)
         )
         is_behind = lacks_settings or updates.is_in_progress
-        asked = asked.with_local_status(is_proven=asked.local.is_proven and not is_behind)
-        self.contexts[node.name] = asked.with_local_status(
+        requested = requested.with_local_status(
+            is_proven=requested.local.is_proven and not is_behind
+        )
+        self.contexts[node.name] = requested.with_local_status(
             unfit_reason=None, unhealthy_reason=None, avoid_reason=None, unreachable_reason=None
         )
-        return asked
+        return requested
 
     def _finish_run(self, process):
         node = process.node
@@ -80,9 +83,8 @@ class PatchingCluster(Simulation):
             or (pending and pending.kind == "build")
         ):
             super()._finish_run(process)
-            if (
-                node.current_release and not node.good_runs
-            ):  # it has just replaced its agent and files
+            # The node has just replaced its agent and settings.
+            if node.current_release and not node.good_runs:
                 self.start_seconds[node.name] = node.current_release.settings.start_seconds
             return
         node.good_runs += 1
@@ -90,19 +92,19 @@ class PatchingCluster(Simulation):
         rules = self.get_rules(node.name)
         unable = rules.find_unfit_reason(cycle_result)
         rules.advance_patching(self.paths[node.name], node.current_release, cycle_result, unable)
-        self.note(node.name, before)
+        self.record_step(node.name, before)
 
-    def note(self, name, before):
-        """Keep each step; raise `AssertionError` where two nodes are at it at once."""
+    def record_step(self, name, before):
+        """Log a changed step, and assert that at most one node is installing or rebooting."""
         if (now := self.read_progress(name)) != before:
             self.log.append((round(self.now), name, now.step))
             busy = [
                 each for each in self.order if self.read_progress(each).step in IN_PROGRESS_STEPS
             ]
-            assert len(busy) < 2, f"{busy} are at it at once: {self.log}"
+            assert len(busy) < 2, f"{busy} are updating at the same time: {self.log}"
 
     def ask_systemd(self, *argv):
-        """What the node's systemd does for its agent."""
+        """Simulate a systemctl command of the current node's agent."""
         node = self.current
         if argv == ("systemctl", "reboot"):
             if node.name not in self.stopped_timers:
@@ -119,7 +121,7 @@ class PatchingCluster(Simulation):
         self.at(again, lambda: None if node.up else self.boot(node.name))
 
     def run_patch_script(self, node):
-        """What patch.sh writes, and when; it restarts Apache."""
+        """Simulate patch.sh, which records its progress and restarts Apache when it installs."""
         now = self.read_progress(node.name)
         file = self.paths[node.name].config_dir / "patched"
         installs = now.step == "installs"
@@ -130,7 +132,7 @@ class PatchingCluster(Simulation):
         def ended():
             self.working[node.name] = False
             file.write_text(f"{now.due_at} {ends.get(now.step, 'waits')}\n")
-            self.note(node.name, now)
+            self.record_step(node.name, now)
 
         if installs:
             self.at(self.now + seconds - 3, lambda: setattr(node, "apache_up", False), node)
@@ -139,7 +141,7 @@ class PatchingCluster(Simulation):
 
 
 def with_start_seconds(base, start_seconds):
-    """The same release with another setting."""
+    """Return a copy of a release with another `start_seconds` setting."""
     return base._replace(settings=base.settings._replace(start_seconds=start_seconds))
 
 

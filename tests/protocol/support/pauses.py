@@ -4,20 +4,20 @@ from dataclasses import replace
 
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, start_cluster
 
-PAUSED = replace(DEFAULT_PACE, pause_seconds=5)  # so much is absorbed
+PAUSED = replace(DEFAULT_PACE, pause_seconds=5)
 
 
 def start_at_random_phase(calm, seed, agent=AGENT):
-    """A cluster at a random moment of its period."""
+    """Return a settled cluster at a random point in its period."""
     simulation = start_cluster(calm, seed=seed, agent=agent)
     simulation.run_for(simulation.random.uniform(0, calm.period_seconds))
     return simulation
 
 
 def simulate_pause(calm, seconds, step_after, seed, agent=AGENT):
-    """How long two nodes answer 200 after the active one was paused so long.
+    """Pause the active node for `seconds`, and return for how long two nodes answer the probe.
 
-    `step_after`: so long after the pause the wall clock is stepped; None: never.
+    The wall clock is corrected `step_after` seconds after the pause, or never if that is None.
     """
     simulation = start_at_random_phase(calm, seed, agent)
     simulation.pause("node1", seconds, step_after)

@@ -1,6 +1,6 @@
-"""The update rules and the application feature of a released agent, with today's interface.
+"""The update rules and the application feature of a released agent, with the current interface.
 
-As in old_releases.py, names of the released agent are strings, and today's names are not.
+As in old_releases.py, names of the released agent are strings, and current names are not.
 """
 
 import functools
@@ -23,7 +23,7 @@ def make_old_paths(old, root):
 
 
 class ReleasedRules:
-    """Decide by a released agent's rule whose turn it is. Everything else is today's."""
+    """Decide by a released agent's rule which node updates next. All else is current."""
 
     def __init__(self, adapter):
         self.adapter = adapter
@@ -56,7 +56,7 @@ class ReleasedRules:
         return ""
 
     def advance_patching(self, *_):
-        """Do nothing: nobody orders updates in these clusters."""
+        """Do nothing: these clusters have no OS updates."""
 
     def old_settings(self):
         """Return the settings for its application feature, which reads none in 0.6.0."""
@@ -67,13 +67,13 @@ class ReleasedRules:
 
 
 class ReleasedUpdateRules(ReleasedRules):
-    """Go by all the update rules of 0.7.0 or later."""
+    """Apply all the update rules of 0.7.0 or later."""
 
     def old_settings(self):
         return self.adapter.call_old("LoaderConf")
 
-    def todays_members(self, old, given):
-        """Convert members back. The rules change neither the name, the keys nor the times."""
+    def current_context(self, old, given):
+        """Convert back to a `ClusterContext`. The rules never change the name, keys or timing."""
         fields = get_fields(old)
         return given._replace(
             order=fields["order"],
@@ -87,7 +87,7 @@ class ReleasedUpdateRules(ReleasedRules):
 
     def apply_release_directives(self, release, context, wall_seconds):
         arguments = self.old_release(release), self.adapter.old_context(context), wall_seconds
-        return self.todays_members(self.adapter.call_old("members_by", *arguments), context)
+        return self.current_context(self.adapter.call_old("members_by", *arguments), context)
 
     def read_patch_progress(self, paths):
         old = self.adapter.call_old("patched_here", self.old_paths(paths))
@@ -111,14 +111,14 @@ class ReleasedUpdateRules(ReleasedRules):
             },
         )
         arguments = adapter.old_context(context), patched, self.old_release(release)
-        return self.todays_members(adapter.call_old("with_updates", *arguments), context)
+        return self.current_context(adapter.call_old("with_updates", *arguments), context)
 
     def find_unfit_reason(self, _outcome):
         return self.adapter.call_old("why_unable", self.adapter.released_result)
 
-    def advance_patching(self, paths, release, _outcome, unable):
+    def advance_patching(self, paths, release, _outcome, unfit_reason):
         arguments = self.old_paths(paths), self.old_release(release), self.adapter.released_result
-        self.adapter.call_old("patch", *arguments, unable)
+        self.adapter.call_old("patch", *arguments, unfit_reason)
 
 
 class ReleasedApplications:
@@ -136,12 +136,12 @@ class ReleasedApplications:
                 "settings": rules.old_settings(),
             }
         )
-        answers = {}
+        results = {}
         background = namespace(
             {
-                "busy": answers,
-                "ask": lambda name, question: answers.update({name: question(None)}),
-                "take": lambda name, _: answers.pop(name, None),
+                "busy": results,
+                "ask": lambda name, task: results.update({name: task(None)}),
+                "take": lambda name, _: results.pop(name, None),
             }
         )
         self.feature = self.adapter.call_old("Applications", self.old_machine, background, until)

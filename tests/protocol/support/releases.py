@@ -14,9 +14,9 @@ LONG = pytest.mark.long
 
 
 def make_release(generation, order="node1 node2 node3", **fields):
-    """A release as a node keeps it; `told` of its own fields, and of `failback`."""
+    """Return a release. `fields` are fields of `Release`, or `failback` or `build`."""
     settings = AGENT.NodeSettings(PERIOD, 2, 0, "private", True, fields.pop("failback", "auto"))
-    plain = {
+    defaults = {
         "cluster": "lab",
         "generation": generation,
         "files": {"loader.py": AGENT.AgentFile(fields.pop("build", OLD_BUILD), 1)},
@@ -28,11 +28,11 @@ def make_release(generation, order="node1 node2 node3", **fields):
         "allowed_signers": SIGNERS,
         "cluster_key": None,
     }
-    return AGENT.Release(**plain | fields)
+    return AGENT.Release(**defaults | fields)
 
 
 def publish(simulation, newest, *, after=(0, 0, 0, 0, 0)):
-    """Serve a release: to each node so many seconds from now."""
+    """Serve a release to each node after that node's delay in `after`."""
     for name, seconds in zip(simulation.order, after, strict=False):
         when = simulation.now + seconds
         simulation.at(when, lambda name=name: simulation.publish(name, newest))

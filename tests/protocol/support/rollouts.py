@@ -19,7 +19,7 @@ SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_second
 
 
 class ImmediateWorker:
-    """Stands in for a `BackgroundWorker`, and runs each task at once."""
+    """Replaces a `BackgroundWorker`, and runs each task at once."""
 
     is_pending = False
 
@@ -35,31 +35,35 @@ class ImmediateWorker:
 
 
 class RolloutCluster(PatchingCluster):
-    """A cluster whose nodes have an application, each at first the one of its first boot."""
+    """A cluster whose nodes start with version "one" of an application.
+
+    A version is identified by the text of its setup.sh. `first` is the version that the first
+    release names, if any.
+    """
 
     def __init__(self, conditions, seed, root, first):
         self.key = root / "key"
         self.versions = {}
         self.key.write_text("5e" * 32 + "\n")
-        self.features = {}
+        self.features = {}  # (run, feature), by node.
         self.rollout_log = []
-        self.version_faults = {}  # text -> how it fails
-        self.due_messages = set()  # what nodes have said of a version
+        self.version_faults = {}  # How a version fails, by its text.
+        self.due_messages = set()  # The nodes' messages about a pending version.
         self.outage_seconds = self.longest_outage_seconds = 0.0
         super().__init__(conditions, seed, root)
-        known = first and self.application(first)
+        application = first and self.application(first)
         for node in self.nodes.values():
-            node.published_release = node.published_release._replace(application=known)
+            node.published_release = node.published_release._replace(application=application)
 
     def settle(self):
-        """Until node1 has been active for a while."""
+        """Run until node1 has been active for a while."""
         self.run_until(81)
         assert self.active() == ["node1"]
         self.longest_outage_seconds = 0.0
         self.rollout_log.clear()
 
     def application(self, text):
-        """What a release says of an application."""
+        """Return the release's `Application` entry for a version."""
         if text not in self.versions:
             digest = sha256(text.encode()).hexdigest()
             secret = encrypt_text(f"# salt\n{digest}  setup.sh", self.key)
@@ -67,12 +71,12 @@ class RolloutCluster(PatchingCluster):
         return self.versions[text]
 
     def publish_again(self, text):
-        """The operator publishes the same files once more, as `publish --config` does."""
-        known = self.application(text)
-        self.versions[text] = known._replace(publication=known.publication + 1)
+        """Publish the same files again, as `publish --config` does."""
+        application = self.application(text)
+        self.versions[text] = application._replace(publication=application.publication + 1)
 
     def install(self, name, text):
-        """What the first boot of a new machine leaves, once it has succeeded."""
+        """Write the files that a successful first boot leaves behind."""
         paths = self.paths[name]
         for path in (
             paths.application_state,
@@ -88,7 +92,7 @@ class RolloutCluster(PatchingCluster):
         (joined / "writer.service").touch()
 
     def replace_vm(self, name, text):
-        """Another machine gets the name, and the files that the operator has now."""
+        """Replace a node with a new VM that installs the given version."""
         self.crash(name)
         self.install(name, text)
         if self.version_faults.get(text) == "setup":
@@ -105,19 +109,19 @@ class RolloutCluster(PatchingCluster):
             self.run_setup_script(self.nodes[name])
 
     def get_feature(self, node):
-        """The feature of a run."""
+        """Return the node's `ApplicationUpdateFeature`, which is created once per run."""
         self.current = node
-        known = self.features.get(node.name)
-        if not known or known[0] is not node.run:
+        cached = self.features.get(node.name)
+        if not cached or cached[0] is not node.run:
             facts = {"release": node.current_release, "context": self.contexts[node.name]}
             facts["settings"] = AGENT.AgentSettings()
             machine = SimpleNamespace(paths=self.paths[node.name], **facts)
             background = SimpleNamespace(create_worker=ImmediateWorker)
             until = time.monotonic() + 60
             feature = self.get_rules(node.name).ApplicationUpdateFeature(machine, background, until)
-            known = self.features[node.name] = node.run, feature
-        known[1].executor.role = node.state.role if node.state else ""
-        return known[1]
+            cached = self.features[node.name] = node.run, feature
+        cached[1].executor.role = node.state.role if node.state else ""
+        return cached[1]
 
     def _build_context(self, node):
         context = super()._build_context(node)
@@ -152,7 +156,7 @@ class RolloutCluster(PatchingCluster):
         super()._check_liveness()
 
     def ask_systemd(self, *argv):
-        """What the node's systemd does for its agent."""
+        """Simulate a systemctl command of the current node's agent."""
         if argv[1] == "reset-failed":
             self.current.service_failed = False
             self.current.service_starts.clear()
@@ -165,7 +169,7 @@ class RolloutCluster(PatchingCluster):
         return ""
 
     def installed_version(self, name):
-        """The text of the version that a node has."""
+        """Return the text of the version that is installed on a node."""
         files = self.paths[name].setup_checksums.read_text()
         texts = {text: sha256(text.encode()).hexdigest() for text in (*self.versions, "one")}
         return next(text for text, digest in texts.items() if files.startswith(digest))
@@ -174,7 +178,7 @@ class RolloutCluster(PatchingCluster):
         return [self.installed_version(name) for name in self.order]
 
     def run_setup_script(self, node):
-        """It takes its time, and succeeds or fails as this version does."""
+        """Simulate setup.sh, which takes a while and may fail for a bad version."""
         paths = self.paths[node.name]
         text = self.installed_version(node.name)
         how = self.version_faults.get(text, "")
@@ -191,10 +195,10 @@ class RolloutCluster(PatchingCluster):
 
         self.at(self.now + self.random.uniform(3, 60), ended, node)
 
-    def publish_all(self, generation, text, start_seconds=None, **orders):
-        """A release with this application reaches all nodes."""
-        order = " ".join(orders.pop("order", self.order))
-        newest = make_release(generation, order, application=self.application(text), **orders)
+    def publish_all(self, generation, text, start_seconds=None, **directives):
+        """Publish a release with this version to all nodes."""
+        order = " ".join(directives.pop("order", self.order))
+        newest = make_release(generation, order, application=self.application(text), **directives)
         newest = with_start_seconds(newest, start_seconds)
         for name in self.order:
             self.publish(name, newest)
@@ -202,16 +206,16 @@ class RolloutCluster(PatchingCluster):
 
 @pytest.fixture
 def make_rollout_cluster(tmp_path, monkeypatch):
-    """A cluster of a seed's size, with its agent's clock and systemd."""
+    """Return a factory for settled clusters. Every fifth seed has five nodes."""
 
-    def opened(seed, first="one", kind=RolloutCluster, **more):
+    def make_cluster(seed, first="one", kind=RolloutCluster, **more):
         conditions = replace(SERVICE, nodes=5 if seed % 5 == 0 else 3, **more)
-        made = kind(conditions, seed, tmp_path, first)
-        patch_clock_and_systemd(monkeypatch, made)
-        made.settle()
-        return made
+        simulation = kind(conditions, seed, tmp_path, first)
+        patch_clock_and_systemd(monkeypatch, simulation)
+        simulation.settle()
+        return simulation
 
-    return opened
+    return make_cluster
 
 
 OUTAGE_SECONDS = {
@@ -222,4 +226,4 @@ OUTAGE_SECONDS = {
     "waits": 620,
     "hangs": 60,
 }
-"""How long clients get nothing at most, by what a bad version does."""
+"""The longest allowed outage, by the way in which a bad version fails."""
