@@ -11,6 +11,7 @@ from typing import Annotated, Any, NamedTuple
 import requests
 
 from agent.config.keys import read_keys
+from agent.features.webhook import format_webhook_payload, post_to_webhook
 from agent.protocol.context import ClusterContext, LocalStatus
 from agent.protocol.marker import Marker
 from agent.protocol.rank import Tier
@@ -21,7 +22,7 @@ from agent.runtime.feature import Feature
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundWorker
 from agent.util.files import write_atomic
-from agent.util.http_client import http_request, request_with_proxy_fallback
+from agent.util.http_client import request_with_proxy_fallback
 from agent.util.http_types import RequestError
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
@@ -31,10 +32,6 @@ MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0
 WEBHOOK_TIMEOUT_SECONDS = 4.0
 
 WEBHOOK_URL_PATTERN = re.compile(r"https?://\S+")
-TEAMS_URL_PATTERN = re.compile(
-    r"https://[^/]+\.(logic\.azure|api\.powerplatform|webhook\.office)\.com[:/]"
-)
-"""Teams requires cards: https://learn.microsoft.com/connectors/teams/#microsoft-teams-webhook."""
 
 # A topic identifies the subject of a message, so that it is sent only once.
 OUTAGE_TOPIC = "outage"
@@ -62,16 +59,6 @@ class NotificationState(NamedTuple):
     encrypted_webhook_url: Annotated[str, "hook"] = ""
 
 
-def format_webhook_payload(url: str, text: str) -> str:
-    """Return the JSON body for a message: a card for Teams, and Slack's format for all others."""
-    if not TEAMS_URL_PATTERN.match(url):
-        return json.dumps({"text": text})
-    block = {"type": "TextBlock", "text": text, "wrap": True}
-    card = {"type": "AdaptiveCard", "version": "1.4", "body": [block]}
-    kind = "application/vnd.microsoft.card.adaptive"
-    return json.dumps({"type": "message", "attachments": [{"contentType": kind, "content": card}]})
-
-
 def send_notification(
     session: requests.Session, encrypted_url: str, paths: Paths, text: str, timeout_seconds: float
 ) -> bool:
@@ -84,28 +71,6 @@ def send_notification(
         session, url, lambda: post_to_webhook(session, url, content, timeout_seconds)
     )
     return True
-
-
-def post_to_webhook(
-    session: requests.Session, url: str, content: str, timeout_seconds: float
-) -> None:
-    """POST a JSON body to the webhook. Raises `RequestError` if it was not delivered."""
-    headers = {"Content-Type": "application/json"}
-    try:
-        response = http_request(
-            session,
-            url,
-            timeout_seconds=timeout_seconds,
-            max_body_bytes=0,
-            headers=headers,
-            content=content,
-        )
-    except RequestError as error:
-        if isinstance(error.__cause__, requests.ReadTimeout):
-            return  # The webhook has received the message, so a retry would duplicate it.
-        raise
-    if not 200 <= response.status < 300:
-        raise RequestError(f"status {response.status}")
 
 
 def describe_lost_redundancy(context: ClusterContext, markers: Mapping[str, Marker]) -> str:
@@ -231,8 +196,8 @@ def schedule_notification_retry(
 ) -> NotificationState:
     """Return the state after a failed delivery, with a retry scheduled by exponential backoff.
 
-    The backoff limits duplicates from a webhook that delivers a message but reports an error. All
-    topics except an outage become due again, so that there is still something to retry once the
+    The backoff limits duplicates from a webhook that delivers a message but does not confirm it.
+    All topics except an outage become due again, so that there is still something to retry once the
     rejected message no longer applies.
     """
     delay_seconds = min(

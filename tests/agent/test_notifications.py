@@ -1,6 +1,7 @@
 """Tests for webhook notifications: their content, frequency and failure handling."""
 
 import json
+import socket
 from itertools import cycle
 
 import pytest
@@ -107,11 +108,29 @@ def test_last_node_sends_outage_alert_only_if_no_peer_did(open_node, alerted):
     assert list_messages(node) == [f"lab: Nobody is active: {reason}."] * (not alerted)
 
 
-def test_hanging_webhook_gets_one_message_and_delays_no_run(world):
+def test_hanging_webhook_delays_no_run_and_gets_message_once_it_answers(world):
     configure_webhook(world, SILENT)
     run_periods(world, 3)
     assert world.is_active
-    assert list_messages(world) == ["lab: node1 is active."]
+    unconfirmed_count = len(list_messages(world))
+    assert 1 <= unconfirmed_count <= 2
+    world.serve(WEBHOOK_HOST, "/secret", OK)
+    run_periods(world, 8)
+    assert list_messages(world) == ["lab: node1 is active."] * (unconfirmed_count + 1)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "is_proxy"),
+    [("https", False), ("https", True), ("http", True)],
+    ids=["TLS handshake stalls", "proxy ignores CONNECT", "proxy swallows POST"],
+)
+def test_message_is_not_sent_if_connection_stays_silent(scheme, is_proxy):
+    with socket.create_server(("127.0.0.1", 0)) as server, loader.create_session() as session:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        if is_proxy:
+            session.proxies = {scheme: f"http://{address}"}
+        with pytest.raises(loader.RequestError, match="no answer within"):
+            loader.post_to_webhook(session, f"{scheme}://{address}/secret", "{}", 0.2)
 
 
 def test_post_succeeds_if_webhook_hangs_after_accepting():
@@ -153,3 +172,40 @@ def test_webhook_is_contacted_directly_if_proxy_fails(world, monkeypatch):
 def test_teams_webhook_payload_is_a_card(address):
     message = json.loads(loader.format_webhook_payload(address, "node1 is active."))
     assert message["attachments"][0]["content"]["body"][0]["text"] == "node1 is active."
+
+
+DISCORD = "https://discord.com/api/webhooks/12/a-B_c"
+
+
+@pytest.mark.parametrize(
+    ("address", "body"),
+    [
+        (DISCORD, '{"content": "up"}'),
+        (f"{DISCORD}?thread_id=7", '{"content": "up"}'),
+        ("https://ptb.discordapp.com/api/v10/webhooks/12/abc", '{"content": "up"}'),
+        (f"{DISCORD}/slack", '{"text": "up"}'),
+        ("https://ntfy.sh/alerts", "up"),
+        ("https://ntfy.example.com/alerts?priority=5", "up"),
+        ("https://ntfy.sh/alerts?tpl=1&m={{.text}}", '{"text": "up"}'),
+        ("https://hooks.slack.com/services/a/b/c", '{"text": "up"}'),
+    ],
+)
+def test_payload_has_format_of_service(address, body):
+    assert loader.format_webhook_payload(address, "up") == body
+
+
+def test_discord_message_is_truncated_to_its_limit():
+    assert len(json.loads(loader.format_webhook_payload(DISCORD, "x" * 3000))["content"]) == 2000
+
+
+@pytest.mark.parametrize(
+    ("address", "suffix"),
+    [
+        (DISCORD, "?wait=true"),
+        (f"{DISCORD}?thread_id=7", "&wait=true"),
+        (f"{DISCORD}?wait=false", ""),
+        ("https://ntfy.sh/alerts", ""),
+    ],
+)
+def test_only_discord_is_asked_to_confirm_message(address, suffix):
+    assert loader.add_confirmation_parameter(address) == address + suffix

@@ -1,0 +1,79 @@
+"""Posts a message to a webhook, in the format that the service behind the URL expects."""
+
+import json
+import re
+from urllib.parse import parse_qs
+
+import requests
+
+from agent.util.http_client import http_request
+from agent.util.http_types import RequestError
+
+TEAMS_URL_PATTERN = re.compile(
+    r"https://[^/]+\.(logic\.azure|api\.powerplatform|webhook\.office)\.com[:/]"
+)
+"""Teams requires cards: https://learn.microsoft.com/connectors/teams/#microsoft-teams-webhook."""
+
+DISCORD_URL_PATTERN = re.compile(
+    r"https://(\w+\.)?discord(app)?\.com/api(/v\d+)?/webhooks/\d+/[\w-]+/?(\?|$)"
+)
+"""This does not match a URL that ends with /slack, where Discord accepts Slack's format."""
+DISCORD_MAX_CHARS = 2000
+
+NTFY_TOPIC_URL_PATTERN = re.compile(r"https?://([^/@]+@)?ntfy\.[^/]+/[\w-]+(\?|$)")
+"""This matches a topic on ntfy.sh, or on a self-hosted server whose name begins with "ntfy."."""
+NTFY_TEMPLATE_PARAMETERS = frozenset({"tpl", "template", "x-template"})
+
+
+def parse_query_names(url: str) -> set[str]:
+    """Return the names of a URL's query parameters."""
+    return set(parse_qs(url.partition("?")[2]))
+
+
+def expects_plain_text(url: str) -> bool:
+    """Return whether the URL is an ntfy topic, which shows the body as is unless told otherwise."""
+    has_template = bool(parse_query_names(url) & NTFY_TEMPLATE_PARAMETERS)
+    return bool(NTFY_TOPIC_URL_PATTERN.match(url)) and not has_template
+
+
+def format_webhook_payload(url: str, text: str) -> str:
+    """Return the request body for a message. An unknown service gets Slack's format."""
+    if expects_plain_text(url):
+        # Old versions of requests can only send Latin-1, whereas ntfy reads UTF-8.
+        return text.encode("ascii", "replace").decode()
+    if DISCORD_URL_PATTERN.match(url):
+        return json.dumps({"content": text[:DISCORD_MAX_CHARS]})
+    if TEAMS_URL_PATTERN.match(url):
+        block = {"type": "TextBlock", "text": text, "wrap": True}
+        card = {"type": "AdaptiveCard", "version": "1.4", "body": [block]}
+        attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
+        return json.dumps({"type": "message", "attachments": [attachment]})
+    return json.dumps({"text": text})
+
+
+def add_confirmation_parameter(url: str) -> str:
+    """Return the URL with `wait=true` for Discord, which otherwise confirms unsaved messages."""
+    if not DISCORD_URL_PATTERN.match(url) or "wait" in parse_query_names(url):
+        return url
+    separator = "&" if "?" in url else "?"
+    return f"{url}{separator}wait=true"
+
+
+def post_to_webhook(
+    session: requests.Session, url: str, content: str, timeout_seconds: float
+) -> None:
+    """POST a body to the webhook. Raises `RequestError` unless a 2xx status confirms it.
+
+    A timeout proves nothing, even after the body was written: a proxy may have swallowed it.
+    """
+    content_type = "text/plain" if expects_plain_text(url) else "application/json"
+    response = http_request(
+        session,
+        add_confirmation_parameter(url),
+        timeout_seconds=timeout_seconds,
+        max_body_bytes=0,
+        headers={"Content-Type": content_type},
+        content=content,
+    )
+    if not 200 <= response.status < 300:
+        raise RequestError(f"status {response.status}")
