@@ -14,7 +14,12 @@ from agent.protocol.rank import Rank, Tier
 def build_legacy_marker_fields(
     rank: Rank, good_cycles: int, *, is_candidate: bool, is_yielding: bool
 ) -> dict[str, Any]:
-    """Return the additional marker fields that the first released agent needs."""
+    """Return the extra heartbeat fields that a peer with the first released agent needs.
+
+    That agent knows no ranks. It judges a node by `quorum_runs`, its count of consecutive good
+    election cycles, and by `unfit`. A node with a lowered rank therefore reports a count of 0.
+    `is_yielding` means that this node is active, but wants a healthier peer to take over.
+    """
     return {
         # Those agents ask for votes only if no node ahead of them in the order does.
         "candidate": is_candidate and not is_yielding,
@@ -25,7 +30,11 @@ def build_legacy_marker_fields(
 
 
 def upgrade_legacy_marker_fields(fields: Mapping[str, Any], priority: int) -> dict[str, Any]:
-    """Return a marker's fields, adding the rank and candidacy if an old agent omitted them."""
+    """Return a peer's heartbeat fields, adding the rank and candidacy that an old agent omits.
+
+    The rank is derived from what such an agent does send: whether it is unfit, and for how many
+    election cycles it has seen a majority. `priority` is the peer's index in the operator's order.
+    """
     if "rank" in fields:
         return dict(fields)
     is_active = bool(fields["active"])

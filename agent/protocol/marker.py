@@ -127,7 +127,11 @@ def compute_members_digest(context: ClusterContext) -> str:
 
 
 def format_marker(context: ClusterContext, marker: Marker, extra_fields: Mapping[str, Any]) -> str:
-    """Render a marker as an HTML page that embeds its fields as JSON, signed once with each key."""
+    """Render a marker, this node's heartbeat for one peer, as a signed HTML page.
+
+    The page has a sentence for people, and the fields as JSON for the peer. The JSON appears once
+    for each cluster key, so that during a key rotation a peer can verify it with either key.
+    """
     fields = to_json(marker)
     fields |= {**extra_fields, "members": compute_members_digest(context)}
     votes = f" and votes for {marker.vote.candidate}" if marker.vote else " and votes for nobody"
@@ -143,9 +147,10 @@ def format_marker(context: ClusterContext, marker: Marker, extra_fields: Mapping
 
 
 def extract_verified_fields(context: ClusterContext, page: str) -> dict[str, Any]:
-    """Return the JSON fields in a marker page that are signed with one of the cluster's keys.
+    """Return the JSON fields of a peer's heartbeat page that are signed with a cluster key.
 
-    Raise `ConfigError` if the page has no such fields.
+    During a key rotation, the page has one signed copy of the fields for each key, the newest last.
+    One valid copy is enough. Raise `ConfigError` if there is none.
     """
     problem = "its page about us is no marker"
     for part in reversed(page.split(MARKER_OPEN_TAG)[1:]):
@@ -172,6 +177,8 @@ def parse_marker(context: ClusterContext, sender: str, response: HttpResponse) -
     if not response.is_complete:
         raise ConfigError("its marker is too large")
     fields = extract_verified_fields(context, response.body.decode("utf-8", "replace"))
+    # A valid signature is not enough: the page may have been written for another pair of nodes, or
+    # for a cluster with other members.
     expected = {"members": compute_members_digest(context), "from": sender, "to": context.node_name}
     for name, value in expected.items():
         if fields.get(name) != value:
@@ -198,7 +205,7 @@ def read_page(path: Path, limit_characters: int = 1 << 20) -> str:
 
 
 def remove_markers(folder: Path) -> None:
-    """Delete all marker pages from Apache's directory, leaving other pages alone.
+    """Delete all markers (heartbeat pages for peers) from Apache's directory, and no other page.
 
     Raise `OSError` if a marker cannot be deleted.
     """

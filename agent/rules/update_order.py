@@ -25,7 +25,11 @@ def find_peer_with_newer_release(context: ClusterContext, markers: Markers) -> s
 def find_update_due_reason(
     context: ClusterContext, markers: Markers, *, is_active: bool
 ) -> Reason | None:
-    """Return why this node updates next, or None if it has no update or others come first."""
+    """Return why this node updates next, or None if it has no update or others come first.
+
+    Nodes install agent and OS updates one at a time. A node whose last update is still on trial,
+    and so may be rolled back, begins no other. `markers` has the heartbeat of each reachable peer.
+    """
     pending = context.local.pending_update
     if (
         not pending
@@ -60,12 +64,14 @@ def find_nodes_updating_first(
     nodes_from_here = context.order[context.order.index(context.node_name) :]
 
     def must_wait_for(name: str) -> bool:
+        """Return whether this node's update has to wait for the named peer."""
         marker = markers.get(name)
         is_drained = name in context.drained
         if not marker:
             # An absent node may have been broken by its patches. A drained one is in maintenance.
             return is_os_patch and name != pending.skipped_node and not is_drained
         is_updating = marker.is_patching or not marker.is_proven
+        # OS patches wait for any peer that is in mid-update, but not for an idle, drained one.
         if is_os_patch and (is_updating or is_drained):
             return is_updating
         if pending.kind == UpdateKind.AGENT:
@@ -87,7 +93,11 @@ def find_nodes_updating_first(
 
 
 def describe_update_blocker(context: ClusterContext, markers: Markers, *, is_active: bool) -> str:
-    """Describe the node that holds up this node's update, or return "" if none does."""
+    """Describe the node that holds up this node's update, or return "" if none does.
+
+    Nodes update one at a time, so several may be ahead of this one. The one that the others wait
+    for as well is named. `markers` has the heartbeat of each reachable peer.
+    """
     names = find_nodes_updating_first(context, markers, is_active=is_active)
     if context.local.pending_update and len(markers) < context.majority:
         # The absent peers block the update, because the rest is no majority without this node.
@@ -103,7 +113,11 @@ def describe_update_blocker(context: ClusterContext, markers: Markers, *, is_act
 
 
 def is_peer_manually_stopped(marker: Marker) -> bool:
-    """Return whether a marker comes from an active node whose service an operator stopped."""
+    """Return whether a heartbeat comes from an active node whose service an operator stopped.
+
+    No field says so directly. Such a node reports an outage, yet claims the `STICKY` rank to keep
+    the role, whereas a failure would have lowered its rank.
+    """
     serves = marker.is_active and marker.is_serving
     return serves and bool(marker.node_outage) and marker.rank.tier == Tier.STICKY
 
