@@ -29,6 +29,9 @@ RecordClass = TypeVar("RecordClass", bound=type)
 UNKNOWN_KEYS = "*"
 """Use this as the key of a field that collects all keys that no other field declares."""
 
+OMIT_IF_DEFAULT = object()
+"""Put this after the key of a field that is only written if it differs from its default."""
+
 MAX_JSON_NUMBER = 1e12  # No clock reading or counter is this large.
 
 _ARRAY_RECORDS: set[type] = set()
@@ -57,6 +60,7 @@ class JsonField(NamedTuple):
     annotation: Any
     default: Any  # `dataclasses.MISSING` if the field is required.
     conversion: JsonConversion | None
+    omit_if_default: bool
 
 
 def json_array(record_class: RecordClass) -> RecordClass:
@@ -105,11 +109,12 @@ def json_fields(record_class: Any) -> Mapping[str, JsonField]:
         label = f"{record_class.__name__}.{attribute}"
         if get_origin(declared) is not Annotated:
             raise NotImplementedError(f"{label} declares no JSON key")
-        annotation, key, *conversions = get_args(declared)
+        annotation, key, *options = get_args(declared)
         if key in by_key:
             raise NotImplementedError(f"{label} needs a JSON key of its own")
-        conversion = conversions[0] if conversions else None
-        by_key[key] = JsonField(key, attribute, annotation, default, conversion)
+        conversion = next((option for option in options if option is not OMIT_IF_DEFAULT), None)
+        omit_if_default = OMIT_IF_DEFAULT in options
+        by_key[key] = JsonField(key, attribute, annotation, default, conversion, omit_if_default)
     return by_key
 
 
@@ -154,7 +159,7 @@ def _encode_record(record: Any, *, sparse: bool) -> Any:
         value = getattr(record, member.attribute)
         if key == UNKNOWN_KEYS:
             encoded.update(value)
-        elif is_array or not sparse or value != member.default:
+        elif is_array or not (sparse or member.omit_if_default) or value != member.default:
             if member.conversion:
                 value = member.conversion.encode(value)
             elif member.annotation in _ARRAY_RECORDS:

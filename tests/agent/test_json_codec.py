@@ -8,7 +8,7 @@ from typing import Annotated, Any, NamedTuple
 
 import pytest
 
-from agent.util.json_codec import UNKNOWN_KEYS, from_json, json_array, to_json
+from agent.util.json_codec import OMIT_IF_DEFAULT, UNKNOWN_KEYS, from_json, json_array, to_json
 
 
 class Color(str, Enum):
@@ -97,3 +97,12 @@ def test_a_union_with_str_accepts_unknown_enum_values():
 def test_invalid_values_are_rejected(annotation, value):
     with pytest.raises(TypeError):
         from_json(annotation, value)
+
+
+def test_optional_field_is_written_only_if_it_differs_from_its_default():
+    class Label(NamedTuple):
+        text: Annotated[str, "text"] = ""
+        size: Annotated[int, "size", OMIT_IF_DEFAULT] = 0
+
+    assert to_json(Label()) == {"text": ""}
+    assert from_json(Label, to_json(Label(size=3))) == Label(size=3)
