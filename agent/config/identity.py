@@ -153,6 +153,7 @@ def resolve_identity(
     logging.info("Reading instance metadata service")
     cached: Identity | None = read_json(paths.identity, Identity)
     if cached is None:
+        # Wait for the rest of the period, but keep a little time for one election cycle.
         timeout_seconds = until_seconds - time.monotonic() - 5 * timeout_seconds
     identity = find_non_azure_identity(paths) or fetcher.result(timeout_seconds)
     if not isinstance(identity, Identity):

@@ -22,7 +22,11 @@ def read_key(path: Path) -> bytes:
 
 
 def read_keys(paths: Paths) -> list[bytes]:
-    """Return the cluster's keys without duplicates, oldest first. Raises `ConfigError`."""
+    """Return the cluster's keys without duplicates, oldest first. Raises `ConfigError`.
+
+    The first key has a file of its own. Keys from a rotation are in a second file, one per line,
+    each followed by a number that only the oldest agents use.
+    """
     newer_keys = re.findall(r"([0-9a-f]{64}) \d+\n", read_optional_text(paths.next_keys) or "")
     keys = [read_key(paths.cluster_key)]
     keys += [bytes.fromhex(key) for key in newer_keys]

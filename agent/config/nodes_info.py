@@ -31,6 +31,7 @@ def validate_nodes(nodes: Any, path: str, peer_address: str = "public") -> Nodes
         raise ConfigError(f"{path}: use an object, node name -> addresses, in order of preference.")
     owners: dict[tuple[str, str], str] = {}
     for name, entry in nodes.items():
+        # Each node has a page NAME.html on its peers, which must not be index.html or probe.html.
         if not NODE_NAME_PATTERN.fullmatch(name) or name in ("index", "probe"):
             raise ConfigError(
                 f"{path}: {name!r} is no name for a node: use letters, digits and '-', and add"
@@ -45,6 +46,7 @@ def validate_nodes(nodes: Any, path: str, peer_address: str = "public") -> Nodes
                 continue
             if not UNIQUE_NODE_KEY_PATTERNS[key].fullmatch(value):
                 raise ConfigError(f"{path}: {name}: {value!r} is no {key}.")
+            # `owners` remembers which node first used each address and VM name.
             first_owner = owners.setdefault((key, value), name)
             may_repeat = key == "private_ip" and peer_address == "public"
             if first_owner != name and not may_repeat:

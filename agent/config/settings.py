@@ -120,6 +120,7 @@ def parse_conf_text(conf: str) -> dict[str, str]:
     if lines and lines[0] != "[loader]":
         raise ConfigError(f"{lines[0][:80]!r} comes first: begin with a line [loader].")
     for line in lines[1:]:
+        # The first "=" or ":", with any blanks around it, separates the name from the value.
         name, _, value = re.sub(r"\s*[=:]\s*", "=", line, count=1, flags=re.ASCII).partition("=")
         if name.lower() in {"[loader]", *texts}:
             raise ConfigError(f"{name} is there twice: keep one.")

@@ -65,7 +65,12 @@ class Timing(NamedTuple):
 
 
 def compute_lease_seconds(promise_seconds: float, pause_seconds: float) -> float:
-    """Return the longest lease that ends before the voter's promise, despite drift and pauses."""
+    """Return the longest lease that ends before the voter's promise, despite drift and pauses.
+
+    A voter promises to vote for no other node for `promise_seconds`, and the lease is how long the
+    candidate relies on that. In the worst case the voter's clock runs fast, the candidate's runs
+    slow, and the candidate's VM is paused for `pause_seconds`.
+    """
     return promise_seconds * (1 - MAX_CLOCK_DRIFT) / (1 + MAX_CLOCK_DRIFT) - pause_seconds
 
 
@@ -79,13 +84,17 @@ def compute_grant_validity_seconds(
     lease_seconds = compute_lease_seconds(
         promise_seconds, max(timing.pause_seconds, paused_seconds)
     )
-    # The fence margin covers a slewed clock only for this node's own lease length. A voter with
-    # other settings may grant a longer lease, so the slew is deducted from the excess.
+    # A time daemon may slow (slew) the clock that enforces the lease. The safety margin covers that
+    # only for this node's own lease length. A voter with other settings may grant a longer lease,
+    # so the slew is deducted from the excess.
     return lease_seconds - MAX_CLOCK_SLEW * max(0.0, lease_seconds - timing.lease_seconds)
 
 
 def compute_max_marker_age_seconds(timing: Timing, promise_seconds: float) -> float:
-    """Return the age after which a peer's marker no longer shows that the peer is present."""
+    """Return the age after which a peer's heartbeat no longer shows that the peer is present.
+
+    `promise_seconds` is how long that peer's votes last, which reveals whether its settings differ.
+    """
     if promise_seconds == timing.promise_seconds:
         return timing.max_marker_age_seconds
     # A peer with other settings may run its cycles less often, but at least once per promise.
@@ -98,7 +107,7 @@ def compute_renewal_seconds(timing: Timing) -> float:
 
 
 def compute_probe_grace_seconds(timing: Timing, paused_seconds: float = 0.0) -> float:
-    """Return how much longer than the keeper's deadline Apache may serve the health probe.
+    """Return how long after this node's own lease deadline Apache may serve the health probe.
 
     Apache uses the wall clock, which jumps forward after a VM pause. The grace is the part of the
     tolerated pause that `paused_seconds` has not used up.
@@ -123,7 +132,13 @@ def derive_timing(
     pause_seconds: float,
     stop_seconds: float = 0,
 ) -> Timing:
-    """Validate the operator's timing settings, and derive all other protocol durations."""
+    """Validate the operator's timing settings, and derive all other protocol durations.
+
+    `look_seconds` is the interval between election cycles. A vote (promise) lasts for one such
+    interval, some slack, and the longest tolerated VM pause. The winner's lease is shorter than the
+    promise, and it stops serving a margin before the lease ends. Section 2 of docs/protocol.md has
+    the formulas, and the inequalities that they satisfy.
+    """
     validate_timing(period_seconds, look_seconds, pause_seconds)
     promise_seconds = look_seconds + max(2.5, 0.35 * look_seconds) + pause_seconds
     kill_seconds = SERVICE_KILL_SECONDS if stop_seconds else 0.0
@@ -186,6 +201,9 @@ def compute_max_outage_seconds(timing: Timing, nodes: int, start_seconds: float)
 
 def compute_remaining_run_seconds(timing: Timing, wall_seconds: float) -> float:
     """Return how much longer a run may last, so that it ends before the next period begins.
+
+    A run is the agent's work in one period. Its last election cycle starts `look_seconds` before
+    the period ends, and may take `max_last_cycle_seconds`.
 
     If that deadline has passed, the run extends into the next period. A run with only one cycle
     always gets the full time for it.

@@ -46,11 +46,14 @@ def find_health_failure(paths: Paths, settings: AgentSettings) -> Reason | None:
     check_count = sum(os.access(path, os.X_OK) for path in list_health_checks(paths))
     if not check_count:
         return None
+    # The first line has the seconds since boot, two counters, and 1 if the node is unhealthy. The
+    # second line describes the failure.
     result = re.match(r"(\d+\.?\d*) \d+ \d+ ([01])\n(.*)", read_optional_text(paths.health) or "")
     if not result:
         return Reason("health_unknown", "its health is not known yet")
     checked_at, unhealthy_flag, failure = result.groups()
-    # This is the longest time that the checks can take to declare a node unhealthy.
+    # This is the longest time that the checks can take to declare a node unhealthy. The 6 s allow
+    # for the gap between two rounds of checks.
     max_age_seconds = settings.unhealthy_after * (check_count * settings.health_seconds + 6)
     if read_boot_clock() - float(checked_at) > max_age_seconds:
         message = f"its health checks have told nothing for {max_age_seconds} s"

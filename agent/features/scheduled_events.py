@@ -68,6 +68,7 @@ def approve_scheduled_events(
     content = json.dumps({"StartRequests": [{"EventId": event_id} for event_id in new_ids]})
     try:
         fetch_metadata(session, SCHEDULED_EVENTS_PATH, 2, content)
+        # Only the newest IDs are kept, so that the file cannot grow without limit.
         write_atomic(approved_path, json.dumps([*approved_ids, *new_ids][-100:]))
         logging.warning("%s: approved, %s", event_types, reason)
         log_to_journal(f"Azure may go on with its {event_types}: {reason}")
@@ -79,14 +80,19 @@ class ScheduledEventsFeature(Feature):
     """Hands the role over before Azure stops this machine, and then lets Azure go on."""
 
     def start_run(self) -> None:
-        """Load the last known Azure events, and request the current ones."""
+        """Ask Azure for this VM's scheduled maintenance events, at the start of each period.
+
+        Azure may answer late, so the event types saved in the previous period apply until it does.
+        """
         self.fetcher: BackgroundWorker[list[ScheduledEvent]] = self.background.create_worker()
+        # This worker tells Azure that it may start an event early.
         self.approver: BackgroundWorker[None] = self.background.create_worker()
         self.was_active = self.executor.role != RolePhase.PASSIVE
         self.events: list[ScheduledEvent] = []
         # This file passes the announced event types on to the next run.
         self.state_path = self.paths.runtime_dir / "announced.json"
         self.event_types = ""
+        # `run_deadline` is 0 for `loader.py check`, which must not change anything.
         if self.settings.scheduled_events and self.run_deadline:
             self.event_types = str(read_json(self.state_path) or "")
             self.fetcher.submit(fetch_scheduled_events)
@@ -138,6 +144,9 @@ class ScheduledEventsFeature(Feature):
         ]
         successors = [name for name in serving if name not in affected]
         more_preferred = context.order[: context.order.index(context.node_name)]
+        # Count the peers that will stay up and may vote. A peer with an event of its own has
+        # lowered its rank, and counts only if it is ahead in the order, because it then waits for
+        # this node.
         remaining_voters = [
             name
             for name in {*healthy, *more_preferred}

@@ -87,7 +87,11 @@ class HistoryRecorder:
         self.probe_changes: list[ProbeCreation | ProbeRemoval] = []  # In the current cycle.
 
     def record_cycle(self, status: dict[str, Any], result: CycleResult) -> None:
-        """Append a history line for each change since the previous election cycle."""
+        """Append a history line for each change since the previous election cycle.
+
+        `status` is the content of `status.json`. Role and release lines are written only if the
+        tracked state differs from that of the previous cycle.
+        """
         current = self._build_context(status, result)
         lines = list(self._report_clock_step(current, result.state))
         if current != self._context:
@@ -105,6 +109,8 @@ class HistoryRecorder:
         node_name = status["node"]
         active = status["active"]
         release = status["release"]
+        # Record the term (election number) of the active node: this node's own, or the one in the
+        # active peer's heartbeat. While no node is active, the last known term stays.
         term = status["term"] if active == node_name else self._context.term
         if active in result.view.markers:
             term = result.view.markers[active].term or 0
@@ -112,6 +118,7 @@ class HistoryRecorder:
             node=node_name,
             active_node=active,
             term=term,
+            # A generation is the number of a release; this is the one in effect on the node.
             generation=release["effective"],
             refusal_reason=release["refused"] or None,
             unfit_reason=status["unfit"] or None,
@@ -129,7 +136,12 @@ class HistoryRecorder:
     def _report_role_changes(
         self, current: HistoryContext, status: dict[str, Any], result: CycleResult
     ) -> Iterator[str]:
-        """Yield a history line for each active term that began or ended since the last cycle."""
+        """Yield a history line for each active term that began or ended since the last cycle.
+
+        This node's own changes come first, with the exact times at which it created or removed the
+        load balancer's probe file. `previous` follows along, so that each line is compared with the
+        one before.
+        """
         previous = self._context
         node_name = current.node
         votes = {name: status[name] for name in ("reachable", "needed", "lease_seconds")}
@@ -147,6 +159,7 @@ class HistoryRecorder:
             yield format_history_line(
                 "role", change.created_at, previous, {"reason": reason, **votes}
             )
+        # Any difference that is left was only observed, such as a peer becoming active.
         if (current.node, current.active_node, current.term) != (
             previous.node,
             previous.active_node,
@@ -169,7 +182,11 @@ class HistoryRecorder:
         timestamp: float | None = None,
         cause: Reason | None = None,
     ) -> Iterator[str]:
-        """Yield a history line for the end of the previous active node's term, if there was one."""
+        """Yield a history line for the end of the previous active node's term, if there was one.
+
+        `timestamp` and `cause` say when and why it ended. They are used only if that node is this
+        one.
+        """
         ended = current._replace(active_node="", term=previous.term)
         if previous.active_node == current.node:
             yield self._format_own_term_end(ended, result, timestamp, cause)
@@ -185,11 +202,14 @@ class HistoryRecorder:
     ) -> str:
         """Return the history line that says when and how this node stopped being active.
 
-        Either the lease expired, the agent gave up the role, or the VM went down.
+        There are three cases, in this order: its lease expired and it was fenced; the agent gave up
+        the role and removed the load balancer's probe file at `removed_at`; or the time is unknown,
+        as after a power cut, and the line is marked as written late.
         """
         last_state = self._last_state
         fence_margin_seconds = result.context.timing.fence_margin_seconds
         fence_at = compute_lease_expiry(result.context, last_state) - fence_margin_seconds
+        # Convert the end of the lease from the raw monotonic clock to the wall clock.
         fence_timestamp = fence_at + (last_state.wall_offset_seconds or 0.0)
         # If the agent found the probe already gone, the keeper removed it when the lease expired.
         was_fenced = fence_at <= result.state.cycle_started_at or (cause and not removed_at)
@@ -213,6 +233,7 @@ class HistoryRecorder:
         if name in result.view.responding_peers:
             reason = Reason("gave_up", f"{name} gave the role up", node=name)
             return format_history_line("role", time.time(), ended, {"reason": reason})
+        # The offset converts times on the raw monotonic clock to the wall clock.
         offset_seconds = state.wall_offset_seconds or 0.0
         noticed_at = state.cycle_started_at + offset_seconds
         reason = Reason("node_silent", f"{name} does not answer", node=name)

@@ -35,8 +35,9 @@ def write_lease_deadlines(
 ) -> None:
     """Write the times at which the keeper process must stop the service, and then kill it.
 
-    `until_seconds` is on the raw clock. The keeper reads /proc/uptime, so the file holds hundredths
-    of a second since boot.
+    The keeper enforces the lease even if the agent hangs. `until_seconds` is on the raw monotonic
+    clock, and the service must be gone `kill_seconds` later. The keeper reads /proc/uptime, so the
+    file holds hundredths of a second since boot.
     """
     # The boot clock is read first, so that a pause between the readings makes the deadline earlier.
     stop_at = read_boot_clock() + until_seconds - read_raw_clock()
@@ -49,6 +50,7 @@ def has_keeper_started(paths: Paths, term: int) -> bool:
 
     If it has started and died since, demote the node and raise `OSError`.
     """
+    # The keeper writes "TERM PID" to this file when it starts.
     keeper_term, _, pid = (read_optional_text(paths.keeper) or "").strip().partition(" ")
     if keeper_term != str(term) or not pid:
         return False

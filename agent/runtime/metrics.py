@@ -33,6 +33,8 @@ METRIC_HELP = {
 def count_role_changes(previous_page: str, *, is_active: bool) -> int:
     """Return the previous metrics page's count of role changes, plus one if the role differs."""
     values = ROLE_METRICS_PATTERN.findall(previous_page)
+    # The pattern matches the `active` gauge and then the counter. Without both, as after a boot,
+    # counting starts over.
     if len(values) != 2:
         return 0
     was_active, changes = map(int, values)

@@ -85,28 +85,41 @@ class PatchProgress(NamedTuple):
         hint = "`sudo journalctl -u patch` there says why"
         if self.step == PatchStep.FAILED:
             return f"updates failed: {self.detail}: {hint}"
+        # A finished round has a detail only if some updates could not be fetched.
         if self.step == PatchStep.DONE and self.detail:
             return f"not all updates could be had: {hint}"
         if self.step in (PatchStep.DONE, PatchStep.CANCELLED) or self.is_within_deadline or drained:
             return ""
         late = f"updates came to no end within {PATCH_WINDOW_SECONDS // 3600} hours"
+        # A node that only waited for its turn has nothing about it in its journal.
         return late if self.step == PatchStep.WAITING else f"{late}: {hint}"
 
 
 def parse_patch_progress(line: str) -> PatchProgress:
-    """Parse a line "DUE_AT STEP [DETAIL]". Return the default progress if it is malformed."""
+    """Parse the saved progress of OS updates, or return the default if the line is malformed.
+
+    The line is "DUE_AT STEP [DETAIL]". DUE_AT is the Unix time at which this round of updates
+    became due, and a new round starts only if it is due later than that.
+    """
     match = re.fullmatch(r"(\d{1,11}) (\w+) ?(.*)\n?", line)
     if not match:
         return PatchProgress()
     due_at = int(match[1])
     if due_at >= time.time() + PATCH_WINDOW_SECONDS:
-        # The clock was far ahead when the line was written. Later rounds must not wait that long.
+        # The clock was far ahead when the line was written. Such a time would block all updates
+        # until then, so treat the round as long past.
         due_at = 0
-    return PatchProgress(due_at, from_json(PatchStep | str, match[2]), match[3])
+    # This gives a `PatchStep`, or the plain word for a step that only a newer agent knows.
+    step = from_json(PatchStep | str, match[2])
+    return PatchProgress(due_at, step, match[3])
 
 
 def read_patch_progress(paths: Paths) -> PatchProgress:
-    """Return the saved progress of the OS updates, noting whether the node has rebooted since."""
+    """Return the saved progress of the OS updates, noting whether the node has rebooted since.
+
+    After the reboot the node is on trial: it has yet to show that it could serve. In the step
+    `REBOOTING`, the detail begins with the ID of the boot that installed the updates.
+    """
     progress = parse_patch_progress(read_optional_text(paths.config_dir / "patched") or "")
     # The trial starts only after the reboot, because an upgraded systemd may not work until then.
     boot_id = read_boot_id(paths)
@@ -117,14 +130,22 @@ def read_patch_progress(paths: Paths) -> PatchProgress:
 def apply_patch_progress(
     context: ClusterContext, progress: PatchProgress, release: Release
 ) -> ClusterContext:
-    """Return the context with the state of this node's OS updates added to its local status."""
+    """Return the context with the state of this node's OS updates added to its local status.
+
+    A round of updates is identified by `due_at`, the time at which it became due. The time of the
+    last finished round also serves as the node's patch level, which peers compare to see who is
+    done.
+    """
     last_install = progress.last_install
     drained = context.node_name in release.drained
     is_waiting = progress.step == PatchStep.WAITING
     is_due = is_waiting and progress.due_at == release.find_patch_due_time(time.time())
     pending = None
+    # An installation that has begun is always finished. A round that is waiting for its turn counts
+    # only if it is still the current one and the node is not drained.
     if progress.is_in_progress or (is_due and not drained):
         kind = UpdateKind.OS_PATCH_IN_PROGRESS if progress.is_in_progress else UpdateKind.OS_PATCH
+        # `patch --without NODE` applies only to the round that this command asked for.
         was_requested = progress.due_at == release.patch_requested_at
         skipped_node = release.patch_skipped_node if was_requested else None
         pending = PendingUpdate(kind, progress.due_at, OS_PATCH_REASON, skipped_node or None)
@@ -149,7 +170,11 @@ def sync_patch_window_flag(paths: Paths, release: Release) -> None:
 def is_healthy_after_patching(
     release: Release, result: CycleResult, unfit_reason: Reason | None
 ) -> bool:
-    """Return whether the node has run enough good cycles, with no fault that OS updates explain."""
+    """Return whether the node has run enough good cycles, with no fault that OS updates explain.
+
+    A good election cycle is one that saw a majority and had no error. `unfit_reason` says why this
+    node could not serve, or is None.
+    """
     if result.state.good_cycles < MIN_READY_CYCLES:
         return False
     if not unfit_reason:
@@ -188,13 +213,16 @@ def advance_patching(
     is_listing = progress.step in (PatchStep.LISTING, PatchStep.LISTING_ONLY)
 
     if progress.is_on_trial and is_healthy_after_patching(release, result, unfit_reason):
+        # The node has rebooted and works, so this round of updates is complete.
         _boot_id, _, detail = progress.detail.partition(" ")
         save_patch_progress(paths, PatchProgress(progress.due_at, PatchStep.DONE, detail))
     elif (
         is_before_install and progress.is_within_deadline and not (is_install_due or was_requested)
     ):
+        # The updates were called off before this node began to install them.
         save_patch_progress(paths, PatchProgress(progress.due_at, PatchStep.CANCELLED))
     elif due_at > progress.due_at and not progress.is_in_progress:
+        # A newer round is due. A dry run only lists, and keeps the last real result as its detail.
         if is_install_due:
             new_round = PatchProgress(due_at, PatchStep.LISTING)
         else:
@@ -239,6 +267,7 @@ def describe_patch_status(paths: Paths, result: CycleResult) -> Reason | None:
     drained = context.node_name in context.drained
     failure = progress.last_install.describe_failure(drained=drained)
     if failure:
+        # The time ran out before this node's turn came, perhaps because a peer is down.
         if progress.step == PatchStep.WAITING:
             missing_peers = [name for name in context.peers if name not in markers]
             failure += f": {format_patch_retry_hint(missing_peers)}"

@@ -62,12 +62,14 @@ class PeerClient:
         """Add finished requests to `responses`, waiting only for the peers in `wait_for`."""
         deadline = time.monotonic() + self.timing.request_timeout_seconds
         pending = {name for name, fetcher in self.fetchers.items() if fetcher.is_pending}
+        # The awaited peers come first and share one deadline. The others are then only checked.
         for name in (*wait_for, *(pending - wait_for)):
             timeout_seconds = deadline - time.monotonic() if name in wait_for else 0.0
             result = self.fetchers[name].result(timeout_seconds)
             if result is None:
                 self.last_errors[name] = self.last_errors.get(name) or "no answer yet"
                 continue
+            # A newer outcome replaces the peer's earlier response, even if it is an error.
             responses.pop(name, None)
             if isinstance(result, RequestError):
                 self._record_error(name, str(result))
@@ -82,7 +84,12 @@ class PeerClient:
         self.last_errors[name] = message
 
     def _record_response(self, name: str, response: HttpResponse) -> None:
-        """Remember that a peer responded, and whether it had a heartbeat page for this node."""
+        """Record that a peer responded, and whether it sees this node.
+
+        A peer publishes a marker, the heartbeat page `<this node>.html`, only while it can reach
+        this node. Status 200 therefore means that it does, and 404 that it does not. `fetch_marker`
+        uses `peers_with_marker` to notice when the page disappears.
+        """
         self.last_errors[name] = ""
         if response.status == 200:
             self.peers_with_marker.add(name)

@@ -66,6 +66,7 @@ class SelfUpdater:
     def may_have_new_release(self) -> bool:
         """Return whether a background check may have stored a new release since the last call."""
         results = [self.first_request.result(0), self.later_requests.result(0)]
+        # The last check came to a conclusion, so `poll_release` may send the next one.
         if ReleaseSyncResult.NOT_MODIFIED in results or ReleaseSyncResult.DECIDED in results:
             self.can_poll = True
         return any(result not in (None, ReleaseSyncResult.NOT_MODIFIED) for result in results)
@@ -92,6 +93,7 @@ class SelfUpdater:
         installed_build = hash_file(self.paths.agent_file)[:12]
         if not release or release == self.initial_release or release.build == installed_build:
             return
+        # An update that is on trial is rolled back instead, and a rejected agent is not retried.
         if self.trial_id or find_build_rejection(self.paths, release.build):
             return
         with contextlib.suppress(OSError):
@@ -99,6 +101,8 @@ class SelfUpdater:
 
     def finish_run(self, *, saw_majority: bool, features_proven: bool) -> None:
         """Count this run as a success for an update that is on trial, or extend the trial.
+
+        An update is rolled back unless the agent completes two periods (runs) in a row with it.
 
         The trial is extended if no majority was reachable or the release check did not finish. The
         new agent could be the cause, and it would then be unable to fetch a fix.
@@ -114,13 +118,17 @@ class SelfUpdater:
 
 
 def rehearse_lease_expiry(executor: EffectExecutor) -> None:
-    """Verify after an agent or OS update that the keeper process still ends an expired lease.
+    """Test, after an agent or OS update, that this node would still be fenced if its agent hung.
 
-    This takes a very short lease without publishing the probe, and raises `OSError` unless the
-    keeper removes the staged probe. It does nothing if no update is on trial.
+    Fencing is the job of the keeper, a separate process that deletes the load balancer's probe file
+    when the node's lease on the active role expires. The test takes a very short lease, which only
+    stages that file under another name, so no client is sent here. It raises `OSError` unless the
+    keeper deletes the staged file. Nothing is done unless an update is on trial (not yet
+    confirmed).
     """
     paths = executor.paths
     if executor.context.local.on_trial:
+        # The new agent also fails its trial if its files would overwrite somebody else's.
         fail_trial_on_file_conflict(paths, executor.outdated_files)
     elif not read_patch_progress(paths).is_on_trial:
         return
@@ -136,7 +144,11 @@ def rehearse_lease_expiry(executor: EffectExecutor) -> None:
 
 
 def prepare_next_run(executor: EffectExecutor, result: CycleResult) -> None:
-    """Retire old cluster keys, advance a pending agent or OS update, and delete old releases."""
+    """Retire old cluster keys, advance a pending agent or OS update, and delete old releases.
+
+    This is the housekeeping after a period's last election cycle. Each stored release is in a
+    directory that is named after its number (generation).
+    """
     paths = executor.paths
     retire_old_keys(executor, result)
     if executor.release:
@@ -151,7 +163,12 @@ def prepare_next_run(executor: EffectExecutor, result: CycleResult) -> None:
 
 
 def retire_old_keys(executor: EffectExecutor, result: CycleResult) -> None:
-    """Delete the older cluster keys once every peer reports that it has the newest key."""
+    """Delete the older cluster keys once every peer reports that it has the newest key.
+
+    There are several keys only during a key rotation. Each peer's marker (heartbeat) names the key
+    that it is signed with. All peers must be reachable, because an absent one may have only an old
+    key.
+    """
     keys = executor.context.keys
     markers = result.view.markers
     if len(keys) < 2 or len(markers) != len(executor.context.peers):
@@ -164,7 +181,10 @@ def retire_old_keys(executor: EffectExecutor, result: CycleResult) -> None:
 
 
 def update_agent_if_due(executor: EffectExecutor, release: Release, result: CycleResult) -> None:
-    """Install the release's agent or files, if this node is passive and it is its turn."""
+    """Install the release's agent or files, if this node is passive and it is its turn.
+
+    The agent is replaced first. The other files follow in a later call, through the installer.
+    """
     if result.state.has_role:
         return
     if not find_update_due_reason(result.context, result.view.markers, is_active=False):

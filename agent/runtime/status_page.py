@@ -51,7 +51,12 @@ class CycleSummary(NamedTuple):
 def build_release_status(
     executor: EffectExecutor, result: CycleResult, wall_seconds: float
 ) -> dict[str, Any]:
-    """Return the `status.json` entries about the current release and the operator's commands."""
+    """Return the `status.json` entries about the current release and the operator's commands.
+
+    A release is the signed configuration that the operator publishes, and its generation is its
+    number. It is pending while this node refuses it, a reachable peer has another one, or this node
+    has yet to run its agent (build) successfully outside of maintenance.
+    """
     context = result.context
     release = executor.release
     last_check = read_json(executor.paths.last_release_check) or {}
@@ -59,6 +64,7 @@ def build_release_status(
     codes = last_check.get("codes", {})
     runs_release = release and release.build == context.local.build and context.local.is_proven
     if release and not (refused or runs_release):
+        # The release was accepted but is not running yet, so report what blocks its installation.
         blocker = executor.build_rejection or read_optional_text(executor.paths.install_blocker)
         if blocker:
             message = f"generation {release.generation}: {blocker}"
@@ -102,7 +108,11 @@ def find_unfit_reason(result: CycleResult) -> Reason | None:
 
 
 def build_peer_status(executor: EffectExecutor, result: CycleResult, name: str) -> dict[str, Any]:
-    """Return one peer's entry in `status.json`: its connectivity, its vote and its addresses."""
+    """Return one peer's entry in `status.json`: its connectivity, its vote and its addresses.
+
+    `sees` means that the peer's web server answers this node. `seen_by` means that the peer has a
+    fresh marker (heartbeat page) for this node, so the other direction works as well.
+    """
     marker = result.view.markers.get(name)
     is_responding = name in result.view.responding_peers
     round_trip_seconds = executor.peer_client.round_trip_seconds.get(name, 0.0)
@@ -118,7 +128,11 @@ def build_peer_status(executor: EffectExecutor, result: CycleResult, name: str) 
 
 
 def find_serving_node_name(result: CycleResult) -> str:
-    """Return the name of the node that this node sees serving clients, or "" if it sees none."""
+    """Return the name of the node that this node sees serving clients, or "" if it sees none.
+
+    A peer's marker (heartbeat) also says "active" while its service starts or stops, so it must say
+    "serving" as well.
+    """
     if result.state.role == RolePhase.SERVING:
         return result.context.node_name
     for name, marker in result.view.markers.items():
@@ -249,7 +263,10 @@ def format_public_error(paths: Paths, error: Exception) -> str:
 def write_failure_status(paths: Paths, error: Exception) -> None:
     """Update `status.json` and the metrics to say that an error has made this node passive.
 
-    The page keeps the timestamp of the last completed election cycle.
+    The previous content of `status.json` is kept, including the time of the last completed election
+    cycle, and only the entries about the role are overwritten. The error is worded three times: as
+    why the node is passive (`reason`), why clients may not be served (`outage`), and why the node
+    cannot take over (`unfit`).
     """
     previous_status: Any = None
     with contextlib.suppress(ValueError, RecursionError):
@@ -273,7 +290,8 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
         "unfit": Reason("run_failed", unfit),
         "reachable": [],
         "lease_seconds": None,
-        "fresh_seconds": 0.1,  # This tells clients that the other entries are stale.
+        # Readers trust the status for this long after `at`, so they will treat it as stale.
+        "fresh_seconds": 0.1,
     }
     status["codes"] = collect_reason_fields(status)
     try_write_atomic(paths.status, json.dumps(to_json(status)))

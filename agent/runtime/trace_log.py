@@ -17,7 +17,11 @@ def list_reachable_nodes(result: CycleResult) -> list[str]:
 def log_peer_connectivity(
     executor: EffectExecutor, view: CycleView, name: str, address: str
 ) -> None:
-    """Log whether this node reached a peer in the last cycle, and whether the peer reached it."""
+    """Log whether this node reached a peer in the last cycle, and whether the peer reached it.
+
+    A node shows that it reaches a peer by publishing a marker, the heartbeat page `<peer>.html`.
+    This function only logs; the pages were written during the election cycle.
+    """
     local_name = executor.context.node_name
     marker_path = executor.paths.document_root / f"{name}.html"
     logging.info(

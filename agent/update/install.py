@@ -69,6 +69,7 @@ def find_outdated_files(
         conf = read_optional_text(paths.loader_conf) or ""
         wanted[paths.loader_conf] = replace_conf_values(conf, overrides)
 
+    # The manifest lists the files that the cluster created. Only those may be deleted.
     owned = read_owned_files(paths)
     obsolete = [path for path in owned if path not in wanted and path.exists()]
     changed = {}
@@ -80,7 +81,10 @@ def find_outdated_files(
 
 
 def replace_conf_values(conf: str, values: Mapping[str, float | str]) -> str:
-    """Return the text of a `loader.conf` with the given settings replaced or added."""
+    """Return the text of a `loader.conf` with the given settings replaced or added.
+
+    Existing lines for these settings are removed, and the new values are appended at the end.
+    """
     setting_line = rf"^[ \t]*({'|'.join(values)})[ \t]*[=:].*\n"
     other_text = re.sub(setting_line, "", conf + "\n", flags=re.M | re.I).rstrip()
     lines = [other_text]
@@ -103,11 +107,16 @@ def apply_file_changes(files: FileContents) -> None:
                     path.parent.rmdir()
             continue
         path.parent.mkdir(parents=True, exist_ok=True)
+        # The systemd generator is the only file that has to be executable.
         write_atomic(path, text, sync=True, mode=0o755 if GENERATOR_PATH in str(path) else 0o644)
 
 
 def install_rollback_files(paths: Paths, changed: FileContents) -> None:
-    """Install the rollback script and units, and test that they work. Raises `OSError`."""
+    """Install the rollback script and units, and test that they work. Raises `OSError`.
+
+    If an update is not confirmed in time, undo.timer runs undo.sh, which restores the files in the
+    rollback list. This has to work before any other file is changed.
+    """
     rollback_files = {path: text for path, text in changed.items() if path.name.startswith("undo.")}
     update_manifest(paths, rollback_files)
     apply_file_changes(rollback_files)
@@ -166,6 +175,7 @@ def find_staged_apache_error(
     installed_dir = Path(paths.root, config_dir[1:])
     with tempfile.TemporaryDirectory() as temp_dir:
         staged_dir = Path(temp_dir, installed_dir.name)
+        # The copy consists of symlinks. A changed file replaces its link, not the original.
         shutil.copytree(installed_dir, staged_dir, symlinks=True, copy_function=os.symlink)
         staged_files = {
             staged_dir / path.relative_to(installed_dir): text
@@ -184,6 +194,9 @@ def try_begin_file_trial(
     paths: Paths, settings: AgentSettings, changed: FileContents, units: list[str]
 ) -> bool:
     """Prepare the rollback of files about to change, and return whether installing may go on.
+
+    The new files will be on trial: they are rolled back unless the agent works with them. `units`
+    are the units that the change will restart.
 
     Raises `BusyError` if the node is active or runs the service. A conflicting file or an Apache
     error raises it the first time, and returns False after that.
@@ -211,6 +224,8 @@ def try_begin_file_trial(
 def begin_file_trial(paths: Paths, changed: FileContents, units: list[str]) -> None:
     """Back up the files about to change, and start the timer that would roll them back.
 
+    The trial is the time in which the agent must work with the new files for them to be kept.
+
     A rollback also restarts those of `units` that existed before, and any that the change removes.
     """
     install_rollback_files(paths, changed)
@@ -224,7 +239,11 @@ def begin_file_trial(paths: Paths, changed: FileContents, units: list[str]) -> N
 
 
 def list_obsolete_boot_units(changed: FileContents) -> list[str]:
-    """Return the names of the units that start at boot and that the changes delete."""
+    """Return the names of the units that start at boot and that the changes delete.
+
+    An empty text in `changed` means that the file is deleted. A unit starts at boot if its file has
+    an [Install] section.
+    """
     deleted = [path for path, text in changed.items() if not text]
     return [path.name for path in deleted if "[Install]" in (read_optional_text(path) or "")]
 
@@ -239,6 +258,10 @@ def list_unit_symlinks(paths: Paths, changed: FileContents) -> list[Path]:
 def install_node_files(paths: Paths, settings: AgentSettings, release: Release | None) -> list[str]:
     """Write the node's outdated files, and return the units to restart, or [] if none changed.
 
+    On a node that is already installed, the old files are backed up first, so that they can be
+    rolled back. The result is also [] if a conflict that was already reported still blocks the
+    change.
+
     Raises `BusyError`, `ConfigError` or `OSError`.
     """
     changed = find_outdated_files(paths, settings, release)
@@ -249,6 +272,7 @@ def install_node_files(paths: Paths, settings: AgentSettings, release: Release |
     units = []
     if not is_installed or any("apache2" in str(path) for path in changed):
         units.append(apache)
+    # Boot units other than services, such as timers, are restarted after any change.
     units += [name for name in list_boot_units(settings) if not name.endswith(".service")]
     if any("chrony" in str(path) for path in changed):
         units.append(CHRONY_UNIT_GLOB)
@@ -270,6 +294,7 @@ def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[
     paths.document_root.mkdir(parents=True, exist_ok=True)
     write_index_page(paths)
     boot_units = list_boot_units(settings)
+    # On port 80 the cluster shares the system's Apache. On any other, it has its own instance.
     if settings.cluster_port == 80:
         run_logged_command("a2enconf", "-q", "bootstrap")
     else:
@@ -286,6 +311,7 @@ def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[
     paths.installed_flag.touch()
     run_logged_command("systemctl", "start", "--no-block", "setup.service")
     if paths.rollback_list.exists():
+        # This is an update, and all of it is in place, so the agent's runs now count for its trial.
         paths.rollback_ready_flag.touch()
 
 

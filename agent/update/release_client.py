@@ -109,6 +109,9 @@ def decrypt_with_keys(data: str, keys: list[bytes], expected: re.Pattern[str]) -
 def store_rotated_keys(releases: list[Release], paths: Paths) -> None:
     """Decrypt and save the new cluster keys that the releases contain.
 
+    `releases` are in order, oldest first. Each new key is encrypted with the one before it, so a
+    node that missed several rotations catches up one key at a time.
+
     Raises `ConfigError`, `RequestError` or `OSError`.
     """
     keys = read_keys(paths)
@@ -138,6 +141,7 @@ def describe_release_changes(release: Release, current: Release | None, now: flo
         commands.append(f"undrain {' '.join(sorted(undrained))}")
     if list(release.nodes) != list(current.nodes):
         commands.append(f"order {' '.join(release.nodes)}")
+    # A switchover that has expired by itself must not be reported as "switchover off".
     old_preference = current.preferred
     if old_preference and old_preference.until <= now:
         old_preference = None
@@ -182,6 +186,7 @@ class ReleaseClient(NamedTuple):
         cluster = (read_optional_text(self.paths.cluster_name) or "").strip()
         if cluster and release.cluster != cluster:
             raise ConfigError(f"it is of the cluster {release.cluster}, and this node's {cluster}.")
+        # A cluster may be deleted and created again under the same name. Its ID then differs.
         cluster_id = parse_cluster_id(signers)
         if cluster_id and parse_cluster_id(release.allowed_signers) != cluster_id:
             raise ConfigError(f"it is of another cluster that was named {release.cluster}, too.")
@@ -201,6 +206,9 @@ class ReleaseClient(NamedTuple):
             exit_code, output = run_command(command, data)
             if exit_code != 0:
                 continue
+            # The key's comment follows its base64 text, which starts with "AAAA", and may end with
+            # the cluster's ID. Without a comment, use the fingerprint that ends ssh-keygen's
+            # output.
             comment = re.search(r" AAAA\S+ (.*?)( ?cluster=[0-9a-f]{16})?$", line)
             if comment and comment[1]:
                 return comment[1]
@@ -208,7 +216,12 @@ class ReleaseClient(NamedTuple):
         raise ConfigError("its signature is no operator's.")
 
     def read_trusted_signers(self, latest_json: bytes, current: Release | None) -> str:
-        """Return the `allowed_signers` lines of the keys that may sign the next release."""
+        """Return the `allowed_signers` lines of the keys that may sign the next release.
+
+        Each release names the keys that may sign the next one. The node also has an
+        `allowed_signers` file, which cloud-init writes at first boot and which each accepted
+        release overwrites.
+        """
         signers = ""
         if os.path.lexists(self.paths.allowed_signers):
             signers = read_required_text(
@@ -217,12 +230,14 @@ class ReleaseClient(NamedTuple):
         elif not current:  # A node from before signed releases trusts the first one it sees.
             return parse_release(latest_json).allowed_signers
         if not current:
+            # No release is stored yet, so only the file can say whom to trust.
             return signers
-        # After a crash while storing a release, the file is newer than the current release. But
-        # cloud-init may also have restored the file from first boot, whose keys may be revoked.
+        # If all of the file's keys are in cloud-init's user data, it may be the file from first
+        # boot, restored by cloud-init. Those keys may have been revoked since, so it is ignored.
         user_data = read_optional_text(self.paths.user_data) or ""
         if all(key in user_data for key in re.findall("AAAA[A-Za-z0-9+/]+", signers)):
             return current.allowed_signers
+        # Otherwise trust both: after a crash while storing a release, the file is the newer one.
         return f"{current.allowed_signers}\n{signers}"
 
     def fetch_release_chain(
@@ -243,6 +258,7 @@ class ReleaseClient(NamedTuple):
                 if parse_unverified_generation(data) == number:
                     chain.append(self.verify(data, signers))
                     signers = chain[-1].release.allowed_signers
+        # Add the latest release, unless the limit ended a chain before it got that far.
         if not chain or generation < first + MAX_CATCH_UP_RELEASES:
             chain.append(self.verify(latest_json, signers))
         return chain
@@ -257,6 +273,7 @@ class ReleaseClient(NamedTuple):
         source = self.download(f"releases/{expected.sha256}/loader.py", expected.size)
         if len(source) != expected.size or hashlib.sha256(source).hexdigest() != expected.sha256:
             raise ConfigError("its loader.py is another one than it names, by size or SHA-256.")
+        # The self-check must end just before the agent's work for this period does.
         timeout_seconds = min(
             COMMAND_TIMEOUT_SECONDS, max(0.0, self.run_deadline - 0.1 - time.monotonic())
         )
@@ -314,6 +331,8 @@ class ReleaseClient(NamedTuple):
         write_atomic(release_dir / "release.json", data, sync=True)
         logging.warning("Release %d is held.", release.generation)
         if release.generation < generation:
+            # Only some of the missed releases were fetched. A temporary error makes the next run go
+            # on.
             raise RequestError(f"{release.generation} is held by now, of many that were missed")
 
     def try_accept(self, latest_json: bytes) -> ReleaseRefusal | None:
@@ -371,6 +390,7 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
         etag = response.headers.get("ETag", "")
         digest = hashlib.sha256(response.body).hexdigest()
     elif response.status != 304:
+        # The site does not serve a loader.py, so there is nothing to warn about.
         etag = digest = ""
     current = load_current_release(paths)
     is_unsigned = current and etag and digest != current.agent_file.sha256
@@ -400,7 +420,11 @@ def log_release_errors() -> Iterator[None]:
 def fetch_new_release(
     session: requests.Session, url: str, paths: Paths, run_deadline: float
 ) -> ReleaseSyncResult:
-    """Ask the web site for a newer release, and store it if it passes all checks."""
+    """Ask the web site for a newer release, and store it if it passes all checks.
+
+    The request is conditional, with the ETag of the last release that was accepted or refused for
+    good. After a temporary failure no ETag is saved, so the same release is tried again.
+    """
     last = read_last_release_check(paths)
     now = time.time()
     # `known` is the ETag of the last response. A test of agent updates matches this line by text.
@@ -430,6 +454,7 @@ def fetch_new_release(
             log_to_journal(f"release not taken: {refused}", warning=True)
         if is_final:
             return ReleaseSyncResult.DECIDED
+    # A temporary refusal ends up here, as does an error that `log_release_errors` suppressed.
     return ReleaseSyncResult.FAILED
 
 
@@ -444,4 +469,5 @@ def sync_release(
     with log_release_errors():
         warn_about_unsigned_agent(session, url, paths)
         return result
+    # This is reached only if `log_release_errors` suppressed an error.
     return ReleaseSyncResult.FAILED

@@ -23,7 +23,12 @@ PEER_CONTACT_TIMEOUT_SECONDS = 600  # A trial waits this long for contact with a
 
 
 def find_build_rejection(paths: Paths, build: str) -> str | None:
-    """Return why this node won't retry an agent build that was rolled back, or None if it will."""
+    """Return why this node won't retry an agent build that was rolled back, or None if it will.
+
+    Each rollback adds a line with the build's ID to a file, followed by a reason if a foreign file
+    was in the way. Such a build is retried once that file is gone. Rollbacks without a reason count
+    towards `MAX_TRIAL_ATTEMPTS`.
+    """
     reasons = []
     for line in (read_optional_text(paths.rolled_back_builds) or "").splitlines():
         rolled_back_build, _, reason = line.partition(" ")
@@ -65,6 +70,7 @@ def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, buil
     paths.rollback_dir.mkdir(parents=True, exist_ok=True)
     write_atomic(paths.rollback_dir / "restart", units)
     write_atomic(paths.rollback_dir / "build", build)
+    # systemd's invocation ID identifies the process that makes this update.
     write_atomic(paths.rollback_dir / "brought_by", os.environ.get("INVOCATION_ID", "") + "\n")
     os.sync()
     write_atomic(paths.rollback_list, "".join(f"{name}\n" for name in names), sync=True)
@@ -84,7 +90,11 @@ def replace_agent(release: Release, paths: Paths) -> None:
 
 
 def read_trial_id(paths: Paths) -> str:
-    """Return the identifier of the update that is on trial, or "" if there is none."""
+    """Return the identifier of the update that is on trial, or "" if there is none.
+
+    An update is on trial from its installation until it is confirmed or rolled back. The identifier
+    is the text saved with the backup, which starts with the agent's build ID.
+    """
     if paths.rollback_ready_flag.exists():
         return read_optional_text(paths.rollback_dir / "build") or ""
     # An agent of 0.5.0 or older that installed this one has recorded the trial in its own file.
@@ -92,18 +102,23 @@ def read_trial_id(paths: Paths) -> str:
 
 
 def extend_trial(trial: str, paths: Paths) -> None:
-    """Postpone the rollback of an update whose run succeeded but reached no peer.
+    """Postpone the rollback of a new agent or new files, because the last run proved nothing.
 
-    The network may be at fault, so the trial is extended for up to `PEER_CONTACT_TIMEOUT_SECONDS`.
+    An update is on trial until the agent has worked with it, and a systemd timer rolls it back
+    otherwise. If the agent reached too few peers, the network may be at fault. The timer is then
+    restarted, for up to `PEER_CONTACT_TIMEOUT_SECONDS` after the trial began. `trial` identifies
+    the update.
     """
     if paths.rollback_ready_flag.exists():
         start_file = paths.rollback_ready_flag
         timer = "undo.timer"
     else:
-        # An agent of 0.5.0 or older began this trial. `loader.unheard` lets it retry this build.
+        # An agent of 0.5.0 or older began this trial, with its own file and timer. If that agent is
+        # restored, the file `loader.unheard` tells it that it may try this update again.
         start_file = paths.legacy_trial
         timer = "rollback.timer"
         write_atomic(paths.config_dir / "loader.unheard", trial)
+    # The file was written when the trial began. `abs` allows for a clock that was set back.
     if abs(time.time() - start_file.stat().st_mtime) < PEER_CONTACT_TIMEOUT_SECONDS:
         run_systemd_command("systemctl", "restart", timer)
 
@@ -125,11 +140,13 @@ def discard_rollback_snapshot(paths: Paths) -> bool:
 def record_good_trial_run(trial: str, last_good_trial: str | None, paths: Paths) -> None:
     """Count a successful run for an update, and make it permanent after the second in a row.
 
-    Raises `OSError`.
+    A run is the agent's work in one period. `trial` identifies the unconfirmed update, and
+    `last_good_trial` the one with which the previous run succeeded, if it did. Raises `OSError`.
     """
     if read_trial_id(paths) != trial:  # Another trial has begun during this run.
         return
     if last_good_trial != trial:
+        # This is the first good run. The next one reads the file as `last_good_trial`.
         write_atomic(paths.trial_good_run, trial)
         return
     if paths.legacy_trial.exists():

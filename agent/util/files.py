@@ -49,6 +49,7 @@ def remove_path(path: Path) -> bool:
     except FileNotFoundError:
         return False
     except IsADirectoryError:
+        # Another program has put a directory here. Renaming it is quick and destroys nothing.
         path.rename(path.with_name(f".{path.name}.{time.time_ns()}"))
     return True
 

@@ -98,6 +98,7 @@ def translate_connection_error(error: requests.ConnectionError) -> RequestError:
     """Convert a connection error of the requests library to the matching `RequestError`."""
     if CERTIFICATE_ERROR_PATTERN.search(str(error)):
         return RequestError("its certificate is not trusted")
+    # urllib3 raises `ProtocolError` if the server drops a connection that was already open.
     if error.args and isinstance(error.args[0], ProtocolError):
         return ConnectionClosedError("no connection")
     return RequestError("no connection")

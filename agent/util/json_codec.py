@@ -152,7 +152,11 @@ def to_json(value: Any, *, sparse: bool = False) -> Any:
 
 
 def _encode_record(record: Any, *, sparse: bool) -> Any:
-    """Convert a record to a dictionary, or to a list if it is marked with `json_array`."""
+    """Convert a record to a dictionary, or to a list if it is marked with `json_array`.
+
+    With `sparse`, a dictionary omits fields that have their default value. A list never does,
+    because its fields are identified by position.
+    """
     is_array = record.__class__ in _ARRAY_RECORDS
     encoded = {}
     for key, member in json_fields(record.__class__).items():
@@ -194,6 +198,8 @@ class _JsonDecoder(NamedTuple):
             return value
         origin, arguments = _split_annotation(annotation)
         if origin is UnionType:
+            # Use the first alternative that the value's type matches, or else the first one, which
+            # covers `Record | None`.
             matching = (option for option in arguments if _matches_type(option, value))
             return self.decode(next(matching, arguments[0]), value, key)
         if type(value) is dict:
@@ -209,10 +215,13 @@ class _JsonDecoder(NamedTuple):
         """Build a named tuple, a tuple or a list from a JSON array."""
         origin, arguments = _split_annotation(annotation)
         if _is_record_class(origin) and issubclass(origin, tuple):
+            # The items are the record's fields in order. Trailing fields may be left to their
+            # defaults.
             keys = list(json_fields(origin))[: len(items)]
             return self.decode_record(origin, dict(zip(keys, items, strict=True)))
         if arguments and origin in (list, tuple):
             if origin is list or arguments[-1] is Ellipsis:
+                # In `list[T]` and `tuple[T, ...]`, every item has the same type.
                 arguments = arguments[:1] * len(items)
             pairs = zip(arguments, items, strict=True)
             return origin(self.decode(item_type, item, key) for item_type, item in pairs)
@@ -242,6 +251,7 @@ class _JsonDecoder(NamedTuple):
             if not (is_number and self.bounded) or 0 <= value < MAX_JSON_NUMBER:
                 return value
         elif _matches_type(expected, value):
+            # The value is a string that names a member of the expected enum.
             return expected(value)
         raise TypeError(f"{key} is {str(value)[:40]!r}")
 
