@@ -100,7 +100,7 @@ class SelfUpdater:
             replace_agent(release, self.paths)
 
     def finish_run(self, *, saw_majority: bool, features_proven: bool) -> None:
-        """Count this run as a success for an update that is on trial, or extend the trial.
+        """Count this period as a success for an update that is on trial, or extend the trial.
 
         An update is rolled back unless the agent completes two periods (runs) in a row with it.
 

@@ -70,7 +70,8 @@ def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, buil
     paths.rollback_dir.mkdir(parents=True, exist_ok=True)
     write_atomic(paths.rollback_dir / "restart", units)
     write_atomic(paths.rollback_dir / "build", build)
-    # systemd's invocation ID identifies the process that makes this update.
+    # This identifies the process that makes the update, so that rollback.sh does not blame the
+    # update if that process fails.
     write_atomic(paths.rollback_dir / "brought_by", os.environ.get("INVOCATION_ID", "") + "\n")
     os.sync()
     write_atomic(paths.rollback_list, "".join(f"{name}\n" for name in names), sync=True)
