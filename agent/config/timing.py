@@ -30,7 +30,8 @@ def compute_backoff_seconds(failures: int) -> float:
 def compute_failure_grace_seconds(failures: int) -> float:
     """Return how long a failing active node keeps its role if no better node can take over.
 
-    The time is 0 at first, and then doubles with each recorded failure.
+    The time is 0 at first, 5 s after one recorded failure, and doubles with each further one up to
+    the tenth. This keeps a service that fails everywhere from moving between nodes at full speed.
     """
     return 2.5 * 2.0 ** min(failures, 10) if failures else 0.0
 
@@ -180,11 +181,12 @@ def compute_max_failover_seconds(timing: Timing) -> float:
 
     This assumes that all nodes start their election cycles at the same time.
     """
-    # The promises to the crashed node expire `promise_seconds` after its last request was read.
-    # Collecting new votes takes one round of requests, or two if one is lost. If the run ends
-    # before that, the first cycle of the next run collects them.
+    # Votes for the crashed node bind their voters for `promise_seconds` after its last request was
+    # read. Collecting new votes takes one round of requests, or two if one is lost.
     round_seconds = timing.request_timeout_seconds + timing.poll_interval_seconds
     freed_seconds = timing.promise_seconds + round_seconds
+    # In the worst case, the votes come free in the last election cycle of a period. If two rounds
+    # no longer fit into that cycle, the election waits for the next one.
     cycle_offset_seconds = freed_seconds % timing.look_seconds
     if cycle_offset_seconds + 2 * round_seconds > timing.max_last_cycle_seconds:
         freed_seconds += timing.look_seconds - cycle_offset_seconds
@@ -192,7 +194,11 @@ def compute_max_failover_seconds(timing: Timing) -> float:
 
 
 def compute_max_outage_seconds(timing: Timing, nodes: int, start_seconds: float) -> float:
-    """Return the worst-case time until clients are served, once any node is able to serve."""
+    """Return the worst-case time until clients are served, once any node is able to serve.
+
+    This is the time that all other nodes may spend on failed attempts, plus one election, plus the
+    start of the service on the node that succeeds.
+    """
     # Each other node may first try to start the service, fail, and have to stop it again.
     attempt_seconds = max(start_seconds, MAX_FAILURE_GRACE_SECONDS) + timing.stop_seconds
     failed_attempts_seconds = (nodes - 1) * (attempt_seconds + 2 * timing.look_seconds)

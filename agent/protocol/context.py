@@ -146,7 +146,9 @@ def apply_release_directives(
 ) -> ClusterContext:
     """Return the context with the release's node order, drains, switchover and failback applied.
 
-    Maintenance mode suspends switchovers and pending updates.
+    The release is the signed configuration that the operator publishes. A switchover prefers one
+    node until it expires. The failback delay, for which a returning node waits, is converted from
+    seconds to election cycles. Maintenance mode suspends switchovers and pending updates.
     """
     switchover = release.preferred
     if release.is_in_maintenance(wall_seconds):

@@ -59,6 +59,7 @@ def find_nodes_updating_first(
     """
     pending = context.local.pending_update
     if pending is None:
+        # Without an update of its own, answer as for an agent update that no peer has yet.
         pending = PendingUpdate(UpdateKind.AGENT, "", AGENT_UPDATE_REASON)
     is_os_patch = pending.kind == UpdateKind.OS_PATCH
     nodes_from_here = context.order[context.order.index(context.node_name) :]
@@ -85,6 +86,7 @@ def find_nodes_updating_first(
     if pending.kind == UpdateKind.OS_PATCH_IN_PROGRESS:
         return set()
     names = {name for name in context.peers if must_wait_for(name)}
+    # OS patches also wait for the node that is installing or trying a new application version.
     step = context.local.rollout_step
     idle_states = (RolloutState.NOT_STARTED, RolloutState.WAITING, RolloutState.FAILED)
     if is_os_patch and step.state not in idle_states and step.node:

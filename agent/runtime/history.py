@@ -246,7 +246,11 @@ class HistoryRecorder:
     def _report_release_and_fitness(
         self, current: HistoryContext, release: dict[str, Any]
     ) -> Iterator[str]:
-        """Yield history lines for a new or refused release, and a changed ability to serve."""
+        """Yield history lines for a new or refused release, and a changed ability to serve.
+
+        `release` is the entry of that name in `status.json`. A generation is the number of a
+        release, the signed configuration that the operator publishes.
+        """
         previous = self._context
         if current.generation != previous.generation:
             request = {}
@@ -296,6 +300,7 @@ def append_history(paths: Paths, lines: list[str]) -> None:
 def record_run_failure(paths: Paths, error_message: str) -> None:
     """Record in the history that an error ended this node's active term, if it was active."""
     context = parse_last_history_context(read_optional_text(paths.history) or "")
+    # The last history line shows whether this node was active. An empty history names no node.
     if not context.node or context.node != context.active_node:
         return
     cause = Reason("run_failed", error_message)

@@ -66,7 +66,10 @@ def has_keeper_started(paths: Paths, term: int) -> bool:
 def ensure_keeper(paths: Paths, term: int) -> None:
     """Start the keeper, the process that enforces this term's lease, unless it is running.
 
-    Raises `OSError` if it does not start or has died. A term never gets a second keeper.
+    A term is one spell as the active node, and the lease is the time until which it may last. The
+    keeper runs as a transient systemd unit, and demotes the node when the lease expires, even if
+    the agent hangs. Raises `OSError` if it does not start or has died. A term never gets a second
+    keeper.
     """
     if has_keeper_started(paths, term):
         return
@@ -106,6 +109,7 @@ def demote_node(paths: Paths) -> bool:
     removed last, because a backup may have frozen the disk that it is on.
     """
     try:
+        # Apache serves the probe only until the time in this file.
         write_atomic(paths.lease_until, "0")
         down_states = (*INACTIVE_STATES, ServiceState.STOPPING)
         # If units were allowed to start, stop them even if they have all exited. That also kills
@@ -118,6 +122,7 @@ def demote_node(paths: Paths) -> bool:
             logging.warning("Stopping what runs with the role")
     except OSError as error:
         logging.error("%s", error)
+    # The staged probe is a copy that waits to be renamed once the service runs.
     for path in (paths.probe, paths.staged_probe):
         try:
             if remove_path(path) and path == paths.probe:

@@ -48,6 +48,7 @@ def compute_metrics(status: Mapping[str, Any], previous_page: str) -> dict[str, 
     the page rarely has to be rewritten.
     """
     peers = status["peers"]
+    # Collect whom each node votes for, to count the votes for this one.
     candidates = [peer["votes_for"] for peer in peers.values()]
     if status["vote"]:
         candidates.append(status["vote"].get("candidate"))

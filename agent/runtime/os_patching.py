@@ -57,7 +57,11 @@ class PatchProgress(NamedTuple):
 
     @property
     def last_install(self) -> "PatchProgress":
-        """The progress of the last round that was meant to install updates, ignoring dry runs."""
+        """The progress of the last round that was meant to install updates, ignoring dry runs.
+
+        A dry run stores the previous progress line in `detail`. The only other details of a
+        finished round are "" and "partly".
+        """
         may_be_dry_run = self.step in (PatchStep.LISTING_ONLY, PatchStep.DONE)
         if may_be_dry_run and self.detail not in ("", "partly"):
             return parse_patch_progress(self.detail)
@@ -158,7 +162,10 @@ def apply_patch_progress(
 
 
 def sync_patch_window_flag(paths: Paths, release: Release) -> None:
-    """Create or remove the flag file that says whether the cluster has a window for OS updates."""
+    """Create or remove the flag file that says whether the cluster has a window for OS updates.
+
+    The flag is for readers outside the agent, which do not parse the release.
+    """
     flag = paths.config_dir / "has_patch_window"
     if release.settings.patch_window:
         if not flag.exists():

@@ -217,6 +217,7 @@ def report_cycle(
         has_cluster_outage=bool(result.cluster_outage),
     )
     status = {**build_status_page(executor, result), **feature_status}
+    # Add the machine-readable code of each message before the messages become plain text.
     status["codes"] |= collect_reason_fields(status)
     try:
         write_atomic(paths.status, json.dumps(to_json(status)))

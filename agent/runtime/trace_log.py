@@ -46,7 +46,10 @@ def log_peer_connectivity(
 
 
 def format_role_verdict(local_name: str, result: CycleResult) -> str:
-    """Return the log line that says whether this node has a quorum, and whether it is active."""
+    """Return the log line that says whether this node has a quorum, and whether it is active.
+
+    The wording is that of the original design, which operators know from their logs.
+    """
     if result.state.role == RolePhase.SERVING:
         return f"Node {local_name} reachability reach quorum and is preferred, set as active"
     verdict = (

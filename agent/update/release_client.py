@@ -336,7 +336,11 @@ class ReleaseClient(NamedTuple):
             raise RequestError(f"{release.generation} is held by now, of many that were missed")
 
     def try_accept(self, latest_json: bytes) -> ReleaseRefusal | None:
-        """Store a release and return None, or return why it was refused. Raises `OSError`."""
+        """Store a release and return None, or return why it was refused. Raises `OSError`.
+
+        A refusal is final if the release is invalid. After a failed request it is not, and the same
+        release is tried again.
+        """
         number = "?"
         try:
             number = str(parse_unverified_generation(latest_json))

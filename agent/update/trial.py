@@ -46,8 +46,8 @@ def find_build_rejection(paths: Paths, build: str) -> str | None:
 def fail_trial_on_file_conflict(paths: Paths, files: Mapping[Path, str]) -> None:
     """Raise `OSError` if installing the files would overwrite one that is not the cluster's.
 
-    Three such failures roll a new agent back. The reason is saved with the build ID, so that the
-    node does not retry while the conflict lasts.
+    A new agent is on trial until it has worked, and three such failures roll it back. The reason is
+    saved with the agent's build ID, so that the node does not retry while the conflict lasts.
     """
     if conflict := find_file_conflict(paths, files):
         if paths.rollback_ready_flag.exists():
@@ -125,7 +125,11 @@ def extend_trial(trial: str, paths: Paths) -> None:
 
 
 def discard_rollback_snapshot(paths: Paths) -> bool:
-    """Delete the rollback backup, or return False if undo.sh is using it. Raises `OSError`."""
+    """Delete the rollback backup, or return False if undo.sh is using it. Raises `OSError`.
+
+    undo.sh locks the list of backed-up files while it restores them. A missing list means that
+    there is nothing to delete.
+    """
     import fcntl  # noqa: PLC0415 - Tests also import this module on systems without fcntl.
 
     with contextlib.suppress(FileNotFoundError), paths.rollback_list.open() as undo_list:

@@ -52,6 +52,7 @@ class BackgroundWorker(Generic[TaskResult]):
         self._tasks.put(lambda _: sys.exit())
 
     def _run_tasks(self) -> None:
+        """Run the submitted tasks in turn, and queue each result or `RequestError` for `result`."""
         with create_session() as session:
             while True:
                 task = self._tasks.get()
