@@ -164,7 +164,8 @@ def apply_patch_progress(
 def sync_patch_window_flag(paths: Paths, release: Release) -> None:
     """Create or remove the flag file that says whether the cluster has a window for OS updates.
 
-    The flag is for readers outside the agent, which do not parse the release.
+    While the flag exists, apt-daily-upgrade.service is skipped, so that updates are installed only
+    in that window.
     """
     flag = paths.config_dir / "has_patch_window"
     if release.settings.patch_window:
