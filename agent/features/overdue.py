@@ -26,6 +26,7 @@ OS_END_OF_SUPPORT = {
     "bookworm": "2028-06-30",
     "noble": "2029-05-31",
     "trixie": "2030-06-30",
+    "resolute": "2031-05-29",
 }
 """The last day of free security updates; the package `distro-info-data` has these dates."""
 

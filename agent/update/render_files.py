@@ -33,6 +33,14 @@ DEDICATED_APACHE_SUBSTITUTIONS = {
 }
 """These literal strings are replaced in all paths and texts if the cluster has its own Apache."""
 
+DEDICATED_APACHE_UNUSED_DIRS = (
+    "var/log/apache2-bootstrap",
+    "var/cache/apache2-bootstrap/mod_cache_disk",
+    "var/cache/apache2-bootstrap",
+)
+"""systemd creates these for the cluster's own Apache (systemd/apache2-dedicated.conf)."""
+
+APACHE_DROP_IN = "apache2.service.d/bootstrap.conf"
 GENERATOR_PATH = "/etc/systemd/system-generators/bootstrap"
 
 
@@ -42,7 +50,7 @@ def render_node_files(
     """Return the text of every file to install on a node, keyed by absolute path."""
     units = {
         **{name: EMBEDDED_FILES[f"systemd/{name}"] for name in list_node_units(cluster_port)},
-        "apache2.service.d/bootstrap.conf": EMBEDDED_FILES["systemd/apache2.conf"],
+        APACHE_DROP_IN: EMBEDDED_FILES["systemd/apache2.conf"],
         "chrony.service.d/bootstrap.conf": EMBEDDED_FILES["systemd/chrony.conf"],
         "apt-daily-upgrade.service.d/bootstrap.conf": EMBEDDED_FILES[
             "systemd/apt-daily-upgrade.conf"
@@ -51,6 +59,7 @@ def render_node_files(
     scripts = list(NODE_SCRIPTS)
     if cluster_port != 80:
         scripts += ["guard.sh", "port.py"]
+        units[APACHE_DROP_IN] += EMBEDDED_FILES["systemd/apache2-dedicated.conf"]
     files = {
         **{f"/etc/systemd/system/{name}": text for name, text in units.items()},
         **{f"/etc/bootstrap/{name}": EMBEDDED_FILES[name] for name in scripts},

@@ -12,6 +12,7 @@ from agent.service.query import refresh_service_status
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.update.install import get_apache_instance, list_boot_units
 from agent.update.manifest import is_file_unmodified, list_state_files, read_owned_files
+from agent.update.render_files import DEDICATED_APACHE_UNUSED_DIRS
 from agent.util.commands import run_logged_command
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
@@ -60,6 +61,9 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
         delete_paths(paths, [paths.shared_disk / ".owners"])
     with contextlib.suppress(OSError):  # It may hold the operator's checks, or not exist.
         (paths.config_dir / "health.d").rmdir()
+    for directory in DEDICATED_APACHE_UNUSED_DIRS:
+        with contextlib.suppress(OSError):  # It may hold somebody's files, or not exist.
+            Path(paths.root, directory).rmdir()
     # The agent is deleted last, so that a failed uninstall can be run again.
     delete_paths(
         paths,

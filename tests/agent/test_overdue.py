@@ -192,3 +192,10 @@ def test_overdue_state_is_saved_hourly_and_restored_after_reboot(world):
     world.advance_clock(3600)
     run_periods(world)
     assert world.paths.overdue_state.read_text() != saved
+
+
+@pytest.mark.parametrize("codename", ["jammy", "noble", "resolute", "bookworm", "trixie"])
+def test_each_supported_system_has_end_of_support(world, codename):
+    (world.root / "etc/os-release").write_text(f"VERSION_CODENAME={codename}\n")
+    world.advance_clock(1_950_000_000 - loader.time.time())  # This is in October 2031.
+    assert loader.is_os_unsupported(SimpleNamespace(paths=world.paths))
