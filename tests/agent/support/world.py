@@ -302,6 +302,7 @@ class World:
         self.systemd = Systemd(self.paths)
         write_program(self.bin_dir / "systemd-run", SYSTEMD_RUN.format(keeper=self.paths.keeper))
         write_program(self.bin_dir / "openssl", QUICK_OPENSSL)
+        write_program(self.bin_dir / "apache2ctl", "exit 0")
         self.paths.nodes_info.write_text(json.dumps(self.nodes))
         self.paths.cluster_key.write_text(KEY)
         self.paths.agent_file.write_text(self.localize_agent(SOURCE))
