@@ -5,7 +5,9 @@ https://learn.microsoft.com/azure/load-balancer/load-balancer-custom-probe-overv
 """
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Annotated
 
 from deploy import CommandError
@@ -24,7 +26,7 @@ FORBIDDEN_PROBE_PORTS = frozenset({19, 21, 25, 70, 110, 119, 143, 220, 993})
 """Azure sends no HTTP probe to these ports."""
 
 ALL_PORTS = "all"
-PORT_PATTERN = re.compile(r"(?:(tcp|udp)/)?([1-9][0-9]{0,4})", re.ASCII)
+PORT_PATTERN = re.compile(r"(?:(tcp|udp)/)?([1-9][0-9]{0,4})(?:-([1-9][0-9]{0,4}))?", re.ASCII)
 
 
 @dataclass(frozen=True)
@@ -41,17 +43,44 @@ class Port:
         return f"udp/{self.number}" if self.protocol == "Udp" else f"{self.number}"
 
 
-def parse_port(text: str) -> Port:
-    """Parse a port such as "443", "udp/5060" or "all", and raise `CommandError` if invalid."""
+def parse_port_range(text: str) -> list[Port]:
+    """Return the ports in "443", "udp/5060", "30000-30100" or "all", or raise `CommandError`."""
     if text == ALL_PORTS:
-        return Port("All", 0)
+        return [Port("All", 0)]
     match = PORT_PATTERN.fullmatch(text)
-    if not match or int(match[2]) > MAX_PORT_NUMBER:
+    if not match or max(int(match[2]), int(match[3] or 0)) > MAX_PORT_NUMBER:
         raise CommandError(
             f"ports: {text!r} is no port: use a number from 1 to {MAX_PORT_NUMBER} like 443,"
-            f" udp/5060 for UDP, or {ALL_PORTS} alone."
+            f" a range like 30000-30100, udp/5060 for UDP, or {ALL_PORTS} alone."
         )
-    return Port((match[1] or "tcp").title(), int(match[2]))
+    first = int(match[2])
+    last = int(match[3] or first)
+    if last < first:
+        raise CommandError(f"ports: the range {text!r} is reversed: write the lower port first.")
+    protocol = (match[1] or "tcp").title()
+    return [Port(protocol, number) for number in range(first, last + 1)]
+
+
+def format_number_ranges(numbers: Iterable[int]) -> list[str]:
+    """Return the numbers as text in their order, with consecutive ones joined as in "5-9"."""
+    ranges: list[list[int]] = []
+    for number in numbers:
+        if ranges and ranges[-1][-1] == number - 1:
+            ranges[-1].append(number)
+        else:
+            ranges.append([number])
+    return [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in ranges]
+
+
+def format_ports(ports: Iterable[Port]) -> str:
+    """Return the ports as a comma-separated list, with consecutive ones joined into ranges."""
+    texts = []
+    for protocol, group in groupby(ports, key=lambda port: port.protocol):
+        if protocol == "All":
+            return ALL_PORTS
+        prefix = "udp/" if protocol == "Udp" else ""
+        texts += [prefix + text for text in format_number_ranges(port.number for port in group)]
+    return ", ".join(texts)
 
 
 def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
@@ -60,7 +89,7 @@ def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
     Only an internal load balancer can forward all ports, and it can then have no other rule:
     https://learn.microsoft.com/azure/load-balancer/load-balancer-ha-ports-overview.
     """
-    ports = tuple(map(parse_port, settings.ports))
+    ports = tuple(port for text in settings.ports for port in parse_port_range(text))
     setting_text = f"ports = {', '.join(settings.ports)}"
     if len(set(ports)) < len(ports):
         raise CommandError(f"{setting_text}: use each port of a protocol once.")

@@ -1,6 +1,7 @@
 """Print the plan of a cluster, so that the operator can review it before creating anything."""
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from rich import box
 from rich.console import Console
@@ -13,10 +14,18 @@ from agent.config.timing import (
 )
 from deploy.cluster.plan import (
     DNS_TTL_SECONDS,
+    FirewallRule,
     Plan,
     assign_placeholder_addresses,
     build_peer_rules,
     is_url,
+)
+from deploy.cluster.ports import format_number_ranges, format_ports
+
+NEEDRESTART_NOTICE = (
+    "Without patch_window, Ubuntu installs security updates by itself, and needrestart then"
+    " restarts your service on the active node, without a switchover. Set patch_window, such as"
+    ' "Sun 02:00", to update one passive node at a time instead.'
 )
 
 
@@ -26,6 +35,8 @@ def print_plan(plan: Plan, console: Console) -> None:
     console.print(render_summary_table("Besides", describe_resources(plan)))
     console.print(render_summary_table("At worst", describe_worst_case_times(plan)))
     console.print(render_firewall_table(plan))
+    if not plan.settings.patch_window:
+        console.print(NEEDRESTART_NOTICE)
 
 
 def render_nodes_table(plan: Plan) -> Table:
@@ -57,14 +68,20 @@ def render_firewall_table(plan: Plan) -> Table:
     table = Table("inbound rule", "priority", "protocol", "port", "from", title="On every node")
     # There is one rule per peer address. The first one is shown in place of them all.
     peer_rules = build_peer_rules(assign_placeholder_addresses(plan))
+    # A rule for several ports has one row per port or range.
+    ports_by_rule: dict[FirewallRule, list[int]] = {}
     for rule in sorted((*plan.firewall, *peer_rules[:1]), key=lambda rule: rule.priority):
-        port = "any" if rule.port is None else str(rule.port)
         source = rule.source
         if rule in peer_rules:
             source = "the nodes"
         elif is_url(rule.source):
             source = "your own address"
-        table.add_row(rule.name, str(rule.priority), rule.protocol, port, source)
+        numbers = ports_by_rule.setdefault(replace(rule, port=None, source=source), [])
+        if rule.port is not None:
+            numbers.append(rule.port)
+    for rule, numbers in ports_by_rule.items():
+        for ports in format_number_ranges(numbers) or ["any"]:
+            table.add_row(rule.name, str(rule.priority), rule.protocol, ports, rule.source)
     return table
 
 
@@ -84,7 +101,7 @@ def describe_resources(plan: Plan) -> Iterator[tuple[str, str]]:
     if settings.frontend == "dns":
         yield "name of the active node", f"by Azure Traffic Manager, for example; {probe_text}"
     else:
-        ports = ", ".join(map(str, plan.ports))
+        ports = format_ports(plan.ports)
         yield f"{settings.frontend} load balancer", f"forwards {ports}; {probe_text}"
     if uses_existing_vms(plan):
         return

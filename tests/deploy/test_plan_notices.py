@@ -1,0 +1,12 @@
+"""Test the advice that `plan` prints below its tables."""
+
+from click.testing import CliRunner
+
+from deploy.cli.plan import plan_command
+
+
+def test_plan_warns_of_needrestart_unless_patch_window_is_set():
+    assert "needrestart" in CliRunner().invoke(plan_command, []).output
+    result = CliRunner().invoke(plan_command, ["--patch-window=Sun 02:00"])
+    assert result.exit_code == 0
+    assert "needrestart" not in result.output

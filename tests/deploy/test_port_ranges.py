@@ -1,0 +1,44 @@
+"""Test ranges in the `ports` setting, and how `plan` shows them."""
+
+import pytest
+from click.testing import CliRunner
+
+from deploy import CommandError
+from deploy.cli.plan import plan_command
+from deploy.cluster.ports import Port, parse_forwarded_ports
+from deploy.cluster.settings import Settings
+
+
+def test_range_expands_to_each_port_including_both_ends():
+    ports = parse_forwarded_ports(Settings(ports=("21", "30000-30002", "udp/7-8", "tcp/9-9")))
+    assert list(map(str, ports)) == ["21", "30000", "30001", "30002", "udp/7", "udp/8", "9"]
+
+
+def test_range_may_use_all_rules_of_load_balancer():
+    assert parse_forwarded_ports(Settings(ports=("1001-1299",)))[-1] == Port("Tcp", 1299)
+
+
+@pytest.mark.parametrize(
+    ("ports", "message"),
+    [
+        (("30100-30000",), "write the lower port first"),
+        (("65530-65535",), "is no port"),
+        (("0-5",), "is no port"),
+        (("5-",), "is no port"),
+        (("1-2-3",), "is no port"),
+        (("10-20", "20-30"), "use each port of a protocol once"),
+        (("443", "1001-1299"), "300 of them"),
+        (("8000-8002",), "cluster_port = 8001"),
+    ],
+)
+def test_invalid_range_is_rejected(ports, message):
+    with pytest.raises(CommandError, match=message):
+        parse_forwarded_ports(Settings(ports=ports, cluster_port=8001))
+
+
+def test_plan_shows_range_in_one_row():
+    options = ["--ports=21", "--ports=30000-30100", "--ports=udp/7-8"]
+    output = " ".join(CliRunner().invoke(plan_command, options).output.split())
+    assert "forwards 21, 30000-30100, udp/7-8;" in output
+    assert "│ Tcp │ 30000-30100 │" in output
+    assert "30050" not in output
