@@ -16,6 +16,7 @@ from typing import Annotated, NamedTuple
 from agent.runtime.history import format_utc_ms
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import ClusterEndpoints, fetch_url
+from deploy.status.port_probe import PortProbe, is_untestable_port
 
 SAMPLE_INTERVAL_SECONDS = 0.1
 REQUEST_TIMEOUT_SECONDS = 1.0
@@ -57,9 +58,9 @@ def build_gap(start: float, end: float, samples: Iterable[Sample]) -> Availabili
 
 
 def build_probe_urls(cluster: ClusterEndpoints) -> dict[str, str]:
-    """Return the probe URL of each node, and of the load balancer unless it forwards only UDP."""
+    """Return the probe URL of each node, and of the load balancer if its port can be tested."""
     base_urls = {}
-    if not cluster.load_balancer.startswith("udp:"):
+    if not is_untestable_port(cluster.load_balancer):
         base_urls[BALANCER_TARGET] = cluster.load_balancer.rstrip("/")
     base_urls |= cluster.node_urls
     return {target: f"{base_url}/probe.html" for target, base_url in base_urls.items()}
@@ -68,7 +69,9 @@ def build_probe_urls(cluster: ClusterEndpoints) -> dict[str, str]:
 class AvailabilitySampler:
     """A context manager that keeps probing the load balancer and all nodes in the background.
 
-    Requests overlap, so that an unresponsive target does not lower the sampling rate.
+    Requests overlap, so that an unresponsive target does not lower the sampling rate. An
+    application's TCP port is spared: once it has accepted a connection, clients count as served
+    for as long as the same node passes its probe.
     """
 
     def __init__(self, cluster: ClusterEndpoints) -> None:
@@ -77,14 +80,19 @@ class AvailabilitySampler:
         # Without HTTP, a probe only shows that the port is open.
         self.is_http_frontend = cluster.load_balancer.startswith("http:")
         self._targets = list(self._urls)
-        if BALANCER_TARGET in self._urls:
+        self._port_probe = None
+        is_port_frontend = not self.is_http_frontend and not cluster.is_dns_frontend
+        if BALANCER_TARGET in self._urls and is_port_frontend:
+            self._port_probe = PortProbe(cluster.load_balancer, REQUEST_TIMEOUT_SECONDS)
+        elif BALANCER_TARGET in self._urls:
             # During a failover, the load balancer may alternate between two nodes. One client in
             # step with other traffic could always get the wrong node, so send two requests.
             self._targets.append(BALANCER_TARGET)
         self._offset_seconds = time.time() - time.monotonic()
         self._samples: dict[str, list[Sample]] = {target: [] for target in self._urls}
         self._stop_event = threading.Event()
-        workers_per_target = round(2 + REQUEST_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)
+        # A node's probe may be followed by a connection to the application's port.
+        workers_per_target = round(2 + 2 * REQUEST_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)
         self._pool = ThreadPoolExecutor(max_workers=len(self._targets) * workers_per_target)
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -117,6 +125,9 @@ class AvailabilitySampler:
 
     def _take_sample(self, target: str) -> None:
         """Probe a node or the load balancer once, and record the result."""
+        if target == BALANCER_TARGET and self._port_probe:
+            self._sample_port_without_active_node(self._port_probe)
+            return
         started_at = self.now()
         if target == BALANCER_TARGET and self._cluster.is_dns_frontend:
             response = probe_dns_frontend(self._cluster, REQUEST_TIMEOUT_SECONDS)
@@ -127,6 +138,21 @@ class AvailabilitySampler:
                 limit_bytes=MAX_PROBE_BYTES,
             )
         self._samples[target].append(Sample(started_at, self.now(), response.is_success))
+        if self._port_probe and response.is_success:
+            is_served = self._port_probe.check(target).is_success
+            self._samples[BALANCER_TARGET].append(Sample(started_at, self.now(), is_served))
+
+    def _sample_port_without_active_node(self, port_probe: PortProbe) -> None:
+        """Record a failed connection to the application's port, if no node passes its probe.
+
+        A success is ignored, because it may be the earlier result of a service that is stopping.
+        """
+        for name in self._cluster.node_urls:
+            if not self._samples[name] or self._samples[name][-1].is_served:
+                return
+        started_at = self.now()
+        if not port_probe.check(None).is_success:
+            self._samples[BALANCER_TARGET].append(Sample(started_at, self.now(), is_served=False))
 
 
 def find_longest_outage(samples: Iterable[Sample], since: float, until: float) -> AvailabilityGap:

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 from agent.util.json_codec import to_json
 from deploy.operations.availability_sampler import AvailabilityGap
+from deploy.status.port_probe import is_untestable_port
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,8 @@ class DrillReport:
         port = self.load_balancer.rpartition(":")[2]
         if self.load_balancer.startswith("udp:"):
             return f"What clients of UDP port {port} got was not measured."
+        if is_untestable_port(self.load_balancer):
+            return f"Port {port} was not tested, because MySQL and MariaDB block hosts that do so."
         return f"Port {port} was asked for connections alone: its answers were not measured."
 
     @property

@@ -33,6 +33,7 @@ from deploy.status.fetch import (
 from deploy.status.hints import find_failed_unit, format_hint, format_repair_hint
 from deploy.status.latency import format_latency_warning
 from deploy.status.node_view import NodeView, build_node_view
+from deploy.status.port_probe import PortProbe, is_untestable_port
 
 AZURE_PROBE_SOURCE_IP = "168.63.129.16"
 """The source of Azure's health probes. A firewall that drops it does not affect our requests."""
@@ -80,18 +81,22 @@ class ClusterView(NamedTuple):
         return any(node.is_reachable for node in self.nodes)
 
 
-def fetch_cluster_view(cluster: ClusterEndpoints) -> ClusterView:
+def fetch_cluster_view(
+    cluster: ClusterEndpoints, port_probe: PortProbe | None = None
+) -> ClusterView:
     """Query all nodes and the load balancer in parallel, and return the state of the cluster.
 
-    This takes little more than `FETCH_TIMEOUT_SECONDS`, even if nothing responds.
+    This takes little more than `FETCH_TIMEOUT_SECONDS`, even if nothing responds. A caller that
+    polls must pass the same `port_probe` each time, to spare the application.
     """
     node_urls = cluster.node_urls.values()
     with ThreadPoolExecutor(max_workers=2 * len(cluster.nodes) + 3) as pool:
         probes = pool.map(fetch_url, [f"{url}/probe.html" for url in node_urls])
         statuses = pool.map(fetch_url, [f"{url}/status.json" for url in node_urls])
+        frontend = None
         if cluster.is_dns_frontend:
             frontend = pool.submit(probe_dns_frontend, cluster)
-        else:
+        elif cluster.load_balancer.startswith("http:"):
             frontend = pool.submit(fetch_url, f"{cluster.load_balancer.rstrip('/')}/status.json")
         collector = pool.submit(fetch_url, cluster.collector) if cluster.collector else None
         backend_health = {}
@@ -101,7 +106,11 @@ def fetch_cluster_view(cluster: ClusterEndpoints) -> ClusterView:
         build_node_view(node, probe, status)._replace(health_check=backend_health.get(node.name))
         for node, probe, status in zip(cluster.nodes, probes, statuses, strict=True)
     )
-    view = build_cluster_view(cluster, nodes, frontend.result())
+    if frontend:
+        balancer = frontend.result()
+    else:
+        balancer = check_application_port(port_probe or PortProbe(cluster.load_balancer), nodes)
+    view = build_cluster_view(cluster, nodes, balancer)
     return view._replace(
         nodes=tuple(
             node._replace(reason=node.reason + describe_peer_reports(node, nodes)) for node in nodes
@@ -110,16 +119,25 @@ def fetch_cluster_view(cluster: ClusterEndpoints) -> ClusterView:
     )
 
 
+def check_application_port(port_probe: PortProbe, nodes: Iterable[NodeView]) -> FetchResult:
+    """Return whether the application's port accepts connections, if the verdict depends on it."""
+    active_nodes = [node for node in nodes if node.role == "active"]
+    if len(active_nodes) != 1 or active_nodes[0].outage:
+        return FetchResult()
+    return port_probe.check((active_nodes[0].node, active_nodes[0].term))
+
+
 def poll_cluster_views(cluster: ClusterEndpoints, seconds: float | None) -> Iterator[ClusterView]:
     """Yield a snapshot of the cluster every second, for `seconds` or forever if that is None.
 
     Fetches overlap, so that an unresponsive node does not lower the rate.
     """
     started_at = time.monotonic()
+    port_probe = PortProbe(cluster.load_balancer)
     pending: deque[Future[ClusterView]] = deque()
     with ThreadPoolExecutor(max_workers=int(FETCH_TIMEOUT_SECONDS) + 2) as pool:
         for poll_count in itertools.count(1):
-            pending.append(pool.submit(fetch_cluster_view, cluster))
+            pending.append(pool.submit(fetch_cluster_view, cluster, port_probe))
             next_poll_at = started_at + poll_count
             while pending and wait([pending[0]], timeout=_seconds_until(next_poll_at)).done:
                 yield pending.popleft().result()
@@ -275,6 +293,9 @@ def _compute_port_verdict(
         return Verdict.UNSERVED, f"{view.active} is active, but port {url.port}: {problem}."
     if url.scheme == "udp":
         return Verdict.SERVED, f"{view.active} is active; whom UDP is forwarded to, nobody can ask."
+    if is_untestable_port(view.load_balancer):
+        result = f"Port {url.port} is not tested, because MySQL and MariaDB block hosts that do so"
+        return Verdict.SERVED, f"{view.active} is active. {result}."
     result = f"port {url.port} accepts connections: answers are not measured"
     return Verdict.SERVED, f"{view.active} is active, and {result}."
 
