@@ -12,6 +12,7 @@ import click
 
 from deploy import CommandError
 from deploy.cli.options import parse_path, setting_options
+from deploy.cluster.ports import format_number_ranges
 from deploy.lab import (
     LAB_CACHE_DIR,
     LAB_STATE_DIR,
@@ -134,16 +135,16 @@ def up_command(**options: Any) -> None:
         cleanup_on_failure.pop_all()
     console.print(f"Up after {time.monotonic() - started_at:.1f} s: {lab}.")
     _print_lab_notes(lab)
-    is_application_ready = wait_for_application(lab)
+    if not wait_for_application(lab):
+        click.get_current_context().exit(1)
     _print_suggested_commands(lab)
-    click.get_current_context().exit(0 if is_application_ready else 1)
 
 
 def _print_lab_notes(lab: Lab) -> None:
     """Print the lab's limitations compared with Azure, and any customizations of its nodes."""
-    for port in lab.plan.ports:
-        if port.protocol == "Udp":
-            console.print(f"UDP port {port.number} is not forwarded in the lab, only on Azure.")
+    udp_numbers = [port.number for port in lab.plan.ports if port.protocol == "Udp"]
+    for ports in format_number_ranges(udp_numbers):
+        console.print(f"UDP port {ports} is not forwarded in the lab, only on Azure.")
     if lab.lived_in:
         for member in lab.plan.nodes:
             console.print(f"{member.name}: {', '.join(lab.get_customizations(member.name))}.")

@@ -16,6 +16,7 @@ from deploy import CommandError
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import build_nodes_info, read_nodes
 from deploy.cluster.plan import Node, Plan
+from deploy.cluster.ports import format_number_ranges
 from deploy.cluster.settings import read_cluster_toml
 from deploy.cluster.setup_files import SetupFiles, read_setup_files
 from deploy.display.status import create_progress_display
@@ -48,6 +49,11 @@ from deploy.lab.state import (
 )
 from deploy.lab.variants import old_release, qemu, vm_image
 from deploy.lab.variants.customized_host import PROXIED
+from deploy.operations.lab_rollout import (
+    describe_rollout_failure,
+    follow_rollout,
+    is_rollout_complete,
+)
 from deploy.release.edit import (
     build_agent,
     build_first_release,
@@ -71,16 +77,12 @@ from deploy.release.signing import (
 )
 from deploy.status.cluster_view import poll_cluster_views
 from deploy.status.fetch import load_cluster_endpoints
-from deploy.status.hints import APPLICATION_FAILURE_CODES, collect_reason_codes
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
 
 BOOT_TIMEOUT_SECONDS = 120.0
 VM_BOOT_TIMEOUT_SECONDS = 600.0  # A VM boots in about 40 s on an idle host.
 MAX_WAIT_SECONDS = 3600
-
-APPLICATION_GRACE_SECONDS = 30.0
-"""How long a failure is tolerated: nodes retry `setup.sh`, and a service needs time to start."""
 
 TERMINATION_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
 
@@ -320,40 +322,30 @@ def wait_for_application(lab: Lab) -> bool:
     application = release.application if release else None
     version = application.version if application else None
 
-    grace_started_at = None
-    with show_timed_step("Your application on all nodes"):
-        for view in poll_cluster_views(load_cluster_endpoints(LAB_STATE_DIR), MAX_WAIT_SECONDS):
-            reasons = [member.get_reason_fields("application_due") for member in view.nodes]
-            has_failed = any(
-                collect_reason_codes(reason) & APPLICATION_FAILURE_CODES for reason in reasons
-            )
-            is_installed = all(
-                member.drained or member.application == version for member in view.nodes
-            )
-            is_served = view.verdict == "served"
-            if is_installed and is_served:
-                break
-            if not is_installed and not has_failed:
-                grace_started_at = None  # The rollout is still in progress.
-                continue
-            if grace_started_at is None:
-                grace_started_at = time.monotonic()
-            if time.monotonic() - grace_started_at >= APPLICATION_GRACE_SECONDS:
-                break
+    def echo(line: str) -> None:
+        console.print(line, markup=False)
 
-    for member in view.nodes:
-        if member.application_due:
-            console.print(f"{member.node}: {member.application_due}.", markup=False)
-    console.print(view.summary, markup=False)
-    if is_served:
-        console.print(f"Clients reach your application at {_format_client_addresses(lab.plan)}.")
-    return is_installed and is_served
+    echo(f"Waiting for version {version} of your application on all nodes.")
+    started_at = time.monotonic()
+    views = poll_cluster_views(load_cluster_endpoints(LAB_STATE_DIR), MAX_WAIT_SECONDS)
+    with create_progress_display(console) as progress:
+        progress.add_task("Installing your application", total=None)
+        view = follow_rollout(views, version, echo)
+    if not is_rollout_complete(view, version):
+        for line in describe_rollout_failure(view, version):
+            echo(line)
+        return False
+    echo(f"Your application on all nodes: {time.monotonic() - started_at:.1f} s")
+    echo(view.summary)
+    echo(f"Clients reach your application at {_format_client_addresses(lab.plan)}.")
+    return True
 
 
 def _format_client_addresses(plan: Plan) -> str:
     """Return the load balancer's TCP endpoints as a comma-separated list of IP:PORT."""
     ip = cloud_services.get_load_balancer_ip(plan)
-    return ", ".join(f"{ip}:{port.number}" for port in plan.ports if port.protocol == "Tcp")
+    numbers = [port.number for port in plan.ports if port.protocol == "Tcp"]
+    return ", ".join(f"{ip}:{ports}" for ports in format_number_ranges(numbers))
 
 
 def set_node_power(name: str, *, is_on: bool) -> None:

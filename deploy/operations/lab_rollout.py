@@ -1,0 +1,110 @@
+"""Follow the installation of an application version in the lab, and report it for `lab up`."""
+
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator
+
+from deploy.status.cluster_view import ClusterView, Verdict, format_name_list
+from deploy.status.hints import (
+    APPLICATION_FAILURE_CODES,
+    SERVICE_FAILURE_CODES,
+    collect_reason_codes,
+    format_hint,
+)
+from deploy.status.node_view import NodeView
+from deploy.util.environment import get_program_command
+
+APPLICATION_GRACE_SECONDS = 30.0
+"""How long a failure is tolerated: nodes retry `setup.sh`, and a service needs time to start."""
+
+FIRST_VERSION_GRACE_SECONDS = 180.0
+"""The same for a lab that has never served, whose nodes retry without ever reporting an end."""
+
+
+def has_failed_version(node: NodeView, version: str | None) -> bool:
+    """Return whether a node reports a failure of `version`, rather than of an earlier version."""
+    reason = node.get_reason_fields("application_due")
+    is_failure = bool(collect_reason_codes(reason) & APPLICATION_FAILURE_CODES)
+    return is_failure and reason.get("version", version) == version
+
+
+def has_local_failure(node: NodeView) -> bool:
+    """Return whether `setup.sh` or a unit of the service has failed on a node."""
+    codes = collect_reason_codes(node.get_reason_fields("setup"))
+    codes |= collect_reason_codes(node.get_reason_fields("unfit"))
+    return bool(codes & (APPLICATION_FAILURE_CODES | SERVICE_FAILURE_CODES))
+
+
+def is_installed_everywhere(view: ClusterView, version: str | None) -> bool:
+    """Return whether all nodes that are not drained have `version`."""
+    return all(node.drained or node.application == version for node in view.nodes)
+
+
+def is_rollout_complete(view: ClusterView, version: str | None) -> bool:
+    """Return whether `version` is on all nodes that are not drained, and clients are served."""
+    return is_installed_everywhere(view, version) and view.verdict == Verdict.SERVED
+
+
+def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None:
+    """Return how long an incomplete rollout may stay as it is, or None if it is progressing."""
+    has_failed = any(has_failed_version(node, version) for node in view.nodes)
+    if has_failed or is_installed_everywhere(view, version):
+        return APPLICATION_GRACE_SECONDS
+    has_ever_served = view.verdict == Verdict.SERVED or any(node.application for node in view.nodes)
+    if not has_ever_served and any(has_local_failure(node) for node in view.nodes):
+        return FIRST_VERSION_GRACE_SECONDS
+    return None
+
+
+def describe_node_progress(node: NodeView, version: str | None) -> str:
+    """Return what a node is doing about `version`, or "" if there is nothing to say yet."""
+    if node.application == version:
+        return f"has {version}"
+    if node.get_reason_fields("application_due").get("code") == "application_failed":
+        return ""  # Every node repeats this failure, and the final report has it once.
+    if node.setup:
+        return f"setup: {node.setup}{format_hint(node.get_reason_fields('setup'))}"
+    return node.application_due or ""
+
+
+def follow_rollout(
+    views: Iterable[ClusterView], version: str | None, echo: Callable[[str], None]
+) -> ClusterView:
+    """Print each node's progress until the rollout succeeds or fails, and return the last view."""
+    started_at = time.monotonic()
+    last_progress_at = started_at
+    last_messages: dict[str, str] = {}
+    for view in views:
+        now = time.monotonic()
+        for node in view.nodes:
+            message = describe_node_progress(node, version)
+            without_durations = re.sub("[0-9]+ s", "", message)
+            if message and last_messages.get(node.node) != without_durations:
+                echo(f"{now - started_at:6.1f} s  {node.node}: {message}")
+                last_messages[node.node] = without_durations
+        if is_rollout_complete(view, version):
+            break
+        grace_seconds = choose_grace_seconds(view, version)
+        if grace_seconds is None:
+            last_progress_at = now
+        elif now - last_progress_at >= grace_seconds:
+            break
+    return view
+
+
+def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:
+    """Yield the lines that say why a rollout did not succeed, and what to do next."""
+    nodes_by_message: dict[str, list[str]] = {}
+    failed_node = view.active or view.nodes[0].node
+    for node in view.nodes:
+        reason = node.get_reason_fields("application_due")
+        if has_failed_version(node, version) or has_local_failure(node):
+            failed_node = reason.get("node", node.node)
+        if message := node.application_due or node.setup:
+            nodes_by_message.setdefault(message, []).append(node.node)
+    yield view.summary
+    yield f"The rollout of version {version} did not succeed."
+    for message, names in nodes_by_message.items():
+        yield f"Reported by {format_name_list(names)}: {message}."
+    yield f"See why: {get_program_command()} lab shell {failed_node} journalctl --lines=200"
+    yield "Then correct your files, or put the previous ones back, and repeat this command."

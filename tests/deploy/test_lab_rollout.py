@@ -1,0 +1,63 @@
+"""Test what `lab up` prints while an application version is rolled out, and when it gives up."""
+
+from itertools import count, repeat
+from types import SimpleNamespace
+
+import pytest
+
+from deploy.operations import lab_rollout
+from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
+from deploy.status.cluster_view import ClusterView
+from deploy.status.node_view import NodeView
+
+
+@pytest.fixture(autouse=True)
+def one_second_per_poll(monkeypatch):
+    monkeypatch.setattr(lab_rollout, "time", SimpleNamespace(monotonic=count().__next__))
+
+
+def make_view(verdict="served", **fields):
+    """Return a view of two nodes that report the same fields."""
+    nodes = tuple(
+        NodeView(name, "1", "", "", "passive", "", **fields) for name in ("node1", "node2")
+    )
+    return ClusterView(verdict, "The summary.", "node1", (), None, "", nodes)
+
+
+def make_failed_view(version):
+    reason = {"code": "application_failed", "node": "node2", "version": version}
+    message = f"{version} failed on node2: shop.service failed"
+    return make_view(application="v1", application_due=message, codes={"application_due": reason})
+
+
+def test_progress_is_printed_once_per_change():
+    views = [make_view(application_due=f"tries v2, {seconds} s left") for seconds in (9, 8)]
+    lines = []
+    follow_rollout([*views, make_view(application="v2")], "v2", lines.append)
+    assert [line for line in lines if "node2" in line] == [
+        "   1.0 s  node2: tries v2, 9 s left",
+        "   3.0 s  node2: has v2",
+    ]
+
+
+def test_failed_version_is_reported_once_with_next_step():
+    lines = []
+    view = follow_rollout(repeat(make_failed_view("v2"), 100), "v2", lines.append)
+    lines += describe_rollout_failure(view, "v2")
+    assert "\n".join(lines).count("shop.service failed") == 1
+    assert "lab shell node2 journalctl" in lines[-2]
+    assert "put the previous ones back" in lines[-1]
+
+
+def test_failure_of_earlier_version_does_not_end_wait():
+    done = make_view(application="v3")
+    assert follow_rollout([*repeat(make_failed_view("v2"), 100), done], "v3", print) is done
+
+
+def test_failing_first_setup_is_shown_and_ends_wait():
+    codes = {"setup": {"code": "setup_failed"}}
+    failing = make_view("nobody", setup="setup.sh failed (exit code 7)", codes=codes)
+    lines = []
+    views = [*repeat(failing, 1000), make_view(application="v1")]
+    assert follow_rollout(views, "v1", lines.append) is failing
+    assert "setup.sh failed (exit code 7): `sudo cat /etc/bootstrap/setup.said`" in lines[0]
