@@ -40,7 +40,11 @@ LIKELY_CAUSE_BY_STATUS = {
 
 
 def is_expired_probe_refused(session: requests.Session, base_url: str, timing: Timing) -> bool:
-    """Return whether Apache refuses to serve the health probe page once its lease has expired."""
+    """Return whether Apache refuses to serve the health probe page once its lease has expired.
+
+    Apache must stop answering the load balancer when this node's lease on the active role ends,
+    even if the agent hangs. The test request claims that the lease ended five seconds ago.
+    """
     # apache.conf also reads the lease's expiry time from the query string.
     expired_at = time.strftime("%Y%m%d%H%M%S", time.gmtime(time.time() - 5))
     url = f"{base_url}/probe.html?{expired_at}"
@@ -50,7 +54,11 @@ def is_expired_probe_refused(session: requests.Session, base_url: str, timing: T
 
 
 def read_expected_page(paths: Paths, path: Path) -> str | None:
-    """Return the text that Apache should serve for a file, or None if it should serve nothing."""
+    """Return the text that Apache should serve for a file, or None if it should serve nothing.
+
+    Apache must refuse the load balancer's probe file once this node's lease on the active role is
+    over.
+    """
     if path == paths.probe and not is_lease_valid(paths):
         return None
     return read_optional_text(path)
@@ -93,7 +101,11 @@ class ApacheCheckFeature(Feature):
         self.checked_role: RolePhase | str | None = None
 
     def before_cycle(self, local: LocalStatus) -> LocalStatus:
-        """Start a check of Apache if one is due, and add any confirmed problem to the status."""
+        """Start a check of Apache if one is due, and add any confirmed problem to the status.
+
+        The pages that Apache must serve depend on the node's role, so a change of role makes a
+        check due. A node whose pages are not served is reported as unreachable for clients.
+        """
         if self.executor.role != self.checked_role and not self.checker.is_pending:
             self.checked_role = self.executor.role
             self.checker.submit(self.check_pages_and_index)
@@ -105,7 +117,12 @@ class ApacheCheckFeature(Feature):
         return local._replace(unreachable_reason=Reason("pages_unserved", self.confirmed_problem))
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
-        """Record the result of a finished check, and return `probe_expires` for status.json."""
+        """Record the result of a finished check, and return `probe_expires` for status.json.
+
+        `probe_expires` says whether Apache refuses the load balancer's probe once the lease is
+        over. The check's result is "" for success, a problem's text, a `RequestError`, or None if
+        none has finished.
+        """
         result = self.checker.result(0)
         if isinstance(result, str):
             # A problem is confirmed by the second failed check in a row.
@@ -118,7 +135,11 @@ class ApacheCheckFeature(Feature):
         return {"probe_expires": self.probe_expires}
 
     def finish_run(self) -> bool:
-        """Return False if newly installed Apache files have yet to refuse an expired probe."""
+        """Return False if an update of Apache's configuration has yet to pass the lease test.
+
+        The test is that Apache refuses the load balancer's probe after the lease has expired. False
+        keeps the update from being confirmed, so that it is eventually rolled back.
+        """
         if self.probe_expires:
             return True
         files_on_trial = read_optional_text(self.paths.rollback_list) or ""
@@ -145,7 +166,9 @@ class ApacheCheckFeature(Feature):
     def check_pages(self, session: requests.Session) -> str:
         """Request the agent's pages from Apache, and describe the first problem, or return "".
 
-        Raises `RequestError` if Apache does not answer.
+        The pages are `status.json`, one marker (the heartbeat page for a peer) and the load
+        balancer's probe, as far as they exist. Each must be served at least as new as the file on
+        disk, which exposes a cache. Raises `RequestError` if Apache does not answer.
         """
         paths = self.paths
         timing = self.settings.timing

@@ -74,7 +74,11 @@ def send_notification(
 
 
 def describe_lost_redundancy(context: ClusterContext, markers: Mapping[str, Marker]) -> str:
-    """Return why the cluster would not survive another node failure, or "" if it would."""
+    """Return why the cluster would not survive another node failure, or "" if it would.
+
+    This is evaluated on the active node. If it fails, the reachable peers (`markers` has their
+    heartbeats) must form a majority by themselves, and one of them must be fit to serve.
+    """
     if len(markers) < context.majority:
         unreachable = [name for name in context.peers if name not in markers]
         return f"{context.node_name} does not see {' and '.join(unreachable)}"
@@ -85,7 +89,10 @@ def describe_lost_redundancy(context: ClusterContext, markers: Mapping[str, Mark
 
 
 def describe_unpatched_nodes(context: ClusterContext, markers: Mapping[str, Marker]) -> str:
-    """Return a message that names the nodes whose OS patching failed, or "" if there are none."""
+    """Return a message that names the nodes whose OS patching failed, or "" if there are none.
+
+    Each reachable peer reports this in its marker (heartbeat).
+    """
     unpatched = {context.node_name} if context.local.patch_failed else set()
     unpatched |= {name for name, marker in markers.items() if marker.patch_failed}
     names = " and ".join(name for name in context.order if name in unpatched)
@@ -97,7 +104,11 @@ def describe_unpatched_nodes(context: ClusterContext, markers: Mapping[str, Mark
 def describe_overdue_tasks(
     context: ClusterContext, markers: Mapping[str, Marker]
 ) -> dict[str, str]:
-    """Return a message, keyed by topic, for each recurring task that is overdue on any node."""
+    """Return a message, keyed by topic, for each recurring task that is overdue on any node.
+
+    Each reachable peer lists its overdue tasks in its marker (heartbeat). A topic identifies a
+    message, so that it is sent only once.
+    """
     tasks_by_node = {context.node_name: context.local.overdue_tasks}
     tasks_by_node |= {name: marker.overdue_tasks for name, marker in markers.items()}
     tasks = set(chain.from_iterable(tasks_by_node.values()))
@@ -134,7 +145,11 @@ def build_notification_messages(
 def compute_notification_delay(
     topic: str, context: ClusterContext, markers: Mapping[str, Marker]
 ) -> float:
-    """Return how many seconds a topic must persist before this node sends a message about it."""
+    """Return how many seconds a topic must persist before this node sends a message about it.
+
+    A topic is the subject of a message. Problems wait, so that a normal failover or reboot raises
+    no alert. `markers` has the heartbeat of each reachable peer.
+    """
     if topic == OUTAGE_TOPIC:
         # The delays are staggered, so that a node can hear that another one has sent the alert.
         reachable = [name for name in context.order if name == context.node_name or name in markers]
@@ -150,7 +165,12 @@ def compute_notification_delay(
 def update_notification_state(
     state: NotificationState, result: CycleResult, now: float
 ) -> NotificationState:
-    """Return the notification state after a cycle, including the messages that are due."""
+    """Return the notification state after a cycle, including the messages that are due.
+
+    Each message has a topic, such as "outage". It is due once its topic has lasted long enough, and
+    is sent only once for as long as the topic applies. An outage that a peer has reported counts as
+    sent.
+    """
     context = result.context
     markers = result.view.markers
     messages = build_notification_messages(context, result, state.last_active_node)
@@ -172,6 +192,7 @@ def update_notification_state(
         messages = {
             topic: messages[topic] for topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC) if topic in messages
         }
+    # Forget topics that no longer apply, so that they are reported again if they come back.
     notified = [
         topic for topic in state.notified_topics if topic in messages and topic != OUTAGE_TOPIC
     ]
@@ -179,6 +200,8 @@ def update_notification_state(
         notified.append(OUTAGE_TOPIC)
 
     serving = [name for name, marker in markers.items() if marker.is_active and marker.is_serving]
+    # This node becomes the last active node only after its takeover has been announced, because
+    # that message names its predecessor.
     if f"term {result.state.term}" in notified:
         serving.append(context.node_name)
     unsent = {topic: text for topic, text in messages.items() if text and topic not in notified}
@@ -268,6 +291,7 @@ class NotificationFeature(Feature):
             WEBHOOK_TIMEOUT_SECONDS, self.settings.timing.period_seconds / 4
         ):
             return  # The next run sends them.
+        # The backoff holds back only messages that have failed before. A new topic is sent at once.
         is_retry = pending.keys() <= self.state.failed_messages.keys()
         if is_retry and time.time() < self.state.retry_at:
             return

@@ -83,6 +83,7 @@ def expects_weekly_patching(executor: EffectExecutor) -> bool:
 def has_missed_patch_window(executor: EffectExecutor) -> bool:
     """Return whether the last weekly patch window passed without a completed OS update."""
     last = read_patch_progress(executor.paths).last_install
+    # The next round of updates should be over a week and one window after the last was due.
     late_seconds = time.time() - last.due_at - 7 * DAY_SECONDS - PATCH_WINDOW_SECONDS
     return expects_weekly_patching(executor) and (last.step != PatchStep.DONE or late_seconds > 0)
 
@@ -159,7 +160,11 @@ class OverdueTasksFeature(Feature):
     """Checks the recurring tasks once per run, and remembers failures across reboots."""
 
     def start_run(self) -> None:
-        """Load the recorded task failures, and prepare a message for each overdue task."""
+        """Load the recorded task failures, and prepare a message for each overdue task.
+
+        The runtime directory has the newest record. After a reboot, the hourly copy on disk is
+        used. A task is overdue once it has been failing for its `grace_days`.
+        """
         self.state_path = self.paths.runtime_dir / "overdue.json"
         self.persisted_failures: TaskFailures = (
             read_json(self.paths.overdue_state, TaskFailures) or TaskFailures()

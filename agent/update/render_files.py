@@ -47,7 +47,12 @@ GENERATOR_PATH = "/etc/systemd/system-generators/bootstrap"
 def render_node_files(
     period_seconds: float, cluster_port: int, bootstrap_url: str, nodes: Iterable[str]
 ) -> dict[str, str]:
-    """Return the text of every file to install on a node, keyed by absolute path."""
+    """Return the text of every file to install on a node, keyed by absolute path.
+
+    The texts are templates with placeholders such as @PORT@. On port 80 the cluster shares the
+    system's Apache. On any other port it gets an Apache instance of its own, and scripts that
+    reserve the port.
+    """
     units = {
         **{name: EMBEDDED_FILES[f"systemd/{name}"] for name in list_node_units(cluster_port)},
         APACHE_DROP_IN: EMBEDDED_FILES["systemd/apache2.conf"],

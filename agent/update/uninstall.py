@@ -30,7 +30,11 @@ To remove those that nothing else needs, if you don't use them yourself:
 
 
 def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
-    """Stop the agent and delete the cluster's files. Raises `ConfigError` or `OSError`."""
+    """Stop the agent and delete the cluster's files. Raises `ConfigError` or `OSError`.
+
+    This works only on an existing machine that joined through join.sh, which lists the packages
+    that it installed in the file `joined`. Installed files that the operator has edited are kept.
+    """
     packages = read_optional_text(paths.config_dir / "joined")
     if packages is None:
         raise ConfigError("this machine was made for its cluster: delete the machine instead")
@@ -51,6 +55,7 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     boot_units = set(units) & set(list_boot_units(settings))
     apache, _ = get_apache_instance(settings)
     run_logged_command("systemctl", "disable", "--now", *sorted(boot_units), apache)
+    # Template units, which have "@" in their names, cannot be stopped themselves.
     run_logged_command("systemctl", "stop", apache, *(name for name in units if "@" not in name))
     delete_pages(paths)
     delete_paths(paths, [*files, paths.agent_unit.parent / f"{ACTIVE_TARGET}.wants/{DISK_UNIT}"])
@@ -88,6 +93,8 @@ def delete_paths(paths: Paths, files: list[Path]) -> None:
         else:
             path.unlink(missing_ok=True)
     for directory in {path.parent for path in files}:
+        # The cluster's directories are those named after "bootstrap", and systemd's drop-in and
+        # .wants directories.
         if directory.parent == paths.agent_unit.parent or "bootstrap" in directory.name:
             with contextlib.suppress(OSError):  # The directory still holds other files.
                 directory.rmdir()
