@@ -54,6 +54,11 @@ class ApacheRestartFeature(Feature):
             )
         return {}
 
+    def finish_run(self) -> bool:
+        """Wait briefly for a test in progress, because the process may exit, and return True."""
+        self.tester.result(self.settings.timing.optional_wait_seconds)
+        return True
+
     def save_result(self, error: str) -> None:
         """Record the current time and a test's error, for this run and the following ones."""
         self.last_test = ApacheTestResult(time.time(), error)

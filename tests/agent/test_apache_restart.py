@@ -1,25 +1,30 @@
 """Test the warning about an Apache that could not restart, and what its unit needs to start."""
 
 from agent.update.render_files import render_node_files
-from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.notifications import run_periods
+
+
+def run_until_warning_changes(world, old_warning):
+    """Return the status once its warning changes. A run may exit before its test has finished."""
+    for _ in range(20):
+        run_periods(world)
+        if world.read_status()["warning"] != old_warning:
+            break
+    return world.read_status()
 
 
 def test_passive_node_warns_until_apache_configuration_is_repaired(world):
     world.start_as_passive()
     world.set_peer_active("node2")
     write_program(world.bin_dir / "apache2ctl", "echo secret; exit 1")
-    run_periods(world, 2)
-    status = world.read_status()
+    status = run_until_warning_changes(world, "")
     assert "a restart of Apache would cost this node its vote" in status["warning"]
     assert "apache2ctl configtest" in status["warning"]
     assert "secret" not in status["warning"]
     assert not status["unfit"]
     write_program(world.bin_dir / "apache2ctl", "exit 0")
-    world.advance_clock(loader.APACHE_TEST_INTERVAL_SECONDS)
-    run_periods(world, 2)
-    assert not world.read_status()["warning"]
+    assert not run_until_warning_changes(world, status["warning"])["warning"]
 
 
 def test_only_dedicated_apache_gets_log_and_cache_directories():
