@@ -88,7 +88,7 @@ ALL_TIMINGS = [
 
 
 def test_all_valid_timings_satisfy_protocol_inequalities():
-    """The numbers refer to docs/protocol.md section 2."""
+    """The constraints are explained in docs/protocol.md section 2."""
     rho = loader.MAX_CLOCK_DRIFT
     slew = loader.MAX_CLOCK_SLEW
     for settings in ALL_TIMINGS:
@@ -101,11 +101,15 @@ def test_all_valid_timings_satisfy_protocol_inequalities():
         round_seconds = times.request_timeout_seconds + times.poll_interval_seconds
         spread_seconds = fence_seconds - apart_seconds - round_seconds
         kept = {
-            1: (lease_seconds + pause) * (1 + rho) <= promise_seconds * (1 - rho) + 1e-9,
-            2: fence_seconds >= apart_seconds + round_seconds + 0.5,
-            3: times.max_last_cycle_seconds + times.request_timeout_seconds < cycle_seconds,
-            5: apart_seconds + spread_seconds < times.max_marker_age_seconds,
-            6: (fence_seconds + times.kill_seconds) / (1 - slew) + 0.2 <= lease_seconds,
+            "lease ends before promise": (lease_seconds + pause) * (1 + rho)
+            <= promise_seconds * (1 - rho) + 1e-9,
+            "renewal precedes fencing": fence_seconds >= apart_seconds + round_seconds + 0.5,
+            "cycles do not overlap": times.max_last_cycle_seconds + times.request_timeout_seconds
+            < cycle_seconds,
+            "one missed cycle is tolerated": apart_seconds + spread_seconds
+            < times.max_marker_age_seconds,
+            "fencing ends before lease": (fence_seconds + times.kill_seconds) / (1 - slew) + 0.2
+            <= lease_seconds,
             "a first request that is lost is made good": times.connect_timeout_seconds
             < spread_seconds,
         }

@@ -1,11 +1,12 @@
-"""The measured figures of the manual: runs what docs/measurements.md names, and writes its tables.
+"""Run the commands in docs/measurements.md, and update the measured figures in the manual.
 
-    sudo .venv/bin/python -m tests.docs.figures              # some hours; best on a quiet machine
-    sudo .venv/bin/python -m tests.docs.figures PostgreSQL   # the commands of that section alone
+    sudo .venv/bin/python -m tests.docs.figures              # all sections, which takes hours
+    sudo .venv/bin/python -m tests.docs.figures PostgreSQL   # only the section with this heading
 
-Each command prints what it measures as `WHAT,NUMBER`, and these lines go to docs/measurements.csv.
-A row of a table begins with such a WHAT, here and in the README. Its cells are the median and the
-greatest of the numbers, and before them how many there are; or the greatest alone.
+Use an otherwise idle machine. Each command prints its measurements as `LABEL,NUMBER` lines, which
+are stored in docs/measurements.csv. A table row that begins with such a label is then filled in.
+Three cells get the count, the median and the maximum. Two cells get the median and the maximum,
+and a single cell gets the maximum.
 """
 
 import csv
@@ -13,92 +14,115 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from statistics import median
 
 from agent import __version__
+from tests.docs.support.documents import CHECKOUT, DOCS_DIR
 
-CHECKOUT = Path(__file__).parents[2]
-VALUES, PAGE = CHECKOUT / "docs/measurements.csv", CHECKOUT / "docs/measurements.md"
-WITH_FIGURES = (PAGE, CHECKOUT / "README.md")
+MEASUREMENTS_CSV = DOCS_DIR / "measurements.csv"
+MEASUREMENTS_PAGE = DOCS_DIR / "measurements.md"
+PAGES_WITH_FIGURES = (MEASUREMENTS_PAGE, CHECKOUT / "README.md")
 
 COMMAND = re.compile(r"^    (.+)", re.MULTILINE)
-LINE = re.compile(r"^\.*([^,.][^,]*),([0-9]+\.[0-9]+)$")  # pytest puts dots before it
-ROW = re.compile(r"^\| ([^|]+)((?: \| [0-9.]+[^|]*)+) \|$", re.MULTILINE)
-CELL = re.compile(r"(?<=\| )[0-9]+(?:\.([0-9]+))?")
-VERSION = re.compile(r"^Version .*?\.(?= )", re.MULTILINE)
+# pytest may print its progress dots at the start of the line.
+MEASUREMENT_LINE = re.compile(r"^\.*([^,.][^,]*),([0-9]+\.[0-9]+)$")
+TABLE_ROW = re.compile(r"^\| ([^|]+)((?: \| [0-9.]+[^|]*)+) \|$", re.MULTILINE)
+NUMBER_CELL = re.compile(r"(?<=\| )[0-9]+(?:\.([0-9]+))?")  # The group captures the decimals.
+VERSION_SENTENCE = re.compile(r"^Measured on version .*?\.(?=\s)", re.MULTILINE)
 
-Values = Mapping[str, list[float]]
-
-
-def read_values() -> dict[str, list[float]]:
-    """What was measured -> each number."""
-    values = dict[str, list[float]]()
-    with VALUES.open(encoding="utf-8", newline="") as file:
-        for what, number in csv.reader(file):
-            values.setdefault(what, []).append(float(number))
-    return values
+Measurements = Mapping[str, list[float]]
 
 
-def with_figures(text: str, values: Values) -> str:
-    """A document with these figures in its tables. Each cell keeps its unit and its decimals."""
+def read_measurements() -> dict[str, list[float]]:
+    """Return the recorded numbers for each label."""
+    measurements: dict[str, list[float]] = {}
+    with MEASUREMENTS_CSV.open(encoding="utf-8", newline="") as file:
+        for label, number in csv.reader(file):
+            measurements.setdefault(label, []).append(float(number))
+    return measurements
 
-    def row(found: re.Match[str]) -> str:
-        numbers = values.get(found[1])
+
+def update_figures(text: str, measurements: Measurements) -> str:
+    """Fill in a document's tables. Each cell keeps its unit and its number of decimals."""
+
+    def update_row(row: re.Match[str]) -> str:
+        label, cells = row.groups()
+        numbers = measurements.get(label)
         if not numbers:
-            return found[0]
-        cells = CELL.findall(found[2])
-        figures = iter((len(numbers), median(numbers), max(numbers))[-len(cells) :])
-        shown = CELL.sub(lambda cell: f"{next(figures):.{len(cell[1] or '')}f}", found[2])
-        return f"| {found[1]}{shown} |"
+            return row[0]
+        cell_count = len(NUMBER_CELL.findall(cells))
+        figures = iter((len(numbers), median(numbers), max(numbers))[-cell_count:])
 
-    return ROW.sub(row, text)
+        def format_cell(cell: re.Match[str]) -> str:
+            decimals = len(cell[1] or "")
+            return f"{next(figures):.{decimals}f}"
+
+        return f"| {label}{NUMBER_CELL.sub(format_cell, cells)} |"
+
+    return TABLE_ROW.sub(update_row, text)
 
 
-def measured(command: str) -> Iterator[tuple[str, float]]:
-    """Run a command, on a machine of its own. Raises `CalledProcessError` if it proves nothing."""
-    own, line = ["sh", "tests/own_machine.sh", "sh", "-c", command], ""
-    with subprocess.Popen(own, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True) as running:
-        for line in running.stdout or ():
+def run_measurement(command: str) -> Iterator[tuple[str, float]]:
+    """Run a command in its own namespaces, and yield each label and number that it prints.
+
+    Raise `CalledProcessError` if the command fails or pytest skips a test.
+    """
+    argv = ["sh", "tests/own_machine.sh", "sh", "-c", command]
+    line = ""
+    with subprocess.Popen(argv, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout or ():
             print(line, end="", flush=True)
-            if found := LINE.match(line):
-                yield found[1], float(found[2])
-    if running.returncode or " skipped" in line:  # the last one, of pytest
-        raise subprocess.CalledProcessError(running.returncode, command)
+            if match := MEASUREMENT_LINE.match(line):
+                yield match[1], float(match[2])
+    if process.returncode or " skipped" in line:  # The last line is pytest's summary.
+        raise subprocess.CalledProcessError(process.returncode, command)
 
 
-def write(values: Values) -> None:
-    """All numbers that a row shows, and the rows."""
-    rows = {row[0] for page in WITH_FIGURES for row in ROW.findall(page.read_text("utf-8"))}
-    shown = [what for what in values if what in rows]
-    lines = [f"{what},{number:.2f}\n" for what in shown for number in values[what]]
-    VALUES.write_text("".join(lines), encoding="utf-8")
-    for page in WITH_FIGURES:
-        page.write_text(with_figures(page.read_text("utf-8"), values), encoding="utf-8")
+def measure_section(section: str) -> Measurements:
+    """Run all commands in one section of the page, and return their measurements."""
+    measurements: dict[str, list[float]] = {}
+    for command in COMMAND.findall(section):
+        for label, number in run_measurement(command):
+            measurements.setdefault(label, []).append(number)
+    return measurements
+
+
+def save_measurements(measurements: Measurements) -> None:
+    """Store the measurements that a table shows, and update those tables."""
+    texts = {page: page.read_text("utf-8") for page in PAGES_WITH_FIGURES}
+    shown_labels = {label for text in texts.values() for label, _ in TABLE_ROW.findall(text)}
+    lines = [
+        f"{label},{number:.2f}\n"
+        for label, numbers in measurements.items()
+        if label in shown_labels
+        for number in numbers
+    ]
+    MEASUREMENTS_CSV.write_text("".join(lines), encoding="utf-8")
+    for page, text in texts.items():
+        page.write_text(update_figures(text, measurements), encoding="utf-8")
 
 
 def main() -> int:
-    """Measure the sections that the command line names, or all; 1 if a command failed."""
+    """Measure the sections named on the command line, or all. Return 1 if a command failed."""
     subprocess.run([sys.executable, "-m", "tests.lab.prepare", "long"], cwd=CHECKOUT, check=True)
-    failed, values = False, read_values()
-    for section in PAGE.read_text("utf-8").split("\n## ")[1:]:
+    selected_headings = sys.argv[1:]
+    measurements = read_measurements()
+    exit_code = 0
+    for section in MEASUREMENTS_PAGE.read_text("utf-8").split("\n## ")[1:]:
         heading = section.partition("\n")[0]
-        if heading not in (sys.argv[1:] or [heading]):
+        if selected_headings and heading not in selected_headings:
             continue
-        found = dict[str, list[float]]()
         try:
-            for command in COMMAND.findall(section):
-                for what, number in measured(command):
-                    found.setdefault(what, []).append(number)
+            measurements.update(measure_section(section))
         except subprocess.CalledProcessError as error:
-            print(f"{heading} keeps its figures: {error}", file=sys.stderr)
-            failed = True
+            print(f"The figures in '{heading}' were not updated: {error}", file=sys.stderr)
+            exit_code = 1
             continue
-        values |= found
-        text = PAGE.read_text("utf-8")
-        PAGE.write_text(text.replace(section, VERSION.sub(f"Version {__version__}.", section)))
-        write(values)
-    return failed
+        updated_section = VERSION_SENTENCE.sub(f"Measured on version {__version__}.", section)
+        text = MEASUREMENTS_PAGE.read_text("utf-8")
+        MEASUREMENTS_PAGE.write_text(text.replace(section, updated_section), encoding="utf-8")
+        save_measurements(measurements)
+    return exit_code
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""docs/cluster.toml, which operators copy, has each setting as the code does."""
+"""Check that docs/cluster.toml, the template that operators copy, agrees with `Settings`."""
 
 import re
 
@@ -7,51 +7,54 @@ import pytest
 from agent import ConfigError
 from deploy import CommandError
 from deploy.cluster.plan import build_plan
-from deploy.cluster.settings import SETTING_FIELDS, Settings, load_settings
-from tests.docs.examples import DOCUMENTS
+from deploy.cluster.settings import SETTING_FIELDS, Settings
+from tests.docs.support.documents import read_document
+from tests.docs.support.settings_file import load_settings_text
 
-TEXT = (DOCUMENTS / "cluster.toml").read_text(encoding="utf-8")
-SWITCHED_ON = re.sub(r"^#(?=\w+ = )", "", TEXT, flags=re.MULTILINE)
+TEMPLATE = read_document("docs/cluster.toml")
+UNCOMMENTED_TEMPLATE = re.sub(r"^#(?=\w+ = )", "", TEMPLATE, flags=re.MULTILINE)
+INTEGER_SETTINGS = [name for name, field in SETTING_FIELDS.items() if type(field.default) is int]
 
-
-def read(folder, text):
-    file = folder / "cluster.toml"
-    file.write_text(text, encoding="utf-8")
-    return load_settings(file, {})
+read = load_settings_text  # tests/deploy/test_settings.py imports this name.
 
 
-def test_the_file_to_copy_has_every_setting_and_its_default(tmp_path):
-    settings = read(tmp_path, SWITCHED_ON)
+def find_setting_paragraph(name):
+    """Return the template's paragraph that contains a setting and its comment, or ""."""
+    for paragraph in UNCOMMENTED_TEMPLATE.split("\n\n"):
+        if re.search(f"^{name} = ", paragraph, re.MULTILINE):
+            return paragraph
+    return ""
+
+
+def test_template_lists_every_setting_with_its_default(tmp_path):
+    settings = load_settings_text(tmp_path, UNCOMMENTED_TEMPLATE)
     assert set(SETTING_FIELDS) - settings.explicit_names == set()
-    build_plan(settings)  # refuses an example that is wrong
+    build_plan(settings)  # This raises an error if an example value is invalid.
     defaults = {
-        name: row.default for name, row in SETTING_FIELDS.items() if row.default not in ("", ())
+        name: field.default
+        for name, field in SETTING_FIELDS.items()
+        if field.default not in ("", ())
     }
     assert {name: getattr(settings, name) for name in defaults} == defaults
 
 
-def test_the_file_changes_nothing_until_a_line_is_switched_on(tmp_path):
-    assert read(tmp_path, TEXT) == Settings()
-
-
-def lines_about(name):
-    """The setting's part of the file, with the comment above."""
-    parts = SWITCHED_ON.split("\n\n")
-    return next((part for part in parts if re.search(f"^{name} = ", part, re.MULTILINE)), "")
+def test_unedited_template_yields_default_settings(tmp_path):
+    assert load_settings_text(tmp_path, TEMPLATE) == Settings()
 
 
 @pytest.mark.parametrize("name", SETTING_FIELDS)
-def test_the_lines_above_a_setting_name_the_words_that_it_takes(name):
+def test_setting_comment_lists_all_allowed_values(name):
     allowed = SETTING_FIELDS[name].metadata["allowed"]
-    words = allowed if isinstance(allowed, tuple) and allowed != ("true", "false") else ()
-    assert [word for word in words if f'"{word}"' not in lines_about(name)] == []
+    has_choices = isinstance(allowed, tuple) and allowed != ("true", "false")
+    choices = allowed if has_choices else ()
+    paragraph = find_setting_paragraph(name)
+    assert [choice for choice in choices if f'"{choice}"' not in paragraph] == []
 
 
-@pytest.mark.parametrize(
-    "name", [name for name, row in SETTING_FIELDS.items() if type(row.default) is int]
-)
-def test_the_highest_number_above_a_setting_is_the_highest_that_it_takes(name, tmp_path):
-    for highest in map(int, re.findall(r"(?:\d|up) to (\d+)\b(?! s)", lines_about(name))):
-        build_plan(read(tmp_path, f"{name} = {highest}"))
+@pytest.mark.parametrize("name", INTEGER_SETTINGS)
+def test_documented_maximum_is_highest_accepted_value(name, tmp_path):
+    maxima = re.findall(r"(?:\d|up) to (\d+)\b(?! s)", find_setting_paragraph(name))
+    for maximum in map(int, maxima):
+        build_plan(load_settings_text(tmp_path, f"{name} = {maximum}"))
         with pytest.raises((ConfigError, CommandError)):
-            build_plan(read(tmp_path, f"{name} = {highest + 1}"))
+            build_plan(load_settings_text(tmp_path, f"{name} = {maximum + 1}"))

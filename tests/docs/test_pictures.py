@@ -1,4 +1,4 @@
-"""The pictures of the documents show all of their words, and `watch` as it is now."""
+"""Check that the manual's pictures are current and that their text is not cut off."""
 
 import re
 from html import unescape
@@ -6,33 +6,38 @@ from html import unescape
 import pytest
 
 from tests.docs import watch
+from tests.docs.support.documents import DOCS_DIR
 
-PICTURES = sorted(watch.FILE.parent.glob("*.svg"))
-TEXT = re.compile(r"<text([^>]*)>([^<]*\S)</text>")
-LETTER = 8.0  # width, at most on average, of those whose picture does not say it
-BEFORE = {"start": 0.0, "middle": 0.5, "end": 1.0}
-
-
-def words(picture):
-    """Each text, with where it begins and ends."""
-    found = []
-    for attributes, text in TEXT.findall(picture):
-        known = dict(re.findall(r'([\w-]+)="([^"]*)"', attributes))
-        width = float(known.get("textLength", LETTER * len(unescape(text))))
-        start = float(known["x"]) - BEFORE[known.get("text-anchor", "start")] * width
-        found.append((unescape(text), start, start + width))
-    return found
+PICTURES = sorted(DOCS_DIR.glob("*.svg"))
+TEXT_ELEMENT = re.compile(r"<text([^>]*)>([^<]*\S)</text>")
+CHARACTER_WIDTH = 8.0  # An upper bound on the average width, for text without `textLength`.
+FRACTION_LEFT_OF_ANCHOR = {"start": 0.0, "middle": 0.5, "end": 1.0}
 
 
-def test_the_picture_of_watch_is_what_would_be_drawn_now():
-    drawn = watch.FILE.read_text(encoding="utf-8")
-    assert words(drawn) == words(watch.draw()), "run `python -m tests.docs.watch`, and commit it"
+def extract_labels(svg):
+    """Return the text, the left edge and the right edge of each label in a picture."""
+    labels = []
+    for attribute_text, escaped_text in TEXT_ELEMENT.findall(svg):
+        text = unescape(escaped_text)
+        attributes = dict(re.findall(r'([\w-]+)="([^"]*)"', attribute_text))
+        width = float(attributes.get("textLength", CHARACTER_WIDTH * len(text)))
+        anchor = attributes.get("text-anchor", "start")
+        left = float(attributes["x"]) - FRACTION_LEFT_OF_ANCHOR[anchor] * width
+        labels.append((text, left, left + width))
+    return labels
+
+
+def test_watch_screenshot_is_up_to_date():
+    committed = extract_labels(watch.PICTURE.read_text(encoding="utf-8"))
+    current = extract_labels(watch.render_picture())
+    assert committed == current, "run `python -m tests.docs.watch` and commit the result"
 
 
 @pytest.mark.parametrize("picture", PICTURES, ids=lambda path: path.name)
-def test_nothing_leaves_the_edges_of_a_picture(picture):
-    drawn = picture.read_text(encoding="utf-8")
-    right = float(re.findall(r'viewBox="[\d.]+ [\d.]+ ([\d.]+) ', drawn)[0])
-    said = words(drawn)
-    assert said
-    assert [text for text, start, end in said if start < 0 or end > right or "…" in text] == []
+def test_picture_labels_are_not_cut_off(picture):
+    svg = picture.read_text(encoding="utf-8")
+    width = float(re.findall(r'viewBox="[\d.]+ [\d.]+ ([\d.]+) ', svg)[0])
+    labels = extract_labels(svg)
+    assert labels
+    assert [text for text, left, right in labels if left < 0 or right > width] == []
+    assert [text for text, _, _ in labels if "…" in text] == []

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.docs.timeline import tick_spread_seconds
+from tests.docs.timeline import compute_slack_seconds
 from tests.protocol.simulate import simulate
 from tests.protocol.simulator import runs
 from tests.protocol.simulator.agents import CHECKOUT
@@ -229,7 +229,7 @@ def test_documented_clock_skew_never_interrupts_probe(pace, pause):
     conditions = replace(
         ONE_CYCLE_PER_RUN, period_seconds=pace[0], look_seconds=pace[1], pause_seconds=pause
     )
-    apart = 0.95 * tick_spread_seconds(AGENT.derive_timing(*pace, pause))
+    apart = 0.95 * compute_slack_seconds(AGENT.derive_timing(*pace, pause))
     for late in (["node1"], ["node2", "node3"]):
         simulation = Simulation(conditions, 1, AGENT)
         for name, node in simulation.nodes.items():

@@ -1,15 +1,15 @@
-# When the alerts of docs/alerts.yml fire, and when not: promtool test rules tests/docs/alerts.yml
-rule_files: [../../docs/alerts.yml]
+# Unit tests for docs/alerts.yml. Run them with: promtool test rules tests/docs/support/alert_tests.yml
+rule_files: [../../../docs/alerts.yml]
 evaluation_interval: 15s
 
 tests:
-  - name: nobody is active, and one of them is only believed to be
+  - name: NobodyActive fires when the only active node's metrics are stale
     interval: 15s
     input_series:
       - { series: 'up{job="active-passive", cluster="c", instance="1"}', values: "1x40" }
       - { series: 'up{job="active-passive", cluster="c", instance="2"}', values: "0x40" }
       - { series: 'active_passive_active{job="active-passive", cluster="c", instance="1"}', values: "1x40" }
-      # its agent hangs from the third minute on
+      # The agent hangs from the third minute on.
       - series: 'active_passive_last_run_timestamp_seconds{job="active-passive", cluster="c", instance="1"}'
         values: "0+15x12 180x28"
     alert_rule_test:
@@ -20,7 +20,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations: { summary: "c: no node is active" }
 
-  - name: every node is off
+  - name: NobodyActive fires when all nodes are down
     interval: 15s
     input_series:
       - { series: 'up{job="active-passive", cluster="c", instance="1"}', values: "0x20" }
@@ -31,13 +31,13 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations: { summary: "c: no node is active" }
 
-  - name: a service fails soon after each start, and once it restarts
+  - name: NotServed fires for a crash loop, but not for a single restart
     interval: 15s
     input_series:
       - { series: 'active_passive_served{cluster="c", instance="1"}', values: "1x20 0x2 1 0x3 1 0x3 1 0x20" }
       - { series: 'active_passive_served{cluster="c", instance="2"}', values: "1x20 0x2 1 0x3 1 0x3 1 0x20" }
       - { series: 'active_passive_served{cluster="other", instance="3"}', values: "1x20 0x2 1x40" }
-      # its agent hangs, and did not notice
+      # This node's agent hangs, so its metrics are stale.
       - { series: 'active_passive_served{cluster="c", instance="4"}', values: "1x50" }
       - { series: 'active_passive_last_run_timestamp_seconds{cluster="c", instance="1"}', values: "0+15x50" }
       - { series: 'active_passive_last_run_timestamp_seconds{cluster="c", instance="2"}', values: "0+15x50" }
@@ -51,7 +51,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations: { summary: "c: clients get nothing most of the time" }
 
-  - name: two are active, of one cluster
+  - name: TwoActive fires for two active nodes in the same cluster
     interval: 15s
     input_series:
       - { series: 'active_passive_active{cluster="c", instance="1"}', values: "1x20" }
@@ -68,7 +68,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations: { summary: "c: 2 nodes say that they are active" }
 
-  - name: an active node hangs, and its successor is no second one
+  - name: TwoActive ignores the stale metrics of a hung former active node
     interval: 15s
     input_series:
       - { series: 'active_passive_active{cluster="c", instance="1"}', values: "1x40" }
@@ -82,7 +82,7 @@ tests:
       - { eval_time: 3m, alertname: TwoActive }
       - { eval_time: 5m, alertname: TwoActive }
 
-  - name: a node that no other one sees, though one that hangs still says so
+  - name: NodeAway fires even if a hung peer still reports the node
     interval: 1m
     input_series:
       - { series: 'active_passive_peer_seen{cluster="c", instance="1", peer="2"}', values: "1x30" }
@@ -98,7 +98,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, peer: "3" }
             exp_annotations: { summary: "c: no other node sees 3" }
 
-  - name: a passive node that could not serve, and one that is well again soon
+  - name: NodeUnfit fires for a lasting fault, but not for a brief one
     interval: 1m
     input_series:
       - { series: 'active_passive_unfit{cluster="c", instance="1"}', values: "1x10 0x20" }
@@ -111,7 +111,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, instance: "2" }
             exp_annotations: { summary: "c: 2 could not serve" }
 
-  - name: a crash and the return of the role are no flapping, a second crash is
+  - name: RoleFlaps fires after a second crash, but not after one crash and failback
     interval: 1m
     input_series:
       - { series: 'active_passive_active{cluster="c", instance="1"}', values: "1x30 _x4 1x10 _x20" }
@@ -126,7 +126,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations: { summary: "c: the role moved three times or more in 30 minutes" }
 
-  - name: one node has not taken a release for a quarter of an hour
+  - name: RolloutStuck fires when a node lacks a release for 15 minutes
     interval: 1m
     input_series:
       - { series: 'active_passive_release_pending{cluster="c", instance="1"}', values: "1x5 0x30" }
@@ -139,7 +139,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, instance: "2" }
             exp_annotations: { summary: "c: 2 does not run the newest release" }
 
-  - name: updates failed on one node, and a later patch day ends that
+  - name: UpdatesFailed fires after failed updates and clears after successful ones
     interval: 1m
     input_series:
       - { series: 'active_passive_updates_failed{cluster="c", instance="1"}', values: "0x60" }
@@ -153,7 +153,7 @@ tests:
             exp_annotations: { summary: "c: nodes lack updates of the operating system" }
       - { eval_time: 31m, alertname: UpdatesFailed }
 
-  - name: a node whose web site brings no orders
+  - name: Overdue fires when a node cannot fetch releases
     interval: 1m
     input_series:
       - { series: 'active_passive_overdue{cluster="c", instance="1", what="orders"}', values: "1x30" }
@@ -166,7 +166,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, instance: "1", what: orders }
             exp_annotations: { summary: "c: 1: overdue: orders" }
 
-  - name: the disk that goes with the role fills
+  - name: DiskFull fires when the shared disk fills up
     interval: 15s
     input_series:
       - { series: 'active_passive_disk_used_percent{cluster="c", instance="1"}', values: "90x20 91x40" }

@@ -1,0 +1,48 @@
+"""Check the commands' help texts, and the reference that is generated from them."""
+
+import re
+
+import click
+import pytest
+
+from deploy.root_command import root_command
+from tests.docs.commands import REFERENCE, render_reference
+
+
+def list_commands(command):
+    yield command
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from list_commands(subcommand)
+
+
+@pytest.mark.parametrize("command", [*list_commands(root_command)], ids=lambda each: each.name)
+def test_help_describes_command_and_options_without_truncation(command):
+    context = click.Context(command, terminal_width=78)  # click uses 78 of a terminal's 80 columns.
+    help_text = command.get_help(context)
+    truncated_lines = [line for line in help_text.splitlines()[1:] if line.endswith("...")]
+    assert truncated_lines == []
+    undescribed_options = re.findall(r"^  --[a-z-]+(?: [A-Z]+)?$", help_text, re.MULTILINE)
+    assert undescribed_options == []
+    usage_and_description = help_text.split("Options:")[0]
+    assert len(usage_and_description.splitlines()) >= 3
+
+
+def test_command_reference_is_up_to_date():
+    is_current = REFERENCE.read_text(encoding="utf-8") == render_reference()
+    assert is_current, "docs/commands.md is outdated: run `python -m tests.docs.commands`"
+
+
+def test_command_reference_lists_nested_commands_and_omits_hidden_ones():
+    options = [
+        click.Option(["--count"], default=3, show_default=True, help="Ping <node> this often."),
+        click.Option(["--secret"], hidden=True),
+    ]
+    ping = click.Command("ping", params=options, help="Ping a node.\n\n\b\nline 1\nline 2")
+    network = click.Group("network", [ping, click.Command("internal", hidden=True)])
+    reference = render_reference(click.Group("root", [network]))
+    assert "| [`network ping`](#network-ping) | Ping a node. |" in reference
+    assert "### network ping\n\n    active-passive network ping [OPTIONS]\n" in reference
+    assert "```text\nline 1\nline 2\n```" in reference
+    assert "- `--count INTEGER`: Ping &lt;node> this often. [default: 3]" in reference
+    assert "--secret" not in reference
+    assert "internal" not in reference

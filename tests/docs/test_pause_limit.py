@@ -1,0 +1,19 @@
+"""Check the README's statement about VM pauses by simulating the agent."""
+
+import re
+
+from deploy.cluster.settings import Settings
+from tests.docs.support.documents import read_document
+from tests.protocol.support.clusters import seeds
+from tests.protocol.support.pauses import PAUSED, simulate_pause
+
+
+@seeds(2, 40)
+def test_two_nodes_are_active_only_after_pause_longer_than_readme_states(seed):
+    """The README gives two limits: the guaranteed one, and the one observed in simulations."""
+    limits = re.findall(r"more than ([0-9]+) seconds", read_document("README.md"))
+    guaranteed_seconds, observed_seconds = map(int, limits)
+    assert guaranteed_seconds == Settings.pause_seconds
+    assert guaranteed_seconds == PAUSED.pause_seconds
+    assert simulate_pause(PAUSED, observed_seconds, None, seed) == 0
+    assert simulate_pause(PAUSED, observed_seconds + 4, None, seed) > 0
