@@ -13,6 +13,7 @@ from agent.protocol.rank import Rank, Tier
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import (
+    OMIT_IF_DEFAULT,
     OPTIONAL_REASON,
     OPTIONAL_TEXT,
     from_json,
@@ -60,6 +61,18 @@ class Vote(NamedTuple):
             remaining_seconds=round(self.expires_at - now, 1),
             term=self.term,
         )
+
+
+class JobWait(NamedTuple):
+    """A planned handover's wait for running jobs. Times are of the node's monotonic clock."""
+
+    started_at: Annotated[float, "since_seconds"]
+    # The last time at which a successor was ready and only jobs delayed the handover.
+    needed_at: Annotated[float, "needed_seconds"]
+    # The jobs that the handover still waits for.
+    jobs: Annotated[tuple[str, ...], "jobs"] = ()
+    # Whether jobs that start from now on are ignored.
+    is_closed: Annotated[bool, "closed"] = False
 
 
 @dataclass(frozen=True)
@@ -152,6 +165,8 @@ class ElectionState(SafetyState):
     late_starts: Annotated[int, "late_starts"] = 0
     # The release in which being preferred last ended this node's backoff.
     backoff_reset_generation: Annotated[int, "forgiven"] = 0
+    # While this is set, the node's timers and path units are paused.
+    job_wait: Annotated[JobWait | None, "job_wait", OMIT_IF_DEFAULT] = None
 
     def get_acked_time(self, marker: Marker) -> float:
         """Return the time of our newest request that the marker's sender has read, or -inf."""

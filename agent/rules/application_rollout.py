@@ -18,6 +18,7 @@ from agent.protocol.context import (
 )
 from agent.protocol.marker import Marker, Markers
 from agent.rules.effects import CycleResult
+from agent.rules.job_wait import MAX_JOB_WAIT_SECONDS
 from agent.rules.ranking import is_manually_stopped
 
 ROLLOUT_SETUP_TIMEOUT_SECONDS = 3600.0
@@ -302,13 +303,13 @@ def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
         return rollout.make_step(RolloutState.WAITING, node, blocker)
 
     # A running job delays the handover. Changing the step's reason switches to another timeout.
-    job = None if is_local else rollout.cycle_result.view.observation.service.running_job
-    delay_reason = f"{job} ends first" if job else ""
+    jobs = () if is_local else rollout.cycle_result.view.observation.service.running_jobs
+    delay_reason = f"{jobs[0]} ends first" if jobs else ""
     if last.reason not in (ROLLOUT_ROLE_LOST, delay_reason):
         return rollout.make_step(last.state, node, delay_reason)
-    timeout_seconds = (
-        ROLLOUT_SETUP_TIMEOUT_SECONDS if is_local or job else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
-    )
+    timeout_seconds = ROLLOUT_SETUP_TIMEOUT_SECONDS if is_local else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
+    if jobs:
+        timeout_seconds += MAX_JOB_WAIT_SECONDS
     if rollout.blocked_seconds > timeout_seconds:
         message = "it never served for long enough" if is_local else "it has not taken the role"
         return rollout.make_step(RolloutState.FAILED, node, message)

@@ -19,7 +19,13 @@ from agent.protocol.compat_0_2 import build_legacy_marker_fields
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Marker, Markers, parse_marker
 from agent.protocol.rank import Tier
-from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase, build_local_marker
+from agent.protocol.state import (
+    STARTING_OR_SERVING,
+    ElectionState,
+    JobWait,
+    RolePhase,
+    build_local_marker,
+)
 from agent.rules.effects import (
     Advertise,
     CycleResult,
@@ -29,14 +35,17 @@ from agent.rules.effects import (
     ExtendLease,
     OutgoingMarker,
     OutgoingMarkers,
+    PauseTriggers,
     PollPeers,
     RenewLease,
+    ResumeTriggers,
     RetryUnits,
     SaveState,
     Sleep,
     StartService,
 )
 from agent.rules.explain import explain_role
+from agent.rules.job_wait import refresh_job_due_times
 from agent.rules.observation import CycleView, Observation
 from agent.rules.ranking import compute_rank
 from agent.rules.role import (
@@ -48,7 +57,7 @@ from agent.rules.role import (
 )
 from agent.rules.update_order import find_peer_with_newer_release
 from agent.rules.votes import relinquish_votes
-from agent.service.status import ServiceState
+from agent.service.status import ServiceState, ServiceStatus
 from agent.util.clocks import format_utc
 from agent.util.reason import Reason, parse_reason
 
@@ -228,6 +237,17 @@ def begin_cycle(
     return state, True
 
 
+def choose_trigger_effect(
+    wait: JobWait | None, service: ServiceStatus
+) -> PauseTriggers | ResumeTriggers | None:
+    """Return the effect that keeps triggers paused exactly during a wait for jobs, or None."""
+    if wait and service.armed_triggers:
+        return PauseTriggers(service.armed_triggers)
+    if not wait and service.paused_triggers:
+        return ResumeTriggers(service.paused_triggers)
+    return None
+
+
 def apply_decision(
     context: ClusterContext, view: CycleView, decision: Decision
 ) -> EffectSteps[tuple[ElectionState, Reason | None]]:
@@ -262,6 +282,9 @@ def apply_decision(
                     observation = yield StartService(state.term, fence_at)
         if decision.units_to_retry:
             observation = yield RetryUnits(decision.units_to_retry)
+        trigger_effect = choose_trigger_effect(state.job_wait, view.observation.service)
+        if trigger_effect and state.role == RolePhase.SERVING:
+            observation = yield trigger_effect
         if decision.stop_deadline is not None:
             observation = yield ExtendLease(decision.stop_deadline)
         yield Advertise(build_outgoing_markers(context, state, observation, view.markers))
@@ -288,11 +311,15 @@ def run_cycle(
         return CycleResult(
             replace(state, cycle_finished=False), context, view, PROBE_NOT_REMOVED_REASON
         )
+    # In the cycle of its promotion, a node still needs the due times of its predecessor.
+    was_serving = state.role == RolePhase.SERVING
     while True:
         observation = yield poll
         # The next poll waits only for the peers that responded to this one in time.
         poll = PollPeers(frozenset(observation.effect_result.responses), is_first_poll=False)
         state, view = process_poll_responses(context, state, view, observation)
+        if was_serving and state.role == RolePhase.SERVING:
+            context = refresh_job_due_times(context, view.observation)
         decision = decide_role(context, state, view)
         view = view._replace(had_quorum=view.had_quorum or decision.has_quorum)
         reason = explain_role(context, view, decision)

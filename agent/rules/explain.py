@@ -38,7 +38,7 @@ def explain_role(context: ClusterContext, view: CycleView, decision: Decision) -
         )
         return Reason("starting", message + service.message_suffix, **service.reason_fields)
     if state.has_role or decision.serve_until is not None:
-        return explain_active_role(context, view, decision)
+        return explain_active_role(context, decision)
     if demotion_reason:
         return Reason(
             "gave_up", f"{name} gave the role up: {demotion_reason}", cause=demotion_reason
@@ -48,7 +48,7 @@ def explain_role(context: ClusterContext, view: CycleView, decision: Decision) -
     return explain_passive_role(context, view, decision)
 
 
-def explain_active_role(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
+def explain_active_role(context: ClusterContext, decision: Decision) -> Reason:
     """Return the reason shown for an active node, including any outage or pending handover."""
     state = decision.state
     message = f"{context.node_name} has the votes of a majority"
@@ -59,8 +59,8 @@ def explain_active_role(context: ClusterContext, view: CycleView, decision: Deci
     elif state.rank.tier >= Tier.LAST_RESORT_ACTIVE:
         cause = decision.penalty_reason
         message += f", and serves until another node can: {format_reason(cause)}"
-    job = view.observation.service.running_job
-    if decision.preferred_candidate and job:
+    if decision.preferred_candidate and state.job_wait and state.job_wait.jobs:
+        job = state.job_wait.jobs[0]
         message += f"; it hands over to {decision.preferred_candidate} once {job} has ended"
     return Reason("active", message, cause=cause)
 

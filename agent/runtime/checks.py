@@ -29,6 +29,7 @@ from agent.runtime.status_page import find_unfit_reason
 from agent.runtime.trace_log import log_cycle_trace
 from agent.service.query import refresh_service_status
 from agent.service.records import enabled_units, has_cluster_drop_in, known_units
+from agent.service.show_output import parse_show_output
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.update.install import find_apache_config_error
 from agent.update.release_client import SELF_CHECK_PASSED_MESSAGE
@@ -207,10 +208,11 @@ def diagnose_docker_restart_policies(paths: Paths) -> list[str]:
     property_option = "--property=Id,WorkingDirectory,ExecStart,ExecStartPost"
     output = run_with_managed_units(paths, "systemctl", "show", property_option)
     messages = []
-    for properties in output.split("\n\n"):
+    for unit in parse_show_output(output):
+        properties = "\n".join(unit.values())
         configuration = "\n".join([properties, *read_referenced_yaml_files(paths, properties)])
         if "docker" in properties and DOCKER_RESTART_POLICY_PATTERN.search(configuration):
-            name = re.findall("^Id=(.*)", properties, re.MULTILINE)[0]
+            name = unit.get("Id", "a unit")
             messages.append(
                 f"after a crash, Docker itself starts the container of {name}, also without the"
                 ' role: set `restart: "no"` for it'

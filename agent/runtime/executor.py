@@ -41,8 +41,10 @@ from agent.rules.effects import (
     Effect,
     ExtendLease,
     OutgoingMarkers,
+    PauseTriggers,
     PollPeers,
     RenewLease,
+    ResumeTriggers,
     RetryUnits,
     SaveState,
     Sleep,
@@ -238,10 +240,8 @@ class EffectExecutor:
                 self.save_state(state)
             case Advertise(markers):
                 self.advertise(markers)
-            case StartService(term, until_seconds):
-                self.service.start_service(term, until_seconds)
-            case RetryUnits(units):
-                self.service.retry_units(units)
+            case StartService() | RetryUnits() | PauseTriggers() | ResumeTriggers():
+                self.control_service(effect)
             case ExtendLease(until_seconds):
                 self.extend_lease(until_seconds)
             case Sleep(seconds):
@@ -249,6 +249,20 @@ class EffectExecutor:
             case _:
                 raise TypeError(f"unknown effect: {effect!r}")
         return EffectResult()
+
+    def control_service(
+        self, effect: StartService | RetryUnits | PauseTriggers | ResumeTriggers
+    ) -> None:
+        """Perform an effect that starts or stops units of the service. Raises `OSError`."""
+        match effect:
+            case StartService(term, fence_at):
+                self.service.start_service(term, fence_at)
+            case RetryUnits(units):
+                self.service.retry_units(units)
+            case PauseTriggers(units):
+                self.service.pause_triggers(units)
+            case ResumeTriggers(units):
+                self.service.resume_triggers(units)
 
     def demote(self, reason: Reason | None) -> bool:
         """Make this node passive and note the reason. Return whether the probe page is gone."""

@@ -21,6 +21,7 @@ output_dir=$1
 active_target=/etc/systemd/system/active.target
 unit_dir=${active_target%/*}
 disk_unit=active-disk.service
+skip_missed_unit=skip-missed-runs@%n.service
 
 # Usage: write_start_guard UNIT
 write_start_guard() {
@@ -84,6 +85,30 @@ write_start_limits() {
     fi
 }
 
+# Usage: write_timer_drop_in TIMER
+# When a timer starts, systemd runs its job at once if a calendar time has passed since the timer last ran on this node,
+# even with Persistent=false. Another node may have done that run. With Persistent=true, systemd takes the time of the
+# last run from a stamp file, so a unit that touches the file just before the timer starts makes it skip all such runs.
+# The leading zz lets this drop-in override the others.
+write_timer_drop_in() {
+    printf '[Unit]\nWants=%s\nAfter=%s\n[Timer]\nPersistent=true\n' "$skip_missed_unit" "$skip_missed_unit" \
+        > "$output_dir/$1.d/zz-timer-of-cluster.conf"
+    # A timer without OnCalendar= must have no stamp file, or systemd would consider its OnBootSec= as done.
+    cat > "$output_dir/skip-missed-runs@.service" << 'END'
+[Unit]
+Description=Cluster: %i skips the runs that were due before it started
+DefaultDependencies=no
+StartLimitIntervalSec=0
+[Service]
+Type=oneshot
+TimeoutStartSec=20
+ExecStart=mkdir -p /var/lib/systemd/timers
+ExecStart=touch /var/lib/systemd/timers/stamp-%i
+ExecStart=sh -ec 'times=$$(systemctl show --value --property=TimersCalendar -- "$$0"); [ "$$times" ] || rm -- "$$1"' \
+    %i /var/lib/systemd/timers/stamp-%i
+END
+}
+
 {
     find "$active_target.wants" "$active_target.requires" -type l -printf '%f\n' 2> /dev/null || :
     cat /etc/bootstrap/service 2> /dev/null || :
@@ -110,9 +135,8 @@ write_start_limits() {
         *.timer | *.path | *.socket)
             write_start_guard "${unit%.*}.service"
             write_start_guard "${unit%.*}@.service"
-            # A timer must not catch up on runs that it missed here: the node that was active may have done them.
             case $unit in
-                *.timer) printf '[Timer]\nPersistent=false\n' > "$output_dir/$unit.d/limit-of-cluster.conf" ;;
+                *.timer) write_timer_drop_in "$unit" ;;
             esac
             ;;
     esac

@@ -97,6 +97,8 @@ class Paths:
         self.manually_stopped_units = self.config_dir / "stopped"
         # This keeps manually stopped units from starting along with the others.
         self.inhibited_units_dir = self.runtime_dir / "held"
+        # These timers and path units are stopped while a handover waits for a job.
+        self.paused_triggers = self.runtime_dir / "paused"
         self.cgroup_list = self.runtime_dir / "groups"
         # These units were killed while stopping. Their next start makes up for the unclean stop.
         self.killed_units = self.runtime_dir / "killed"

@@ -13,8 +13,12 @@ SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # This applies to `systemctl show`.
 def run_systemd_command(*argv: str) -> str:
     """Run a systemd tool and return its output. Raise `OSError` if it fails or times out."""
     timeout = SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in argv else SYSTEMD_COMMAND_TIMEOUT_SECONDS
+    # systemctl prints times in its own time zone, and only UTC can be parsed unambiguously.
+    environment = os.environ | {"TZ": "UTC"} if argv[0] == "systemctl" else None
     try:
-        process = subprocess.run(argv, capture_output=True, timeout=timeout, check=False)
+        process = subprocess.run(
+            argv, env=environment, capture_output=True, timeout=timeout, check=False
+        )
     except subprocess.TimeoutExpired:
         raise OSError(f"can't reach systemd: no answer in {timeout:g} s") from None
     if process.returncode:

@@ -190,6 +190,16 @@ def test_state_is_read(paths):
     assert loader.load_state(paths, examples.SETTINGS.timing) == examples.STATE
 
 
+def test_wait_for_jobs_is_optional_key_of_state(machine, paths):
+    wait = loader.JobWait(started_at=1.5, needed_at=2.5, jobs=("backup.service",), is_closed=True)
+    state = dataclasses.replace(examples.STATE, job_wait=wait)
+    machine.save_state(state)
+    fields = {"since_seconds": 1.5, "needed_seconds": 2.5, "jobs": ["backup.service"]}
+    expected = json.loads(read_recording("state.json")) | {"job_wait": fields | {"closed": True}}
+    assert json.loads(paths.state.read_text()) == expected
+    assert loader.load_state(paths, examples.SETTINGS.timing) == state
+
+
 def test_term_is_read(paths):
     install_recording("term", paths.highest_voted_term)
     assert loader.load_highest_voted_term(paths) == examples.TERM
@@ -495,6 +505,10 @@ def find_unset_fields(value):
         defaults = {}
     else:
         return
+    # The recordings predate the fields that are omitted by default, so other tests cover those.
+    for name, annotation in getattr(type(value), "__annotations__", {}).items():
+        if loader.OMIT_IF_DEFAULT in getattr(annotation, "__metadata__", ()):
+            defaults = {other: item for other, item in defaults.items() if other != name}
     for name, item in values.items():
         if name in defaults and item == defaults[name]:
             yield f"{type(value).__name__}.{name}"

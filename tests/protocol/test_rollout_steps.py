@@ -46,7 +46,7 @@ NODES = {  # The marker fields that each phrase sets.
 }
 SERVICES = {
     "is stopped by hand": {"stopped_units": ("web.service",)},
-    "runs here": {"running_job": "backup.service"},
+    "runs here": {"running_jobs": ("backup.service",)},
 }
 
 

@@ -5,6 +5,7 @@ import re
 import shlex
 import subprocess
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -22,19 +23,23 @@ WANTED = "Wants=wanted@%n.target\n"
 SHARED_SLICE = "[Service]\nSlice=active.slice\nSuccessExitStatus=143\n"
 START_LIMIT = "[Unit]\nStartLimitIntervalSec=300\nStartLimitBurst=5\n"
 NO_START_TIMEOUT = "[Service]\nTimeoutStartSec=infinity\n"
-NOT_PERSISTENT = "[Timer]\nPersistent=false\n"
+SKIP_MISSED_RUNS = """[Unit]
+Wants=skip-missed-runs@%n.service
+After=skip-missed-runs@%n.service
+[Timer]
+Persistent=true
+"""
 WRITER = "[Unit]\nPartOf=active.target\n[Service]\nExecStart=/bin/true\n"
 
 
 def build_expected_drop_ins(enabled, *others):
     """Return the expected drop-ins of an enabled unit and of its auxiliary units, by path."""
-    limits = {".service": START_LIMIT, ".timer": NOT_PERSISTENT}
-    limit = {
-        f"{enabled}.d/limit-of-cluster.conf": text
-        for end, text in limits.items()
-        if enabled.endswith(end)
-    }
+    limit = {}
+    if enabled.endswith(".timer"):
+        limit[f"{enabled}.d/zz-timer-of-cluster.conf"] = SKIP_MISSED_RUNS
+        limit["skip-missed-runs@.service"] = ANY  # tests/lab/test_jobs.py runs this unit.
     if enabled.endswith(".service"):
+        limit[f"{enabled}.d/limit-of-cluster.conf"] = START_LIMIT
         limit[f"{enabled}.d/0-start-of-cluster.conf"] = NO_START_TIMEOUT
     return limit | {
         f"{unit}.d/role-of-cluster.conf": START_GUARD

@@ -78,6 +78,7 @@ class Systemd:
         self.stop_seconds = 0.0
         self.stopped_at = float("inf")
         self.stopping_units = self.units  # This time is on the agent's clock.
+        self.calendar_output = ""  # What `systemd-analyze calendar` prints.
         self.environment = []
         self.started = []
         self.installs = []  # The commands of the transient installer units.
@@ -124,6 +125,12 @@ class Systemd:
             self.paths.stopping_flag.unlink(missing_ok=True)
         if program == "systemd-run":
             return self._run_transient_unit([verb, *argv])
+        if program == "systemd-analyze":
+            assert verb == "calendar"
+            return self.calendar_output
+        if argv[:2] == (loader.WITHOUT_DEPENDENCIES, "--"):
+            self.units |= dict.fromkeys(argv[2:], {"start": "active", "stop": "inactive"}[verb])
+            return ""
         verbs = {"show": self._show, "start": self._start, "set-environment": self._set_environment}
         verbs |= {"reset-failed": self._reset_failed, "daemon-reload": self._reload}
         return verbs[verb](*argv) if verb in verbs else self._accept_other_command(verb, *argv)
@@ -217,6 +224,12 @@ class Systemd:
             return ""
         return self.start(name)
 
+    def _list_idle_jobs(self):
+        """Return the units that only a trigger starts."""
+        pulled_in = " ".join(unit.get("Requires", "") for unit in self.properties.values()).split()
+        triggered = [name for name, unit in self.properties.items() if unit.get("TriggeredBy")]
+        return [name for name in triggered if name in self.units and name not in pulled_in]
+
     def start(self, name):
         starts = name == TARGET
         before = self.units
@@ -237,6 +250,7 @@ class Systemd:
             {path.name for path in self.paths.inhibited_units_dir.glob("*")} if starts else ()
         )
         if starts:
+            inhibited = {*inhibited, *self._list_idle_jobs()}
             self.started += [unit for unit in before if unit not in (TARGET, *inhibited)]
         self.units = dict.fromkeys(
             before, self.state_after_start if starts else self.state_after_stop

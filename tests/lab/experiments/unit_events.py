@@ -92,18 +92,20 @@ def demote():
     loader.demote_node(paths)
     while paths.start_allowed_flag.exists() or paths.stopping_flag.exists():
         time.sleep(0.05)
+"""
+"""Calls the agent's own code to run a cycle, start the service, serve, or demote the node."""
 
+REQUEST_LOOP_SCRIPT = """
 for line in sys.stdin:
     function, *args = json.loads(line)
     print(json.dumps(globals()[function](*args)), flush=True)
 """
-"""Calls the agent's own code to run a cycle, start the service, serve, or demote the node."""
 
 
 class Machine:
     """A booted container with the agent's files. `lab down` removes it."""
 
-    def __init__(self, suite):
+    def __init__(self, suite, agent_functions=""):
         self.container = container.Container(NAME, f"{NAME_PREFIX}{NAME}")
         mount_overlay(rootfs.get_cache_path(suite), self.container.directory)
         files = loader.render_node_files(20, 80, "http://203.0.113.10", NODES)
@@ -116,7 +118,7 @@ class Machine:
             "/etc/bootstrap/loader.conf": "[loader]\n",
             "/etc/cloud/cloud-init.disabled": "",
             "/opt/server.py": SERVER_SCRIPT,
-            "/opt/agent.py": AGENT_SCRIPT,
+            "/opt/agent.py": AGENT_SCRIPT + agent_functions + REQUEST_LOOP_SCRIPT,
         }
         for path, text in files.items():
             self.write(path, text)

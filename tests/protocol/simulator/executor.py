@@ -120,6 +120,14 @@ class Executor(SystemdQueries):
             process.node.part_failed = self.get_service_fault(process.node) == "lacks a part"
         yield self._draw_write_seconds()
 
+    def _do_pause_triggers(self, process, _):
+        process.node.job_timer_paused = True
+        yield self._draw_write_seconds()
+
+    def _do_resume_triggers(self, process, _):
+        process.node.job_timer_paused = False
+        yield self._draw_write_seconds()
+
     def _do_extend(self, process, effect):
         yield self._draw_write_seconds()
         if process.node.service == "stopping":
@@ -132,6 +140,7 @@ class Executor(SystemdQueries):
         self._invalidate_status(process, to_start=effect.term)
         yield self._draw_write_seconds()
         node.may_start = True
+        node.job_timer_paused = False
         # The agent waits for three commands, which together take as long as two queries.
         yield min(2 * self._draw_query_seconds(node), self.agent.SYSTEMD_COMMAND_TIMEOUT_SECONDS)
         process.service.pending_start_term = 0

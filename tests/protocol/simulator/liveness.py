@@ -52,7 +52,7 @@ class LivenessChecks(Executor):
         reasons = (self.unfit, self.unhealthy, self.stopped_timers, self.failing_under_load)
         if (
             any(name in nodes_with_reason for nodes_with_reason in reasons)
-            or context.drained
+            or name in context.drained
             or context.local.unfit_reason
         ):
             return False

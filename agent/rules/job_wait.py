@@ -1,0 +1,93 @@
+"""Decide how long a planned handover waits for running jobs.
+
+No node would start an interrupted job again, so a handover waits for the jobs that are running when
+it becomes possible. Meanwhile the timers and path units are paused, so that no new job starts.
+"""
+
+from agent.protocol.context import ClusterContext
+from agent.protocol.state import ElectionState, JobWait, RolePhase
+from agent.rules.observation import CycleView, Observation
+from agent.rules.ranking import find_local_fault
+from agent.service.status import ServiceState, ServiceStatus
+from agent.service.timers import advance_due_times
+
+MAX_JOB_WAIT_SECONDS = 3600.0
+"""A handover interrupts the jobs that are still running after it has waited for this long."""
+
+JOB_WAIT_GRACE_SECONDS = 30.0
+"""The triggers stay paused for this long after the handover last had to wait for a job.
+
+That leaves time for the handover itself, and a successor that is briefly unreachable does not
+restart the wait.
+"""
+
+URGENT_AVOID_CODES = ("azure_event",)
+"""The codes of `avoid_reason` for which a handover does not wait for a running job.
+
+`ScheduledEventsFeature` sets `azure_event` when Azure is about to interrupt the machine anyway.
+"""
+
+
+def is_handover_urgent(context: ClusterContext, service: ServiceStatus) -> bool:
+    """Return whether this node is shutting down or has any fault, whatever else lowers its rank."""
+    local = context.local
+    return bool(local.is_leaving or local.unfit_reason or find_local_fault(context, service))
+
+
+def update_job_wait(
+    context: ClusterContext,
+    state: ElectionState,
+    view: CycleView,
+    *,
+    has_successor: bool,
+    has_outage: bool,
+) -> JobWait | None:
+    """Return the handover's wait for jobs after this poll, or None if jobs may start as usual.
+
+    `has_successor` means that a better-ranked node is requesting votes. `has_outage` means that
+    this node does not fully serve its clients.
+    """
+    if state.role != RolePhase.SERVING:
+        return None
+    now = view.observation.now_seconds
+    service = view.observation.service
+    wait = state.job_wait
+    if wait is None:
+        if not has_successor or not service.running_jobs:
+            return None
+        wait = JobWait(started_at=now, needed_at=now)
+
+    avoid_reason = context.local.avoid_reason
+    is_announced = avoid_reason is not None and avoid_reason.code in URGENT_AVOID_CODES
+    has_timed_out = now - wait.started_at >= MAX_JOB_WAIT_SECONDS
+    if has_outage or is_announced or has_timed_out or is_handover_urgent(context, service):
+        if state.job_wait is None:
+            return None
+        wait = wait._replace(jobs=(), is_closed=True)
+    elif service.state != ServiceState.UNKNOWN:
+        wait = update_awaited_jobs(wait, service)
+
+    if has_successor and wait.jobs:
+        return wait._replace(needed_at=now)
+    return wait if now - wait.needed_at < JOB_WAIT_GRACE_SECONDS else None
+
+
+def update_awaited_jobs(wait: JobWait, service: ServiceStatus) -> JobWait:
+    """Drop the jobs that have ended from a wait. Add new ones until the triggers are paused."""
+    if wait.is_closed:
+        return wait._replace(jobs=tuple(job for job in wait.jobs if job in service.running_jobs))
+    return wait._replace(jobs=service.running_jobs, is_closed=not service.armed_triggers)
+
+
+def refresh_job_due_times(context: ClusterContext, observation: Observation) -> ClusterContext:
+    """Return the context with the due times that a serving node advertises after this poll.
+
+    The poll that sees a job end may also hand the role over. The marker of that poll must already
+    show the job as done, or the next active node would report it as missed.
+    """
+    service = observation.service
+    previous = context.local.job_due_times
+    if service.state != ServiceState.RUNNING or not (previous or service.timer_deadlines):
+        return context
+    due_times = advance_due_times(previous, service.timer_deadlines, observation.wall_seconds)
+    return context.with_local_status(job_due_times=due_times)

@@ -1,0 +1,58 @@
+"""Work out which units of the service are jobs.
+
+A *trigger* is a timer or a path unit. A *job* is a service that a trigger activates, together with
+all units that only jobs pull in. It runs from its activation until its processes have ended,
+whatever its `Type=`. A unit that the service starts by itself is never part of a job.
+"""
+
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping
+
+from agent.service.systemd import ACTIVE_TARGET, TRIGGER_SUFFIXES, Unit, Units
+
+PULLS_IN_PROPERTIES = ("Wants", "Requires", "BindsTo")
+"""Starting a unit also starts the units that it lists in these properties."""
+
+Jobs = Mapping[str, set[str]]
+"""The units of each job, by the name of the service that the trigger activates."""
+
+
+def find_jobs(units: Units, managed: Collection[str], primary: Collection[str]) -> Jobs:
+    """Return the jobs among the managed units."""
+    triggered = [name for name in managed if is_triggered_by(units[name], TRIGGER_SUFFIXES)]
+    on_demand = [name for name in managed if is_triggered_by(units[name], (".socket",))]
+    insiders = {ACTIVE_TARGET, *managed}
+    # The agent starts a managed unit on promotion if, for example, multi-user.target wants it.
+    wanted_outside = [name for name in managed if units[name].related("WantedBy") - insiders]
+    roots = {*primary, *on_demand, *(set(wanted_outside) - set(triggered))}
+    # Many timers list their own service in `Requires=`, which does not make it less of a job.
+    permanent = find_pulled_in_units(roots, units, within=set(managed), skipping=TRIGGER_SUFFIXES)
+    candidates = set(managed) - permanent
+    return {
+        name: find_pulled_in_units([name], units, within=candidates)
+        for name in triggered
+        if name in candidates
+    }
+
+
+def is_triggered_by(unit: Unit, suffixes: tuple[str, ...]) -> bool:
+    """Return whether a unit whose name ends with one of the suffixes activates the given unit."""
+    return any(name.endswith(suffixes) for name in unit.related("TriggeredBy"))
+
+
+def find_pulled_in_units(
+    roots: Iterable[str], units: Units, *, within: set[str], skipping: tuple[str, ...] = ()
+) -> set[str]:
+    """Return the roots, and all units in `within` that start when the roots start.
+
+    The dependencies of units whose names end with a suffix in `skipping` are not followed.
+    """
+    visited = set(roots)
+    pending = deque(visited)
+    while pending:
+        name = pending.popleft()
+        if not name.endswith(skipping):
+            dependencies = (units[name].related(*PULLS_IN_PROPERTIES) & within) - visited
+            visited |= dependencies
+            pending.extend(dependencies)
+    return visited

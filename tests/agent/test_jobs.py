@@ -1,0 +1,135 @@
+"""Tests for what counts as a job, and for a handover that waits for one."""
+
+import time
+
+import pytest
+
+from tests.agent.support import loader
+
+WEB = "web.service"
+TIMER = "nightly.timer"
+JOB = "nightly.service"
+STEP = "invoices.service"
+DAY = 86_400
+
+
+def evaluate(**changes):
+    """Return the status of a server and a timer whose job wants a step, with changed properties."""
+    properties = {
+        loader.ACTIVE_TARGET: {"Wants": f"{WEB} {TIMER}", "ActiveState": "active"},
+        loader.STOP_UNIT: {},
+        WEB: {"ActiveState": "active"},
+        TIMER: {"ActiveState": "active", "Triggers": JOB},
+        JOB: {"TriggeredBy": TIMER, "Wants": STEP},
+        STEP: {"WantedBy": JOB},
+    }
+    names = {"target": loader.ACTIVE_TARGET, "web": WEB, "timer": TIMER, "job": JOB, "step": STEP}
+    for key, changed in changes.items():
+        properties[names[key]] |= changed
+    defaults = {"LoadState": "loaded", "ActiveState": "inactive", "Type": "simple"}
+    units = {name: loader.Unit(defaults | {"Id": name} | own) for name, own in properties.items()}
+    return loader.evaluate_service(units, loader.ServiceRecord(start_allowed=True))
+
+
+def test_promotion_starts_no_part_of_job():
+    status = evaluate(job={"WantedBy": "multi-user.target"})
+    assert status.extra_start_units == ()
+    assert status.eager_job_units == ()
+    assert (status.running_jobs, status.warnings) == ((), ())
+
+
+def test_whole_job_is_held_back_if_its_timer_pulls_it_in():
+    assert evaluate(timer={"Requires": JOB}).eager_job_units == (STEP, JOB)
+
+
+def test_failed_job_is_only_warning_even_if_its_timer_requires_it():
+    status = evaluate(timer={"Requires": JOB}, job={"ActiveState": "failed"})
+    assert status.failed_units == ()
+    assert status.warnings == (f"{JOB} has failed",)
+
+
+WORKING = {
+    "simple": {"ActiveState": "active", "MainPID": "7"},
+    "oneshot": {"ActiveState": "activating", "Type": "oneshot", "MainPID": "7"},
+    "in ExecStartPre": {"ActiveState": "activating", "Type": "oneshot", "ControlPID": "7"},
+    "forking without main process": {"ActiveState": "active", "SubState": "running"},
+    "queued": {"Job": "12"},
+}
+
+
+@pytest.mark.parametrize("part", ["job", "step"])
+@pytest.mark.parametrize("how", WORKING)
+def test_job_runs_while_any_of_its_units_works(part, how):
+    assert evaluate(**{part: WORKING[how]}).running_jobs == (JOB,)
+
+
+def test_finished_step_that_remains_active_does_not_keep_job_running():
+    step = {"ActiveState": "active", "SubState": "exited", "RemainAfterExit": "yes"}
+    assert evaluate(step=step).running_jobs == ()
+
+
+def test_unit_that_server_also_wants_is_not_part_of_job():
+    step = WORKING["simple"] | {"WantedBy": f"{JOB} {WEB}"}
+    status = evaluate(web={"Wants": STEP}, step=step)
+    assert status.running_jobs == ()
+    assert STEP in status.extra_start_units
+
+
+def test_unit_that_joined_service_itself_is_no_job():
+    status = evaluate(target={"Wants": f"{WEB} {TIMER} {JOB}"}, job=WORKING["oneshot"])
+    assert (status.running_jobs, status.armed_triggers) == ((), ())
+
+
+def test_failure_wins_if_dependencies_went_down_differently():
+    """Twenty dependencies make it unlikely that the order of a set hides the fault."""
+
+    def make_unit(name, state, **properties):
+        return loader.Unit({"Id": name, "ActiveState": state} | properties)
+
+    stopped = [f"stopped{number}.service" for number in range(20)]
+    down = {loader.ACTIVE_EXIT: "50500000", loader.INACTIVE_ENTER: "50500000"}
+    units = [make_unit(name, "inactive", **down) for name in stopped]
+    units.append(make_unit("crashed.service", "failed", **{loader.ACTIVE_EXIT: "49900000"}))
+    units.append(
+        make_unit(loader.sentinel_name(WEB), "inactive", **{loader.INACTIVE_ENTER: "50000000"})
+    )
+    web = make_unit(WEB, "inactive", BindsTo=" ".join([*stopped, "crashed.service"]), **down)
+    by_name = {unit.name: unit for unit in [*units, web]}
+    assert loader.find_stop_cause(web, by_name) == loader.StopCause.DEPENDENCY_LOST
+
+
+# ---- Due times
+
+
+def format_time(at):
+    return time.strftime("%a %Y-%m-%d %H:%M:%S UTC", time.gmtime(at))
+
+
+def format_calendar(*times):
+    return "\n".join(f"{{ OnCalendar=daily ; next_elapse={format_time(at)} }}" for at in times)
+
+
+def test_run_is_due_from_start_of_its_random_delay():
+    timer = {
+        "LastTriggerUSec": format_time(1000),
+        "TimersCalendar": format_calendar(900, 2000, 9000),
+        "NextElapseUSecRealtime": format_time(2500),
+    }
+    assert loader.find_due_time(loader.Unit(timer)) == 2000
+
+
+def test_due_time_stays_while_last_step_of_job_runs():
+    timer = {"TimersCalendar": format_calendar(DAY), "SubState": "waiting"}
+    for step, due_at in ((WORKING["simple"], 1000), ({}, DAY)):
+        deadlines = evaluate(timer=timer, step=step).timer_deadlines
+        assert loader.advance_due_times({TIMER: 1000}, deadlines, 1100) == {TIMER: due_at}
+
+
+def test_systemctl_reports_times_in_utc_in_any_time_zone(tmp_path, monkeypatch):
+    program = tmp_path / "systemctl"
+    program.write_text("#!/bin/sh\nLC_ALL=C /bin/date -d @1800000000 '+%a %F %T %Z'\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("TZ", "IST-1GMT0,M10.5.0,M3.5.0/1")  # This is the rule of Europe/Dublin.
+    output = loader.run_systemd_command("systemctl", "show")
+    assert loader.parse_utc_timestamps(output) == [1_800_000_000]

@@ -1,0 +1,69 @@
+"""No content of a unit file may break the parser of `systemctl show`."""
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from tests.agent.support import loader
+
+FRAGMENTS = ["\n", "\n\n", "\r\n", "=", " ; ", " }", "{ path=", "Id=other.service", "\u2028"]
+FRAGMENTS += ["\nActiveState=failed\n", "ExecStart=", " ; pid=0"]
+ARGUMENTS = st.lists(st.sampled_from(FRAGMENTS) | st.text(max_size=5), max_size=8).map("".join)
+COMMANDS_BY_UNIT = st.lists(st.lists(ARGUMENTS, max_size=3), min_size=1, max_size=4)
+
+repeatable = settings(derandomize=True, database=None, deadline=None, max_examples=300)
+
+
+def format_command(arguments, path="/bin/sh"):
+    """Return a command as systemctl prints it."""
+    status = "start_time=[n/a] ; stop_time=[n/a] ; pid=0 ; code=(null) ; status=0/0"
+    return f"{{ path={path} ; argv[]={path} {arguments} ; ignore_errors=no ; {status} }}"
+
+
+@repeatable
+@given(COMMANDS_BY_UNIT)
+@example([["-c printf GET / HTTP/1.0\r\n\r\n"], ["-c import sys\nprint(1)\nsys.exit()"]])
+def test_arguments_of_commands_never_change_other_properties(commands_by_unit):
+    blocks = []
+    expected = []
+    for number, arguments in enumerate(commands_by_unit):
+        commands = [format_command(text) for text in arguments]
+        lines = ["MainPID=7", *(f"ExecStart={command}" for command in commands)]
+        lines += [f"Id=unit{number}.service", "Job=", "ActiveState=active"]
+        blocks.append("".join(f"{line}\n" for line in lines))
+        properties = {"MainPID": "7", "Id": f"unit{number}.service"}
+        properties |= {"Job": "", "ActiveState": "active"}
+        if commands:
+            properties["ExecStart"] = "\n".join(commands)
+        expected.append(properties)
+    assert loader.parse_show_output("\n".join(blocks)) == expected
+
+
+@repeatable
+@given(ARGUMENTS)
+def test_garbage_does_not_hide_the_units_before_it(garbage):
+    parsed = loader.parse_show_output(f"Id=web.service\n\n{garbage}")
+    assert parsed[0] == {"Id": "web.service"}
+
+
+@pytest.mark.parametrize("output", ["", "nonsense\n\n=\n", "Id=active.target\nWants='\n"])
+def test_unreadable_answer_gives_unknown_state_and_warning(world, monkeypatch, output):
+    monkeypatch.setattr(loader, "run_systemd_command", lambda *_: output)
+    status = loader.refresh_service_status(world.paths, ("web.service",))
+    assert status.state == "unknown"
+    assert status.warning_text == "the output of `systemctl show` could not be read"
+
+
+@pytest.mark.parametrize(
+    ("commands", "is_wrapper"),
+    [
+        ([("sleep", "infinity")], True),
+        ([("/usr/bin/sleep", "infinity")], True),
+        ([("/opt/asleep", "")], False),
+        ([("/opt/server", "--on-idle /bin/sleep")], False),
+        ([("/bin/sleep", "5"), ("/opt/migrate", "")], False),
+    ],
+)
+def test_unit_is_wrapper_only_if_its_one_command_is_sleep(commands, is_wrapper):
+    value = "\n".join(format_command(arguments, path) for path, arguments in commands)
+    assert loader.Unit({"ExecStart": value}).is_wrapper == is_wrapper

@@ -1,0 +1,106 @@
+"""A planned move waits for running jobs, but never at the cost of an outage, and not for ever."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.protocol.support import clusters
+from tests.protocol.support.clusters import DEFAULT_PACE, seeds
+
+SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, apache_refuses=False)
+
+
+def start_cluster(seed=1):
+    """Return a cluster whose service has a worker, so that it stays up if its server fails."""
+    simulation = clusters.start_cluster(SERVICE, seed=seed)
+    simulation.has_worker = True
+    return simulation
+
+
+def change_contexts(simulation, **changes):
+    for name, context in simulation.contexts.items():
+        simulation.contexts[name] = context._replace(**changes)
+
+
+MOVES = {
+    "drain": lambda simulation: change_contexts(simulation, drained=("node1",)),
+    "switchover": lambda simulation: change_contexts(simulation, preferred_node="node2"),
+    # Like a pending update, this lowers the rank for a reason that is not a fault.
+    "update": lambda simulation: simulation.announced.update(node1="it is next for an update"),
+}
+FAILURES = {
+    "server crashes": lambda simulation: simulation.fail_service("node1"),
+    "database crashes": lambda simulation: simulation.crash_database("node1"),
+    "health check fails": lambda simulation: simulation.unhealthy.update(node1="a check fails"),
+    "node is unfit": lambda simulation: simulation.unfit.update(node1="its disk is full"),
+}
+
+
+def measure_seconds_until_move(simulation, limit_seconds):
+    started_at = simulation.now
+    while simulation.active() == ["node1"] and simulation.now < started_at + limit_seconds:
+        simulation.run_for(1)
+    return simulation.now - started_at
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+@pytest.mark.parametrize("move", MOVES)
+@seeds(1, 5)
+def test_failure_ends_wait_for_job(move, failure, seed):
+    """The simulator's liveness check runs throughout, and raises after too long an outage."""
+    simulation = start_cluster(seed)
+    simulation.repeat_job("node1", 3000)
+    MOVES[move](simulation)
+    simulation.run_for(simulation.random.uniform(20, 60))
+    assert simulation.active() == ["node1"]
+    FAILURES[failure](simulation)
+    simulation.run_for(40)
+    assert simulation.active() == ["node2"]
+    assert simulation.able_nodes >= {"node2", "node3"}
+
+
+@pytest.mark.parametrize("move", MOVES)
+def test_move_waits_only_for_current_run_of_repeating_job(move):
+    simulation = start_cluster()
+    simulation.repeat_job("node1", 100)
+    MOVES[move](simulation)
+    assert measure_seconds_until_move(simulation, 300) == pytest.approx(100, abs=6)
+
+
+def test_jobs_run_as_usual_while_no_successor_is_fit():
+    simulation = start_cluster()
+    simulation.unfit.update(node2="its disk is full", node3="its disk is full")
+    simulation.run_for(10)
+    simulation.repeat_job("node1", 30)
+    MOVES["drain"](simulation)
+    simulation.run_for(100)
+    node = simulation.nodes["node1"]
+    assert simulation.active() == ["node1"]
+    assert simulation.now - node.job_started_at == pytest.approx(10, abs=1)
+
+
+def test_timer_resumes_after_move_is_cancelled():
+    simulation = start_cluster()
+    node = simulation.nodes["node1"]
+    simulation.repeat_job("node1", 1000)
+    MOVES["drain"](simulation)
+    simulation.run_for(20)
+    assert node.job_timer_paused
+    change_contexts(simulation, drained=())
+    simulation.run_for(40)
+    assert not node.job_timer_paused
+    assert simulation.active() == ["node1"]
+
+
+def test_brief_loss_of_successors_does_not_restart_wait():
+    simulation = start_cluster()
+    node = simulation.nodes["node1"]
+    simulation.repeat_job("node1", 1000)
+    MOVES["drain"](simulation)
+    simulation.run_for(20)
+    started_at = node.state.job_wait.started_at
+    simulation.unfit.update(node2="its disk is full", node3="its disk is full")
+    simulation.run_for(15)
+    simulation.unfit.clear()
+    simulation.run_for(40)
+    assert node.state.job_wait.started_at == started_at
