@@ -41,6 +41,7 @@ def build_role_change_request(edit: ReleaseEdit) -> ChangeRequest:
         is_fulfilled=is_expected_node_active,
         unfulfilled_message="the first of the order that could serve is not active",
         list_notices=describe_nodes_in_backoff,
+        moves_role=True,
     )
 
 
@@ -79,6 +80,7 @@ def drain_command(session: ClusterSession, name: str) -> None:
         lambda release: drain_node(release, name),
         is_fulfilled=lambda view, _: view.active not in {None, name},
         unfulfilled_message="no other node is active",
+        moves_role=True,
     )
     execute_request(session, request)
 
@@ -145,6 +147,7 @@ def build_switchover_request(
         unfulfilled_message="the preferred node is not active",
         list_notices=describe_switchover_obstacles,
         should_stop_waiting=has_switchover_failed,
+        moves_role=True,
     )
 
 

@@ -19,6 +19,7 @@ from deploy import CommandError
 from deploy.cluster.settings import SETTINGS_FILE, read_cluster_toml
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.azure_import import import_azure_operations
+from deploy.operations.job_notices import describe_job_wait
 from deploy.release.application_files import encrypt_application_files
 from deploy.release.edit import (
     AGENT_FILE_NAME,
@@ -165,6 +166,7 @@ class ChangeRequest:
     extra_timeout_seconds: float = 0.0  # This is added to the usual timeout for a release.
     # Whether further waiting is pointless.
     should_stop_waiting: Callable[[ClusterView, Release], bool] = lambda _view, _release: False
+    moves_role: bool = False  # Whether a job on the active node can delay the effect.
 
 
 def execute_request(session: ClusterSession, request: ChangeRequest) -> None:
@@ -335,6 +337,7 @@ def wait_until_applied(
     timeout += request.extra_timeout_seconds
 
     announced_nodes: set[str] = set()
+    announced_job_wait = None
     completed_at = None
     spinner_text = f"waiting for the nodes, {timeout:.0f} s at most"
     with console.status(spinner_text) if console.is_terminal else nullcontext():
@@ -343,12 +346,13 @@ def wait_until_applied(
             if poll_count == 1:
                 for notice in request.list_notices(view, release):
                     session.echo(notice)
-            for node in view.nodes:
-                has_applied = node.is_reachable and node.node not in lagging_nodes
-                if has_applied and node.node not in announced_nodes:
-                    elapsed = time.monotonic() - started_at
-                    session.echo(f"{elapsed:6.1f} s  {node.node} has applied it")
-                    announced_nodes.add(node.node)
+            job_wait = find_job_wait(view, release, request)
+            if job_wait and job_wait != announced_job_wait:
+                session.echo(job_wait)
+                announced_job_wait = job_wait
+            for name in list_reachable_nodes(view, excluding={*lagging_nodes, *announced_nodes}):
+                session.echo(f"{time.monotonic() - started_at:6.1f} s  {name} has applied it")
+                announced_nodes.add(name)
 
             is_unreachable = poll_count >= MAX_UNREACHABLE_POLLS and not view.is_reachable
             if (
@@ -365,6 +369,20 @@ def wait_until_applied(
             if view.verdict == Verdict.SERVED or has_waited_enough:
                 break
     return view
+
+
+def list_reachable_nodes(view: ClusterView, *, excluding: set[str]) -> list[str]:
+    """Return the names of the reachable nodes, without the excluded ones."""
+    return [node.node for node in view.nodes if node.is_reachable and node.node not in excluding]
+
+
+def find_job_wait(view: ClusterView, release: Release, request: ChangeRequest) -> str | None:
+    """Return a message about the jobs that delay a requested move of the role, or None."""
+    if not request.moves_role or request.is_fulfilled(view, release):
+        return None
+    if request.should_stop_waiting(view, release):
+        return None
+    return describe_job_wait(view, release)
 
 
 def is_release_refused(view: ClusterView, lagging_nodes: dict[str, str], release: Release) -> bool:
@@ -395,6 +413,8 @@ def describe_result(view: ClusterView, release: Release, request: ChangeRequest)
         yield "No node is reached from here: whether any has taken it, is not known."
     elif not lagging_nodes and not request.is_fulfilled(view, release):
         yield f"All nodes that are reached have applied it, but {request.unfulfilled_message}."
+    if job_wait := find_job_wait(view, release, request):
+        yield job_wait
     yield view.summary
 
 

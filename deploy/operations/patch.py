@@ -7,6 +7,7 @@ from http import HTTPStatus
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, execute_request
+from deploy.operations.job_notices import describe_job_wait
 from deploy.release.edit import require_node
 from deploy.release.signing import run_openssl_enc
 from deploy.state_dir import StateDir
@@ -38,10 +39,7 @@ def start_patching(session: ClusterSession, *, skipped_node: str) -> None:
             patch_requested_at=now, patch_list_only=False, patch_skipped_node=skipped_node
         )
 
-    request = ChangeRequest(
-        request_updates, list_notices=lambda view, _: describe_patch_start(view)
-    )
-    execute_request(session, request)
+    execute_request(session, ChangeRequest(request_updates, list_notices=describe_patch_start))
 
 
 def preview_patching(session: ClusterSession) -> None:
@@ -152,7 +150,7 @@ def describe_patch_status(view: ClusterView, *, is_newly_due: bool) -> Iterator[
             yield f"{node.node} does not have them: {node.updates}."
 
 
-def describe_patch_start(view: ClusterView) -> Iterator[str]:
+def describe_patch_start(view: ClusterView, release: Release) -> Iterator[str]:
     """Yield the messages that announce the updates and name the nodes too old to take part."""
     for name in find_nodes_with_older_agent(view):
         yield f"{name} has an older agent, and installs nothing: `publish` replaces it."
@@ -160,6 +158,8 @@ def describe_patch_start(view: ClusterView) -> Iterator[str]:
         "Each node looks for updates now, and installs them in its turn: `status` says how far it"
         " is."
     )
+    if job_wait := describe_job_wait(view, release):
+        yield job_wait
 
 
 def print_update_lists(

@@ -8,7 +8,7 @@ from http import HTTPStatus
 from typing import Annotated, Any, NamedTuple
 
 from agent.util.clocks import format_utc
-from agent.util.json_codec import from_json, json_fields, keys_to_attributes
+from agent.util.json_codec import OMIT_IF_DEFAULT, from_json, json_fields, keys_to_attributes
 from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
 from deploy.status.compat_0_6 import infer_legacy_outage, infer_reason_codes
@@ -122,6 +122,8 @@ class NodeView(NamedTuple):
     application: Annotated[str | None, "application"] = None
     # The progress of a new application version on this node.
     application_due: Annotated[str | None, "application_due"] = None
+    # The jobs that are running on the node. Agents up to 0.8.0 do not report them.
+    running_jobs: Annotated[tuple[str, ...], "jobs", OMIT_IF_DEFAULT] = ()
     # The reason code and fields of each message above, by JSON key. See docs/monitoring.md.
     codes: Annotated[Mapping[str, Any], "codes"] = {}
 

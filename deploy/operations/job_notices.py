@@ -1,0 +1,23 @@
+"""Tell the operator which running jobs delay a planned move of the active role."""
+
+from agent.config.release import Release
+from agent.util.clocks import format_utc
+from deploy.status.cluster_view import ClusterView, format_name_list
+
+
+def describe_job_wait(view: ClusterView, release: Release) -> str | None:
+    """Return a message that names the active node's running jobs, or None if it reports none."""
+    jobs = [job for node in view.nodes if node.node == view.active for job in node.running_jobs]
+    if not jobs:
+        return None
+    message = (
+        f"{view.active} hands over the active role only after {format_name_list(jobs)}"
+        f" {'has' if len(jobs) == 1 else 'have'} finished, or after waiting for one hour."
+        " The request stays in force after this command ends."
+    )
+    if release.preferred and release.preferred.node != view.active:
+        message += (
+            f" The switchover expires at {format_utc(release.preferred.until)}:"
+            " if the job may run longer, repeat it with `--for 2h`."
+        )
+    return message
