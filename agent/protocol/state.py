@@ -50,7 +50,7 @@ class Vote(NamedTuple):
     term: Annotated[int | None, "term"] = None
 
     def to_grant(self, now: float) -> Grant | None:
-        """Return this vote in the form that markers carry, or None if it has expired."""
+        """Return this vote in the form in which peers are shown it, or None if it has expired."""
         if now >= self.expires_at:
             return None
         return Grant(
@@ -169,7 +169,7 @@ class ElectionState(SafetyState):
     job_wait: Annotated[JobWait | None, "job_wait", OMIT_IF_DEFAULT] = None
 
     def get_acked_time(self, marker: Marker) -> float:
-        """Return the time of our newest request that the marker's sender has read, or -inf."""
+        """Return the time of our newest vote request that a peer's heartbeat echoes, or -inf."""
         request_ms = marker.acked_ms.get(self.incarnation_id)
         # The value comes from the network, so its type and range are checked.
         if type(request_ms) is int and 0 <= request_ms < 1e12:
@@ -178,7 +178,10 @@ class ElectionState(SafetyState):
 
 
 def build_local_marker(context: ClusterContext, state: SafetyState, now: float) -> Marker:
-    """Build this node's marker (heartbeat), leaving out receiver, acknowledgement and outage."""
+    """Build this node's marker (heartbeat), leaving out receiver, acknowledgement and outage.
+
+    The result is the part that is the same for all peers. `build_outgoing_markers` adds the rest.
+    """
     return Marker(
         sender=context.node_name,
         receiver="",
@@ -215,6 +218,8 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
 def load_promise_duration(paths: Paths) -> float:
     """Return for how many seconds a vote from before the last reboot may bind this node.
 
+    A vote is a promise to vote for no other node for that long, and a reboot erases it.
+
     This is 0 if no duration was ever saved, and the longest possible one if the file is unusable.
     """
     try:
@@ -227,7 +232,7 @@ def load_promise_duration(paths: Paths) -> float:
 
 
 def save_promise_duration(paths: Paths, state: ElectionState, timing: Timing, now: float) -> None:
-    """Store on disk how long this node's votes bind it, for the holdoff after a reboot.
+    """Store on disk how long a vote binds this node, so that it abstains that long after a reboot.
 
     This must succeed before a vote is cast. Raise `OSError` if the file cannot be written.
     """
@@ -277,7 +282,11 @@ def read_boot_id(paths: Paths) -> str:
 
 
 def load_state(paths: Paths, timing: Timing) -> ElectionState:
-    """Load the election state saved during this boot, or create a new one with a vote holdoff."""
+    """Load the election state saved during this boot, or create a new one.
+
+    A node with a new state may have forgotten a vote that still binds it. It therefore starts with
+    a holdoff, a time during which it does not vote.
+    """
     boot_id = read_boot_id(paths)
     with contextlib.suppress(TypeError, KeyError, ValueError):
         state = parse_state(read_json(paths.state))

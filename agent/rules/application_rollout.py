@@ -41,7 +41,11 @@ def find_newest_rollout_step(step: RolloutStep, markers: Markers) -> RolloutStep
 
 
 def is_step_committed(step: RolloutStep, context: ClusterContext, markers: Markers) -> bool:
-    """Return whether a majority has this rollout step, so that any next active node learns it."""
+    """Return whether a majority has this rollout step, so that any next active node learns it.
+
+    Each node repeats the newest step that it knows in its marker (heartbeat). The next active node
+    needs the votes of a majority, so at least one of its voters has the step.
+    """
     known_steps = [
         context.local.rollout_step,
         *(marker.rollout_step for marker in markers.values()),
@@ -79,7 +83,12 @@ class RolloutContext(NamedTuple):
         *,
         new_attempt: bool = False,
     ) -> RolloutStep:
-        """Return the next rollout step, or the last one again if nothing would change."""
+        """Return the next rollout step, or the last one again if nothing would change.
+
+        Steps are numbered within the active node's term, so that all nodes can tell which is the
+        newest. A node runs the installation once per attempt. A newly published version always
+        starts a new attempt.
+        """
         last = self.last_step
         term = self.cycle_result.state.term
         switchover = self.release.preferred
@@ -100,7 +109,11 @@ class RolloutContext(NamedTuple):
 
 
 def decide_rollout_step(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of the application rollout, or the last step if it is not done."""
+    """Return the next step of the application rollout, or the last step if it is not done.
+
+    A newly published version starts the rollout over, with the choice of the canary: the node that
+    tries it first. Otherwise the handler for the last step's state decides.
+    """
     last = rollout.last_step
     switchover = rollout.release.preferred
     if not rollout.is_target_unchanged:
@@ -137,6 +150,7 @@ def choose_canary(rollout: RolloutContext) -> RolloutStep:
         failed = next((name for name, marker in markers.items() if marker.application_error), None)
         if failed and not rollout.target.publication:
             return rollout.make_step(RolloutState.FAILED, failed, markers[failed].application_error)
+    # This active node has the version installed already, so it is the one to try it.
     if local.installed_version == version:
         return rollout.make_step(RolloutState.ON_TRIAL, context.node_name, new_attempt=True)
 
@@ -155,6 +169,7 @@ def choose_canary(rollout: RolloutContext) -> RolloutStep:
     }
     canary = min(sort_keys, key=lambda name: sort_keys[name], default="")
     if blocker := find_rollout_blocker(rollout, canary):
+        # Keep the name of a node that has begun with this version, so that it is chosen again.
         previous_canary = last.node if rollout.is_target_unchanged else ""
         return rollout.make_step(RolloutState.WAITING, previous_canary, blocker)
     return rollout.make_step(RolloutState.SETTING_UP, canary, new_attempt=True)
@@ -169,8 +184,10 @@ def advance_waiting_step(rollout: RolloutContext) -> RolloutStep:
     context = rollout.cycle_result.context
     if last.node in context.drained:
         return rollout.make_step(RolloutState.FAILED, last.node, ROLLOUT_NODE_DRAINED)
+    # No node has begun, or the one that has is reachable, so check again what blocks the rollout.
     if last.node in ("", context.node_name, *rollout.cycle_result.view.markers):
         return choose_canary(rollout)
+    # `blocked_seconds` measures the node's absence only once the step gives that as its reason.
     has_timed_out = (
         last.reason == ROLLOUT_NODE_UNREACHABLE
         and rollout.blocked_seconds > ROLLOUT_ABSENCE_TIMEOUT_SECONDS
@@ -185,7 +202,11 @@ def find_rollout_blocker(rollout: RolloutContext, node: str) -> str | None:
 
 
 def iter_rollout_blockers(rollout: RolloutContext, node: str) -> Iterator[str]:
-    """Yield each reason why `node` may not install or try the new application version yet."""
+    """Yield each reason why `node` may not install or try the new application version yet.
+
+    `node` is "" if no peer is available. A node is "proven" once its agent has passed the trial
+    that follows an update.
+    """
     result = rollout.cycle_result
     markers = result.view.markers
     context = result.context
@@ -231,6 +252,8 @@ def advance_setup_step(rollout: RolloutContext) -> RolloutStep:
         return rollout.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
     if marker is None or not has_finished_setup(marker, last):
         return wait_for_canary_setup(rollout, marker)
+    # The current version has a service, but the new one has enabled no unit. The node would become
+    # active and run nothing.
     if context.local.enabled_units and not marker.enabled_units:
         return rollout.make_step(RolloutState.FAILED, node, "no unit of it runs with the role")
     if blocker := find_rollout_blocker(rollout, node):
@@ -239,7 +262,11 @@ def advance_setup_step(rollout: RolloutContext) -> RolloutStep:
 
 
 def has_finished_setup(marker: Marker, step: RolloutStep) -> bool:
-    """Return whether the marker's sender has seen a rollout step and is ready with its version."""
+    """Return whether a peer's heartbeat shows that it is ready with a rollout step's version.
+
+    The peer must have seen the step, or its report could be about an earlier attempt. Its agent
+    must not be on trial after an update either.
+    """
     has_seen_step = marker.rollout_step.sort_key >= step.sort_key
     is_installed = marker.installed_version == step.version and not marker.application_error
     return has_seen_step and is_installed and marker.is_proven
@@ -248,7 +275,9 @@ def has_finished_setup(marker: Marker, step: RolloutStep) -> bool:
 def wait_for_canary_setup(rollout: RolloutContext, marker: Marker | None) -> RolloutStep:
     """Return the rollout step for an unfinished installation, which fails after a timeout.
 
-    `marker` is that of the installing node, or None if that node is unreachable.
+    `marker` is the heartbeat of the installing node, or None if that node is unreachable. Each
+    situation has its own timeout: `setup.sh` still runs, the node is unreachable, or `setup.sh`
+    fails.
     """
     last = rollout.last_step
     if marker is None:
@@ -257,6 +286,7 @@ def wait_for_canary_setup(rollout: RolloutContext, marker: Marker | None) -> Rol
         problem = marker.application_error  # This is "" while `setup.sh` is simply running.
     else:
         problem = last.reason  # The node has not seen the step, so its error may be outdated.
+    # Publish the changed situation first. Its timeout is checked from the next call on.
     if problem != last.reason:
         return rollout.make_step(RolloutState.SETTING_UP, last.node, problem)
     if not problem:
@@ -272,7 +302,11 @@ def wait_for_canary_setup(rollout: RolloutContext, marker: Marker | None) -> Rol
 
 
 def advance_trial_step(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of a rollout in which one node takes over and tries the version."""
+    """Return the next step of a rollout in which one node takes over and tries the version.
+
+    That node is the canary. The trial has passed once it reports the version as proven, and has
+    failed if it reports an error or the operator drains it. An unreachable canary decides nothing.
+    """
     last = rollout.last_step
     context = rollout.cycle_result.context
     node = last.node
@@ -295,8 +329,10 @@ def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
     last = rollout.last_step
     node = last.node
     is_local = node == rollout.cycle_result.context.node_name
+    # The role has arrived at this node, so the trial begins.
     if is_local and last.state == RolloutState.MOVING:
         return rollout.make_step(RolloutState.ON_TRIAL, node, last.reason)
+    # The step is from an earlier term, so the active role was lost since it was made.
     if last.term != rollout.cycle_result.state.term:
         return retry_interrupted_trial(rollout)
     if not is_local and (blocker := find_rollout_blocker(rollout, node)):
@@ -305,6 +341,7 @@ def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
     # A running job delays the handover. Changing the step's reason switches to another timeout.
     jobs = () if is_local else rollout.cycle_result.view.observation.service.running_jobs
     delay_reason = f"{jobs[0]} ends first" if jobs else ""
+    # The note that the role was lost must stay, because a second loss fails the trial.
     if last.reason not in (ROLLOUT_ROLE_LOST, delay_reason):
         return rollout.make_step(last.state, node, delay_reason)
     timeout_seconds = ROLLOUT_SETUP_TIMEOUT_SECONDS if is_local else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
@@ -348,6 +385,9 @@ def advance_proven_step(rollout: RolloutContext) -> RolloutStep:
 
 def choose_next_rollout_node(rollout: RolloutContext) -> RolloutStep:
     """Return the step that names the next node to install a version that passed its trial.
+
+    Nodes install it one at a time, in the operator's order. The named node keeps its turn until it
+    has the version or times out. A node whose own agent is on trial after an update has to wait.
 
     The step names no node if none can install it at the moment, or if all have it.
     """

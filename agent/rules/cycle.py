@@ -73,7 +73,13 @@ WAKEUP_MARGIN_SECONDS = 0.002  # This is added to a sleep, so that no cycle star
 def build_outgoing_markers(
     context: ClusterContext, state: ElectionState, observation: Observation, markers: Markers
 ) -> OutgoingMarkers:
-    """Build the marker (heartbeat) to publish for each peer that has been responding."""
+    """Build the marker (heartbeat) to publish for each peer that has been responding.
+
+    All markers carry the same state and vote. Each also echoes the newest vote request read from
+    its receiver, which shows the receiver that the marker is fresh. `markers` are the peers' own.
+    """
+    # Peers with the first released agent know no ranks. They need extra fields to learn that this
+    # active node wants a healthier one to take over.
     is_penalized = state.has_role and state.rank.tier >= Tier.LAST_RESORT_ACTIVE
     is_yielding = is_penalized and any(
         marker.rank.tier <= Tier.NORMAL for marker in markers.values()
@@ -97,7 +103,9 @@ def process_poll_responses(
 ) -> tuple[ElectionState, CycleView]:
     """Parse the peers' responses to a poll, and return the updated state and view.
 
-    A peer that did not respond keeps its last marker from this cycle.
+    A valid response holds the peer's marker (its signed heartbeat). Its request time is noted in
+    `acked_ms`, to be echoed back to the peer. A peer that did not respond keeps its last marker
+    from this election cycle. `grants` are the votes that this node has received.
     """
     markers = dict(view.markers)
     marker_errors = dict(view.marker_errors)
@@ -116,6 +124,7 @@ def process_poll_responses(
             if name in marker_errors:
                 grants.pop(name, None)
             marker_errors[name] = str(error)
+            # An entry, even an empty one, makes this node publish a marker for the peer.
             acked_ms.setdefault(name, {})
         else:
             markers[name] = marker
@@ -140,7 +149,7 @@ def process_poll_responses(
 
 
 def is_marker_fresh(timing: Timing, state: ElectionState, marker: Marker) -> bool:
-    """Return whether a marker acknowledges a recent request of ours, and so is not a replay.
+    """Return whether a peer's heartbeat echoes a recent request of ours, and so is not a replay.
 
     The age is measured from the start of this cycle, because a peer whose cycle ended just before
     will not update its marker until ours has ended.
@@ -154,12 +163,14 @@ def record_vm_pauses(
 ) -> ElectionState:
     """Return the state with a VM pause recorded if the wall clock has jumped forward.
 
-    The raw clock stops while the hypervisor pauses the VM, and the wall clock is corrected
-    afterwards. The change in their offset is therefore the length of the pause.
+    The raw monotonic clock stops while the hypervisor pauses the VM, and the wall clock is
+    corrected afterwards. The growth of their offset is therefore the length of the pause. Long
+    pauses shorten this node's lease, because the votes for it kept expiring on the other nodes.
     """
     now = observation.now_seconds
     offset = observation.wall_seconds - observation.now_seconds
-    # A pause matters for as long as a vote from before the pause can be valid.
+    # Forget a pause once every vote from before it has expired. Each received vote (grant) states
+    # for how many seconds its voter promised it.
     promises = (promise for _, promise in state.grants.values())
     retention_seconds = max([context.timing.promise_seconds, *promises])
     pauses = {
@@ -169,10 +180,12 @@ def record_vm_pauses(
     }
     last_offset = state.wall_offset_seconds
     if last_offset is not None and 0 <= offset - last_offset <= MIN_CLOCK_STEP_SECONDS:
-        # Keeping the old offset lets the small gains of a slewed clock add up to a pause.
-        # Ordinary drift takes minutes to reach the threshold.
+        # The gain is too small to record. A time daemon may be correcting a pause gradually, so
+        # keep the old offset and let such gains add up. Ordinary drift takes minutes to reach the
+        # threshold.
         offset = last_offset
     elif last_offset is not None and offset > last_offset:
+        # The wall clock has jumped. The key is the time of detection, in milliseconds.
         pauses[str(int(now * 1000))] = offset - last_offset
     return replace(state, wall_offset_seconds=offset, pauses=pauses)
 
@@ -194,6 +207,9 @@ def compute_probe_expiry(
 ) -> float:
     """Return the wall-clock time from which Apache must refuse to serve the health probe.
 
+    `fence_at` is the raw-clock time at which this node must stop serving. It is converted to the
+    wall clock, and a grace period is added so that a tolerated VM pause does not fail the probe.
+
     `observation` must be the one that the decision was based on, because the VM may have been
     paused since.
     """
@@ -206,8 +222,8 @@ def begin_cycle(
 ) -> EffectSteps[tuple[ElectionState, bool]]:
     """Start an election cycle: demote this node if necessary, then publish a new vote request.
 
-    Return the new state and whether the cycle can go on. It cannot if the probe has to be removed
-    and that fails.
+    Return the new state and whether the cycle can go on. It cannot if the load balancer's probe
+    file has to be removed and that fails. Each `yield` asks the executor to perform an action.
     """
     now = observation.now_seconds
     state = record_vm_pauses(context, state, observation)
@@ -221,8 +237,8 @@ def begin_cycle(
             return state, False
         state = decision.state
     elif fault and not state.has_role and state.vote and state.vote.candidate == context.node_name:
-        # It voted for itself, so peers may be bound to it as well. Had another node been active,
-        # they would not be, and this node would merely have been late.
+        # The agent was interrupted while it voted for itself, so peers may be bound to it as well:
+        # that counts as a failure. Had it voted for another node, it would have held nobody up.
         state = record_failure(state, fault, now)
     if state.has_role:
         # A worse rank is published at once, so that peers with one cycle per run see it in time.
@@ -253,12 +269,17 @@ def apply_decision(
 ) -> EffectSteps[tuple[ElectionState, Reason | None]]:
     """Carry out a decision: save the state, renew the lease, and only then tell the peers.
 
+    Each `yield` asks the executor to perform an action, and returns fresh clock readings or raises
+    `OSError`. A node that has won the election starts its service first, and creates the load
+    balancer's probe file only once the service runs.
+
     Return the new state, and the reason if a step failed or None.
     """
     state = decision.state
     fence_at = decision.serve_until
     try:
         observation = yield SaveState(state)
+        # The node has the votes of a majority, and may serve until `fence_at`.
         if fence_at is not None:
             probe_expires_at = compute_probe_expiry(
                 context.timing, state, view.observation, fence_at
@@ -285,6 +306,7 @@ def apply_decision(
         trigger_effect = choose_trigger_effect(state.job_wait, view.observation.service)
         if trigger_effect and state.role == RolePhase.SERVING:
             observation = yield trigger_effect
+        # The service is stopping, and the renewed votes give it more time.
         if decision.stop_deadline is not None:
             observation = yield ExtendLease(decision.stop_deadline)
         yield Advertise(build_outgoing_markers(context, state, observation, view.markers))
@@ -303,7 +325,12 @@ def apply_decision(
 def run_cycle(
     context: ClusterContext, state: ElectionState, observation: Observation, deadline: float
 ) -> EffectSteps[CycleResult]:
-    """Run one election cycle: poll, decide and act until it is settled or `deadline` passes."""
+    """Run one election cycle: poll, decide and act until it is settled or `deadline` passes.
+
+    Each `yield` asks the executor to perform an action, and returns fresh clock readings. Settled
+    means that another poll of the peers would change nothing. The cycle ends early if this node
+    must step down but cannot remove the probe file that the load balancer requests.
+    """
     view = CycleView(observation)
     poll = PollPeers(frozenset(context.peers))
     state, has_begun = yield from begin_cycle(context, state, observation)
@@ -348,8 +375,8 @@ def finish_cycle(
 ) -> EffectSteps[ElectionState]:
     """Save the results of an election cycle, and return the final state.
 
-    A node that is shutting down is demoted here. The markers for peers that did not respond during
-    the cycle are withdrawn.
+    A node that is shutting down is demoted here. `acked_ms` is reduced to the peers that responded
+    during the cycle, which withdraws this node's markers (heartbeat pages) for the others.
     """
     succeeded = not view.fault
     must_leave = context.local.is_leaving and state.role in STARTING_OR_SERVING
@@ -368,6 +395,7 @@ def finish_cycle(
     )
     try:
         observation = yield SaveState(final_state)
+        # The markers need publishing again only if a peer was dropped or this node is leaving.
         if final_state.acked_ms.keys() != state.acked_ms.keys() or context.local.is_leaving:
             yield Advertise(build_outgoing_markers(context, final_state, observation, view.markers))
     except OSError as error:  # The next cycle will treat this one as unfinished.
@@ -379,10 +407,11 @@ def finish_cycle(
 def compute_first_cycle_delay(
     timing: Timing, state: ElectionState, now: float, wall_seconds: float
 ) -> float:
-    """Return how many seconds a new run waits before its first election cycle.
+    """Return how many seconds the agent waits before the first election cycle of a period.
 
-    Cycles start at fixed wall-clock intervals. The delay is 0 unless the cycle of the current
-    interval has already finished successfully.
+    Cycles start whenever the wall clock is a multiple of `look_seconds`. If the cycle of the
+    current interval has already finished successfully, wait for the next interval. Otherwise the
+    delay is 0.
     """
     elapsed_seconds = wall_seconds % timing.look_seconds
     early_seconds = timing.look_seconds / 10  # `run_cycles` allows a cycle to start this early.
@@ -399,7 +428,10 @@ def run_cycles(
 ) -> CycleSteps:
     """Run election cycles, yielding each result, until the deadline or until the node has left.
 
-    The first cycle starts at once. The others start at the same wall-clock times on all nodes.
+    The first cycle starts at once. The others start whenever the wall clock is a multiple of
+    `look_seconds`, and so at the same time on all nodes. `run_deadline` is the end of this period's
+    work, on the raw monotonic clock. Besides results, this yields actions for the executor to
+    perform.
     """
     while True:
         context = get_context()
@@ -415,6 +447,7 @@ def run_cycles(
             # The service needs time to stop, and another node needs time to collect the votes.
             deadline = start.now_seconds + 2 * timing.look_seconds + timing.stop_seconds
         elif has_several_cycles:
+            # The last poll must be over before the next cycle is due.
             last_poll_at = (
                 next_cycle_at - timing.request_timeout_seconds - timing.poll_interval_seconds
             )
@@ -423,6 +456,7 @@ def run_cycles(
         state = result.state
         observation = yield result
         now = observation.now_seconds
+        # The wall clock may have jumped ahead, which brings the end of the period closer.
         remaining_seconds = compute_remaining_run_seconds(timing, observation.wall_seconds)
         run_deadline = min(run_deadline, now + remaining_seconds)
         has_left = is_leaving and not state.has_role

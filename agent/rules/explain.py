@@ -37,6 +37,7 @@ def explain_role(context: ClusterContext, view: CycleView, decision: Decision) -
             f"{name} has the votes of a majority, and starts its service since {seconds:.0f} s"
         )
         return Reason("starting", message + service.message_suffix, **service.reason_fields)
+    # A node that has just won the election has `serve_until` before its role is updated.
     if state.has_role or decision.serve_until is not None:
         return explain_active_role(context, decision)
     if demotion_reason:
@@ -57,6 +58,7 @@ def explain_active_role(context: ClusterContext, decision: Decision) -> Reason:
         cause = state.node_outage
         message += f", but {cause}"
     elif state.rank.tier >= Tier.LAST_RESORT_ACTIVE:
+        # The node's rank is lowered, so it keeps the role only for lack of a better node.
         cause = decision.penalty_reason
         message += f", and serves until another node can: {format_reason(cause)}"
     if decision.preferred_candidate and state.job_wait and state.job_wait.jobs:
@@ -87,7 +89,8 @@ def find_cluster_outage_reason(
     if state.has_role:
         is_serving = state.role == RolePhase.SERVING
         active_nodes.append(ActiveNode(is_serving, context.node_name, state.node_outage))
-    # Names differ, so the comparison never reaches the outages.
+    # Prefer a node that serves to one that is starting or stopping. Names differ, so the comparison
+    # never reaches the outages.
     active = max(active_nodes, default=None)
     if active and active.is_serving:
         if not active.outage:
@@ -98,6 +101,8 @@ def find_cluster_outage_reason(
     candidates = {vote.candidate for vote in collect_visible_votes(state, view)}
     if candidates - {context.node_name, *view.markers}:
         return None
+    # Nobody serves. Lead with the problem of the node that is trying to, or else with this node's
+    # own `reason`, and then list the problems of the passive nodes.
     outages = {
         name: marker.node_outage for name, marker in view.markers.items() if not marker.is_active
     }
@@ -131,9 +136,15 @@ def format_node_outages(outages: Mapping[str, Reason | None]) -> str:
 
 
 def explain_passive_role(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
-    """Return why this node is passive although it sees a majority of the cluster."""
+    """Return why this node is passive although it sees a majority of the cluster.
+
+    The first of these that applies is reported: the node has lowered its own rank; it is the best
+    candidate but lacks votes; votes are still promised to a former candidate; a peer is active; a
+    peer ranks higher ("comes first").
+    """
     local_name = context.node_name
     active = next((name for name, marker in view.markers.items() if marker.is_active), None)
+    # Something, such as a drain or a failed health check, makes it let others go first.
     if decision.penalty_reason:
         suffix = f"; {active} is active" if active else ""
         message = f"{local_name} leaves the role to others: {decision.penalty_reason}{suffix}"
@@ -142,6 +153,7 @@ def explain_passive_role(context: ClusterContext, view: CycleView, decision: Dec
     if decision.state.is_candidate:
         awaited = competing_votes or "votes: they are on the way"
         return Reason("waits_for_votes", f"{local_name} comes first, and waits for {awaited}")
+    # No peer is active or a better candidate, so only the unexpired votes are in the way.
     if competing_votes and not (active or decision.preferred_candidate):
         return Reason(
             "waits_for_votes", f"{local_name} is passive, and waits for {competing_votes}"
@@ -157,7 +169,11 @@ def explain_passive_role(context: ClusterContext, view: CycleView, decision: Dec
 
 
 def explain_missing_quorum(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
-    """Return why this node has no quorum: it sees too few nodes, or some may not vote yet."""
+    """Return why this node has no quorum: it sees too few nodes, or some may not vote yet.
+
+    A node abstains for a while after a boot (the vote holdoff), because it has forgotten its last
+    vote. `view.markers` has the heartbeat of each peer that this node is in contact with.
+    """
     local_name = context.node_name
     booted = [name for name, marker in view.markers.items() if marker.in_vote_holdoff]
     if decision.state.is_in_vote_holdoff(view.observation.now_seconds):
@@ -172,7 +188,11 @@ def explain_missing_quorum(context: ClusterContext, view: CycleView, decision: D
 
 
 def describe_competing_votes(context: ClusterContext, view: CycleView, decision: Decision) -> str:
-    """Describe which other nodes hold votes that this node needs, or return "" if none does."""
+    """Describe which other nodes hold votes that this node needs, or return "" if none does.
+
+    A vote binds its voter until it expires, or until the candidate gives it up. An active peer
+    keeps renewing its votes, so it has to hand over. Any other node's votes are waited out.
+    """
     votes = collect_visible_votes(decision.state, view)
     # After sorting, the dictionary keeps the longest remaining time of each candidate.
     remaining_seconds = dict(sorted((vote.candidate, vote.remaining_seconds) for vote in votes))

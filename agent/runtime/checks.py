@@ -54,7 +54,11 @@ UNIT_DIRECTORIES = ("etc/systemd/system", "usr/local/lib/systemd/system", "lib/s
 def evaluate_responses(
     context: ClusterContext, state: ElectionState, observation: Observation
 ) -> CycleResult:
-    """Return the election result that the observed peer responses lead to, without acting on it."""
+    """Return the election result that the observed peer responses lead to, without acting on it.
+
+    This does the work of one poll in an election cycle: it verifies the peers' heartbeats, and
+    decides on the vote and the role. Nothing is saved or published.
+    """
     state = replace(state, cycle_started_at=observation.now_seconds)
     state, view = process_poll_responses(context, state, CycleView(observation), observation)
     decision = decide_role(context, state, view)
@@ -117,6 +121,7 @@ def check_node(
     if full_disk:
         problems.append(f"the disk at {full_disk} is full")
     for line in (read_optional_text(paths.managed_units) or "").splitlines():
+        # A line names a unit, followed by any units that made it a part of the service.
         unit, *pulled_in_by = line.split()
         if pulled_in_by:
             print(f"{unit} runs on the active node alone, because of {pulled_in_by[0]}.")
@@ -126,7 +131,11 @@ def check_node(
 
 
 def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> str | None:
-    """Return why this node is not in contact with a majority of the nodes, or None if it is."""
+    """Return why this node is not in contact with a majority of the nodes, or None if it is.
+
+    A peer counts if its marker, the signed heartbeat page that it publishes for this node, is valid
+    and echoes a recent heartbeat of ours. The 1 that is added is this node itself.
+    """
     view = result.view
     if len(view.markers) + 1 >= executor.context.majority:
         return None
@@ -136,7 +145,8 @@ def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> st
         if error and name not in view.markers:
             peer_errors.append(f"{name}: {error}")
     if not peer_errors:
-        # The peers respond, but they have had no recent heartbeat from this node.
+        # No request failed, so the peers' pages are merely stale: this node's agent has not run an
+        # election cycle (a "look") lately, and has given them no heartbeat to echo.
         return "its agent has not looked lately: `journalctl -u 'loader.*'` says why"
     return f"it sees no majority: {'; '.join(peer_errors)}"
 
@@ -193,18 +203,28 @@ def verify_unit_files(paths: Paths) -> list[str]:
 
 
 def read_referenced_yaml_files(paths: Paths, unit_properties: str) -> list[str]:
-    """Return the text of the YAML files that a unit names, and of Compose files in its paths."""
+    """Return the text of each YAML file that a unit may use to configure Docker Compose.
+
+    `unit_properties` is the output of `systemctl show`, with the unit's command lines and working
+    directory. Each absolute path in it is read if it is a YAML file, or searched for Compose files
+    if it is a directory.
+    """
     texts = []
     for relative_path in re.findall(r"/([^\s;'\"]+)", unit_properties):
         path = Path(paths.root, relative_path)
         for file in (path, *path.glob("*compose*.y*ml")):
+            # This matches both .yml and .yaml.
             if file.suffix.startswith(".y"):
                 texts.append(read_optional_text(file) or "")
     return texts
 
 
 def diagnose_docker_restart_policies(paths: Paths) -> list[str]:
-    """Return a message for each unit whose container Docker would restart on a passive node."""
+    """Return a message for each unit whose container Docker would restart on a passive node.
+
+    Docker applies a restart policy without asking systemd, so the container could run on two nodes.
+    The policy is searched for in each unit's command lines and Compose files.
+    """
     property_option = "--property=Id,WorkingDirectory,ExecStart,ExecStartPost"
     output = run_with_managed_units(paths, "systemctl", "show", property_option)
     messages = []
@@ -235,6 +255,7 @@ def run_self_check(paths: Paths) -> None:
     booted_at = now - 10 * timing.promise_seconds  # The vote holdoff after a boot is long over.
     initial_state = create_initial_state("self-check", booted_at, timing)
     candidate_state = replace(initial_state, request_ms=int(now * 1000), is_candidate=True)
+    # A peer's marker (heartbeat) counts only if it echoes this node's latest vote request.
     acknowledgement = {candidate_state.incarnation_id: candidate_state.request_ms}
     peer_state = replace(initial_state, acked_ms={context.node_name: acknowledgement})
     responses = {}

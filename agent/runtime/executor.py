@@ -124,7 +124,12 @@ class EffectExecutor:
         return {name: entry[key] for name, entry in self.nodes.items()}
 
     def apply_release(self, release: Release | None) -> None:
-        """Adopt a release's node list and number, and find the local files that differ from it."""
+        """Adopt a release's node list and number, and find the local files that differ from it.
+
+        A release is the signed configuration that the operator publishes. The node tells its peers
+        that it is "proven" only if it has no update on trial, no outdated files and no OS patching
+        in progress. Peers wait for that before they update themselves.
+        """
         if not release:
             return
         self.release = release
@@ -154,6 +159,8 @@ class EffectExecutor:
             return context
         patch_progress = read_patch_progress(self.paths)
         context = apply_patch_progress(context, patch_progress, self.release)
+        # An agent update replaces any pending OS update, unless that has already begun or the
+        # release's agent has been rejected.
         is_outdated = bool(self.outdated_files) or self.release.build != context.local.build
         if is_outdated and not (self.build_rejection or patch_progress.is_in_progress):
             context = context.with_local_status(pending_update=self._plan_update(self.release))
@@ -173,6 +180,7 @@ class EffectExecutor:
         The handover waits for the shared disk to be flushed, as long as that leaves enough time to
         stop the service.
         """
+        # The flag file is created when the shutdown begins. Without it, `stat` fails.
         with contextlib.suppress(OSError):
             waited_seconds = time.time() - self.paths.leaving_flag.stat().st_mtime
             max_wait_seconds = MAX_STOP_SECONDS - self.settings.timing.stop_seconds
@@ -180,9 +188,11 @@ class EffectExecutor:
         return False
 
     def observe(self) -> Observation:
-        """Read the clocks, the probe's state and the service's status for the election rules.
+        """Read the clocks and the state of the service and the load balancer's probe file.
 
-        While this node starts or serves, the probe counts as present until its term has ended.
+        While this node starts or serves, the probe counts as present until its term as the active
+        node has ended. The file does not exist yet during a start, and is restored if another
+        program deletes it.
         """
         # The wall clock is read first, so that a pause between the two readings makes Apache's
         # lease deadline earlier, not later.
@@ -198,19 +208,23 @@ class EffectExecutor:
         )
 
     def has_term_ended(self) -> bool:
-        """Return whether this node's active term was ended, so that Apache refuses the probe.
+        """Return whether this node was demoted, so that Apache refuses the load balancer's probe.
 
-        A missing probe with a valid lease does not end the term. In that case another program has
-        deleted the file, perhaps while deploying a web site.
+        A demotion writes "0" in place of the lease's deadline. A missing probe file with a valid
+        lease is no demotion: another program has deleted the file, perhaps while deploying a web
+        site.
         """
         is_lease_revoked = (read_optional_text(self.paths.lease_until) or "").strip() == "0"
         is_probe_missing = self.role == RolePhase.SERVING and not self.paths.probe.exists()
         return is_lease_revoked or (is_probe_missing and not is_lease_valid(self.paths))
 
     def drive_cycles(self, steps: CycleSteps) -> Iterable[CycleResult]:
-        """Perform each effect that the election rules yield, and yield the result of each cycle.
+        """Run the election loop, performing its I/O, and yield the result of each election cycle.
 
-        After each step, the rules receive a fresh observation or the step's `OSError`.
+        `steps` is a generator that does no I/O itself. It yields either an effect, which is a
+        request such as "poll the peers", or a finished cycle's result, which is passed on to the
+        caller. It is then resumed with fresh readings of the clocks and the node, and with the
+        effect's outcome.
         """
         with contextlib.suppress(StopIteration):
             effect = next(steps)
@@ -222,12 +236,17 @@ class EffectExecutor:
                     else:
                         result = self.execute(effect)
                 except OSError as error:
+                    # Raise the error inside the generator, at the `yield` that asked for the
+                    # effect.
                     effect = steps.throw(error)
                 else:
                     effect = steps.send(self.observe()._replace(effect_result=result))
 
     def execute(self, effect: Effect) -> EffectResult:
-        """Perform one effect and return its result. Raises `OSError`."""
+        """Perform one action (effect) that the election rules ask for, and return its result.
+
+        Only a poll, a demotion and a lease renewal have a result of their own. Raises `OSError`.
+        """
         match effect:
             case PollPeers(wait_for, is_first):
                 return EffectResult(responses=self.poll_peers(wait_for, is_first))
@@ -265,7 +284,11 @@ class EffectExecutor:
                 self.service.resume_triggers(units)
 
     def demote(self, reason: Reason | None) -> bool:
-        """Make this node passive and note the reason. Return whether the probe page is gone."""
+        """Make this node passive, and return whether the load balancer's probe file is gone.
+
+        `reason` is recorded in the history. It is None if the node was not active and only cleans
+        up.
+        """
         self.service.invalidate_status()
         if reason:
             removed_at = time.time() if self.paths.probe.exists() else None
@@ -273,7 +296,11 @@ class EffectExecutor:
         return demote_node(self.paths)
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for the given time, and call `prefetch` shortly before waking up."""
+        """Sleep for the given time, and call `prefetch` shortly before waking up.
+
+        `prefetch` starts a check for a new release, so that its answer is there for the next
+        election cycle. systemd's watchdog is told first that the agent is alive.
+        """
         notify_watchdog()
         wake_at = time.monotonic() + seconds
         if seconds > PREFETCH_LEAD_SECONDS:
@@ -321,6 +348,8 @@ class EffectExecutor:
         write_atomic(self.paths.state, json.dumps(to_json(state)))
         self.term = state.term
         self.role = state.role
+        # The state holds the end of the wait after a boot. If the state is ever lost, that wait
+        # must start afresh instead of counting from the boot.
         self.paths.boot_timestamp.unlink(missing_ok=True)
 
     def advertise(self, markers: OutgoingMarkers) -> None:
@@ -348,8 +377,14 @@ class EffectExecutor:
         return self.role == RolePhase.PASSIVE or not self.has_term_ended()
 
     def promote(self, fence_at: float, probe_expires_at: float) -> bool:
-        """Renew the lease and create this term's probe. Return False if the term has ended."""
+        """Renew the lease and create this term's probe. Return False if the term has ended.
+
+        Return False if the deadline has passed or the node was demoted meanwhile. Unless the lease
+        is renewed again, the node is demoted at `fence_at` (raw monotonic clock), and Apache
+        refuses the probe from `probe_expires_at` (wall clock).
+        """
         if not self.can_renew_lease(fence_at):
+            # Cancel a start of the service that is waiting to be retried.
             self.service.pending_start_term = 0
             return False
         self.write_lease_files(fence_at, probe_expires_at)
@@ -362,23 +397,32 @@ class EffectExecutor:
         return True
 
     def renew_lease(self, fence_at: float, probe_expires_at: float) -> bool:
-        """Renew the lease, and restore a deleted probe. Return False if the term has ended."""
+        """Renew the lease, and restore a deleted probe. Return False if the term has ended.
+
+        The node is demoted at `fence_at` (raw monotonic clock). From `probe_expires_at` (wall
+        clock), Apache refuses the probe file that the load balancer requests.
+        """
         if not self.can_renew_lease(fence_at):
+            # The lease is over, so cancel a start of the service that is waiting to be retried.
             self.service.pending_start_term = 0
             return False
         was_probe_deleted = self.role == RolePhase.SERVING and not self.paths.probe.exists()
         self.write_lease_files(fence_at, probe_expires_at)
         if was_probe_deleted:
+            # Another program deleted the file, perhaps while deploying a web site.
             return self.create_probe(fence_at)
         if self.service.pending_start_term:
             self.service.start_service(self.service.pending_start_term, fence_at)
+        # Until the service runs, the file is staged under another name. A demotion removes both.
         return self.paths.probe.exists() or self.paths.staged_probe.exists()
 
     def write_lease_files(self, fence_at: float, probe_expires_at: float) -> None:
         """Write the lease's deadlines for Apache and for the keeper process that enforces them.
 
-        This also starts the keeper, and stages the probe page if it does not exist yet. The keeper
-        removes the staged page when the lease expires, so that it cannot be published afterwards.
+        The keeper is a separate process that demotes this node at `fence_at`, even if the agent
+        hangs. It is started here if necessary. The load balancer's probe page is staged under
+        another name if it does not exist yet. The keeper removes the staged page too, so that it
+        cannot be published late.
         """
         write_lease_deadlines(self.paths, self.term, fence_at, self.context.timing.kill_seconds)
         ensure_keeper(self.paths, self.term)
@@ -391,7 +435,8 @@ class EffectExecutor:
     def create_probe(self, until_seconds: float) -> bool:
         """Publish the staged probe page for the load balancer. Return False if the lease is over.
 
-        After a pause of the VM, the keeper may already have ended the term.
+        The page was written under another name, and is renamed here. The clock is checked at the
+        last moment, because the lease may have ended while the VM was paused.
         """
         logging.info("Creating %s", self.paths.probe)
         if read_raw_clock() >= until_seconds:
@@ -402,7 +447,8 @@ class EffectExecutor:
     def extend_lease(self, until_seconds: float) -> None:
         """Extend the lease, if it still exists, to give a stopping service more time.
 
-        The lease file is gone once the service has stopped.
+        `until_seconds` is when the keeper, the process that enforces the lease, may end the service
+        by force. The lease file is gone once the service has stopped.
         """
         if self.paths.lease.exists() and read_raw_clock() < until_seconds:
             write_lease_deadlines(
@@ -428,6 +474,7 @@ def create_executor(
     # If the service was enabled after the timing was derived, the timing leaves no time to stop it.
     # It is then ignored until the next run.
     service_units = known_units(paths) if settings.timing.stop_seconds else ()
+    # An update is on trial for as long as the files for its rollback exist.
     on_trial = bool(read_optional_text(paths.legacy_trial)) or paths.rollback_list.exists()
     local_status = LocalStatus(
         build=hash_file(paths.agent_file)[:12],
