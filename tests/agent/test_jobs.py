@@ -80,6 +80,11 @@ def test_unit_that_joined_service_itself_is_no_job():
     assert (status.running_jobs, status.armed_triggers) == ((), ())
 
 
+def test_timer_is_not_paused_if_that_would_stop_its_job():
+    assert evaluate().armed_triggers == (TIMER,)
+    assert evaluate(timer={"BoundBy": JOB}, job={"BindsTo": TIMER}).armed_triggers == ()
+
+
 def test_failure_wins_if_dependencies_went_down_differently():
     """Twenty dependencies make it unlikely that the order of a set hides the fault."""
 
