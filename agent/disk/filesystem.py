@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from agent.disk.reservation import DiskError
 
+# While this file exists, the agent allows the service more time to start.
+DISK_CHECK_FLAG_PATH = Path("/run/bootstrap/checks_disk")
+
 FILESYSTEM_LABEL = b"cluster-active"  # An ext4 label has at most 16 bytes.
 # This tag goes into the boot block, which ext4 does not use.
 IN_USE_TAG = b"azure-active-passive-cluster has data on this disk\n"
@@ -41,10 +44,17 @@ SCAN_SAMPLE_BYTES = 4096
 
 
 def run_disk_command(
-    *argv: str, max_exit_code: int = 0, timeout_seconds: float | None = None
+    *argv: str,
+    max_exit_code: int = 0,
+    timeout_seconds: float | None = None,
+    output_fd: int | None = None,
 ) -> int:
-    """Run a command and return its exit code. Raise `DiskError` on timeout or too high a code."""
-    process = subprocess.Popen(argv, stdin=subprocess.DEVNULL)
+    """Run a command and return its exit code. Raise `DiskError` on timeout or too high a code.
+
+    With `output_fd`, the command's output goes to that file, and its error messages are dropped.
+    """
+    errors = None if output_fd is None else subprocess.DEVNULL
+    process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output_fd, stderr=errors)
     try:
         exit_code = process.wait(timeout_seconds)
     except subprocess.TimeoutExpired:  # A process that waits for a disk cannot be killed.

@@ -103,7 +103,7 @@ def power_on(node: Node) -> None:
         "--capability=CAP_NET_ADMIN",
         "--system-call-filter=@keyring",
         f"--bind={images}:/var/lib/containers",
-        *disk.build_nspawn_options(),
+        *disk.prepare_container_disk(guest.root),
     ]
     container.start_container(guest, "--boot", *options)
 

@@ -77,7 +77,8 @@ def record_scheduled_events_delay(results: dict[str, Any]) -> None:
 def record_disk_state(results: dict[str, Any]) -> None:
     """Record the shared disk's reservation key, and try a write if another node holds it."""
     if TYPE_CHECKING:
-        from agent.disk import disk, reservation  # noqa: PLC0415
+        from agent.disk import device as disk  # noqa: PLC0415
+        from agent.disk import reservation  # noqa: PLC0415
     else:
         # On a node, both modules are bundled into disk.py.
         disk = reservation = importlib.import_module("disk")

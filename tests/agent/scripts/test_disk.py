@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from agent.config.identity import find_shared_disk_lun
-from agent.disk import disk, reservation
+from agent.disk import device, directories, disk, owners, reservation
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.lab import disk as shared
@@ -293,9 +293,11 @@ def image(tmp_path):
 
 def test_disk_script_and_agent_use_same_paths():
     paths = Paths()
-    assert paths.identity == disk.IDENTITY_PATH
+    assert paths.identity == device.IDENTITY_PATH
     assert paths.disk_check_flag == disk.DISK_CHECK_FLAG_PATH
     assert Path(disk.MOUNT_POINT) == paths.shared_disk
+    assert paths.setup_checksums == directories.SETUP_CHECKSUMS_PATH
+    assert shared.LAB_DISK_DIR == device.LAB_DISK_DIR
 
 
 @pytest.mark.parametrize("has_errors", [False, True])
@@ -312,18 +314,27 @@ def test_check_flag_exists_only_during_full_fsck(image, monkeypatch, fake_progra
 
 
 @pytest.mark.parametrize(
-    ("program", "execute", "reason"),
-    [("dd", "exec sleep 9", "does not answer"), ("touch", "exit 1", "`touch .*` ended with exit")],
+    ("read", "touch", "reason"),
+    [
+        ("import time; time.sleep(9)", "exit 0", "does not answer"),
+        (device.READ_BLOCK_SCRIPT, "exit 0", "/dev/sdx cannot be read"),
+        ("", "exit 1", "`touch .*` ended with exit"),
+    ],
+    ids=["hang", "read error", "write error"],
 )
-def test_disk_watch_raises_on_hang_or_write_error(
-    monkeypatch, fake_program, program, execute, reason
-):
-    for name, line in {"dd": "exit 0", "touch": "exit 0", program: execute}.items():
-        fake_program(name, line)
+def test_disk_watch_raises_on_hang_or_write_error(monkeypatch, fake_program, read, touch, reason):
+    monkeypatch.setattr(device, "READ_BLOCK_SCRIPT", read)
+    monkeypatch.setattr(disk, "read_file_owners", dict)
+    fake_program("touch", touch)
     monkeypatch.setattr(disk, "wait_for_device", lambda: "/dev/sdx")
-    monkeypatch.setattr(disk, "MOUNTED_DISK_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(disk, "MOUNTED_DISK_TIMEOUT_SECONDS", 1)
     with pytest.raises(disk.DiskError, match=reason):
         disk.watch_disk()
+
+
+def test_readable_disk_passes_direct_read_without_dd(image, fake_program):
+    fake_program("dd", "exit 1")
+    device.check_disk_readable(str(image), 10)
 
 
 def test_flush_flag_is_set_while_large_sync_is_pending(tmp_path, monkeypatch, fake_program):
@@ -497,7 +508,9 @@ def test_interrupted_format_is_redone(image, monkeypatch, fake_program, program)
 @pytest.fixture
 def mounted(tmp_path, monkeypatch):
     """Return a fake mount point with a directory that a regular user owns."""
-    monkeypatch.setattr(disk, "MOUNT_POINT", str(tmp_path / "active"))
+    for module in (disk, owners):
+        monkeypatch.setattr(module, "MOUNT_POINT", str(tmp_path / "active"))
+    monkeypatch.setattr(device, "find_readable_root", lambda: tmp_path / "active")
     (tmp_path / "active" / "mail").mkdir(parents=True)
     os.chown(tmp_path / "active" / "mail", os.getuid() or 1, -1)
     return tmp_path / "active"
@@ -505,14 +518,14 @@ def mounted(tmp_path, monkeypatch):
 
 def test_uid_mismatch_between_nodes_prints_warning(mounted, capsys):
     names = {}
-    disk.resolve_user_names(disk.record_file_owners(names), names)
+    disk.resolve_owner_names(disk.record_file_owners(names), names)
     assert disk.record_file_owners(names) == set()
-    disk.warn_about_uid_mismatches(disk.read_file_owners())
+    disk.warn_about_owner_mismatches(disk.read_file_owners())
     assert capsys.readouterr().out == ""
-    note = mounted / disk.OWNERS_FILE_NAME
+    note = mounted / owners.USERS.file_name
     # Another node wrote this.
     note.write_text(note.read_text().replace(str(os.getuid() or 1), "4242"))
-    disk.warn_about_uid_mismatches(disk.read_file_owners())
+    disk.warn_about_owner_mismatches(disk.read_file_owners())
     assert "belong to number 4242" in capsys.readouterr().out
 
 
@@ -531,11 +544,11 @@ def test_disk_watch_continues_when_user_lookup_hangs(mounted, monkeypatch, fake_
 
     for name in ("getpwall", "getpwnam", "getpwuid"):
         monkeypatch.setattr(pwd, name, hang)
-    fake_program("dd", "exit 0")
+    monkeypatch.setattr(device, "READ_BLOCK_SCRIPT", "")
     fake_program("touch", "mkdir $1/1 || mkdir $1/2 || exit 9")
     monkeypatch.setattr(disk, "wait_for_device", lambda: "/dev/sdx")
     monkeypatch.setattr(disk, "WATCH_INTERVAL_SECONDS", 0)
-    (mounted / disk.OWNERS_FILE_NAME).write_text("4242 anna\n")
+    (mounted / owners.USERS.file_name).write_text("4242 anna\n")
     with pytest.raises(disk.DiskError, match="exit code 9"):  # This fails in the third round.
         disk.watch_disk()
     assert request == [("anna",)]  # Only one lookup thread was started.
@@ -544,7 +557,7 @@ def test_disk_watch_continues_when_user_lookup_hangs(mounted, monkeypatch, fake_
 
 
 def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd):
-    monkeypatch.setattr(disk, "wait_for_device", lambda: str(image))
+    monkeypatch.setattr(device, "wait_for_device", lambda: str(image))
     disk.print_disk_file("data/PG_VERSION")
     disk.create_filesystem(str(image))
     disk.print_disk_file("data/PG_VERSION")
@@ -555,14 +568,31 @@ def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd
     capfd.readouterr()
     disk.print_disk_file("data/PG_VERSION")
     assert capfd.readouterr().out == "16\n"
+    assert device.read_disk_file("data/PG_VERSION") == "16\n"
+
+
+def test_passive_node_lists_bound_directories_without_mounting_disk(image, monkeypatch):
+    monkeypatch.setattr(device, "wait_for_device", lambda: str(image))
+    assert directories.list_stored_directories() == set()
+    disk.create_filesystem(str(image))
+    assert directories.list_stored_directories() == set()
+    for name in ("", "/var-lib-my%2dapp", "/.partial", "/var-gone"):
+        run_shell(image, f'debugfs -w -R "mkdir cluster-directories{name}" $DISK')
+    run_shell(image, 'debugfs -w -R "rmdir cluster-directories/var-gone" $DISK')
+    assert directories.list_stored_directories() == {Path("/var/lib/my-app")}
+    assert device.list_disk_directory("") == {"lost+found", "cluster-directories"}
 
 
 def test_lab_shares_directory_with_containers_and_disk_with_vms(tmp_path, monkeypatch):
     monkeypatch.setattr(shared, "SHARED_DIR", tmp_path / "disk")
+    monkeypatch.setattr(shared, "ALWAYS_MOUNTED_FLAG", tmp_path / "always")
     plan = build_lab_plan(disk_gib=1)
-    assert shared.build_nspawn_options() == []
+    assert shared.prepare_container_disk(tmp_path) == []
     shared.ensure_shared_disk(Lab(plan))
-    assert shared.build_nspawn_options() == [f"--bind={tmp_path}/disk:/srv/active"]
+    assert shared.prepare_container_disk(tmp_path) == [f"--bind={tmp_path}/disk:/var/lib/lab-disk"]
+    assert (tmp_path / shared.DISK_DROP_IN_PATH).exists()
+    shared.ensure_shared_disk(Lab(plan, commit="d6d4057b"))
+    assert shared.prepare_container_disk(tmp_path) == [f"--bind={tmp_path}/disk:/srv/active"]
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(CommandError, match=r"`apt-get install .* tgt qemu-block-extra`"):
         shared.ensure_shared_disk(Lab(plan, machines=frozenset({"node1"})))

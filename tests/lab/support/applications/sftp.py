@@ -10,12 +10,11 @@ from tests.lab.support.applications import run
 
 KEY = LAB_STATE_DIR / "partner"
 AUTHORIZED_KEYS = SHARED_DIR / "keys/partner"
-CHECK_OWNERS = """
+RECORD_OWNERS = """
 from disk import *
 names = {}
-resolve_user_names(record_file_owners(names), names)
+resolve_owner_names(record_file_owners(names), names)
 record_file_owners(names)
-warn_about_uid_mismatches(read_file_owners())
 """
 OPTIONS = {
     "Port": 2222,
@@ -54,16 +53,14 @@ def check(cluster):
     for kind in ("ed25519", "ecdsa", "rsa"):
         keyscan = ["ssh-keyscan", "-p", "2222", "-t", kind, LOAD_BALANCER_IP]
         assert run(keyscan).strip(), kind
-    warnings = []
     for node, others in (("node1", ()), ("node2", ("company-agent",))):
         for name in (*others, "redis"):  # as their packages do
             cluster.shell(node, "adduser", "--quiet", "--system", "--group", name)
-        if not others:
-            cluster.shell(node, "install", "--directory", "--owner=redis", "/srv/active/redis")
-        path = "PYTHONPATH=/etc/bootstrap"
-        warnings.append(cluster.shell(node, "env", path, "python3", "-B", "-c", CHECK_OWNERS))
-    assert warnings[0].strip() == ""
-    assert "files of redis belong to number" in warnings[1]
+    cluster.shell("node1", "install", "--directory", "--owner=redis", "/srv/active/redis")
+    cluster.shell("node1", "env", "PYTHONPATH=/etc/bootstrap", "python3", "-B", "-c", RECORD_OWNERS)
+    check_disk = "python3", "/etc/bootstrap/disk.py", "check"
+    assert cluster.shell("node1", *check_disk).strip() == ""
+    assert "files of redis belong to number" in cluster.shell("node2", *check_disk)
 
 
 def read(address):

@@ -1,0 +1,180 @@
+"""Record on this node which directories the service must have from the shared disk.
+
+The record is a drop-in for active-disk.service. Older agents know nothing of these directories,
+and replace disk.py. They leave the drop-in alone, and it runs a copy of this program. So the
+service keeps its directories after the cluster has gone back to an older agent.
+"""
+
+import contextlib
+import fcntl
+import os
+import re
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from agent.disk.device import MOUNT_POINT
+from agent.disk.filesystem import run_disk_command
+
+STORE_NAME = "cluster-directories"  # This directory of the disk holds all the bound directories.
+DISK_COMMAND = "python3 /etc/bootstrap/disk.py"
+DROP_IN_PATH = Path("/etc/systemd/system/active-disk.service.d/directories.conf")
+PROGRAM_COPY_PATH = Path("/etc/bootstrap/disk-directories.py")
+DECLARATION_KEY = "X-Directory="  # systemd ignores settings that begin with X-.
+RELOAD_TIMEOUT_SECONDS = 90
+
+DIRECTORY_PATTERN = re.compile(r"(/[A-Za-z0-9_.+-]+)+")
+MAX_NAME_BYTES = 200  # A file name has at most 255 bytes, and this leaves room for a prefix.
+# A directory may not be one of these, contain one, or be inside one.
+RESERVED_TREES = (
+    MOUNT_POINT,
+    "/boot",
+    "/dev",
+    "/etc/bootstrap",
+    "/etc/systemd",
+    "/proc",
+    "/run",
+    "/sys",
+    "/tmp",  # noqa: S108
+    "/usr/bin",
+    "/usr/lib",
+    "/usr/sbin",
+    "/var/lib/dpkg",
+    "/var/log/bootstrap",
+)
+DOCUMENT_ROOT = "/var/www/html"  # The agent needs this directory, but not the ones inside it.
+
+DROP_IN_TEMPLATE = """\
+# Written by `disk.py bind` (docs/disk.md). Do not edit or delete this file: without it, an older
+# agent would start the service with this node's stale directories.
+[Unit]
+{declarations}
+[Service]
+ExecStartPre=/usr/bin/python3 -B {program} mount-directories
+ExecStopPost=
+ExecStopPost=/usr/bin/python3 -B {program} leave
+"""
+
+
+class RefusalError(Exception):
+    """Raised when a request is wrong or could lose data. The message names the next step."""
+
+
+def encode_directory_name(directory: Path) -> str:
+    """Return a directory's name on the disk, such as `var-lib-mysql` for /var/lib/mysql."""
+    return str(directory)[1:].replace("-", "%2d").replace("/", "-")
+
+
+def decode_directory_name(name: str) -> Path:
+    """Return the directory that a name on the disk stands for."""
+    return Path("/" + name.replace("-", "/").replace("%2d", "-"))
+
+
+def find_path_problem(directory: Path) -> str | None:
+    """Return why a directory with this path cannot be on the shared disk, or None if it can."""
+    if not DIRECTORY_PATTERN.fullmatch(str(directory)) or ".." in directory.parts:
+        return "write an absolute path with only letters, digits and _ . + -"
+    name = encode_directory_name(directory)
+    if name.startswith(".") or len(name) > MAX_NAME_BYTES:
+        return "choose a path that is shorter and does not begin with /."
+    for reserved in RESERVED_TREES:
+        if directory.is_relative_to(reserved) or Path(reserved).is_relative_to(directory):
+            return f"every node needs its own {reserved}. Name the application's data directory"
+    if Path(DOCUMENT_ROOT).is_relative_to(directory):
+        return f"every node needs its own {DOCUMENT_ROOT}. Name a directory inside it"
+    return None
+
+
+def validate_directory(directory: Path, others: Iterable[Path]) -> None:
+    """Raise `RefusalError` unless the directory can be on the disk together with the others."""
+    problem = find_path_problem(directory)
+    if problem is None and directory.resolve() != directory:
+        problem = f"it is a symbolic link on this node. Name {directory.resolve()} instead"
+    for other in set(others) - {directory}:
+        if other.is_relative_to(directory) or directory.is_relative_to(other):
+            overlap = f"it overlaps with {other}. Name only directories that are separate"
+            problem = problem or overlap
+    if problem:
+        raise RefusalError(f"{directory} cannot be on the shared disk: {problem}")
+
+
+def read_declared_directories() -> set[Path]:
+    """Return the directories without which the service must not start on this node."""
+    try:
+        lines = DROP_IN_PATH.read_text(encoding="utf-8").splitlines()
+    except FileNotFoundError:
+        return set()
+    declarations = [line for line in lines if line.startswith(DECLARATION_KEY)]
+    return {Path(line.removeprefix(DECLARATION_KEY)) for line in declarations}
+
+
+def render_drop_in(directories: Iterable[Path]) -> str:
+    """Return the text of the drop-in that declares these directories."""
+    declarations = ""
+    for directory in sorted(directories):
+        # This escapes the path as `systemd-escape --path` does.
+        mount_unit = encode_directory_name(directory).replace("%2d", r"\x2d").replace("+", r"\x2b")
+        # Without this order, a shutdown would unmount the directory while the service still runs.
+        declarations += f"{DECLARATION_KEY}{directory}\nAfter={mount_unit}.mount\n"
+    return DROP_IN_TEMPLATE.format(declarations=declarations, program=PROGRAM_COPY_PATH)
+
+
+def sync_directory(directory: Path) -> None:
+    """Make the names in a directory survive a power cut."""
+    fd = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Replace a file atomically, so that a power cut leaves the old or the new content."""
+    staged_path = path.with_name(f".{path.name}.new")
+    with staged_path.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fchmod(file.fileno(), 0o644)
+        os.fsync(file.fileno())
+    staged_path.replace(path)
+    sync_directory(path.parent)
+
+
+@contextlib.contextmanager
+def lock_directory(directory: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a directory. Raise `RefusalError` if it stays locked for 5 s."""
+    fd = os.open(directory, os.O_RDONLY)
+    try:
+        for _ in range(50):
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            time.sleep(0.1)
+        else:
+            raise RefusalError(f"Another disk.py is changing {directory}. Wait until it has ended")
+        yield
+    finally:
+        os.close(fd)
+
+
+def update_declarations(added: Iterable[Path] = (), removed: Iterable[Path] = ()) -> None:
+    """Change the directories that this node declares, and update the copy of this program."""
+    with lock_directory(PROGRAM_COPY_PATH.parent):
+        before = read_declared_directories()
+        after = (before | set(added)) - set(removed)
+        program = Path(sys.argv[0]).read_bytes()
+        is_copy_current = PROGRAM_COPY_PATH.exists() and PROGRAM_COPY_PATH.read_bytes() == program
+        if after and not is_copy_current:
+            replace_file(PROGRAM_COPY_PATH, program)
+        if after == before:
+            return
+        if after:
+            DROP_IN_PATH.parent.mkdir(exist_ok=True)
+            sync_directory(DROP_IN_PATH.parent.parent)
+            replace_file(DROP_IN_PATH, render_drop_in(after).encode())
+        else:
+            DROP_IN_PATH.unlink()
+    run_disk_command("systemctl", "daemon-reload", timeout_seconds=RELOAD_TIMEOUT_SECONDS)
+    if not after:
+        PROGRAM_COPY_PATH.unlink()

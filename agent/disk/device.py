@@ -1,0 +1,128 @@
+"""Find the shared disk's device, and read files from it whether or not it is mounted."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from agent.disk.filesystem import run_disk_command
+from agent.disk.reservation import DiskError
+
+MOUNT_POINT = "/srv/active"
+# In the lab's containers, a directory that all nodes share replaces the device.
+LAB_DISK_DIR = "/var/lib/lab-disk"
+IDENTITY_PATH = Path("/run/bootstrap/identity.json")  # The agent stores Azure's metadata here.
+# The first path is for SCSI disks, and the second for NVMe disks.
+DEVICE_PATH_TEMPLATES = ("/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}")
+DEVICE_WAIT_SECONDS = 30  # The disk may take this long to appear after a boot.
+DEVICE_POLLS_PER_SECOND = 10
+DISK_TIMEOUT_SECONDS = 10
+MAX_READ_BYTES = 1 << 20
+
+# O_DIRECT needs an aligned buffer, which mmap provides. The `dd` of Ubuntu 26.04 does not.
+READ_BLOCK_SCRIPT = """
+import mmap, os, sys
+try:
+    os.readv(os.open(sys.argv[1], os.O_RDONLY | os.O_DIRECT), [mmap.mmap(-1, 4096)])
+except OSError as error:
+    sys.exit(str(error))
+"""
+
+
+def is_lab_container() -> bool:
+    """Return whether this node is a container of the lab, which has a directory for a disk."""
+    return os.path.ismount(LAB_DISK_DIR)
+
+
+def wait_for_device() -> str:
+    """Wait for the shared disk and return its device path. Raise `DiskError` on timeout."""
+    lun = ""
+    for _ in range(DEVICE_WAIT_SECONDS * DEVICE_POLLS_PER_SECOND):
+        with contextlib.suppress(OSError, ValueError):
+            lun = json.loads(IDENTITY_PATH.read_text(encoding="utf-8")).get("disk_lun", "")
+        for template in DEVICE_PATH_TEMPLATES:
+            if lun and Path(template.format(lun)).exists():
+                return os.path.realpath(template.format(lun))
+        time.sleep(1 / DEVICE_POLLS_PER_SECOND)
+    if lun:
+        paths = " and ".join(template.format(lun) for template in DEVICE_PATH_TEMPLATES)
+        raise DiskError(
+            f"the disk is attached at LUN {lun}, but {paths} are missing: with NVMe disks, the"
+            " package azure-vm-utils makes that name, and Debian 12 has none"
+        )
+    raise DiskError("Azure has not attached the disk to this node: run `azure up`")
+
+
+def check_disk_readable(device: str, timeout_seconds: float) -> None:
+    """Read one uncached block in a child process, and raise `DiskError` if it fails or hangs."""
+    argv = [sys.executable, "-I", "-S", "-c", READ_BLOCK_SCRIPT, device]
+    process = subprocess.Popen(argv, stdin=subprocess.DEVNULL)
+    try:
+        exit_code = process.wait(timeout_seconds)
+    except subprocess.TimeoutExpired:  # A process that waits for a disk cannot be killed.
+        raise DiskError(
+            f"the disk does not answer: reading {device} took {timeout_seconds:g} s"
+        ) from None
+    if exit_code:
+        raise DiskError(f"{device} cannot be read")
+
+
+def find_readable_root() -> Path | None:
+    """Return the directory that shows the disk's files, or None if the disk is not mounted."""
+    for directory in (MOUNT_POINT, LAB_DISK_DIR):
+        if os.path.ismount(directory):
+            return Path(directory)
+    return None
+
+
+def run_debugfs(request: str, output_fd: int | None = None) -> None:
+    """Run a debugfs request on the unmounted disk. It prints to `output_fd` if that is given."""
+    # The option -D bypasses this node's cache, which may be stale.
+    argv = ["debugfs", "-D", "-c", "-R", request, wait_for_device()]
+    run_disk_command(
+        *argv, max_exit_code=1, timeout_seconds=DISK_TIMEOUT_SECONDS, output_fd=output_fd
+    )
+
+
+def query_debugfs(request: str) -> str:
+    """Return the output of a debugfs request. It is empty if the file or file system is missing."""
+    with tempfile.TemporaryFile() as output:
+        run_debugfs(request, output.fileno())
+        output.seek(0)
+        return output.read(MAX_READ_BYTES).decode(errors="replace")
+
+
+def print_disk_file(path: str) -> None:
+    """Print a file from the shared disk, even if it is not mounted. A missing file is ignored."""
+    if find_readable_root():
+        print(read_disk_file(path), end="")
+    else:
+        run_debugfs(f"cat {path}")
+
+
+def read_disk_file(path: str) -> str:
+    """Return a file from the shared disk, even if it is not mounted, or "" if it is missing."""
+    root = find_readable_root()
+    if root is None:
+        return query_debugfs(f"cat {path}")
+    try:
+        return (root / path).read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def list_disk_directory(path: str) -> set[str]:
+    """Return the names in a directory of the disk, even if it is not mounted. It may be missing."""
+    root = find_readable_root()
+    if root is None:
+        # Each line has the form /INODE/MODE/UID/GID/NAME/SIZE/. Unused entries have inode 0.
+        rows = [line.split("/") for line in query_debugfs(f"ls -p /{path}").splitlines()]
+        return {row[5] for row in rows if len(row) > 5 and row[1] != "0"} - {".", ".."}
+    try:
+        return {entry.name for entry in (root / path).iterdir()}
+    except FileNotFoundError:
+        return set()

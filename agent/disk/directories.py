@@ -1,0 +1,317 @@
+"""Keep directories such as /var/lib/mysql on the shared disk, by bind mounts on the active node.
+
+The disk is the authority: every entry of /srv/active/cluster-directories is mounted on whichever
+node is active. An entry appears by one rename or one symlink, so it is complete or absent, and it
+is never replaced. A node also declares the directories that it needs, and does not start the
+service while one of them is missing from the disk.
+"""
+
+import contextlib
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+from agent.disk.declarations import (
+    DISK_COMMAND,
+    STORE_NAME,
+    RefusalError,
+    decode_directory_name,
+    encode_directory_name,
+    find_path_problem,
+    lock_directory,
+    read_declared_directories,
+    update_declarations,
+    validate_directory,
+)
+from agent.disk.device import MOUNT_POINT, list_disk_directory
+from agent.disk.filesystem import DISK_CHECK_FLAG_PATH, run_disk_command
+from agent.disk.mounts import find_directory_users, list_disk_binds, read_mounts
+
+STORE_DIR = Path(MOUNT_POINT, STORE_NAME)
+STAGING_DIR = STORE_DIR / ".partial"
+FILL_PERMIT_PREFIX = ".fill-"  # `allow-fill` creates a file with this prefix in the store.
+DISK_UNIT_LINK = Path("/etc/systemd/system/active.target.wants/active-disk.service")
+# The agent creates this file once it has seen any node of the cluster run a service.
+SERVICE_HAS_RUN_PATH = Path("/etc/bootstrap/service-has-run")
+SETUP_CHECKSUMS_PATH = Path("/etc/bootstrap/setup.sha256")
+JOINED_PATH = Path("/etc/bootstrap/joined")  # The machine existed before it became a node.
+
+
+def list_stored_directories() -> set[Path]:
+    """Return the directories that are on the shared disk, even if it is not mounted."""
+    directories = map(decode_directory_name, list_disk_directory(STORE_NAME))
+    return {directory for directory in directories if find_path_problem(directory) is None}
+
+
+def get_stored_path(directory: Path) -> Path:
+    """Return the path below /srv/active that is mounted at a directory."""
+    return STORE_DIR / encode_directory_name(directory)
+
+
+def get_permit_path(directory: Path) -> Path:
+    """Return the file with which the operator allows any node to fill a directory."""
+    return STORE_DIR / f"{FILL_PERMIT_PREFIX}{encode_directory_name(directory)}"
+
+
+def is_service_new() -> bool:
+    """Return whether no node can have data of the service that is newer than its package's."""
+    # A service that was installed by hand, or before the machine joined, may have run unobserved.
+    if SERVICE_HAS_RUN_PATH.exists() or JOINED_PATH.exists() or not SETUP_CHECKSUMS_PATH.exists():
+        return False
+    names = list_disk_directory("") - {"lost+found", STORE_NAME}
+    return all(name.startswith((".owners", ".groups")) for name in names)
+
+
+def find_fill_refusal(directory: Path) -> str | None:
+    """Return why this node's own directory must not be copied to the disk, or None if it may."""
+    if get_permit_path(directory).name in list_disk_directory(STORE_NAME) or is_service_new():
+        return None
+    return (
+        f"{directory} is not on the shared disk, and this node's copy may be stale because a"
+        " service has run before. On the active node, stop the service and run"
+        f" `{DISK_COMMAND} copy {directory}`. If the data is already on the disk, use"
+        f" `adopt {directory} {MOUNT_POINT}/NAME` instead, and for a new package"
+        f" `allow-fill {directory}`. If the directory is no longer wanted, use"
+        f" `unbind {directory}` on this node"
+    )
+
+
+def require_unused(directory: Path) -> None:
+    """Raise `RefusalError` if a process uses a directory, or a file system is mounted inside it."""
+    users = find_directory_users([directory])
+    if users:
+        raise RefusalError(f"{directory} is in use by {users}. Stop that, and try again")
+    for mount in read_mounts():
+        if directory in mount.mount_point.parents:
+            raise RefusalError(f"{mount.mount_point} is a mount point. Unmount it, and try again")
+
+
+def read_change_times(directory: Path) -> dict[str, int]:
+    """Return the time of the last change of everything in a directory tree, by path."""
+    times = {}
+    for parent, subdirectories, files in os.walk(directory):
+        for name in (".", *subdirectories, *files):
+            path = f"{parent}/{name}"
+            times[path] = os.lstat(path).st_ctime_ns
+    return times
+
+
+def create_store() -> None:
+    """Create the disk's directory that holds the bound directories, unless it exists."""
+    # The directories lose the protection of their original parents, so only root may enter.
+    STORE_DIR.mkdir(mode=0o700, exist_ok=True)
+
+
+def sync_store() -> None:
+    """Write everything to the disk, where passive nodes can also read it without the journal."""
+    run_disk_command("sync", "--file-system", str(STORE_DIR))
+
+
+def require_absent_from_disk(directory: Path) -> None:
+    """Raise `RefusalError` if the directory is already on the shared disk."""
+    if not os.path.lexists(get_stored_path(directory)):
+        return
+    if directory not in list_disk_binds():
+        raise RefusalError(describe_unmounted_directory(directory))
+    raise RefusalError(
+        f"{directory} is already on the shared disk, and is never overwritten. Start the service"
+    )
+
+
+def describe_unmounted_directory(directory: Path) -> str:
+    """Return the message for a directory that is on the disk, but not mounted where it belongs."""
+    return (
+        f"{directory} is on the shared disk, but the active node has not mounted it. Stop the"
+        f" service. If it has run since, move {get_stored_path(directory)} elsewhere and run"
+        f" `{DISK_COMMAND} copy {directory}`. Otherwise run `{DISK_COMMAND} mount-directories`"
+    )
+
+
+@contextlib.contextmanager
+def defer_signals() -> Iterator[None]:
+    """Delay Ctrl-C and hang-ups, which must not leave a directory on the disk but unmounted."""
+    signals = {signal.SIGINT, signal.SIGHUP, signal.SIGTERM}
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+
+def copy_to_disk(directory: Path) -> None:
+    """Copy this node's directory to the disk with owners and modes, and mount the copy.
+
+    An interrupted copy does not count, and is discarded by the next attempt.
+    """
+    require_local_directory(directory)
+    create_store()
+    with lock_directory(STORE_DIR):
+        require_absent_from_disk(directory)
+        require_unused(directory)
+        if STAGING_DIR.exists():  # An interrupted copy has left it.
+            shutil.rmtree(STAGING_DIR)
+        change_times = read_change_times(directory)
+        try:
+            # If this process is killed, `cp` must not go on writing.
+            copy_command = ["setpriv", "--pdeathsig", "KILL", "cp", "--archive", "-T"]
+            run_disk_command(*copy_command, str(directory), str(STAGING_DIR))
+            sync_store()
+            require_unused(directory)
+            if read_change_times(directory) != change_times:
+                raise RefusalError(
+                    f"{directory} changed while it was copied. Stop what writes to it, such as a"
+                    " timer or a cron job, and try again"
+                )
+            with defer_signals():
+                STAGING_DIR.rename(get_stored_path(directory))
+                mount_directory(directory)
+        finally:
+            shutil.rmtree(STAGING_DIR, ignore_errors=True)
+        get_permit_path(directory).unlink(missing_ok=True)
+        sync_store()
+
+
+def mount_directory(directory: Path) -> None:
+    """Bind-mount a directory from the disk over this node's own, unless that is already done."""
+    stored_path = get_stored_path(directory)
+    if not stored_path.is_dir() or not stored_path.resolve().is_relative_to(MOUNT_POINT):
+        raise RefusalError(
+            f"{stored_path} should hold {directory}, but is not a directory on the shared disk."
+            " If its target was moved, move it back"
+        )
+    directory.mkdir(parents=True, exist_ok=True)
+    if not directory.samefile(stored_path):
+        run_disk_command("mount", "--bind", str(stored_path), str(directory))
+
+
+def mount_directories() -> None:
+    """Mount all directories of the disk, after filling the new ones that this node declares.
+
+    Raise `RefusalError` if one is missing and must not be filled from this node.
+    """
+    require_mounted_disk()
+    stored = list_stored_directories()
+    directories = stored | read_declared_directories()
+    if not directories:
+        return
+    for directory in directories:
+        validate_directory(directory, directories)
+    missing = sorted(directories - stored)
+    for directory in missing:
+        if refusal := find_fill_refusal(directory):
+            raise RefusalError(refusal)
+    update_declarations(added=stored)
+    for directory in missing:
+        print(f"Filling {directory} on the shared disk from this node's copy.", flush=True)
+        DISK_CHECK_FLAG_PATH.touch()
+        try:
+            copy_to_disk(directory)
+        finally:
+            DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
+    for directory in sorted(directories):
+        mount_directory(directory)
+
+
+def require_mounted_disk() -> None:
+    """Raise `RefusalError` unless the shared disk is mounted on this node."""
+    if not os.path.ismount(MOUNT_POINT):
+        raise RefusalError(
+            f"The shared disk is not mounted at {MOUNT_POINT}. Run this on the active node"
+        )
+
+
+def require_local_directory(directory: Path) -> None:
+    """Raise `RefusalError` unless the directory exists on this node."""
+    if not directory.is_dir():
+        raise RefusalError(
+            f"{directory} is not a directory on this node. Install its package or create it first"
+        )
+
+
+def validate_request(directory: Path) -> None:
+    """Raise `RefusalError` unless the cluster has a shared disk that can hold the directory."""
+    if not DISK_UNIT_LINK.is_symlink():
+        raise RefusalError(
+            "This node does not use a shared disk. Set `disk_gib` in cluster.toml (docs/disk.md)"
+        )
+    others = read_declared_directories()
+    if os.path.ismount(MOUNT_POINT):
+        others |= list_stored_directories()
+    validate_directory(directory, others)
+
+
+def declare_directory(directory: Path) -> None:
+    """Make the service depend on having the directory from the disk (the command `bind`)."""
+    validate_request(directory)
+    require_local_directory(directory)
+    if os.path.ismount(MOUNT_POINT) and directory not in list_disk_binds():
+        raise RefusalError(
+            f"This node is active, so {directory} may hold the service's data. Stop the service"
+            f" and run `{DISK_COMMAND} copy {directory}` instead"
+        )
+    update_declarations(added=[directory])
+
+
+def undeclare_directory(directory: Path) -> None:
+    """Let the service start without a directory that is not on the disk (the command `unbind`)."""
+    if directory in list_stored_directories():
+        raise RefusalError(
+            f"{directory} is on the shared disk, so this node's copy is stale. First take the"
+            " directory off the disk, as docs/disk.md describes"
+        )
+    update_declarations(removed=[directory])
+
+
+def copy_directory(directory: Path) -> None:
+    """Move the service to a copy of the active node's directory on the disk (`copy`)."""
+    validate_request(directory)
+    require_mounted_disk()
+    copy_to_disk(directory)
+    finish_migration(directory)
+
+
+def adopt_directory(directory: Path, source: Path) -> None:
+    """Use data that is already on the disk as the directory, without moving it (`adopt`)."""
+    validate_request(directory)
+    require_mounted_disk()
+    source = source.resolve()
+    is_on_disk = Path(MOUNT_POINT) in source.parents and not source.is_relative_to(STORE_DIR)
+    if not is_on_disk or not source.is_dir():
+        raise RefusalError(f"{source} cannot be adopted. Name a directory inside {MOUNT_POINT}")
+    if not any(source.iterdir()):
+        raise RefusalError(
+            f"{source} is empty, so the service's data is probably in this node's {directory}."
+            f" Run `{DISK_COMMAND} copy {directory}` instead"
+        )
+    require_absent_from_disk(directory)
+    require_unused(directory)
+    create_store()
+    with defer_signals():
+        get_stored_path(directory).symlink_to(os.path.relpath(source, STORE_DIR))
+        mount_directory(directory)
+    sync_store()
+    finish_migration(directory)
+
+
+def finish_migration(directory: Path) -> None:
+    """Declare a directory that has just been put on the disk, and tell the operator."""
+    update_declarations(added=[directory])
+    print(f"{directory} is on the shared disk, for whichever node is active. Start the service.")
+
+
+def allow_fill(directory: Path) -> None:
+    """Let the next active node that declares a directory fill it (the command `allow-fill`)."""
+    validate_request(directory)
+    require_mounted_disk()
+    require_absent_from_disk(directory)
+    if directory.is_dir() and any(directory.iterdir()):
+        raise RefusalError(
+            f"{directory} has files on this node, which may be the service's data. Stop the"
+            f" service and run `{DISK_COMMAND} copy {directory}` instead"
+        )
+    create_store()
+    get_permit_path(directory).touch()
+    sync_store()
+    print(f"The next active node that has the `bind` line fills {directory} from its package.")

@@ -1,0 +1,128 @@
+"""Record who owns the files on the shared disk, and detect nodes that number them differently.
+
+Files belong to numeric IDs. On another node, the same ID may be a different user or group.
+"""
+
+import contextlib
+import grp
+import itertools
+import os
+import pwd
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.disk.device import MOUNT_POINT, read_disk_file
+from agent.disk.directories import get_stored_path, list_stored_directories
+
+MAX_SCANNED_FILES = 1000  # This many files are looked at in each bound directory.
+
+
+class OwnerKind(NamedTuple):
+    """Users or groups: how to look them up, and where the disk records their names."""
+
+    file_name: str  # Each line of this file on the disk has an ID and a name.
+    label: str  # This precedes a name in messages.
+    find_name: Callable[[int], str]
+    find_id: Callable[[str], int]
+
+
+USERS = OwnerKind(
+    ".owners", "", lambda uid: pwd.getpwuid(uid).pw_name, lambda name: pwd.getpwnam(name).pw_uid
+)
+GROUPS = OwnerKind(
+    ".groups",
+    "the group ",
+    lambda gid: grp.getgrgid(gid).gr_name,
+    lambda name: grp.getgrnam(name).gr_gid,
+)
+OWNER_KINDS = (USERS, GROUPS)
+
+OwnerNames = dict[tuple[OwnerKind, int], str]
+"""The names of users and groups, by their kind and numeric ID."""
+
+
+def read_file_owners() -> OwnerNames:
+    """Return the users and groups that are recorded on the disk. Malformed lines are skipped."""
+    owners = {}
+    for kind in OWNER_KINDS:
+        for line in read_disk_file(kind.file_name).splitlines():
+            with contextlib.suppress(ValueError):
+                owner_id, name = line.split(maxsplit=1)
+                owners[kind, int(owner_id)] = name
+    return owners
+
+
+def walk_breadth_first(root: Path) -> Iterator[os.stat_result]:
+    """Yield the status of a directory and of everything in it, the upper levels first."""
+    with contextlib.suppress(OSError):
+        yield root.stat()
+    pending = deque([str(root)])
+    while pending:
+        # The service may delete files meanwhile.
+        with contextlib.suppress(OSError), os.scandir(pending.popleft()) as entries:
+            for entry in entries:
+                with contextlib.suppress(OSError):
+                    yield entry.stat(follow_symlinks=False)
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+
+
+def find_owner_ids() -> set[tuple[OwnerKind, int]]:
+    """Return the users of the disk's top-level files, and the owners in its bound directories."""
+    owner_ids = {(USERS, path.lstat().st_uid) for path in Path(MOUNT_POINT).iterdir()}
+    for directory in list_stored_directories():
+        files = walk_breadth_first(get_stored_path(directory))
+        for status in itertools.islice(files, MAX_SCANNED_FILES):
+            owner_ids |= {(USERS, status.st_uid), (GROUPS, status.st_gid)}
+    return owner_ids - {(USERS, 0), (GROUPS, 0)}  # The IDs of root are the same everywhere.
+
+
+def record_file_owners(local_names: OwnerNames) -> set[tuple[OwnerKind, int]]:
+    """Record on the disk who owns its files, and return the IDs that still lack a name."""
+    recorded = read_file_owners()
+    owner_ids = find_owner_ids()
+    # The node that first saw an ID on the disk has probably created those files.
+    names = {**local_names, **recorded}
+    owners = {key: name for key, name in names.items() if key in owner_ids}
+    for kind in OWNER_KINDS:
+        text = format_owners(owners, kind)
+        if text != format_owners(recorded, kind):
+            staged_path = Path(MOUNT_POINT, f"{kind.file_name}.new")
+            staged_path.write_text(text, encoding="utf-8")
+            staged_path.replace(Path(MOUNT_POINT, kind.file_name))
+    return owner_ids - owners.keys()
+
+
+def format_owners(owners: OwnerNames, kind: OwnerKind) -> str:
+    """Return the text of the disk's file that records the users or the groups."""
+    names = {owner_id: name for (other, owner_id), name in owners.items() if other == kind}
+    return "".join(f"{owner_id} {name}\n" for owner_id, name in sorted(names.items()))
+
+
+def resolve_owner_names(owner_ids: Iterable[tuple[OwnerKind, int]], names: OwnerNames) -> None:
+    """Look up user and group IDs on this node and add them to `names`, skipping unknown ones."""
+    for kind, owner_id in owner_ids:
+        with contextlib.suppress(KeyError):
+            names[kind, owner_id] = kind.find_name(owner_id)
+
+
+def describe_owner_mismatches(recorded: Mapping[tuple[OwnerKind, int], str]) -> Iterator[str]:
+    """Yield a warning for each owner whose ID on this node differs from the one on the disk."""
+    for (kind, recorded_id), name in recorded.items():
+        local_id: int | str = "unknown"
+        with contextlib.suppress(KeyError):
+            local_id = kind.find_id(name)
+        if local_id != recorded_id:
+            yield (
+                f"On the shared disk, files of {kind.label}{name} belong to number {recorded_id},"
+                f" but {name} is {local_id} on this node, so the service may fail here. Give"
+                f" {name} the same number on all nodes"
+            )
+
+
+def warn_about_owner_mismatches(recorded: Mapping[tuple[OwnerKind, int], str]) -> None:
+    """Print a warning for each owner whose ID on this node differs from the one on the disk."""
+    for warning in describe_owner_mismatches(recorded):
+        print(f"{warning}.", flush=True)

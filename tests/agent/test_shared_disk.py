@@ -1,0 +1,77 @@
+"""Tests for the agent's part in keeping directories on the shared disk."""
+
+import pytest
+
+from agent.disk.directories import SERVICE_HAS_RUN_PATH
+from agent.disk.disk import DISK_WARNINGS_PATH
+from agent.features import shared_disk
+from agent.service.systemd import Unit
+from agent.util.paths import Paths
+from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
+
+
+@pytest.mark.parametrize(
+    ("units", "is_serving", "is_recorded"),
+    [
+        (("active-disk.service", "shop.service"), True, True),
+        (("active-disk.service", "shop.service"), False, False),
+        (("active-disk.service",), True, False),
+    ],
+    ids=["service runs", "service is starting", "only the disk"],
+)
+def test_passive_node_records_that_peer_has_run_service(world, units, is_serving, is_recorded):
+    world.set_peer_active("node2", enabled_units=units, is_serving=is_serving)
+    world.take_offline("node3")
+    world.run()
+    assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists() == is_recorded
+
+
+def test_active_node_records_that_it_has_run_service(world):
+    world.join_unit("shop.service")
+    world.run()
+    assert world.is_active
+    assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists()
+
+
+def test_disk_warnings_are_refreshed_and_shown_by_status_and_check(world, monkeypatch):
+    refreshes = []
+    run_unit = world.systemd._run_transient_unit
+
+    def record_refresh(argv):
+        if "--unit=disk-refresh.service" not in argv:
+            return run_unit(argv)
+        refreshes.append(argv[-1])
+        return ""
+
+    monkeypatch.setattr(world.systemd, "_run_transient_unit", record_refresh)
+    world.install_all_files()
+    world.run()
+    assert refreshes == []
+    world.join_unit(loader.DISK_UNIT)
+    (world.root / DISK_WARNINGS_PATH.relative_to("/")).write_text("shop is 543\ndrop is 547\n")
+    world.run()
+    assert world.read_status()["warning"] == "shop is 543; drop is 547"
+    assert refreshes == ["refresh"]
+
+    write_program(world.bin_dir / "apache2ctl", "exit 0")
+    (world.paths.config_dir / "disk.py").write_text("print('mail is 9')")
+    result = world.run("check")
+    assert result.code == 2
+    assert "mail is 9" in result.errors
+
+
+@pytest.mark.parametrize("server_has_bind", [False, True])
+def test_bind_paths_on_wrapper_unit_alone_is_reported(monkeypatch, server_has_bind):
+    wrapper = {"Type": "oneshot", "RemainAfterExit": "yes", "Wants": "postfix@-.service"}
+    units = {"postfix.service": Unit(wrapper), "postfix@-.service": Unit({"Type": "forking"})}
+    binds = "-/srv/active/postfix:/var/spool/postfix:rbind /opt/keys:/etc/keys:rbind\n"
+
+    def show_bind_paths(*argv):
+        return binds if server_has_bind or argv[-1] == "postfix.service" else "\n"
+
+    monkeypatch.setattr(shared_disk, "show_units", lambda _: units)
+    monkeypatch.setattr(shared_disk, "run_systemd_command", show_bind_paths)
+    warnings = list(shared_disk.describe_ineffective_binds(Paths(), units))
+    assert len(warnings) == (0 if server_has_bind else 1)
+    assert all(warning.endswith("disk.py copy /var/spool/postfix`") for warning in warnings)
