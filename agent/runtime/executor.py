@@ -377,7 +377,7 @@ class EffectExecutor:
         return self.role == RolePhase.PASSIVE or not self.has_term_ended()
 
     def promote(self, fence_at: float, probe_expires_at: float) -> bool:
-        """Renew the lease and create this term's probe. Return False if the term has ended.
+        """Renew the lease, and create the probe file that the load balancer requests.
 
         Return False if the deadline has passed or the node was demoted meanwhile. Unless the lease
         is renewed again, the node is demoted at `fence_at` (raw monotonic clock), and Apache
@@ -397,7 +397,7 @@ class EffectExecutor:
         return True
 
     def renew_lease(self, fence_at: float, probe_expires_at: float) -> bool:
-        """Renew the lease, and restore a deleted probe. Return False if the term has ended.
+        """Extend this node's lease on the active role, and return whether it still holds.
 
         The node is demoted at `fence_at` (raw monotonic clock). From `probe_expires_at` (wall
         clock), Apache refuses the probe file that the load balancer requests.
