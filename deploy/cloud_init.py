@@ -69,6 +69,9 @@ if [ -d /etc/apache2-bootstrap ]; then
     systemctl disable --now apache2@bootstrap.service guard.timer port.service
     mv /etc/apache2-bootstrap before/
 fi
+if [ -e secrets.names ]; then
+    sed 's|^|../credstore/|' secrets.names | xargs -r rm -f
+fi
 for path in * /var/log/bootstrap/history.jsonl; do
     case "$path" in
         before | download.py | first-boot | health.d | install.sh | leaving | manifest | setup) ;;
@@ -80,7 +83,7 @@ rm -rf /run/bootstrap/* leaving
 """Resets a VM whose image was captured from a node of another cluster.
 
 Clusters are compared by name, and also by ID if both have one. The file `leaving` lets an
-interrupted reset resume.
+interrupted reset resume. The other cluster's secrets are deleted.
 """
 
 FIRST_BOOT_COMMANDS = [

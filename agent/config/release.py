@@ -9,7 +9,7 @@ from agent import ConfigError
 from agent.config.nodes_info import Nodes, validate_nodes
 from agent.config.timing import derive_timing
 from agent.util.clocks import format_utc
-from agent.util.json_codec import UNKNOWN_KEYS, from_json, json_fields, parse_json
+from agent.util.json_codec import OMIT_IF_DEFAULT, UNKNOWN_KEYS, from_json, json_fields, parse_json
 from agent.util.paths import Paths
 
 SIGNATURE_NAMESPACE = "azure-active-passive-cluster"
@@ -96,6 +96,8 @@ class Application(NamedTuple):
     is_preinstalled: Annotated[bool, "installed"] = False
     # This increases when a failed version is published again.
     publication: Annotated[int, "publication"] = 0
+    # The files of the `secrets` setting, encrypted with the cluster key and encoded as base64.
+    encrypted_secrets: Annotated[str, "secrets", OMIT_IF_DEFAULT] = ""
     unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
 
@@ -232,6 +234,7 @@ def find_release_error(release: Release) -> str | None:
         "its application has no list of files": BASE64_PATTERN.fullmatch(
             application.encrypted_checksums
         ),
+        "its secrets are not base64": BASE64_PATTERN.fullmatch(application.encrypted_secrets),
     }
     return next((message for message, is_met in rules.items() if not is_met), None)
 

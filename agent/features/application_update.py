@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
+from agent.config.installed_secrets import read_setup_checksums
 from agent.config.keys import read_keys
 from agent.config.release import Application, Release
 from agent.features.service_readiness import find_setup_problem
@@ -278,7 +279,8 @@ class ApplicationUpdateFeature(Feature):
     @property
     def has_files(self) -> bool:
         """Return whether `setup.sha256` lists the wanted version's files, installed or not."""
-        return read_optional_text(self.paths.setup_checksums) == self.state.checksums
+        checksums = read_setup_checksums(self.paths, self.state.version)
+        return bool(checksums) and checksums == self.state.checksums
 
     @property
     def is_set_up(self) -> bool:
@@ -425,9 +427,8 @@ class ApplicationUpdateFeature(Feature):
             self.undecryptable_application = application
             return
         checksums = text.partition("\n")[2] + "\n"  # The first line is a comment.
-        state = init_application_state(
-            application, checksums, read_optional_text(self.paths.setup_checksums) or "", self.state
-        )
+        installed_checksums = read_setup_checksums(self.paths, application.version)
+        state = init_application_state(application, checksums, installed_checksums, self.state)
         if application.is_preinstalled and state.proven_version != application.version:
             (self.paths.config_dir / "setup.done").touch()
             write_atomic(self.paths.setup_checksums, checksums, sync=True)

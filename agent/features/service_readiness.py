@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from agent.protocol.context import LocalStatus
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
@@ -25,6 +26,8 @@ def find_setup_problem(paths: Paths) -> Reason | None:
     ):
         return None
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
+    if reason.startswith(SECRETS_FAILURE_PREFIX):
+        return Reason("setup_failed", reason, file=SECRET_NAMES_FILE)
     # The reason is published, and old versions of setup.sh wrote program output to this file.
     failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
     if not failure:

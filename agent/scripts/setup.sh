@@ -103,6 +103,10 @@ attempt_setup() {
         fi
         cp -p "setup/$name" setup.run || return
     done < setup.sha256
+    # This version has secrets, or an earlier one had. After a failure, the program writes setup.failed itself.
+    if [ -e setup/active-passive.secrets ] || [ -e secrets.names ]; then
+        python3 -B install_secrets.py || return
+    fi
     # A reboot during an earlier attempt may have left a package half configured. apt then refuses to install others.
     DEBIAN_FRONTEND=noninteractive dpkg --configure -a || :
     (cd setup.run && "./$setup_script") || {

@@ -10,6 +10,7 @@ NODE_SCRIPTS = (
     "download.py",
     "install.sh",
     "setup.sh",
+    "install_secrets.py",
     "health.sh",
     "stop.sh",
     "undo.sh",

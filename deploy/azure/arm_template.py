@@ -26,7 +26,7 @@ from deploy.azure.resources import (
 from deploy.cloud_init import render_user_data
 from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
-from deploy.cluster.setup_files import read_setup_files
+from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
 from deploy.state_dir import compute_key_fingerprint
 
@@ -72,7 +72,7 @@ def build_arm_template(
         bootstrap_url=f"{site_url}/bootstrap",
         cluster_key=PLACEHOLDER_KEY,
         allowed_signers=allowed_signers,
-        setup=read_setup_files(plan.settings.setup),
+        setup=read_application_files(plan.settings.setup, plan.settings.secrets),
     )
     tags = {
         **dict(plan.tags),

@@ -30,6 +30,7 @@ from deploy.azure.response_check import translate_decode_errors
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
+from deploy.cluster.secret_files import add_secret_names
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles
 from deploy.release.edit import (
@@ -55,6 +56,7 @@ from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import fetch_cluster_view, list_unsupported_settings
 from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.secrets_support import validate_agents_install_secrets
 
 PLACEHOLDER_KEY = "0" * 64
 """Stands in for the cluster key in cloud-init user data that is not sent to a VM as it is."""
@@ -102,6 +104,10 @@ class AzureCluster:
     purchase_body: Body = field(default_factory=dict)
     # This becomes `ImmutableSettings.secure_boot` if the cluster has no VMs yet.
     secure_boot: str = ""
+
+    def __post_init__(self) -> None:
+        """Validate the secrets, and add the list of their names to the setup files."""
+        self.setup = add_secret_names(dict(self.setup), self.settings.secrets)
 
     @property
     def settings(self) -> Settings:
@@ -339,10 +345,13 @@ def determine_deferred_settings(cluster: AzureCluster) -> None:
         if cluster.site_error:
             # The plan was made without knowing the deployed timing settings.
             cluster.deferred_settings += BASE_TIMING_SETTINGS
+        view = None
         # This computer may not know the nodes' addresses.
         with suppress(CommandError):
             view = fetch_cluster_view(load_cluster_endpoints(cluster.state_dir.path))
             cluster.deferred_settings += list_unsupported_settings(view)
+        if view and is_approved and cluster.settings.secrets:
+            validate_agents_install_secrets(view, cluster.settings.name)
 
     draft = cluster.build_next_release()
     if draft and draft.deferred_changes:

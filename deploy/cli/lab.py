@@ -111,7 +111,7 @@ def lab_command() -> None:
     type=parse_path,
     help="Settings file. Settings that do not apply to a lab are ignored.",
 )
-@setting_options("nodes", "setup", *LAB_SETTINGS)
+@setting_options("nodes", "setup", "secrets", *LAB_SETTINGS)
 def up_command(**options: Any) -> None:
     """Start the lab, or repair the running one.
 

@@ -11,8 +11,8 @@ from deploy.cli.options import key_option, parse_path, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
+from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, load_settings
-from deploy.cluster.setup_files import read_setup_files
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.apply_release import resolve_signing_key
 from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent
@@ -44,7 +44,7 @@ def agent_command() -> None:
 )
 @click.option("--bootstrap-url", default=BOOTSTRAP_URL, show_default=True)
 @click.option("--cluster-key", "key_file", type=parse_path, help=CLUSTER_KEY_HELP)
-@setting_options("name", *LOADER_CONF_SETTINGS, "setup")
+@setting_options("name", *LOADER_CONF_SETTINGS, "setup", "secrets")
 @key_option
 def user_data_command(
     node: str,
@@ -71,7 +71,7 @@ def user_data_command(
         published = {name: release_values[name] for name in RELEASE_CLUSTER_SETTINGS}
         overrides = {"name": release.cluster} | published | overrides
     settings = build_plan(load_settings(None, overrides)).settings
-    setup_files = read_setup_files(settings.setup)
+    setup_files = read_application_files(settings.setup, settings.secrets)
     if release:
         allowed_signers = release.allowed_signers
     else:

@@ -10,8 +10,8 @@ from rich.console import Console
 from deploy.cli.options import all_setting_options, parse_path
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
+from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import load_settings
-from deploy.cluster.setup_files import read_setup_files
 from deploy.display.plan import print_plan
 from deploy.state_dir import apply_saved_region
 
@@ -31,7 +31,8 @@ def plan_command(
         network = ""
     settings = apply_saved_region(load_settings(config, options))
     plan = build_plan(settings, existing_nodes, network=network)
-    read_setup_files(plan.settings.setup)  # The files are read only to validate them.
+    # The files are read only to validate them.
+    read_application_files(plan.settings.setup, plan.settings.secrets)
     if as_json:
         click.echo(json.dumps(plan.to_json(), indent=2))
     else:

@@ -17,8 +17,9 @@ from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import build_nodes_info, read_nodes
 from deploy.cluster.plan import Node, Plan
 from deploy.cluster.ports import format_number_ranges
+from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import read_cluster_toml
-from deploy.cluster.setup_files import SetupFiles, read_setup_files
+from deploy.cluster.setup_files import SetupFiles
 from deploy.display.status import create_progress_display
 from deploy.lab import (
     BOOTSTRAP_URL,
@@ -108,17 +109,24 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     overrides = {name: given[name] for name in VARIANT_OPTIONS if name in given}
     if "machines" in overrides:
         overrides["machines"] = frozenset(overrides["machines"])
-    if "setup" in given or "demo" in given:
-        overrides["setup"] = load_setup_files(given.get("setup", ()), with_demo="demo" in given)
+    secrets = given.get("secrets", ())
+    if "setup" in given or "demo" in given or secrets:
+        setup = given.get("setup", ())
+        overrides["setup"] = load_setup_files(setup, secrets, with_demo="demo" in given)
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 
+    if secrets and lab.commit:
+        raise CommandError(
+            "secrets: a lab of another commit gets them by `publish --config`, once its agents are"
+            " updated: start it without them."
+        )
     for name in lab.machines:
         lab.get_node(name)  # This raises an error for an unknown node.
     if existing and lab != apply_live_settings(existing, lab):
         raise CommandError(f"{existing} from {existing.checkout} is up: `lab down` first.")
     # Settings that were not given explicitly keep their values from the latest release.
-    settings = replace(plan.settings, explicit_names=frozenset(given))
+    settings = replace(plan.settings, explicit_names=frozenset(given), secrets=secrets)
     return replace(lab, plan=replace(plan, settings=settings))
 
 
@@ -150,11 +158,13 @@ def apply_live_settings(existing: Lab, requested: Lab) -> Lab:
     return replace(existing, plan=replace(existing.plan, settings=settings), setup=requested.setup)
 
 
-def load_setup_files(setup: tuple[str, ...], *, with_demo: bool) -> SetupFiles:
+def load_setup_files(
+    setup: tuple[str, ...], secrets: tuple[str, ...], *, with_demo: bool
+) -> SetupFiles:
     """Return the application files to install: the demo's, or any given with `--setup`."""
-    if setup and with_demo:
+    if (setup or secrets) and with_demo:
         raise CommandError("--demo sets up an application of its own: use it without --setup.")
-    return demo.build_setup_files() if with_demo else read_setup_files(setup)
+    return demo.build_setup_files() if with_demo else read_application_files(setup, secrets)
 
 
 def bring_up_lab(lab: Lab) -> None:

@@ -15,6 +15,7 @@ from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.util.json_codec import values_by_key
 from deploy import CommandError
 from deploy.cluster.nodes_info import read_nodes_info
+from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import (
     SETTINGS_FILE,
     Settings,
@@ -22,7 +23,6 @@ from deploy.cluster.settings import (
     read_cluster_toml,
     validate_setting_values,
 )
-from deploy.cluster.setup_files import read_setup_files
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.operations.apply_release import (
     ChangeRequest,
@@ -57,6 +57,7 @@ from deploy.status.cluster_view import (
     list_unsupported_settings,
 )
 from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.secrets_support import validate_agents_install_secrets
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from deploy.util.environment import get_program_command
 from deploy.util.files import write_json
@@ -116,7 +117,7 @@ def publish_to_directory(
         if previous and not config and not has_service_config(release):
             # Do not add an application to an existing cluster unless --config asks for it.
             explicit_names = settings.explicit_names - set(APPLICATION_SETTINGS)
-            settings = replace(settings, explicit_names=explicit_names)
+            settings = replace(settings, explicit_names=explicit_names, secrets=())
         release, files, _ = apply_config_file(release, config or SETTINGS_FILE, settings, state_dir)
         publication = announce_and_publish(
             session,
@@ -153,10 +154,17 @@ def apply_config_file(
     has_key = state_dir is not None and StateDir(state_dir).read_key() is not None
     if "notify" in settings.explicit_names and not has_key:
         raise CommandError("notify: needs the cluster's key: name its state folder with --cluster.")
+    if settings.secrets and not has_key:
+        raise CommandError(
+            "secrets: they are encrypted with the cluster key: name the cluster's state directory"
+            " with --cluster."
+        )
     if "setup" in settings.explicit_names and settings.setup and not has_key:
         settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
         click.echo(MISSING_CLUSTER_KEY_WARNING, err=True)
-    setup_files = read_setup_files(settings.setup) if "setup" in settings.explicit_names else {}
+    setup_files = {}
+    if "setup" in settings.explicit_names or settings.secrets:
+        setup_files = read_application_files(settings.setup, settings.secrets)
     key_file = StateDir(state_dir or Path()).key_file
     try:
         return build_next_release(release, settings, setup_files, key_file, deferred_settings)
@@ -218,6 +226,8 @@ def prepare_config_change(
         )
 
     view = fetch_cluster_view(load_cluster_endpoints(session.state_dir))
+    if settings.secrets:
+        validate_secrets_reach_nodes(view, release, installed=installed)
     release, files, deferred = apply_config_file(
         release, config, settings, session.state_dir, list_unsupported_settings(view)
     )
@@ -238,6 +248,16 @@ def prepare_config_change(
     if files:
         return PreparedChange(release, files, RolloutMonitor(session).build_request())
     return PreparedChange(release, files, DEFAULT_REQUEST)
+
+
+def validate_secrets_reach_nodes(view: ClusterView, release: Release, *, installed: bool) -> None:
+    """Raise `CommandError` if the nodes would accept a version without installing its secrets."""
+    if installed:
+        raise CommandError(
+            "--installed: nodes install secrets only when they set up a version: publish without"
+            " --installed."
+        )
+    validate_agents_install_secrets(view, release.cluster)
 
 
 def print_config_drift(session: ClusterSession, release: Release) -> None:

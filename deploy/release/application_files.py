@@ -2,13 +2,19 @@
 
 The files and their checksum list are encrypted with the cluster key. The version is a keyed digest,
 so nobody without that key can use it to confirm a guess at the content.
+
+The application's secrets are encrypted in the same way, but are part of the release itself. Its
+signature authenticates them, and no digest of them is stored anywhere.
 """
 
 import hmac
+import json
 import re
+from base64 import b64encode
 from pathlib import Path
 
 from agent.config.release import Application
+from deploy.cluster.secret_files import SecretFiles
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.release.signing import decrypt_text, encrypt_bytes, encrypt_text
 
@@ -21,14 +27,17 @@ SALT_CHARS = 32
 CHECKSUM_LIST_PATTERN = rb"# [0-9a-f]{32}(?:\n[0-9a-f]{64}  [\w.@+~-]+)+"
 """Matches a decrypted checksum list: a line with the salt, then `sha256sum` output."""
 
+SECRETS_PATTERN = rb'\{"[ -~]+"\}'
+"""Matches decrypted secrets: a JSON object on one line, which maps each name to base64."""
+
 
 def build_application(
-    setup: SetupFiles, previous: Application | None, key_file: Path
+    setup: SetupFiles, secrets: SecretFiles, previous: Application | None, key_file: Path
 ) -> Application:
-    """Build a release's application entry, a version and encrypted checksums, from setup files.
+    """Build a release's application entry: a version, encrypted checksums and encrypted secrets.
 
-    The same files always get the same version. The salt is carried over from the previous entry, so
-    that rotating the cluster key does not change the version.
+    The same files and secrets always get the same version. The salt is carried over from the
+    previous entry, so that rotating the cluster key does not change the version.
     """
     previous_list = None
     if previous:
@@ -38,12 +47,40 @@ def build_application(
     else:
         salt = compute_hmac(key_file.read_text(encoding="utf-8"), "application")[:SALT_CHARS]
     checksums = format_checksums(setup)
-    digest = compute_hmac(salt, checksums)[:VERSION_HASH_CHARS]
+    secrets_text = format_secrets(secrets) if secrets else ""
+    digest = compute_hmac(salt, checksums + secrets_text)[:VERSION_HASH_CHARS]
     version = f"{parse_version_label(setup)} {digest}".strip()
     encrypted_checksums = encrypt_text(f"# {salt}\n{checksums}".rstrip("\n"), key_file)
+    encrypted_secrets = encrypt_text(secrets_text, key_file) if secrets else ""
     if previous and previous.version == version:
-        return previous._replace(encrypted_checksums=encrypted_checksums)
-    return Application(version, encrypted_checksums)
+        return previous._replace(
+            encrypted_checksums=encrypted_checksums, encrypted_secrets=encrypted_secrets
+        )
+    return Application(version, encrypted_checksums, encrypted_secrets=encrypted_secrets)
+
+
+def format_secrets(secrets: SecretFiles) -> str:
+    """Format the secrets as the JSON text that agent/scripts/install_secrets.py decrypts."""
+    encoded = {name: b64encode(content).decode() for name, content in secrets.items()}
+    return json.dumps(encoded, sort_keys=True)
+
+
+def reencrypt_application(
+    application: Application, old_key_file: Path, new_key_file: Path
+) -> Application:
+    """Return the application entry with its checksums and secrets encrypted with a new key.
+
+    A part that the old key does not decrypt stays as it is, until the files are published again.
+    """
+
+    def reencrypt(ciphertext: str, pattern: bytes) -> str:
+        text = decrypt_text(ciphertext, old_key_file, pattern) if ciphertext else None
+        return encrypt_text(text, new_key_file) if text else ciphertext
+
+    return application._replace(
+        encrypted_checksums=reencrypt(application.encrypted_checksums, CHECKSUM_LIST_PATTERN),
+        encrypted_secrets=reencrypt(application.encrypted_secrets, SECRETS_PATTERN),
+    )
 
 
 def compute_hmac(key: str, text: str) -> str:

@@ -32,12 +32,13 @@ from agent.util.clocks import format_utc
 from agent.util.json_codec import json_fields, keys_to_attributes, to_json, values_by_key
 from deploy import PROJECT_NAME, CommandError
 from deploy.cluster.nodes_info import NodesInfo
+from deploy.cluster.secret_files import read_secret_files
 from deploy.cluster.settings import CLUSTER_NAME_PATTERN, SETTING_FIELDS, Settings
 from deploy.cluster.setup_files import SetupFiles
 from deploy.release.application_files import (
-    CHECKSUM_LIST_PATTERN,
     build_application,
     encrypt_application_files,
+    reencrypt_application,
 )
 from deploy.release.bundle import bundle_modules
 from deploy.release.signing import (
@@ -298,7 +299,8 @@ def apply_settings(
 ) -> Release:
     """Return the release with the named settings applied, ignoring any that releases do not carry.
 
-    Applying an empty `setup` removes the application and its service settings.
+    The secrets are applied together with `setup`. Applying an empty `setup` removes the application
+    and its service settings.
     """
     changes = {
         name: getattr(settings, name)
@@ -309,7 +311,8 @@ def apply_settings(
         changes |= dict.fromkeys(SERVICE_SETTING_NAMES)
         release = release._replace(application=None)
     elif "setup" in names:
-        application = build_application(setup, release.application, key_file)
+        secrets = read_secret_files(settings.secrets)
+        application = build_application(setup, secrets, release.application, key_file)
         release = release._replace(application=application)
     node_settings = release.settings._replace(**keys_to_attributes(NodeSettings, changes))
     release = release._replace(settings=node_settings)
@@ -401,23 +404,18 @@ def set_webhook(release: Release, url: str, key_file: Path) -> Release:
 def rotate_cluster_key(release: Release, new_key: str, key_file: Path) -> Release:
     """Return the release with a new cluster key, itself encrypted with the old key in `key_file`.
 
-    The webhook URL and the application's checksums are re-encrypted with the new key.
+    The webhook URL and the application's checksums and secrets are re-encrypted with the new key.
     """
     webhook_url = None
     if release.encrypted_webhook_url:
         webhook_url = decrypt_text(release.encrypted_webhook_url, key_file, WEBHOOK_URL_PATTERN)
     application = release.application
-    checksums = None
-    if application:
-        checksums = decrypt_text(application.encrypted_checksums, key_file, CHECKSUM_LIST_PATTERN)
     with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as directory:
         new_key_file = Path(directory) / "cluster.key"
         write_atomically(new_key_file, f"{new_key}\n".encode(), mode=0o600)
         encrypted_url = encrypt_text(webhook_url, new_key_file) if webhook_url else ""
-        if application and checksums:
-            application = application._replace(
-                encrypted_checksums=encrypt_text(checksums, new_key_file)
-            )
+        if application:
+            application = reencrypt_application(application, key_file, new_key_file)
     return release._replace(
         cluster_key=encrypt_text(new_key, key_file),
         encrypted_webhook_url=encrypted_url,

@@ -27,7 +27,8 @@ MODULES = {
     if not name.endswith("/__init__.py")  # These contain only a docstring.
 }
 DISK_MODULES = {name: MODULES.pop(name) for name in [*MODULES] if name.startswith("disk/")}
-for name in ("scripts/download.py", "scripts/port.py"):  # These are standalone programs.
+# These are standalone programs.
+for name in ("scripts/download.py", "scripts/install_secrets.py", "scripts/port.py"):
     del MODULES[name]
 TEXTS = EMBEDDED_FILES | {"disk.py": DISK_SOURCE}
 MODULES["update/embedded_files.py"] = ast.parse(

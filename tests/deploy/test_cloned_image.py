@@ -64,3 +64,15 @@ def test_state_of_other_cluster_is_moved_aside_despite_interruption(image, name,
     aside = {path.name for path in (image.etc / "before").iterdir()}
     assert {"term", "cluster.key", "releases", "history.jsonl", "apache2-bootstrap"} < aside
     assert [*(image.root / "run/bootstrap").iterdir()] == []
+
+
+def test_secrets_of_other_cluster_are_deleted(image):
+    credstore = image.root / "etc/credstore"
+    credstore.mkdir()
+    for name in ("db-password", "foreign"):
+        (credstore / name).touch()
+    (image.etc / "secrets.names").write_text("db-password\n")
+    image.boot("web", "aa")
+    assert (credstore / "db-password").exists()
+    image.boot("web", "bb")
+    assert [path.name for path in credstore.iterdir()] == ["foreign"]

@@ -1,0 +1,50 @@
+"""Test how the agent treats application versions that differ only in their secrets."""
+
+import pytest
+
+from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
+from tests.agent import test_application_update
+from tests.agent.test_application_update import (
+    OLD,
+    adopt_application,
+    list_setup_starts,
+    run_and_read_progress,
+)
+
+FILES = f"{OLD}\n{'0' * 64}  {SECRET_NAMES_FILE}"
+
+world = test_application_update.world
+
+
+@pytest.fixture
+def config_dir(world):
+    """Return the directory of a node that has begun to set up a version with another secret."""
+    world.paths.setup_checksums.write_text(f"{FILES}\n")
+    (world.paths.config_dir / "secrets.version").write_text("0a0a0a0a\n")
+    adopt_application(world, FILES)
+    for _ in range(3):
+        run_and_read_progress(world)
+    return world.paths.config_dir
+
+
+def test_version_with_same_files_is_set_up_for_its_secrets(world, config_dir):
+    assert list_setup_starts(world)
+    assert (config_dir / "setup.version").read_text() == "0b0b0b0b\n"
+    assert run_and_read_progress(world) == ("", "sets 2 0b0b0b0b up")
+    (config_dir / "secrets.version").write_text("0b0b0b0b\n")
+    (config_dir / "setup.done").touch()
+    assert run_and_read_progress(world) == ("", "tries 2 0b0b0b0b once it gets the role")
+
+
+def test_setup_that_ended_without_new_secrets_is_repeated(world, config_dir):
+    """The setup.sh of an older release ignores secrets."""
+    (config_dir / "setup.done").touch()
+    assert run_and_read_progress(world) == ("", "sets 2 0b0b0b0b up")
+    assert not (config_dir / "setup.done").exists()
+
+
+def test_failure_to_install_secrets_is_reported_with_its_remedy(world, config_dir):
+    failure = f"{SECRETS_FAILURE_PREFIX}/etc/credstore/tls.key exists: move it away"
+    (config_dir / "setup.failed").write_text(f"{failure}\n")
+    assert run_and_read_progress(world) == ("", f"sets 2 0b0b0b0b up: {failure}")
+    assert world.read_marker_for("node1").application_error == failure

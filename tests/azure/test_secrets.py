@@ -1,0 +1,58 @@
+"""Tests of how `azure up` and the ARM template deliver the application's secrets."""
+
+import json
+
+import pytest
+
+from deploy.release.application_files import SECRETS_PATTERN, format_secrets
+from deploy.release.signing import decrypt_text
+from tests.azure.support.helpers import list_mutations
+from tests.azure.support.scenarios import run_on_cluster, write_file
+from tests.azure.support.templates import deploy_template, generate_template
+from tests.support.secret_search import find_leaks, read_tree
+
+SECRETS = {"db-password": b"a password of nobody\n", "tls.key": bytes(range(256))}
+SMALL_SETUP = {"setup.sh": b"#!/bin/sh\n"}
+LARGE_SETUP = SMALL_SETUP | {"app.bin": b"\xff" * 100_000}
+
+
+def write_application(operator, setup, secrets):
+    operator.write_settings(
+        setup=[write_file(operator, name, data) for name, data in setup.items()],
+        secrets=[write_file(operator, name, data) for name, data in secrets.items()],
+    )
+
+
+def decrypt_published_secrets(operator):
+    application = json.loads(operator.azure.web_files["bootstrap/release.json"])["application"]
+    return decrypt_text(application["secrets"], operator.state / "cluster.key", SECRETS_PATTERN)
+
+
+@pytest.mark.parametrize("by_template", [False, True], ids=["azure up", "template"])
+@pytest.mark.parametrize("setup", [SMALL_SETUP, LARGE_SETUP], ids=["small setup", "large setup"])
+def test_secrets_reach_azure_only_encrypted_in_the_release(operator, setup, by_template):
+    write_application(operator, setup, SECRETS)
+    template = generate_template(operator)
+    if by_template:
+        assert deploy_template(operator, template).status_code == 201
+    texts = {
+        "template": json.dumps(template),
+        "plan": operator.run("plan").output,
+        "up": operator.run("up", "--yes").expect_success(),
+        "user-data": operator.deploy("user-data", "node1").expect_success(),
+        "first boot": operator.azure.get_custom_data("node1"),
+    }
+    assert "active-passive.secrets" in texts["first boot"]
+    assert decrypt_published_secrets(operator) == format_secrets(SECRETS)
+    assert operator.run("plan").code == 0
+    texts["rotate"] = run_on_cluster(operator, "keys", "rotate").output
+    assert decrypt_published_secrets(operator) == format_secrets(SECRETS)
+    contents = {name: text.encode() for name, text in texts.items()}
+    contents |= operator.azure.web_files | read_tree(operator.state)
+    assert find_leaks(SECRETS.values(), contents) == []
+
+
+def test_empty_secret_stops_up_before_anything_is_created(operator):
+    write_application(operator, SMALL_SETUP, {"db-password": b""})
+    assert "db-password: the file is empty" in operator.run("up", "--yes").expect_error()
+    assert not list_mutations(operator.azure)

@@ -1,0 +1,133 @@
+"""Test publishing the files of the `secrets` setting."""
+
+import json
+from base64 import b64decode
+
+import pytest
+
+from deploy.cluster.secret_files import MAX_SECRETS_BYTES
+from deploy.release.application_files import SECRETS_PATTERN
+from deploy.release.signing import decrypt_text
+from tests.deploy import test_application
+from tests.deploy.support import fake_cluster
+from tests.support.secret_search import find_leaks, read_tree
+
+pytestmark = pytest.mark.slow
+
+cluster = fake_cluster.cluster
+app = test_application.app
+SETUP = {"setup.sh": "#!/bin/sh\n"}
+SECRETS = {"db-password": b"a password of nobody\n", "tls.key": bytes(range(256))}
+
+
+def write_secrets(app, secrets, setup=SETUP):
+    """Write the secrets and their `cluster.toml`, and let the nodes run an agent that has them."""
+    for name, content in secrets.items():
+        if content is not None:
+            (app.folder / name).parent.mkdir(exist_ok=True)
+            (app.folder / name).write_bytes(content)
+    app.write_files(setup, f"secrets = {json.dumps([*secrets])}")
+    report_agent_version(app, "0.9.0")
+
+
+def report_agent_version(app, version):
+    app.cluster.extra_status = lambda name: app.get_node_status(name) | {"version": version}
+
+
+def decrypt_published_secrets(app):
+    key_file = app.cluster.state / "cluster.key"
+    text = decrypt_text(app.application.encrypted_secrets, key_file, SECRETS_PATTERN)
+    return {name: b64decode(encoded) for name, encoded in json.loads(text).items()}
+
+
+def publish_and_expect_error(app, *options):
+    """Assert that `publish` fails without changing the site, and return the error message."""
+    before = read_tree(app.cluster.state / "site")
+    result = app.cluster.run("publish", "--config", str(app.folder / "cluster.toml"), *options)
+    assert read_tree(app.cluster.state / "site") == before
+    return str(result.exception)
+
+
+def test_secrets_appear_only_encrypted_in_the_release(app):
+    write_secrets(app, SECRETS)
+    output = app.publish() + app.cluster.run("status", "--json").output
+    assert decrypt_published_secrets(app) == SECRETS
+    # Nodes of any version store the decrypted setup files with mode 0644.
+    contents = read_tree(app.cluster.state) | app.decrypt_published_files()
+    assert find_leaks(SECRETS.values(), contents | {"output": output.encode()}) == []
+
+
+def test_version_changes_with_a_secret_but_not_with_their_order(app):
+    write_secrets(app, SECRETS)
+    app.publish()
+    first = app.application.version
+    write_secrets(app, dict(reversed(SECRETS.items())))
+    assert "says so already" in app.publish()
+    write_secrets(app, SECRETS | {"db-password": b"another"})
+    app.publish()
+    assert app.application.version != first
+    write_secrets(app, SECRETS)
+    app.publish()
+    assert app.application.version == first
+
+
+def test_empty_list_of_secrets_equals_no_setting(app):
+    app.write_files(SETUP)
+    app.publish()
+    write_secrets(app, {})
+    assert "says so already" in app.publish()
+    assert b'"secrets"' not in (app.cluster.state / "site/bootstrap/release.json").read_bytes()
+
+
+def test_key_rotation_without_secret_files_encrypts_secrets_with_new_key(app):
+    write_secrets(app, SECRETS)
+    app.publish()
+    before = app.application
+    for name in SECRETS:
+        (app.folder / name).unlink()
+    app.cluster.run_checked("keys", "rotate")
+    assert app.application.encrypted_secrets != before.encrypted_secrets
+    assert app.application.version == before.version
+    assert decrypt_published_secrets(app) == SECRETS
+
+
+def test_largest_allowed_secret_fits_into_a_release(app):
+    secrets = {"a": b"\xff" * (MAX_SECRETS_BYTES - 1)}
+    write_secrets(app, secrets)
+    app.publish()
+    assert decrypt_published_secrets(app) == secrets
+
+
+@pytest.mark.parametrize(
+    ("secrets", "setup", "message"),
+    [
+        ({"a": None}, SETUP, "secrets: a: No such file or directory: create this file"),
+        ({"a": b"\n"}, SETUP, "/a: the file is empty"),
+        ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b: with this file, the secrets exceed"),
+        ({"a:b": b"x"}, SETUP, "/a:b: use a name of at most 100 letters"),
+        ({"a": b"x", "other/a": b"y"}, SETUP, "two secrets are named a"),
+        ({"a": b"x"}, {}, "set `setup` too"),
+        ({"a": b"x"}, SETUP | {"a": "x"}, "setup: a is also among the secrets"),
+        ({}, SETUP | {"active-passive.secrets": "x"}, "the cluster needs the name"),
+    ],
+)
+def test_invalid_secrets_are_rejected_before_publishing(app, secrets, setup, message):
+    write_secrets(app, secrets, setup)
+    assert message in publish_and_expect_error(app)
+
+
+def test_secrets_are_not_published_to_older_agents(app):
+    write_secrets(app, SECRETS)
+    report_agent_version(app, "0.8.0")
+    assert "the agent on node1, node2, node3 is too old" in publish_and_expect_error(app)
+
+
+def test_secrets_cannot_be_declared_as_installed(app):
+    write_secrets(app, SECRETS)
+    assert "publish without --installed" in publish_and_expect_error(app, "--installed")
+
+
+def test_secrets_are_not_left_out_when_cluster_key_is_missing(app):
+    write_secrets(app, SECRETS)
+    (app.cluster.state / "cluster.key").unlink()
+    assert "secrets: they are encrypted with the cluster key" in publish_and_expect_error(app)
