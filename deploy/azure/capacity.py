@@ -1,16 +1,17 @@
 """Check VM size availability and quotas before creating a cluster, and suggest alternatives."""
 
 import math
-import re
 import shlex
-import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
+
+from azure.core.exceptions import HttpResponseError
 
 from deploy import CommandError
 from deploy.azure.client import VmSize
+from deploy.azure.error_hints import list_tried_values
 from deploy.azure.image import VmImage, resolve_image
 from deploy.azure.inventory import AzureCluster, find_missing_resources
 from deploy.azure.resources import has_allocation_failed
@@ -33,6 +34,12 @@ in a new subscription.
 
 MIN_MEMORY_GIB = 2
 """VM sizes with less memory than this are never suggested."""
+
+FALLBACK_REGIONS = (Settings.region, "northeurope", "francecentral")
+"""The regions that are checked as alternatives if no policy lists the allowed ones."""
+
+MAX_CHECKED_REGIONS = 8
+"""Listing the VM sizes of one region takes several seconds."""
 
 AZURE_DOCS_URL = "https://learn.microsoft.com/azure"
 QUOTA_INCREASE_HINT = (
@@ -66,7 +73,8 @@ class Capacity(NamedTuple):
         address_quota = min(PUBLIC_IP_QUOTAS, key=self.get_remaining_quota)
         needed = Counter({address_quota: address_count})
         for node in self.nodes:
-            if node.size in self.sizes:
+            # Azure already counts a VM that exists, even if it has no host.
+            if node.size in self.sizes and f"virtual machine {node.name}" in missing_keys:
                 # A VM counts against the regional core quota and against that of its family.
                 size = self.sizes[node.size]
                 needed.update({"cores": size.cores, size.family: size.cores})
@@ -85,6 +93,11 @@ class Capacity(NamedTuple):
         return [
             node for node in self.nodes if str(node.zone) not in self.get_available_zones(node.size)
         ]
+
+    def has_required_zones(self) -> bool:
+        """Return whether the region offers any VM size in the zones of all pending nodes."""
+        zones = {str(node.zone) for node in self.nodes}
+        return not zones or any(zones <= size.zones for size in self.sizes.values())
 
     def is_usable_size(self, size: VmSize) -> bool:
         """Return whether all pending nodes could be created with this VM size."""
@@ -148,7 +161,7 @@ def validate_capacity(cluster: AzureCluster) -> None:
     problems = [*describe_unavailable_sizes(capacity), *describe_exceeded_quotas(capacity)]
     if problems:
         raise CommandError(
-            f"{cluster.settings.region}: {'; '.join(problems)}.\n{format_size_hint(capacity)}"
+            f"{cluster.settings.region}: {'; '.join(problems)}.\n{format_capacity_hint(capacity)}"
         )
     cluster.purchase_body = capacity.image.purchase_body
     sizes = [capacity.sizes[node.size] for node in capacity.nodes]
@@ -183,68 +196,47 @@ def describe_exceeded_quotas(capacity: Capacity) -> Iterator[str]:
         )
 
 
-def register_hint_providers(cluster: AzureCluster) -> None:
-    """Give the Azure client the callbacks that suggest a region, size or tags in error hints."""
-    cluster.client.hint_providers = {
-        "region": partial(suggest_region, cluster),
-        "size": partial(suggest_size, cluster),
-        "tags": partial(suggest_tag_options, cluster.settings),
-    }
-
-
-def suggest_tag_options(settings: Settings, error_message: str) -> str:
-    """Return `--tags` options that add the tags which an Azure Policy error demands."""
-    tags: list[str] = []
-    if not any(argument.startswith("--tags") for argument in sys.argv):
-        # The option replaces the tags from the settings file, so those have to be repeated.
-        tags.extend(settings.tags)
-    for name, operator, value in re.findall(r"tags\[([^]]+)\] (\w+) ([^,]+)", error_message):
-        suggested_value = "VALUE" if operator == "Exists" else value
-        tags.append(f"{name}={suggested_value}")
-    return " ".join(shlex.join(["--tags", tag]) for tag in tags)
-
-
-def suggest_region(cluster: AzureCluster, error_message: str) -> str:
-    """Return a hint that names another region, after Azure or a policy rejected the current one."""
-    # Regions from earlier attempts appear on the command line, or as the resource group's location.
-    group_region = (cluster.group or {}).get("location")
-    tried_regions = {cluster.settings.region, group_region, *sys.argv}
-    allowed_regions = " ".join(re.findall(r" location NotIn ([^,]+)", error_message)).split()
-    if not allowed_regions:
-        allowed_regions = cluster.client.list_allowed_regions()
-    if not allowed_regions:
-        allowed_regions = [Settings.region]
-    for region in allowed_regions:
-        if region not in tried_regions:
-            return f"Run `azure up --region {region}`."
-    return "Choose another region."
-
-
-def suggest_size(cluster: AzureCluster, error_message: str) -> str:
-    """Return a hint that names another VM size, after an allocation failure or a policy error."""
+def fetch_retry_capacity(cluster: AzureCluster) -> Capacity:
+    """Fetch the capacity for the nodes whose VM is missing, or was created but got no host."""
     unallocated_nodes = [
         node
         for node in cluster.plan.nodes
         if has_allocation_failed(cluster.existing.get(f"virtual machine {node.name}", {}))
     ]
-    allowed_sizes = " ".join(re.findall(r"/sku\.name \w+ ([^,]+)", error_message)).split()
-    return format_size_hint(fetch_capacity(cluster, unallocated_nodes), allowed_sizes)
+    return fetch_capacity(cluster, unallocated_nodes)
 
 
-def format_size_hint(capacity: Capacity, allowed_sizes: Sequence[str] = ()) -> str:
-    """Return a hint to use another VM size, or to request more quota if no size would help.
+def format_capacity_hint(capacity: Capacity) -> str:
+    """Return a hint to use another VM size or region, or to raise a quota that is exceeded."""
+    size_options = find_size_options(capacity)
+    if size_options:
+        return f"Run `azure up {shlex.join(size_options)}`."
+    if capacity.find_exceeded_quotas() and capacity.has_required_zones():
+        return QUOTA_INCREASE_HINT
+    return format_region_hint(capacity.cluster)
 
-    If `allowed_sizes` is empty, any size may be suggested.
+
+def find_size_options(capacity: Capacity, allowed_sizes: Collection[str] = ()) -> list[str]:
+    """Return the options for another VM size that is available and within the quotas, or [].
+
+    If `allowed_sizes` is not empty, the size is one of those lowercase names.
     """
     exceeded_quotas = capacity.find_exceeded_quotas()
-    alternatives = capacity.find_alternative_sizes()
-    if allowed_sizes:
-        alternatives = [name for name in alternatives if name in allowed_sizes]
+    tried_sizes = list_tried_values("--size", "--witness-size")
+    alternatives = [
+        name
+        for name in capacity.find_alternative_sizes()
+        if name not in tried_sizes and (not allowed_sizes or name.lower() in allowed_sizes)
+    ]
     lacks_addresses = any(name in PUBLIC_IP_QUOTAS for name in exceeded_quotas)
     if lacks_addresses or not alternatives:
-        return QUOTA_INCREASE_HINT
+        return []
 
     affected_nodes = capacity.find_nodes_with_unavailable_size()
+    if allowed_sizes:
+        affected_nodes += [
+            node for node in capacity.nodes if node.size.lower() not in allowed_sizes
+        ]
     if exceeded_quotas or not affected_nodes:
         affected_nodes = capacity.nodes
     sizes_to_replace = {node.size for node in affected_nodes}
@@ -254,4 +246,61 @@ def format_size_hint(capacity: Capacity, allowed_sizes: Sequence[str] = ()) -> s
         options += ["--size", alternatives[0]]
     if settings.witness_size in sizes_to_replace:
         options += ["--witness-size", alternatives[0]]
+    return options
+
+
+def format_region_hint(cluster: AzureCluster) -> str:
+    """Return a hint to create the cluster in another region, if it can still move and one fits."""
+    region = cluster.settings.region
+    if cluster.client.may_hold_machines_or_disks():
+        return (
+            f"The cluster already has VMs or disks in {region}, so it cannot move. Try again later,"
+            f" or ask Azure support for capacity in {region}."
+        )
+    options = find_region_options(cluster)
+    if not options:
+        subnet_note = " The configured subnet must be in that region too."
+        return (
+            "Choose another region that has three availability zones and offers the VM size, and"
+            f" give it with --region.{subnet_note if cluster.settings.subnet else ''}"
+        )
+    if cluster.existing:
+        return f"{format_restart_step(cluster)} Then run `azure up {shlex.join(options)}`."
     return f"Run `azure up {shlex.join(options)}`."
+
+
+def format_restart_step(cluster: AzureCluster) -> str:
+    """Return the advice to delete an unfinished cluster. It must not have a VM or a disk."""
+    return (
+        "The cluster has no VMs or disks yet. To remove its other resources, run"
+        f" `azure down --name {cluster.settings.name}`."
+    )
+
+
+def find_region_options(cluster: AzureCluster, allowed_regions: Sequence[str] = ()) -> list[str]:
+    """Return the options for another region that has the zones, a VM size and the quotas, or [].
+
+    If `allowed_regions` is not empty, the region is one of those.
+    """
+    if cluster.settings.subnet:
+        return []  # A VM must be in the region of its subnet.
+    subscription_regions = cluster.client.list_allowed_regions()
+    candidates = list(allowed_regions or subscription_regions or FALLBACK_REGIONS)
+    candidates.sort(key=lambda region: region not in subscription_regions)
+    # Regions from earlier attempts appear on the command line, or as the resource group's location.
+    group_region = (cluster.group or {}).get("location")
+    tried_regions = {cluster.settings.region, group_region, *list_tried_values("--region")}
+    candidates = [region for region in candidates if region not in tried_regions]
+    options_with_other_size: list[str] = []
+    for region in candidates[:MAX_CHECKED_REGIONS]:
+        plan = replace(cluster.plan, settings=replace(cluster.settings, region=region))
+        try:
+            capacity = fetch_capacity(replace(cluster, plan=plan, existing={}))
+        except (HttpResponseError, CommandError):
+            continue  # A policy may list names such as `europe`, or the region may lack the image.
+        if not capacity.find_nodes_with_unavailable_size() and not capacity.find_exceeded_quotas():
+            return ["--region", region]
+        size_options = find_size_options(capacity)
+        if size_options and not options_with_other_size:
+            options_with_other_size = ["--region", region, *size_options]
+    return options_with_other_size

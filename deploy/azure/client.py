@@ -46,8 +46,10 @@ from deploy import PROJECT_NAME, CommandError
 from deploy.azure.credentials import BLOB_DATA_ROLE_ID, CachingCredential, iter_credential_sources
 from deploy.azure.error_hints import find_error_hint
 from deploy.azure.error_text import format_azure_error, get_error_code
+from deploy.azure.policy import Violation, format_exemption_hint, parse_violations
 from deploy.azure.resources import (
     API_VERSIONS,
+    RESOURCE_TYPES,
     Body,
     Resource,
     ResourceGroupScope,
@@ -169,6 +171,10 @@ class AzureClient:
         self.scope = ResourceGroupScope(target.subscription, group)
         # These callbacks fill in the cluster-specific fields of `error_hints.HINT_TABLE`.
         self.hint_providers: dict[str, Callable[[str], str]] = {}
+        # This callback gets the violated policies and the name of the refused step.
+        self.suggest_policy_fix: Callable[[list[Violation], str], str] = (
+            lambda violations, _step_name: format_exemption_hint(self.scope, violations)
+        )
         self.credential = target.create_credential()
         self.token_scope = f"{target.arm_endpoint.rstrip('/')}/.default"
         self.resource_client = self.create_sdk_client(
@@ -222,12 +228,14 @@ class AzureClient:
         )
 
     def format_error_with_hint(self, error: Exception, step_name: str = "") -> str:
-        """Return Azure's error message, with a suggested fix on a second line if one is known."""
+        """Return Azure's error message, and on further lines a suggested fix if one is known."""
         message = format_azure_error(error)
-        subscription_path = f"/subscriptions/{self.target.subscription}"
+        violations = parse_violations(error)
+        if violations:
+            return f"{message}\n{self.suggest_policy_fix(violations, step_name)}"
         hint_fields: dict[str, str | Callable[[str], str]] = {
-            "subscription": subscription_path,
-            "group": f"{subscription_path}/resourceGroups/{self.scope.group}",
+            "subscription": self.target.subscription,
+            "group": self.scope.group_id,
             "id": self.credential.get_claim("oid") or "YOUR-ID",
             "whose": self.credential.description,
             "tenant": lambda _message: self.discover_tenant_id(),
@@ -287,6 +295,24 @@ class AzureClient:
         """List the ID, name, type and tags of every resource in the group, whoever created it."""
         resources = self.resource_client.resources.list_by_resource_group(self.scope.group)
         return collect_bodies(resources)
+
+    def may_hold_machines_or_disks(self) -> bool:
+        """Return whether the resource group has a VM or a disk, or Azure does not tell."""
+        types = {RESOURCE_TYPES[kind].lower() for kind in ("virtual machine", "disk")}
+        try:
+            return any(body["type"].lower() in types for body in self.list_group_resources())
+        except AzureError as error:
+            return get_error_code(error) != "ResourceGroupNotFound"
+
+    def has_policy_exemptions(self) -> bool:
+        """Return whether the resource group has policy exemptions that the operator may read."""
+        path = f"{self.scope.group_id}/providers/Microsoft.Authorization/policyExemptions"
+        try:
+            exemptions = self.get_resource_by_id(path).get("value", [])
+        except HttpResponseError:
+            return False
+        # The list includes exemptions that the group inherits from its subscription.
+        return any(body["id"].lower().startswith(path.lower()) for body in exemptions)
 
     # Resources
 

@@ -1,12 +1,13 @@
 """Suggest a fix for each Azure error that the operator can do something about.
 
-The hint is the last line of the output, and every command in it can be run as printed.
+The hint ends the output, and every command in it can be run as printed. `policy_hints` has the
+hints for errors that an Azure Policy causes.
 """
 
 import re
 import shlex
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import pairwise
 
@@ -22,7 +23,7 @@ Subscription '.+' not found|SubscriptionNotFound|InvalidAuthenticationTokenTenan
 AuthorizationPermissionMismatch
     {whose} needs a role for the web site's files, which Owner and Contributor do not include. Let
     an owner run `az role assignment create --role "Storage Blob Data Contributor" --assignee {id}
-    --scope {group}`, and try again after ten minutes.
+    --scope {group} --subscription {subscription}`, and try again after ten minutes.
 does not answer as Azure does
     Sign in to that proxy, or use another network, and try again.
 \(AZURE_CLIENT_ID\) was refused:
@@ -31,35 +32,20 @@ does not answer as Azure does
     Run `az login`, and try again.
 AuthorizationFailed
     Azure was asked as {whose}. Let an owner run `az role assignment create --role Contributor
-    --assignee {id} --scope {subscription}`, and try again after ten minutes.
+    --assignee {id} --scope /subscriptions/{subscription} --subscription {subscription}`, and try
+    again after ten minutes.
 AuthorizationFailure
     It answers its own network: run this from inside, where its private name is known.
 ReadOnlyDisabledSubscription
     Reactivate it, or upgrade it if its free trial has ended
     (https://learn.microsoft.com/azure/cost-management-billing/manage/subscription-disabled). Then
     try again.
-ByAzure.* region|PolicyViolation.* location \w+
+ByAzure.* region|NoRegisteredProviderFound.* location
     {region}
-AllocationFailed|SkuNotAvailable|PolicyViolation.*/virtualMachines/sku\.name
+AllocationFailed|Overconstrained\w*AllocationRequest|SkuNotAvailable
     {size}
 CountLimitReached|exceeding approved
-    Run `azure up` again: it says what the subscription has room for.
-PolicyViolation.* tags\[
-    Run `azure up {tags}` with your own values.
-^public address .*ByPolicy
-    Run `az network vnet list --query "[].subnets[].id" --output tsv`, choose a subnet that reaches
-    the Internet, and run `azure up --public-ips false --frontend internal --ssh-from 10.0.0.0/8
-    --subnet ID` inside its network.
-^network interface .*ByPolicy
-    Run `azure down`, and then run `azure up --public-ips false --ssh-from 10.0.0.0/8` inside your
-    network.
-^storage account .*ByPolicy
-    Run `azure down`. Then run `az network vnet list --query "[].subnets[].id" --output tsv`, choose
-    a subnet, and run `azure up --web-site private --subnet ID` inside its network.
-PolicyViolation.* (?P<policy>/\S+/policyAssignments/[^ ,]+[^ ,.])
-    Let somebody who may run `az policy exemption create --name cluster --exemption-category Waiver
-    --policy-assignment {policy} --scope {group}`, and try again. Or run `azure down`, add what the
-    policy wants to the output of `azure template`, and deploy that.
+    Run `azure up` again. It checks the quotas and says what the subscription has room for.
 """
 """Unindented regular expressions, each followed by its indented hint.
 
@@ -110,10 +96,47 @@ def expand_hint_commands(text: str) -> str:
 
     def expand_command(match: re.Match[str]) -> str:
         run_word, subcommand, extra_options = match.groups()
-        arguments = shlex.join(build_rerun_argv(subcommand))
+        argv = drop_replaced_options(build_rerun_argv(subcommand), extra_options)
+        arguments = shlex.join(argv)
         return f"{run_word} `{get_program_command()} {arguments}{extra_options}`"
 
     return re.sub(r"([Rr]un) `azure (up|down)\b([^`]*)`", expand_command, text)
+
+
+def drop_replaced_options(argv: list[str], extra_options: str) -> list[str]:
+    """Return the arguments without the options that `extra_options` gives a new value.
+
+    Other options may be repeated, because the last value wins. The regions and sizes that a command
+    line collects in this way are not suggested again.
+    """
+    replaced = {key for key, _ in iter_replaceable_options(shlex.split(extra_options))}
+    dropped = {
+        index
+        for key, indexes in iter_replaceable_options(argv)
+        if key in replaced
+        for index in indexes
+    }
+    return [argument for index, argument in enumerate(argv) if index not in dropped]
+
+
+def iter_replaceable_options(argv: list[str]) -> Iterator[tuple[str, range]]:
+    """Yield the setting and the positions of each `--name`, `--ssh-from` and `--tags` option."""
+    for index, (argument, next_argument) in enumerate(pairwise([*argv, ""])):
+        option, equals_sign, value = argument.partition("=")
+        indexes = range(index, index + 1)
+        if not equals_sign:
+            value = next_argument
+            indexes = range(index, index + 2)
+        if option == "--tags":
+            yield f"tag {value.partition('=')[0].lower()}", indexes
+        elif option in ("--name", "--ssh-from"):
+            yield option, indexes
+
+
+def list_tried_values(*options: str) -> set[str]:
+    """Return all values that the current command line gives to the named options."""
+    words = [word for argument in sys.argv for word in argument.split("=", 1)]
+    return {value for option, value in pairwise(words) if option in options}
 
 
 def build_rerun_argv(subcommand: str) -> list[str]:

@@ -87,7 +87,8 @@ def iter_policy_details(violation: Mapping[str, Any]) -> Iterator[str]:
         target = condition.get("targetValue")
         if isinstance(target, list):
             target = " ".join(map(str, target))
-        yield f"{condition.get('expression')} {condition.get('operator')} {target}"
+        test = f"{condition.get('expression')} {condition.get('operator')} {target}"
+        yield f"not ({test})" if condition.get("result") == "False" else test
     yield str(violation.get("policyAssignmentId") or violation.get("policyAssignmentDisplayName"))
 
 

@@ -65,7 +65,7 @@ def resolve_image(client: AzureClient, settings: Settings) -> VmImage:
         raise CommandError(
             f"image = {settings.image}: nobody has accepted its terms for this subscription: run"
             f" `az vm image terms accept --publisher {plan['publisher']} --offer {plan['product']}"
-            f" --plan {plan['name']}`."
+            f" --plan {plan['name']} --subscription {client.scope.subscription}`."
         )
     features = {feature["name"]: feature["value"] for feature in properties.get("features") or []}
     return VmImage(

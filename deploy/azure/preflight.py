@@ -28,7 +28,10 @@ def validate_existing_group(cluster: AzureCluster, *, adopt: bool) -> None:
     if cluster.group is None:
         return
     if get_provisioning_state(cluster.group) == "Deleting":
-        wait_command = f"az group wait --deleted --name {cluster.settings.name}"
+        wait_command = (
+            f"az group wait --deleted --name {cluster.settings.name}"
+            f" --subscription {cluster.client.scope.subscription}"
+        )
         raise CommandError(
             f"{cluster.group_step_name} is being deleted: run `{wait_command}`, and try again."
         )
@@ -51,11 +54,16 @@ def validate_unchanged_settings(cluster: AzureCluster, group_tags: Mapping[str, 
     if not conflicts:
         return
     options = dict.fromkeys(f"--{name.replace('_', '-')}={value}" for name, value in conflicts)
-    is_timing_only = all(name.endswith("_seconds") for name, _ in conflicts)
-    alternative = "publish --config FILE" if is_timing_only else "azure down"
+    cluster_name = cluster.settings.name
+    if all(name.endswith("_seconds") for name, _ in conflicts):
+        alternative = "first run `publish --config FILE` to change the timing"
+    elif cluster.client.may_hold_machines_or_disks():
+        alternative = f"run `azure up --name {cluster_name}-2` to create a second cluster"
+    else:
+        alternative = f"first run `azure down --name {cluster_name}` to start again"
     raise CommandError(
-        f"{cluster.group_step_name} was made with other settings: run `azure up"
-        f" {shlex.join(options)}`, or first run `{alternative}`."
+        f"{cluster.group_step_name} was created with other settings. To keep them, run `azure up"
+        f" {shlex.join(options)}`. Or {alternative}."
     )
 
 

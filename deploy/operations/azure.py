@@ -19,7 +19,7 @@ from agent.config.release import parse_cluster_id
 from deploy import CommandError
 from deploy.azure.arm_template import build_arm_template
 from deploy.azure.blob_site import BlobSite, create_container_client
-from deploy.azure.capacity import CAPACITY_PROVIDERS, register_hint_providers, validate_capacity
+from deploy.azure.capacity import CAPACITY_PROVIDERS, validate_capacity
 from deploy.azure.client import AzureClient, AzureTarget
 from deploy.azure.credentials import format_mfa_error
 from deploy.azure.disk import validate_no_shared_disk
@@ -34,6 +34,7 @@ from deploy.azure.inventory import (
     inspect_cluster,
     inspect_providers,
 )
+from deploy.azure.policy_hints import register_hint_providers
 from deploy.azure.preflight import validate_existing_group
 from deploy.azure.preflight_subnet import validate_subnet
 from deploy.azure.reconcile import (

@@ -1,8 +1,6 @@
 """Tests that following the hint in each error message leads to a working cluster."""
 
 import re
-import shlex
-import subprocess
 
 import pytest
 
@@ -12,101 +10,9 @@ from tests.azure.support.fake_azure.az import EXPIRED
 from tests.azure.support.fake_azure.azure import TENANT
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.hints import follow_hints_until_created
 from tests.azure.support.matchers import match_put
 from tests.azure.support.scenarios import SUBNET, add_existing_network
-
-YES = "y\ny\n"
-
-
-def request_quota_increase(operator):
-    """Raise all quotas, which Azure does only for pay-as-you-go subscriptions."""
-    if operator.azure.offer.startswith("PayAsYouGo"):
-        operator.azure.limits = dict.fromkeys(operator.azure.limits, 20)
-
-
-def upgrade_subscription(operator):
-    operator.azure.offer = "PayAsYouGo_2014-09-01"
-    operator.azure.is_disabled = False
-    request_quota_increase(operator)
-
-
-MANUAL_STEPS = {
-    "after ten minutes": lambda operator: setattr(operator.azure, "role_seconds", 0),
-    "Ask Azure for a higher quota": request_quota_increase,
-    "upgrade them to pay-as-you-go": upgrade_subscription,
-    "upgrade it if": upgrade_subscription,
-    "run this from inside": lambda operator: setattr(operator.azure, "inside", True),
-    "unset them": lambda operator: operator.environment.pop("AZURE_CLIENT_ID"),
-    "install the Azure CLI": lambda operator: (operator.folder / "az").rename(
-        operator.folder / "bin" / "az"
-    ),
-}
-"""The action that an operator takes when a hint contains the phrase."""
-
-
-def follow_hint(operator, refused, up_argv, alternative):
-    """Follow one alternative of an error's hint, then run `azure up` again.
-
-    Return the outcome and the arguments of that `up`.
-    """
-    hint = refused.output.splitlines()[-1]
-    assert refused.code == 2, refused.output
-    alternatives = re.split(r",? [Oo]r (?=first run|run)", hint)
-    advice = alternatives[min(alternative, len(alternatives) - 1)]
-    for phrase, step in MANUAL_STEPS.items():
-        if phrase in advice:
-            step(operator)
-    outcome = None
-    previous_output = ""
-    for command in re.findall(r"`([^`]+)`", advice):
-        argv = [previous_output if word == "ID" else word for word in shlex.split(command)]
-        if "azure" in argv:
-            azure_argv = argv[argv.index("azure") :]
-            if "up" in azure_argv:
-                up_argv = azure_argv
-                outcome = operator.deploy(*azure_argv, typed=YES)
-            else:
-                operator.deploy(*azure_argv, typed=f"{NAME}\n")
-                outcome = None
-        else:
-            done = subprocess.run(
-                ["sh", "-c", command],  # Hints may use shell syntax.
-                env=operator.environment,
-                capture_output=True,
-                text=True,
-                timeout=60,
-                check=False,
-            )
-            assert done.returncode == 0, (command, done.stderr)
-            previous_output = done.stdout.partition("\n")[0]
-    return outcome or operator.deploy(*up_argv, typed=YES), up_argv
-
-
-def build_endpoint_options(operator):
-    """Return the options that point a command at the fake."""
-    return ["--arm-endpoint", operator.azure.url, "--authority", operator.azure.url]
-
-
-def follow_hints_until_created(operator, *options, alternative=0):
-    """Run `azure up` and follow its hints until it succeeds. Return the errors on the way.
-
-    At most three errors may occur, and none may occur twice.
-    """
-    url = operator.azure.url
-    errors = []
-    (operator.folder / "cluster.toml").write_text(f'ssh_from = "{url}/my-address"\n')
-    up_argv = ["azure", "up", *build_endpoint_options(operator), *options]
-    outcome = operator.deploy(*up_argv, typed=YES)
-    while outcome.code:
-        refusal = outcome.output.partition("active-passive: ")[2].partition("\n")[0]
-        assert refusal not in errors, outcome.output
-        assert len(errors) < 3, outcome.output
-        errors.append(refusal)
-        outcome, up_argv = follow_hint(operator, outcome, up_argv, alternative)
-    assert "answers at" in outcome.output
-    machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
-    assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
-    return errors
 
 
 def with_subscription(**state):
@@ -173,23 +79,14 @@ AZURE_ERROR_SETUPS = {
     "ReadOnlyDisabledSubscription": [with_subscription(is_disabled=True)],
     "ByAzure": [
         with_subscription(closed_regions=("swedencentral",), allowed_regions=("norwayeast",)),
-        with_subscription(company_regions=("norwayeast", "francecentral")),
     ],
     "AllocationFailed": [
         with_subscription(exhausted_zones={("Standard_B2als_v2", "2")}),
         with_refused_put("virtualMachines/node2", code="SkuNotAvailable"),
-        with_subscription(company_sizes=("Standard_M8ms", "Standard_D2s_v5")),
     ],
     "CountLimit": [
         with_refused_put("publicIPAddresses", code="PublicIPCountLimitReached", status=400),
     ],
-    "PolicyViolation.* tags": [
-        with_subscription(required_tags=("CostCenter", "Cost owner", "stage=test"))
-    ],
-    "^public": [forbid_public_addresses],
-    "^network": [with_subscription(forbidden="public addresses on interfaces")],
-    "^storage": [forbid_public_storage],
-    "PolicyViolation.* (?P<policy>": [with_subscription(requires_encryption=True)],
 }
 """The functions that provoke each error, by the start of its pattern in `ERROR_HINTS`."""
 
@@ -212,6 +109,26 @@ def test_following_hint_resolves_azure_error(newcomer, pattern, number):
     options = find_setups(pattern)[number](newcomer)
     (error,) = follow_hints_until_created(newcomer, *(options or []))
     assert re.search(pattern, error)
+
+
+POLICY_ERROR_SETUPS = {
+    "location NotIn": with_subscription(company_regions=("norwayeast", "francecentral")),
+    "sku.name In": with_subscription(company_sizes=("Standard_M8ms", "Standard_D2s_v5")),
+    "tags[stage]": with_subscription(required_tags=("CostCenter", "Cost owner", "stage=test")),
+    "public address": forbid_public_addresses,
+    "network interface": with_subscription(forbidden="public addresses on interfaces"),
+    "storage account": forbid_public_storage,
+    "encryptionAtHost": with_subscription(requires_encryption=True),
+}
+
+
+@pytest.mark.parametrize("message", POLICY_ERROR_SETUPS)
+def test_following_hint_resolves_policy_error(newcomer, message):
+    POLICY_ERROR_SETUPS[message](newcomer)
+    (error,) = follow_hints_until_created(newcomer)
+    assert "RequestDisallowedByPolicy" in error
+    assert message in error
+    assert bool(newcomer.azure.exemptions) == (message == "encryptionAtHost")
 
 
 # ---------------------------------------------------------------- errors from preflight checks
@@ -269,7 +186,7 @@ PREFLIGHT_ERROR_SETUPS = {
     "was not made by this command. It is empty": add_foreign_group,
     "was not made by this command and holds 1": add_nonempty_foreign_group,
     "is being deleted": lambda operator: add_foreign_group(operator, "Deleting"),
-    "was made with other settings": change_immutable_settings,
+    "was created with other settings": change_immutable_settings,
     "cluster.key: missing": delete_cluster_key,
     "would be without the disk": delete_vm_with_shared_disk,
     "nobody has accepted its terms": use_image_with_unaccepted_terms,
@@ -286,9 +203,10 @@ def test_following_hint_resolves_preflight_error(newcomer, message):
     assert message in error
 
 
-def test_following_hint_recreates_cluster_with_new_immutable_settings(newcomer):
+def test_following_hint_creates_second_cluster_with_new_immutable_settings(newcomer):
     follow_hints_until_created(newcomer, *change_immutable_settings(newcomer), alternative=1)
     assert newcomer.azure.get_resource("virtualMachines", "node5")["location"] == "norwayeast"
+    assert newcomer.azure.get_resource("virtualMachines", "node1")["location"] == "swedencentral"
 
 
 # ---------------------------------------------------------------- several errors in a row

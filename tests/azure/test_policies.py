@@ -52,8 +52,8 @@ def test_cluster_without_public_node_addresses_uses_nat_gateway(operator):
     assert "--public-ips false --ssh-from" in operator.run("up", "--yes").expect_error()
     operator.write_settings(**PRIVATE_SETTINGS)
     fixed = operator.run("up", "--yes")
-    assert "was made with other settings: run `" in fixed.output
-    assert "--public-ips=true`, or first run `" in fixed.output
+    assert "was created with other settings. To keep them, run `" in fixed.output
+    assert "--public-ips=true`. Or first run `" in fixed.output
     assert_down_removes_everything(operator)
     assert_cluster_works(operator)
     (subnet,) = operator.azure.get_resource("virtualNetworks", "network")["properties"]["subnets"]
@@ -67,7 +67,7 @@ def test_up_requires_existing_subnet_when_policy_forbids_all_public_addresses(op
     operator.azure.forbidden = "public addresses"
     operator.write_settings(**PRIVATE_SETTINGS)
     refused = operator.run("up", "--yes").expect_error()
-    assert "choose a subnet that reaches the Internet, and run `" in refused
+    assert "choose the ID of a subnet that reaches the Internet. Then run `" in refused
     assert list_resource_types(operator) == set()
     add_existing_network(operator)
     operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)
@@ -107,7 +107,7 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     paths = [record.request.path for record in operator.azure.log.records]
     assert not any("/storageAccounts" in path for path in paths)  # Some clouds lack this API.
     operator.write_settings(**PRIVATE_SETTINGS)
-    assert f"--web-site={CUSTOM_SITE_URL}`, or first run" in operator.run("plan").output
+    assert f"--web-site={CUSTOM_SITE_URL}`. Or run" in operator.run("plan").output
     operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
     release = json.loads((operator.state / "site" / "bootstrap" / "release.json").read_text())
     assert release["drained"] == ["node2"]

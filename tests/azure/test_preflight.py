@@ -151,11 +151,14 @@ REFUSALS = [
     (add_nonempty_foreign_group, "was not made by this command and holds 1 resources (payroll-db"),
     (add_nonempty_foreign_group, "was not made by this command and holds 1 resources", "--adopt"),
     (add_group, "It is empty: run `"),
-    (add_group_being_deleted, f"is being deleted: run `az group wait --deleted --name {NAME}`"),
-    (create_cluster, "--nodes=3`, or first run `", "--nodes", "5"),
+    (
+        add_group_being_deleted,
+        f"`az group wait --deleted --name {NAME} --subscription {SUBSCRIPTION}`",
+    ),
+    (create_cluster, "--nodes=3`. Or run `", "--nodes", "5"),
     (
         with_deleted_vm(create_cluster),
-        "--period-seconds=20`, or first run `publish",
+        "--period-seconds=20`. Or first run `publish",
         "--period-seconds",
         "10",
     ),
@@ -229,8 +232,8 @@ REFUSALS = [
         with_subnet(SUBNET, "northeurope"),
         "it is in northeurope, and the cluster in swedencentral: run `",
     ),
-    (switch_cluster_to_existing_subnet, "--subnet=`, or first run"),
-    (create_balancer_without_interfaces, "--subnet=`, or first run"),
+    (switch_cluster_to_existing_subnet, "--subnet=`. Or run"),
+    (create_balancer_without_interfaces, "--subnet=`. Or first run"),
     # The application's files
     (
         with_setup_file("setup.sh", b"echo hello\n"),
@@ -264,7 +267,8 @@ def test_up_refuses_invalid_setup_before_changing_anything(operator, row):
 
 def test_unknown_region_is_reported_with_azure_error(operator):
     output = operator.run("up", "--yes", "--region", "atlantis").expect_error()
-    assert "LocationNotAvailableForResourceGroup: The provided location 'atlantis'" in output
+    assert "No registered resource provider found for location 'atlantis'" in output
+    assert output.endswith(" --region swedencentral`.\n")
 
 
 def test_adopting_empty_group_keeps_its_tags(operator):

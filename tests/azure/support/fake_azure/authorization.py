@@ -4,7 +4,7 @@ import math
 import re
 import time
 
-from tests.azure.support.fake_azure.model import AzureError, Response
+from tests.azure.support.fake_azure.model import Response
 from tests.azure.support.fake_azure.rules import refuse_if
 
 OPERATOR_ID = "22222222-3333-4444-5555-666666666666"
@@ -20,7 +20,9 @@ PROVIDER = "Microsoft.Authorization"
 
 
 def handle_authorization(azure, request):
-    """Handle a request to list policy assignments or to assign a role."""
+    """Handle a request to list policy assignments or exemptions, or to assign a role."""
+    if request.path.endswith("/policyExemptions"):
+        return list_exemptions(azure, request)
     match = ASSIGNMENT.match(request.path)
     version = request.query["api-version"]
     is_unsupported = version != ("2022-04-01" if match else "2022-06-01")
@@ -37,44 +39,13 @@ def handle_authorization(azure, request):
     return assign_blob_role(azure, request)
 
 
-def build_violation(azure, title, *expressions):
-    """Build the details of a policy denial, as shown in Azure/azure-cli issue 27562.
-
-    Each expression is a tuple of field, actual value, operator and the policy's target value.
-    """
-    evaluated = [
-        {
-            "result": "True",
-            "expressionKind": "Field",
-            "expression": field,
-            "path": field,
-            **({"expressionValue": value} if value else {}),
-            "targetValue": target,
-            "operator": operator,
-        }
-        for field, value, operator, target in expressions
-    ]
-    resource_id = f"/subscriptions/{azure.subscription}/providers/{PROVIDER}"
-    info = {
-        "evaluationDetails": {"evaluatedExpressions": evaluated},
-        "policyDefinitionDisplayName": title,
-        "policyDefinitionEffect": "deny",
-        "policyAssignmentId": f"{resource_id}/policyAssignments/{title}",
-        "policyAssignmentName": title,
-    }
-    return {"type": "PolicyViolation", "info": info}
-
-
-def enforce_policies(azure, name, violations):
-    """Raise one error that lists all violated policies without an exemption."""
-    enforced = [one for one in violations if one["info"]["policyAssignmentId"] not in azure.exempt]
-    if enforced:
-        titles = [
-            {"policyAssignment": {"name": one["info"]["policyAssignmentName"]}} for one in enforced
-        ]
-        message = f"Resource '{name}' was disallowed by policy. Policy identifiers: '{titles}'."
-        more = {"target": name, "additionalInfo": enforced}
-        raise AzureError(403, "RequestDisallowedByPolicy", message, **more)
+def list_exemptions(azure, request):
+    """List the policy exemptions of a resource group."""
+    version = request.query["api-version"]
+    refuse_if(version != "2022-07-01-preview", "NoRegisteredProviderFound", version)
+    azure.require_action(f"{PROVIDER}/policyExemptions/read", request.path)
+    names = azure.exemptions.get(request.path.split("/")[4].lower(), {})
+    return Response(200, {"value": [{"id": f"{request.path}/{name}"} for name in names]})
 
 
 def list_policy_assignments(azure):

@@ -10,6 +10,7 @@ import contextlib
 import io
 import json
 import math
+import re
 import shlex
 import sys
 import time
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field
 
 from tests.azure.support.fake_azure.authorization import OPERATOR_ID
 from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN
+from tests.azure.support.fake_azure.policies import Exemption
 
 SCRIPT = f"""exec {sys.executable} -ISE -c '
 import json, ssl, sys, urllib.request
@@ -34,11 +36,13 @@ COMMANDS = {
     "logout": "",
     "account show": "--query --output",
     "account get-access-token": "--output --resource --subscription --tenant",
-    "role assignment create": "--role --assignee --scope",
-    "policy exemption create": "--name --exemption-category --policy-assignment --scope",
-    "network vnet list": "--query --output",
-    "vm image terms accept": "--publisher --offer --plan",
-    "group wait": "--name --deleted",
+    "role assignment create": "--role --assignee --scope --subscription",
+    # azure-cli 2.76 rejects --subscription for this command.
+    "policy exemption create": "--name --exemption-category --policy-assignment --scope"
+    " --policy-definition-reference-ids",
+    "network vnet list": "--query --output --subscription",
+    "vm image terms accept": "--publisher --offer --plan --subscription",
+    "group wait": "--name --deleted --subscription",
 }
 """The options that each command accepts."""
 
@@ -75,6 +79,10 @@ class Az:
         try:
             with contextlib.redirect_stderr(stderr):
                 args = parser.parse_args(argv[name.count(" ") + 1 :] if name else [*argv, "-x"])
+            # The default subscription of `az` may be any other one.
+            subscription = getattr(args, "subscription", azure.subscription)
+            if subscription != azure.subscription and name != "account get-access-token":
+                return 1, "", f"ERROR: Subscription '{subscription}' is not the cluster's.\n"
             return 0, getattr(self, name.replace(" ", "_").replace("-", "_"))(azure, args), ""
         except SystemExit:
             return 2, "", f"{shlex.join(argv)}: {stderr.getvalue()}"
@@ -131,17 +139,31 @@ class Az:
         if args.role == "Contributor":
             azure.allowed = ("*",)
             azure.denied = ("Microsoft.Authorization/*/write",)
+        elif args.role == "Managed Identity Operator":
+            assert args.scope.lower() in azure.identities
+            azure.assignable.add(args.scope.lower())
         else:
             assert args.role == "Storage Blob Data Contributor"
             azure.role_at = min(azure.role_at, time.monotonic() + azure.role_seconds, math.inf)
         return "{}"
 
     def policy_exemption_create(self, azure, args):
-        """Exempt an existing resource group from a policy."""
-        assert args.scope.rpartition("/")[2].lower() in azure.groups
+        """Exempt an existing resource group from a policy, or replace the exemption of that name.
+
+        An exemption cannot move to another assignment (terraform-provider-azurerm pull 19674).
+        """
+        group = args.scope.rpartition("/")[2].lower()
+        if group not in azure.groups:
+            raise AzError(f"(ResourceGroupNotFound) Resource group '{group}' could not be found.")
+        assert args.scope.lower() == azure.groups[group]["id"].lower()
         assert args.exemption_category == "Waiver"
-        assert bool(args.name)
-        azure.exempt.add(args.policy_assignment)
+        assert re.fullmatch(r"[^#<>%&:\\?/]{0,63}[^#<>%&:\\?/. ]", args.name)
+        exemptions = azure.exemptions.setdefault(group, {})
+        existing = exemptions.get(args.name.lower())
+        if existing and existing.assignment_id != args.policy_assignment:
+            raise AzError("The policy assignment of an exemption cannot be changed.")
+        reference_ids = tuple((args.policy_definition_reference_ids or "").split())
+        exemptions[args.name.lower()] = Exemption(args.policy_assignment, reference_ids)
         return "{}"
 
     def network_vnet_list(self, azure, args):

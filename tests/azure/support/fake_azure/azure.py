@@ -17,15 +17,16 @@ from typing import Any
 import yaml
 
 from tests.azure.support.fake_azure.authorization import PROVIDER as AUTHORIZATION
-from tests.azure.support.fake_azure.authorization import (
-    build_violation,
-    enforce_policies,
-    handle_authorization,
-)
+from tests.azure.support.fake_azure.authorization import handle_authorization
 from tests.azure.support.fake_azure.az import Az
 from tests.azure.support.fake_azure.blobs import Account
 from tests.azure.support.fake_azure.deployments import PATH as DEPLOYMENT
 from tests.azure.support.fake_azure.deployments import deploy_template
+from tests.azure.support.fake_azure.identities import (
+    ASSIGN_ACTION,
+    apply_identity,
+    list_user_identities,
+)
 from tests.azure.support.fake_azure.model import (
     AzureError,
     Body,
@@ -36,6 +37,7 @@ from tests.azure.support.fake_azure.model import (
     Response,
     is_poll,
 )
+from tests.azure.support.fake_azure.policies import GROUP, Exemption, Policy, enforce_policies
 from tests.azure.support.fake_azure.routes import get_routes
 from tests.azure.support.fake_azure.rules import (
     IMAGES,
@@ -57,7 +59,16 @@ from tests.azure.support.fake_azure.sizes import SIZES
 
 SUBSCRIPTION = "11111111-2222-3333-4444-555555555555"
 TENANT = "66666666-7777-8888-9999-000000000000"
-REGIONS = ("westeurope", "northeurope", "swedencentral", "norwayeast", "francecentral")
+REGIONS_WITHOUT_ZONES = ("northcentralus", "westus")
+REGIONS = (
+    "westeurope",
+    "northeurope",
+    "swedencentral",
+    "norwayeast",
+    "francecentral",
+    "canadacentral",
+    *REGIONS_WITHOUT_ZONES,
+)
 NAMESPACES = ("Microsoft.Network", "Microsoft.Compute", "Microsoft.Storage")
 AUTO_REGISTER_API_VERSION = "2016-02-01"  # The SDK uses it to register providers on its own.
 VOLATILE_KEYS = frozenset({"etag"})
@@ -89,6 +100,7 @@ AGREEMENT = re.compile(
 
 ACTIONS = {
     "put": "{type}/write",
+    "patch_vm": "{type}/write",
     "get": "{type}/read",
     "list_of_type": "{type}/read",
     "delete": "{type}/delete",
@@ -136,7 +148,11 @@ class FakeAzure:
     requires_encryption: bool = False  # Policy: VMs must use encryption at host.
     company_regions: tuple[str, ...] = ()  # Policy: the allowed regions; empty allows all.
     company_sizes: tuple[str, ...] = ()  # Policy: the allowed VM sizes; empty allows all.
-    exempt: set[str] = field(default_factory=set)  # The IDs of exempted policy assignments.
+    policies: list[Policy] = field(default_factory=list)  # Any further deny policies.
+    # The policy exemptions, by resource group and name.
+    exemptions: dict[str, dict[str, Exemption]] = field(default_factory=dict)
+    identities: set[str] = field(default_factory=set)  # Lowercase IDs of user-assigned identities.
+    assignable: set[str] = field(default_factory=set)  # With the role Managed Identity Operator.
     offer: str = "PayAsYouGo_2014-09-01"  # The subscription's billing offer.
     is_disabled: bool = False  # As after the end of a free trial.
     subscription: str = SUBSCRIPTION
@@ -309,6 +325,9 @@ class FakeAzure:
         kind = "/".join(request.path.split("/providers/")[-1].split("/")[:2])
         action = ACTIONS[route.handler].format(type=kind, namespace=namespace)
         self.require_action(action, request.path)
+        for identity_id in list_user_identities(body):
+            if identity_id.lower() not in self.assignable:
+                self.require_join_action(ASSIGN_ACTION, identity_id, action)
         if route.handler != "put":
             return
         for key, referenced_id in iter_references(body.get("properties", {})):
@@ -368,44 +387,6 @@ class FakeAzure:
             f" '{scope}' or the scope is invalid.",
             403,
         )
-
-    def iter_tag_violations(self, body):
-        """Yield a policy violation for each required tag that is missing or has the wrong value."""
-        for name, _, value in (tag.partition("=") for tag in self.required_tags):
-            found = (body.get("tags") or {}).get(name)
-            if found is None or value not in ("", found):
-                rule = ("NotEquals", value) if value else ("Exists", "false")
-                yield build_violation(self, f"require-{name}", (f"tags[{name}]", found, *rule))
-
-    def iter_violations(self, full_type, body):
-        """Yield a resource's violations of company policies, modelled on Azure/Enterprise-Scale."""
-        yield from self.iter_tag_violations(body)
-        properties = body["properties"]
-        text = str(body["properties"])
-        region = body["location"]
-        kind = full_type.partition("/")[2]
-        size = properties.get("hardwareProfile", {}).get("vmSize")
-        of_type = ("type", full_type, "Equals", full_type)
-        if self.company_regions and region not in self.company_regions:
-            expression = ("location", region, "NotIn", [*self.company_regions])
-            yield build_violation(
-                self, "regions", expression, ("location", region, "NotEquals", "global")
-            )
-        if size and self.company_sizes and size not in self.company_sizes:
-            expression = (f"{full_type}/sku.name", size, "In", [*self.company_sizes])
-            yield build_violation(self, "sizes", of_type, expression)
-        is_exposed = self.storage_closed and properties.get("publicNetworkAccess") != "Disabled"
-        is_unencrypted = self.requires_encryption and "'encryptionAtHost': True" not in text
-        has_address = self.forbidden and "'publicIPAddress'" in text
-        for denied_kind, denied, part in (
-            ("publicIPAddresses", self.forbidden == "public addresses", "/sku.name"),
-            ("networkInterfaces", has_address, "/ipconfigurations[*].publicIpAddress.id"),
-            ("storageAccounts", is_exposed, "/publicNetworkAccess"),
-            ("virtualMachines", is_unencrypted, "/securityProfile.encryptionAtHost"),
-        ):
-            if kind == denied_kind and denied:
-                field = (full_type + part, None, "NotEquals", "Other")
-                yield build_violation(self, f"no-{kind}", of_type, field)
 
     def check_region_access(self, name, body):
         """Refuse a region that is closed to new customers or to this kind of subscription.
@@ -541,7 +522,7 @@ class FakeAzure:
         """Create a resource group or replace its tags."""
         name = request.names["resource_group_name"]
         check_region(body)
-        enforce_policies(self, name, self.iter_tag_violations(body))
+        enforce_policies(self, name, GROUP, name, body)
         existing = self.groups.get(name.lower())
         moved = existing is not None and existing["location"] != body["location"]
         refuse_if(moved, "InvalidResourceGroupLocation", name, 409)
@@ -571,6 +552,7 @@ class FakeAzure:
                 group["properties"]["provisioningState"] = "Succeeded"
                 return
             self.groups.pop(group["name"].lower())
+            self.exemptions.pop(group["name"].lower(), None)
             for key in [key for key in self.resources if key.startswith(prefix)]:
                 self.forget_account(self.resources.pop(key)["name"])
 
@@ -612,9 +594,12 @@ class FakeAzure:
         """List the VM sizes of a region, split over two pages."""
         region = request.query["$filter"].split("'")[1]
         restricted = self.restricted_sizes
+        sizes = SIZES if region in REGIONS else {}
+        if region in REGIONS_WITHOUT_ZONES:
+            sizes = {name: size._replace(zones=()) for name, size in SIZES.items()}
         skus = [
             size.to_sku(name, region, is_restricted=name in restricted)
-            for name, size in SIZES.items()
+            for name, size in sizes.items()
         ]
         skus.append({"resourceType": "disks", "name": "Standard_LRS", "locations": [region]})
         if "page" in request.query:
@@ -664,8 +649,11 @@ class FakeAzure:
             },
         )
 
-    def list_compute_usages(self, _):
+    def list_compute_usages(self, request):
         """List the quotas of cores, in total and by VM family."""
+        region = request.names["location"]
+        message = f"No registered resource provider found for location '{region}'."
+        refuse_if(region not in REGIONS, "NoRegisteredProviderFound", message)
         return self.build_usage_response(
             [name for name in self.limits if not name.endswith("Addresses")]
         )
@@ -757,7 +745,14 @@ class FakeAzure:
         check_name(full_type, name)
         check_region(body)
         self.check_region_access(name, body)
-        enforce_policies(self, name, self.iter_violations(full_type, body))
+        enforce_policies(self, group["name"], full_type, name, body)
+        refuse_if(
+            body.get("zones") and body["location"] in REGIONS_WITHOUT_ZONES,
+            "LocationNotSupportAvailabilityZones",
+            f"The resource '{resource_id}' does not support availability zones at its location.",
+        )
+        if "identity" in body:
+            body["identity"] = apply_identity(self, body["identity"])
         body = complete_body(resource_id, full_type, {**body, "name": name})
         self.check_references(resource_id, body)
         RULES[full_type.lower()](resource_id, body, self.resources)
@@ -767,6 +762,20 @@ class FakeAzure:
             self.check_quota(resource_id, body)
         self.resources[resource_id.lower()] = self.prepare_for_storage(resource_id, body, existing)
         return self.start_put(request, namespace, existing)
+
+    def patch_vm(self, request, body):
+        """Start updating a VM's identities. Those that the request does not name are kept."""
+        group = self.require_group(request)
+        machine = self.require_resource(request.path)
+        assert body.keys() == {"identity"}, "the fake can patch nothing else"
+        enforce_policies(self, group["name"], machine["type"], machine["name"], machine | body)
+        self.check_updatable(request.path, machine, machine)
+        machine["identity"] = apply_identity(self, body["identity"], list_user_identities(machine))
+        machine["properties"]["provisioningState"] = "Updating"
+        operation = self.start_operation(
+            request, "Microsoft.Compute", lambda: self.end_put(machine, operation)
+        )
+        return Response(200, self.render(machine), self.build_poll_headers(operation, STATUS))
 
     def check_references(self, resource_id, body):
         """Check that every referenced resource exists and is ready."""
@@ -894,7 +903,7 @@ class FakeAzure:
         size = machine["properties"]["hardwareProfile"]["vmSize"]
         if {(size, zone) for zone in machine["zones"]} & self.exhausted_zones:
             operation.failure = {"code": "AllocationFailed", "message": "No capacity for this."}
-        failed = (operation.failure or {}).get("code") == "AllocationFailed"
+        failed = "Allocation" in (operation.failure or {}).get("code", "")
         if failed:
             self.unplaced.add(machine["name"])
         else:

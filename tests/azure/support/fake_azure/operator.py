@@ -15,6 +15,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 from unittest.mock import patch
 
+from tests.azure.support.fake_azure.advice import check_advice
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION, TENANT, FakeAzure
 from tests.azure.support.fake_azure.server import CLIENT, SECRET
 from tests.support.ssh_keys import make_ssh_key
@@ -122,7 +123,12 @@ class Operator:
 
     def deploy(self, *argv, typed=""):
         """Run any command to completion."""
-        return wait_for_outcome(*self.spawn(*argv, typed=typed))
+        return self.check(argv, wait_for_outcome(*self.spawn(*argv, typed=typed)))
+
+    def check(self, argv, outcome):
+        """Assert that a command gave no harmful advice, and return its outcome."""
+        check_advice(self.azure, argv, outcome.output)
+        return outcome
 
     def start(self, command, *more):
         """Start an `azure` subcommand, and return its process and its output file."""
@@ -162,7 +168,7 @@ class Operator:
             time.sleep(0.02)
         meanwhile()
         (self.folder / f"input-{self.count}").write_text(f"{answer}\n")
-        return wait_for_outcome(process, output)
+        return self.check(["azure", command], wait_for_outcome(process, output))
 
     def run_python(self, *argv):
         """Run a new Python interpreter in the operator's environment."""
@@ -176,7 +182,7 @@ class Operator:
             timeout=TIMEOUT_SECONDS,
             check=False,
         )
-        return Outcome(result.returncode, result.stdout + result.stderr)
+        return self.check(argv[2:], Outcome(result.returncode, result.stdout + result.stderr))
 
 
 def wait_for_outcome(process, output):

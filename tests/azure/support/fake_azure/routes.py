@@ -55,6 +55,7 @@ OPERATIONS = [
         )
     ),
     (COMPUTE, "virtual_machines_create_or_update", "put", "VirtualMachine"),
+    (COMPUTE, "virtual_machines_update", "patch_vm", "VirtualMachineUpdate"),
     (COMPUTE, "virtual_machines_get", "get", None),
     (COMPUTE, "virtual_machines_list", "list_of_type", None),
     (COMPUTE, "virtual_machines_delete", "delete", None),

@@ -129,7 +129,8 @@ class Handler(BaseHTTPRequestHandler):
         with contextlib.suppress(OSError):  # The client may have been killed.
             self.write(response, data)
 
-    do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = serve  # noqa: N815 - http.server's names
+    # These names are those that http.server calls.
+    do_GET = do_PUT = do_PATCH = do_POST = do_DELETE = do_HEAD = serve  # noqa: N815
 
     @property
     def content_length(self):
