@@ -27,7 +27,7 @@ def get_default_subscription() -> str:
         )
     except (OSError, subprocess.SubprocessError) as error:
         raise CommandError(
-            f"nobody said which subscription: {format_sign_in_hint()}, or give --subscription ID,"
-            " or set AZURE_SUBSCRIPTION_ID."
+            f"no Azure subscription is selected: {format_sign_in_hint()}, or give --subscription"
+            " ID, or set AZURE_SUBSCRIPTION_ID."
         ) from error
     return result.stdout.strip()

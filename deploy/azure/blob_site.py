@@ -57,7 +57,8 @@ class BlobSite:
             return None
         if download.size > limit_bytes:
             raise CommandError(
-                f"{self.location}/{name}: more than {limit_bytes} bytes: not what we write."
+                f"{self.location}/{name} is larger than {limit_bytes} bytes, so this tool did not"
+                " publish it. Check who else can write to the storage account."
             )
         return SiteFile(download.readall(), str(download.properties.etag))
 

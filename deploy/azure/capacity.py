@@ -44,7 +44,7 @@ MAX_CHECKED_REGIONS = 8
 AZURE_DOCS_URL = "https://learn.microsoft.com/azure"
 QUOTA_INCREASE_HINT = (
     f"Ask Azure for a higher quota ({AZURE_DOCS_URL}/quotas/quickstart-increase-quota-portal)."
-    " A free trial and a student's subscription get none: upgrade them to pay-as-you-go"
+    " Free trial and student subscriptions cannot get one, so first upgrade them to pay-as-you-go"
     f" ({AZURE_DOCS_URL}/cost-management-billing/manage/upgrade-azure-subscription). Then try"
     " again."
 )
@@ -176,8 +176,8 @@ def describe_unavailable_sizes(capacity: Capacity) -> Iterator[str]:
         node = nodes[0]
         zones = ", ".join(sorted(capacity.get_available_zones(node.size)))
         yield (
-            f"{node.name}: size {node.size} is not available to you in zone {node.zone} (zones"
-            f" that have it: {zones or 'none'})"
+            f"{node.name}: size {node.size} is not available to this subscription in zone"
+            f" {node.zone} (zones that offer it: {zones or 'none'})"
         )
 
 
@@ -191,7 +191,7 @@ def describe_exceeded_quotas(capacity: Capacity) -> Iterator[str]:
         else:
             unit = f"cores of {name}"
         yield (
-            f"the cluster needs {count} more {unit}, and this subscription may have"
+            f"the cluster needs {count} more {unit}, but the subscription's quota allows only"
             f" {capacity.remaining_quotas[name]} more"
         )
 

@@ -403,7 +403,10 @@ class AzureClient:
         Return an empty dict if the operator may not read the image, or if the ID is not that of a
         gallery image. Raise `CommandError` if the image does not exist.
         """
-        not_found = CommandError(f"image = {image}: there is no such image in {region}.")
+        not_found = CommandError(
+            f"image = {image}: there is no such image in {region}. Correct the image setting, or"
+            " choose a region that has the image."
+        )
         try:
             if image.startswith("/"):
                 if "/galleries/" not in image.lower():
@@ -607,7 +610,10 @@ def wait_for_operation(poller: LROPoller[Any]) -> Body:
     deadline = time.monotonic() + OPERATION_TIMEOUT_SECONDS
     while not poller.done():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"Azure still works on it after {OPERATION_TIMEOUT_SECONDS:g} s.")
+            raise TimeoutError(
+                f"the operation did not finish within {OPERATION_TIMEOUT_SECONDS:g} s, and may"
+                " still be running on Azure."
+            )
         # Short waits keep Ctrl-C responsive even if the signal is delivered to another thread.
         poller.wait(0.2)
     result = poller.result()
@@ -657,5 +663,7 @@ def wait_until(condition: Callable[[], bool], description: str) -> None:
     deadline = time.monotonic() + OPERATION_TIMEOUT_SECONDS
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{description}: not done after {OPERATION_TIMEOUT_SECONDS:g} s.")
+            raise TimeoutError(
+                f"the {description} did not finish within {OPERATION_TIMEOUT_SECONDS:g} s."
+            )
         time.sleep(POLL_INTERVAL_SECONDS)

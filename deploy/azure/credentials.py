@@ -125,7 +125,7 @@ class CachingCredential:
             self.source = source
             return source
         raise ClientAuthenticationError(
-            f"nobody is signed in to Azure: {format_sign_in_hint()}, or set AZURE_TENANT_ID,"
+            f"you are not signed in to Azure: {format_sign_in_hint()}, or set AZURE_TENANT_ID,"
             " AZURE_CLIENT_ID and AZURE_CLIENT_SECRET."
         )
 
@@ -157,7 +157,8 @@ def request_token(source: CredentialSource, scopes: tuple[str, ...], **options: 
     except CredentialUnavailableError as error:
         if isinstance(error.__cause__, subprocess.TimeoutExpired):
             raise ClientAuthenticationError(
-                f"{source.description}: no answer within {error.__cause__.timeout:g} s; try again."
+                f"signing in with {source.description} timed out after {error.__cause__.timeout:g}"
+                " s. Try again."
             ) from error
         if not options.get("claims"):
             raise
@@ -166,7 +167,9 @@ def request_token(source: CredentialSource, scopes: tuple[str, ...], **options: 
         else:
             # Other tools name their own sign-in command in the message.
             detail = collapse_whitespace(error.message)
-        raise ClientAuthenticationError(f"{source.description} is not enough: {detail}") from error
+        raise ClientAuthenticationError(
+            f"the sign-in with {source.description} does not meet Azure's requirements: {detail}"
+        ) from error
     except ClientAuthenticationError as error:
         if isinstance(source.credential, DefaultAzureCredential):
             # DefaultAzureCredential raises this error when the machine has no managed identity.
@@ -174,10 +177,12 @@ def request_token(source: CredentialSource, scopes: tuple[str, ...], **options: 
         detail = collapse_whitespace(error.message)
         if isinstance(error.__cause__, ServiceRequestError | ServiceResponseError):
             raise ClientAuthenticationError(
-                f"signing in as {source.description}: this computer's network does not get there."
-                f" ({detail})"
+                f"could not sign in with {source.description}, because this computer cannot reach"
+                f" the sign-in service. Check the network and proxy settings. ({detail})"
             ) from error
-        raise ClientAuthenticationError(f"{source.description} was refused: {detail}") from error
+        raise ClientAuthenticationError(
+            f"signing in with {source.description} was refused: {detail}"
+        ) from error
 
 
 def decode_token_claims(token: AccessToken) -> dict[str, Any]:
@@ -194,4 +199,4 @@ def decode_token_claims(token: AccessToken) -> dict[str, Any]:
 def format_mfa_error(claims: str = MFA_CLAIMS) -> str:
     """Return the error message for missing MFA, with the claims challenge that `az login` needs."""
     encoded = base64.b64encode(claims.encode()).decode()
-    return f"Azure refuses changes without a second factor: insufficient_claims {encoded}"
+    return f"Azure requires multi-factor authentication for changes: insufficient_claims {encoded}"

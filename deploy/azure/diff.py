@@ -32,11 +32,11 @@ def describe_differences(desired: Any, actual: Any, path: str = "") -> Iterator[
             yield from describe_differences(value, actual_fields.get(key), extend_path(path, key))
     elif is_object_list(desired):
         for rule in find_obsolete_rules(desired, actual):
-            yield f"{path}[{format_value(get_item_key(rule))}]: there -> nothing"
+            yield f"{path}[{format_value(get_item_key(rule))}]: will be removed"
         for desired_item, actual_item in match_list_items(desired, actual):
             item_path = f"{path}[{format_value(get_item_key(desired_item))}]"
             if actual_item is None:
-                yield f"{item_path}: nothing -> new"
+                yield f"{item_path}: will be added"
             else:
                 yield from describe_differences(desired_item, actual_item, item_path)
     elif path.endswith(f".{ADDRESS_PREFIXES_KEY}") and set(desired) <= set(actual or ()):

@@ -19,25 +19,28 @@ insufficient_claims (?P<claims>\S+)
 AADSTS.* (?P<login>az login( --[a-z-]+ \S+)+)
     Run `az logout`, then `{login}`, and try again.
 Subscription '.+' not found|SubscriptionNotFound|InvalidAuthenticationTokenTenant
-    Run `az login --tenant {tenant}` as somebody who has this subscription, and try again.
+    Run `az login --tenant {tenant}` as a user with access to this subscription, and try again.
 AuthorizationPermissionMismatch
-    {whose} needs a role for the web site's files, which Owner and Contributor do not include. Let
-    an owner run `az role assignment create --role "Storage Blob Data Contributor" --assignee {id}
-    --scope {group} --subscription {subscription}`, and try again after ten minutes.
-does not answer as Azure does
-    Sign in to that proxy, or use another network, and try again.
+    You are signed in with {whose}, which lacks the role for reading and uploading releases. Owner
+    and Contributor do not include it. Ask an owner of the subscription to run `az role assignment
+    create --role "Storage Blob Data Contributor" --assignee {id} --scope {group} --subscription
+    {subscription}`, and try again after ten minutes.
+does not look like Azure's
+    Sign in to the proxy, or use another network, and try again.
 \(AZURE_CLIENT_ID\) was refused:
-    Correct the variables AZURE_..., or unset them and run `az login`.
+    Correct the environment variables AZURE_TENANT_ID, AZURE_CLIENT_ID and AZURE_CLIENT_SECRET, or
+    unset them and run `az login`.
 (login`|PowerShell|machine) was refused:
     Run `az login`, and try again.
 AuthorizationFailed
-    Azure was asked as {whose}. Let an owner run `az role assignment create --role Contributor
-    --assignee {id} --scope /subscriptions/{subscription} --subscription {subscription}`, and try
-    again after ten minutes.
+    You are signed in with {whose}, which lacks this permission. Ask an owner of the subscription to
+    run `az role assignment create --role Contributor --assignee {id} --scope
+    /subscriptions/{subscription} --subscription {subscription}`, and try again after ten minutes.
 AuthorizationFailure
-    It answers its own network: run this from inside, where its private name is known.
+    The storage account accepts requests only from its own network. Run this command on a computer
+    in that network, where the account's name resolves to its private endpoint.
 ReadOnlyDisabledSubscription
-    Reactivate it, or upgrade it if its free trial has ended
+    Reactivate the subscription, or upgrade it if its free trial has ended
     (https://learn.microsoft.com/azure/cost-management-billing/manage/subscription-disabled). Then
     try again.
 ByAzure.* region|NoRegisteredProviderFound.* location
@@ -56,7 +59,7 @@ The expressions are searched for in "step name: error message", and the first ma
 RAW_HINT_ROWS = re.findall(r"^(\S.*)\n((?: .*\n)+)", HINT_TABLE, re.MULTILINE)
 ERROR_HINTS = [(pattern, " ".join(text.split())) for pattern, text in RAW_HINT_ROWS]
 
-RESUME_HINT = "Run `azure up` again: it goes on from here."
+RESUME_HINT = "Run `azure up` again to continue from this step."
 
 CLUSTER_SELECTION_OPTIONS = (
     "--config",

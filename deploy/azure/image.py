@@ -63,9 +63,10 @@ def resolve_image(client: AzureClient, settings: Settings) -> VmImage:
     plan = properties.get("plan") or properties.get("purchasePlan")
     if plan and not client.has_accepted_terms(plan):
         raise CommandError(
-            f"image = {settings.image}: nobody has accepted its terms for this subscription: run"
-            f" `az vm image terms accept --publisher {plan['publisher']} --offer {plan['product']}"
-            f" --plan {plan['name']} --subscription {client.scope.subscription}`."
+            f"image = {settings.image}: the image's terms have not been accepted for this"
+            " subscription. To accept them, run `az vm image terms accept --publisher"
+            f" {plan['publisher']} --offer {plan['product']} --plan {plan['name']} --subscription"
+            f" {client.scope.subscription}`."
         )
     features = {feature["name"]: feature["value"] for feature in properties.get("features") or []}
     return VmImage(

@@ -62,7 +62,8 @@ PLACEHOLDER_KEY = "0" * 64
 """Stands in for the cluster key in cloud-init user data that is not sent to a VM as it is."""
 
 CONFIRMATION_HINT = (
-    "The first time, somebody has to agree: run `azure up` without --yes, or `publish --config`."
+    "The first change of the service's files or settings needs a confirmation: run `azure up`"
+    " without --yes, or run `publish --config`."
 )
 
 
@@ -356,7 +357,7 @@ def determine_deferred_settings(cluster: AzureCluster) -> None:
     draft = cluster.build_next_release()
     if draft and draft.deferred_changes:
         hint = f"This {AGENT_UPDATE_FIRST_HINT}." if is_approved else CONFIRMATION_HINT
-        cluster.deferral_message = f"New, and left as it is: {draft.deferred_changes}. {hint}"
+        cluster.deferral_message = f"Not applied yet: {draft.deferred_changes}. {hint}"
 
 
 def inspect_providers(cluster: AzureCluster) -> None:

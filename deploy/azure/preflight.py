@@ -33,7 +33,8 @@ def validate_existing_group(cluster: AzureCluster, *, adopt: bool) -> None:
             f" --subscription {cluster.client.scope.subscription}"
         )
         raise CommandError(
-            f"{cluster.group_step_name} is being deleted: run `{wait_command}`, and try again."
+            f"{cluster.group_step_name} is being deleted. To wait for that, run `{wait_command}`."
+            " Then try again."
         )
     if not has_owner_tag(cluster.group):
         validate_group_adoption(cluster, adopt=adopt)
@@ -157,14 +158,15 @@ def validate_group_adoption(cluster: AzureCluster, *, adopt: bool) -> None:
     resources = cluster.client.list_group_resources()
     if resources:
         raise CommandError(
-            f"{cluster.group_step_name} was not made by this command and holds {len(resources)}"
-            f" resources ({resources[0]['name']}, ...): run `azure up --name"
-            f" {cluster.settings.name}-2`."
+            f"{cluster.group_step_name} was not created by this tool and already contains"
+            f" resources, such as {resources[0]['name']} ({len(resources)} in total). To use"
+            f" another name, run `azure up --name {cluster.settings.name}-2`."
         )
     if not adopt:
         raise CommandError(
-            f"{cluster.group_step_name} was not made by this command. It is empty: run `azure up"
-            " --adopt` to take it; `azure down` will delete it."
+            f"{cluster.group_step_name} is empty, but was not created by this tool. To use it for"
+            " the cluster, run `azure up --adopt`. The group is then deleted together with the"
+            " cluster."
         )
 
 
@@ -173,10 +175,11 @@ def validate_cluster_key(cluster: AzureCluster, deployed_fingerprint: str | None
     key = cluster.state_dir.read_key()
     if key is not None and compute_key_fingerprint(key) == deployed_fingerprint:
         return
-    problem = "missing" if key is None else "not the key of this cluster"
+    problem = "is missing" if key is None else "belongs to another cluster or is outdated"
     key_file = shlex.quote(str(cluster.state_dir.key_file))
     login = f"{ADMIN_USERNAME}@{cluster.get_current_plan().nodes[0].public_ip}"
     raise CommandError(
-        f"{key_file}: {problem}. Run `ssh {login} sudo cat /etc/bootstrap/cluster.key >"
-        f" {key_file}`, and try again; or run `keys rotate` again if that was interrupted."
+        f"the cluster key {key_file} {problem}. To copy it from a node, run `ssh {login} sudo cat"
+        f" /etc/bootstrap/cluster.key > {key_file}`, and try again. Or run `keys rotate` again, if"
+        " a key rotation was interrupted."
     )

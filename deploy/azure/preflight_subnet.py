@@ -29,12 +29,13 @@ def validate_subnet(cluster: AzureCluster) -> None:
     subscription, group, network_name, subnet_name = match.groups()
     if subscription.lower() != scope.subscription.lower():
         raise CommandError(
-            f"{setting}: use one of the cluster's subscription, {scope.subscription}."
+            f"{setting}: the subnet is in another subscription. Use a subnet in the cluster's"
+            f" subscription, {scope.subscription}."
         )
     if group.lower() == scope.group.lower():
         raise CommandError(
-            f"{setting}: it is in the cluster's own resource group, which `azure down` deletes: use"
-            " one of another group, or leave `subnet` out."
+            f"{setting}: the subnet is in the cluster's own resource group, which `azure down`"
+            " deletes. Use a subnet in another group, or remove the `subnet` setting."
         )
     try:
         network = cluster.client.get_virtual_network(group, network_name) or {}
@@ -46,11 +47,12 @@ def validate_subnet(cluster: AzureCluster) -> None:
     subnets = network.get("properties", {}).get("subnets", [])
     subnet = next((body for body in subnets if body["name"].lower() == subnet_name.lower()), None)
     if subnet is None:
-        raise CommandError(f"{setting}: there is no such subnet.")
+        raise CommandError(f"{setting}: there is no such subnet. Check the names in the ID.")
     if network["location"].lower() != cluster.settings.region:
         raise CommandError(
-            f"{setting}: it is in {network['location']}, and the cluster in"
-            f" {cluster.settings.region}: run `azure up --region {network['location']}`."
+            f"{setting}: the subnet is in {network['location']}, but the cluster's region is"
+            f" {cluster.settings.region}. To use the subnet's region, run `azure up --region"
+            f" {network['location']}`."
         )
     validate_free_addresses(cluster, subnet["properties"])
     validate_peer_routing(cluster.plan, subnet["properties"])
@@ -74,8 +76,8 @@ def validate_free_addresses(cluster: AzureCluster, subnet: Body) -> None:
     needed = len(find_missing_resources(cluster).intersection(consumers))
     if needed > free:
         raise CommandError(
-            f"subnet = {cluster.settings.subnet}: it has {free} free addresses, and the cluster"
-            f" needs {needed} more: use a larger one."
+            f"subnet = {cluster.settings.subnet}: the subnet has {free} free addresses, but the"
+            f" cluster needs {needed}. Use a larger subnet."
         )
 
 
@@ -90,7 +92,8 @@ def validate_peer_routing(plan: Plan, subnet: Body) -> None:
     if subnet.get("natGateway") and build_peer_rules(assign_placeholder_addresses(plan)):
         gateway = subnet["natGateway"]["id"].rsplit("/", 1)[-1]
         raise CommandError(
-            f"subnet = {plan.settings.subnet}: what the nodes ask each other would come from"
-            f" its NAT gateway {gateway}, not from their own public addresses:"
-            " run `azure up --peer-address private`."
+            f"subnet = {plan.settings.subnet}: the nodes' firewalls would block traffic between"
+            f" the nodes, because it would come from the subnet's NAT gateway {gateway} instead of"
+            " their public addresses. To use private addresses between the nodes, run `azure up"
+            " --peer-address private`."
         )

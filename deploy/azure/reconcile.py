@@ -64,7 +64,7 @@ from deploy.release.publish import (
 from deploy.state_dir import compute_key_fingerprint
 
 CONCURRENT_CHANGE_MESSAGE = (
-    "another `azure up` changed the resource group meanwhile: run `azure up` again."
+    "another `azure up` changed the resource group at the same time. Run `azure up` again."
 )
 
 CAPACITY_STEP = "sizes and limits"
@@ -322,7 +322,7 @@ def wait_and_plan_changes(cluster: AzureCluster, kind: str) -> dict[str, Change]
             return {key: change for key, change in changes.items() if change.action != Action.LEAVE}
         if time.monotonic() > deadline:
             raise TimeoutError(
-                f"{busy_keys[0]}: Azure is at work on it for {OPERATION_TIMEOUT_SECONDS:g} s."
+                f"Azure is still updating {busy_keys[0]} after {OPERATION_TIMEOUT_SECONDS:g} s."
             )
         time.sleep(POLL_INTERVAL_SECONDS)
         inspect_resources(cluster, kind)
@@ -400,8 +400,8 @@ def run_with_blob_data_role(
     """
     account = cluster.immutable_settings.storage_account
     question = (
-        f"You lack the role Storage Blob Data Contributor for the web site's files, in {account}."
-        " Give it to yourself? Azure takes up to ten minutes to apply it."
+        f"To upload releases to storage account {account}, you need the role Storage Blob Data"
+        " Contributor. Azure takes up to ten minutes to apply it. Assign the role to yourself?"
     )
     try:
         operation()
@@ -448,14 +448,16 @@ def upload_setup_files(cluster: AzureCluster) -> None:
 def plan_release_change(cluster: AzureCluster) -> Change:
     """Compare the desired configuration release with the published one, and return the change."""
     if cluster.site_error:
-        return Change(Action.UPLOAD, reason=f"it can't be looked at: {cluster.site_error}")
+        return Change(
+            Action.UPLOAD, reason=f"the published release could not be read: {cluster.site_error}"
+        )
     draft = cluster.build_next_release()
     latest = cluster.latest_release
     if not draft or not latest:
         return Change(Action.CREATE)
     if latest.etag is None:
         # The release is known only from the local cache.
-        return Change(Action.CHANGE, ("it is not there",))
+        return Change(Action.CHANGE, ("the release is missing from the web site",))
     current_release = drop_expired_directives(latest.release, time.time())
     details = describe_release_changes(current_release, draft.release)
     warning = format_old_tool_warning(latest.release, draft.release)

@@ -61,5 +61,8 @@ def translate_decode_errors(url: str) -> Iterator[None]:
 def make_unexpected_response_error(url: str, detail: str) -> AzureError:
     """Return an error which says that the URL's host may be a proxy instead of Azure."""
     excerpt = collapse_whitespace(detail)[:MAX_EXCERPT_LENGTH]
-    host = urlsplit(url).netloc or "the other side"
-    return AzureError(f"{host} does not answer as Azure does ({excerpt}): a proxy?")
+    host = urlsplit(url).netloc or "the server"
+    return AzureError(
+        f"the response from {host} does not look like Azure's ({excerpt}). A proxy may have sent"
+        " it."
+    )

@@ -30,15 +30,17 @@ def list_deletable_resources(client: AzureClient) -> list[Body] | None:
     group_name = group["name"]
     if not has_owner_tag(group):
         raise CommandError(
-            f"resource group {group_name} was not made by `azure up`: nothing was deleted."
+            f"nothing was deleted, because resource group {group_name} was not created by `azure"
+            " up`. Check the cluster's name and subscription."
         )
     cluster_vms = [vm for vm in vms.values() if has_owner_tag(vm)]
     accounts = [body["name"] for body in resources if body["type"].lower() == STORAGE_ACCOUNT_TYPE]
     for body in resources:
         if not is_cluster_resource(body, cluster_vms) and not is_defender_topic(body, accounts):
             raise CommandError(
-                f"resource group {group_name} holds {body['name']} ({body['type']}), which"
-                " `azure up` did not make: move or delete it first; nothing was deleted."
+                f"nothing was deleted, because resource group {group_name} contains {body['name']}"
+                f" ({body['type']}), which `azure up` did not create. Move or delete that resource"
+                " first."
             )
     return resources
 
@@ -49,8 +51,9 @@ def validate_no_new_resources(confirmed: list[Body], current: list[Body]) -> Non
     for body in current:
         if body["id"].lower() not in confirmed_ids:
             raise CommandError(
-                f"{body['name']} ({body['type']}) came while you were asked: nothing was"
-                " deleted; run `azure down` again to see all of it."
+                f"nothing was deleted, because {body['name']} ({body['type']}) was added to the"
+                " resource group after the list was shown. To see the new list, run `azure down`"
+                " again."
             )
 
 

@@ -21,12 +21,20 @@ EXIT_CHANGES_PENDING = 3
 def azure_target_options(command: CommandT) -> CommandT:
     """Add the options that select the Azure cloud and subscription to a command."""
     for option in (
-        click.option("--authority", help="Sign-in endpoint of another cloud, as https://HOST."),
-        click.option("--arm-endpoint", help="Resource manager of another cloud, as https://HOST."),
+        click.option(
+            "--authority", help="Sign-in endpoint of another Azure cloud, as https://HOST."
+        ),
+        click.option(
+            "--arm-endpoint",
+            help="Resource Manager endpoint of another Azure cloud, as https://HOST.",
+        ),
         click.option(
             "--subscription",
             envvar="AZURE_SUBSCRIPTION_ID",
-            help="Id of the subscription.  [AZURE_SUBSCRIPTION_ID, the cluster's, that of `az`]",
+            help=(
+                "Azure subscription ID.  [AZURE_SUBSCRIPTION_ID, else the cluster's saved"
+                " subscription, else the default of `az`]"
+            ),
         ),
     ):
         command = option(command)
@@ -35,14 +43,16 @@ def azure_target_options(command: CommandT) -> CommandT:
 
 @click.group("azure")
 def azure_command() -> None:
-    """Create, compare and remove the cluster on Azure."""
+    """Create, update or delete the cluster on Azure."""
 
 
 @azure_command.command("up")
 @all_setting_options
 @azure_target_options
-@click.option("--adopt", is_flag=True, help="Take an empty resource group that is already there.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option(
+    "--adopt", is_flag=True, help="Use an existing, empty resource group for the cluster."
+)
+@click.option("--yes", is_flag=True, help="Apply the changes without asking for confirmation.")
 def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -> None:
     """Create the cluster, or apply changed settings."""
     target, settings = resolve_target_and_settings(config, options)
@@ -53,9 +63,12 @@ def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -
 @azure_command.command("plan")
 @all_setting_options
 @azure_target_options
-@click.option("--adopt", is_flag=True, help="As for `azure up`.")
+@click.option("--adopt", is_flag=True, help="Plan to use an existing, empty resource group.")
 def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
-    """Print what `azure up` would do; exits 0 for nothing, else 3."""
+    """Show what `azure up` would change.
+
+    The exit code is 0 if there is nothing to change, and 3 if there is.
+    """
     target, settings = resolve_target_and_settings(config, options)
     operations = import_azure_operations()
     has_changes = operations.preview_changes(target, settings, create_plain_console(), adopt=adopt)
@@ -67,23 +80,31 @@ def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
 @all_setting_options
 @azure_target_options
 def template_command(config: Path | None, **options: Any) -> None:
-    """Print the cluster as an ARM template, for a pipeline."""
+    """Print an ARM template that creates the cluster."""
     target, settings = resolve_target_and_settings(config, options)
     template, key_file = import_azure_operations().generate_template(target, settings)
     click.echo(json.dumps(template, indent=2))
-    click.echo(f"template: its parameter clusterKey is the text of {key_file}.", err=True)
+    click.echo(
+        f"Set the template's clusterKey parameter to the contents of {key_file}.",
+        err=True,
+    )
 
 
 @azure_command.command("down")
-@click.option("--config", type=parse_path, help="File of settings, for the name.")
+@click.option(
+    "--config", type=parse_path, help="Settings file from which to read the cluster's name."
+)
 @click.option("--name", help="Name of the cluster and of its resource group.")
 @azure_target_options
-@click.option("--disk", is_flag=True, help="Also delete the disk with your service's data.")
-@click.option("--yes", is_flag=True, help="Do not ask for the name.")
+@click.option("--disk", is_flag=True, help="Also delete the shared disk with your service's data.")
+@click.option("--yes", is_flag=True, help="Delete without asking for confirmation.")
 def down_command(
     config: Path | None, *, name: str | None, disk: bool, yes: bool, **options: Any
 ) -> None:
-    """Delete the cluster, if nothing else is in its resource group."""
+    """Delete the cluster and its resource group.
+
+    Nothing is deleted if the group contains resources that `azure up` did not create.
+    """
     target, settings = resolve_target_and_settings(config, {"name": name, **options})
     operations = import_azure_operations()
     operations.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)

@@ -83,8 +83,8 @@ def deploy_cluster(
             )
             if current_changes != changes:
                 raise CommandError(
-                    "what there is changed while you were asked: nothing was done; run `azure up`"
-                    " again to see what it would do now."
+                    "nothing was done, because the resources on Azure changed after the plan was"
+                    " shown. To see the new plan, run `azure up` again."
                 )
         started_at = time.monotonic()
         apply_changes(cluster, console, interactive=not yes)
@@ -215,7 +215,7 @@ def connect_to_azure(target: AzureTarget, group: str) -> AzureClient:
     except ClientAuthenticationError as error:
         raise CommandError(client.format_error_with_hint(error)) from error
     except (AzureError, ValueError) as error:
-        raise CommandError(f"signing in to Azure: {format_azure_error(error)}") from error
+        raise CommandError(f"could not sign in to Azure: {format_azure_error(error)}") from error
     return client
 
 
@@ -241,8 +241,9 @@ def resolve_address(source: str) -> str:
             address = next(response.iter_content(64), b"").decode("latin-1")
     except requests.RequestException as error:
         raise CommandError(
-            f"ssh_from: {source} did not tell this computer's address ({type(error).__name__}):"
-            " give the range that may reach SSH, like --ssh-from 203.0.113.7/32."
+            f"ssh_from: could not get this computer's address from {source}"
+            f" ({type(error).__name__}). Give the address range that may connect by SSH, such as"
+            " --ssh-from 203.0.113.7/32."
         ) from error
     return f"{address.strip()[:40]}/32"
 
@@ -283,7 +284,10 @@ def update_key_tag(endpoints: Mapping[str, str], cluster_key: str) -> None:
     with client.translate_errors("Azure"):
         group = client.get_group()
         if group is None:
-            raise CommandError(f"there is no resource group {client.scope.group} any more.")
+            raise CommandError(
+                f"resource group {client.scope.group} no longer exists. Check whether the cluster"
+                " was deleted."
+            )
         tags = {**group.get("tags", {}), "key": compute_key_fingerprint(cluster_key)}
         client.put_group({"location": group["location"], "tags": tags})
 
@@ -302,16 +306,18 @@ def delete_cluster(
         if resources is None:
             # The local state is kept, because the cluster may be in another subscription.
             console.print(
-                f"There is no resource group {name} in subscription {target.subscription}:"
-                " nothing to remove."
+                f"There is no resource group {name} in subscription {target.subscription}, so"
+                " there is nothing to delete."
             )
             return
         if not disk:
             validate_no_shared_disk(name, resources)
         print_resources_to_delete(name, resources, console)
         if not yes:
-            if click.prompt("Its name, to delete all of this") != name:
-                raise CommandError("that is not the group's name: nothing was deleted.")
+            if click.prompt("Type the resource group's name to delete everything in it") != name:
+                raise CommandError(
+                    "nothing was deleted, because you did not type the resource group's name."
+                )
             validate_no_new_resources(resources, list_deletable_resources(client) or [])
         started_at = time.monotonic()
         with client.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
@@ -367,7 +373,7 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
     for name, change in changes.items():
         if change.action == Action.LEAVE:
             unchanged_count += 1
-            prefix = f"{name} stays, though it differs: "
+            prefix = f"{name} differs from the settings, but is not updated: "
         else:
             console.print(f"{change.action.value:9} {name}")
             prefix = ""
@@ -375,7 +381,7 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
             if line:
                 console.print(f"          {prefix}{line}")
     if unchanged_count:
-        console.print(f"{unchanged_count} are left as they are.")
+        console.print(f"Unchanged: {unchanged_count}.")
     if cluster.deferral_message:
         console.print(cluster.deferral_message)
     if cluster.is_downgrade:
@@ -411,16 +417,17 @@ def print_cluster_summary(cluster: AzureCluster, console: Console) -> None:
         ports = ", ".join(map(str, cluster.plan.ports))
         location = f"{cluster.get_load_balancer_ip()}, ports {ports},"
     if is_internal:
-        location = f"{location.rstrip(',')}, within its network alone,"
+        location = f"{location.rstrip(',')}, only from inside its network,"
 
     if cluster.plan.web_server_url:
         console.print(
-            f"The nodes get their releases from {cluster.plan.web_server_url}/bootstrap: let that"
-            f" serve {cluster.state_dir.site_dir}, now and after each release."
+            f"The nodes download their releases from {cluster.plan.web_server_url}/bootstrap. Make"
+            f" that web server serve the directory {cluster.state_dir.site_dir}, and keep it up to"
+            " date after each release."
         )
     console.print(
-        f"Cluster {cluster.settings.name} answers at {location} once a node is active: a new node"
-        " installs itself in about three minutes. Try:"
+        f"Cluster {cluster.settings.name} will be reachable at {location} as soon as a node is"
+        " active. A new node takes about three minutes to install. Try these commands:"
     )
     if is_http and not is_internal:
         console.print(f"  curl {url}/")

@@ -97,7 +97,7 @@ def test_compare_and_swap_rejects_stale_etag(site):
     assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
     assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
     assert not account.compare_and_swap("bootstrap/releases/1/release.json", b"of another", None)
-    with pytest.raises(CommandError, match="more than 5 bytes"):
+    with pytest.raises(CommandError, match="larger than 5 bytes"):
         account.read(name, 5)
 
 

@@ -82,13 +82,15 @@ def test_managed_identity_is_used_and_named_without_az_login(operator, selected)
     output = operator.run("plan").expect_error()
     assert collect_sent_tokens(operator) == {MANAGED_IDENTITY_TOKEN}
     assert "AuthorizationFailed" in output
-    assert "\nAzure was asked as managed identity of this machine. Let an owner run" in output
+    assert "\nYou are signed in with managed identity of this machine, which lacks" in output
 
 
 def test_missing_sign_in_suggests_az_login(operator):
     install_az(operator, "echo \"Please run 'az login' to setup account.\" >&2; exit 1")
     output = operator.run("plan").expect_error()
-    assert output.startswith("active-passive: nobody is signed in to Azure: run `az login`, or set")
+    assert output.startswith(
+        "active-passive: you are not signed in to Azure: run `az login`, or set"
+    )
     assert output.count("\n") == 1
 
 
@@ -98,7 +100,9 @@ def test_expired_az_session_suggests_login_command_from_az_error(operator):
     )
     output = operator.run("up", "--yes").expect_error()
     error, hint = output.splitlines()
-    assert error.startswith("active-passive: `az login` was refused: ERROR: AADSTS70043")
+    assert error.startswith(
+        "active-passive: signing in with `az login` was refused: ERROR: AADSTS70043"
+    )
     login = "az login --scope https://management.core.windows.net//.default"
     assert hint == f"Run `az logout`, then `{login}`, and try again."
 
@@ -112,7 +116,7 @@ def test_hanging_az_times_out_with_an_error(operator, monkeypatch):
     monkeypatch.setenv("PATH", operator.environment["PATH"])
     monkeypatch.setattr(credentials, "AZ_TIMEOUT_SECONDS", 1)
     started_at = time.monotonic()
-    with pytest.raises(ClientAuthenticationError, match="`az login`: no answer within 1 s"):
+    with pytest.raises(ClientAuthenticationError, match="`az login` timed out after 1 s"):
         AzureTarget(SUBSCRIPTION).create_credential().get_token(
             "https://management.azure.com/.default"
         )
@@ -135,13 +139,13 @@ def test_wrong_tenant_error_names_tenant_to_sign_in_to(operator):
 
 def test_sign_in_without_mfa_is_warned_about_before_confirmation(operator):
     """Azure requires MFA only for changes, and not of service principals."""
-    assert "second factor" not in operator.run("plan").output
+    assert "multi-factor" not in operator.run("plan").output
     install_az(operator, SCRIPT.replace("URL", operator.azure.url))
     operator.azure.az.prompted_factors = ("pwd",)
     operator.azure.az.run(operator.azure, ["login"])
     plan = operator.run("plan")
     assert plan.code == 3
-    assert plan.output.count("Azure refuses changes without a second factor") == 1
+    assert plan.output.count("Azure requires multi-factor authentication for changes") == 1
     challenge = f"`az login --tenant {TENANT} --claims-challenge {ENCODED_MFA}`"
     assert f"Run `az logout`, then {challenge}, and try again." in plan.output
     refused = operator.run("up", "--yes").expect_error()

@@ -24,7 +24,7 @@ def test_shared_disk_is_attached_to_all_nodes_and_deleted_only_on_request(operat
     assert operator.run("plan").code == 0
     operator.azure.remove_vm("node2")
     refused = operator.run("up", "--yes")
-    assert "node2 would be without the disk 'active', which node1 has" in refused.output
+    assert "node2 would be created without the shared disk 'active', which node1" in refused.output
     assert refused.code == 2
     operator.write_settings(disk_gib=64)
     assert operator.run("up", "--yes").code == 0

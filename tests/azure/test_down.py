@@ -56,7 +56,7 @@ def test_up_and_down_remove_partial_files_and_keep_operator_files(
 def test_down_requires_typing_the_group_name(operator):
     create_cluster(operator)
     output = operator.run("down", typed="yes\n").expect_error()
-    assert "that is not the group's name: nothing was deleted" in output
+    assert "nothing was deleted, because you did not type the resource group's name" in output
     assert "node3-nic" in output
     assert list_mutations(operator.azure) == []
     assert operator.run("down", typed=f"{NAME}\n").code == 0
@@ -66,7 +66,7 @@ def test_down_requires_typing_the_group_name(operator):
 def test_down_refuses_group_not_created_by_up(operator):
     add_nonempty_foreign_group(operator)
     output = operator.run("down", "--yes").expect_error()
-    assert "was not made by `azure up`: nothing was deleted" in output
+    assert f"nothing was deleted, because resource group {NAME} was not created by" in output
     assert list_mutations(operator.azure) == []
 
 
@@ -108,7 +108,7 @@ def test_down_refuses_group_containing_foreign_resource(operator, kind, name, mo
     create_cluster(operator)
     add_resource(operator, kind, name, **more(operator))
     output = operator.run("down", "--yes").expect_error()
-    assert f"holds {name} ({kind}), which `azure up` did not make" in output
+    assert f"contains {name} ({kind}), which `azure up` did not create" in output
     assert list_mutations(operator.azure) == []
     assert operator.state.exists()
 
@@ -123,7 +123,7 @@ def test_down_aborts_when_resource_is_added_during_prompt(operator, *, tagged):
         add_resource(operator, "Microsoft.Network/publicIPAddresses", "shop", **tags)
 
     output = operator.run_with_delayed_answer(
-        "down", "delete all of this: ", add_address
+        "down", "delete everything in it: ", add_address
     ).expect_error()
     assert "shop (Microsoft.Network/publicIPAddresses)" in output
     assert "nothing was deleted" in output.replace("\n", " ")
@@ -133,5 +133,5 @@ def test_down_aborts_when_resource_is_added_during_prompt(operator, *, tagged):
 def test_down_keeps_cluster_key_when_group_is_missing(operator):
     create_cluster(operator)
     operator.azure.groups.clear()  # As if the wrong subscription were selected.
-    assert "nothing to remove" in operator.run("down", "--yes").expect_success()
+    assert "nothing to delete" in operator.run("down", "--yes").expect_success()
     assert (operator.state / "cluster.key").exists()

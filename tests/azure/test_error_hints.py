@@ -68,7 +68,7 @@ AZURE_ERROR_SETUPS = {
     "insufficient_claims": [with_az_session(factors=("pwd",))],
     "AADSTS": [with_az_session(failure_message=EXPIRED)],
     "(login`": [with_az_session(failure_message="Can't get the attribute.")],
-    "does not answer": [add_proxy_response],
+    "does not look like": [add_proxy_response],
     r"\(AZURE": [use_wrong_secret],
     "Subscription": [make_guest],
     "AuthorizationPermissionMismatch": [
@@ -183,14 +183,14 @@ def use_subnet_in_other_region(operator):
 
 
 PREFLIGHT_ERROR_SETUPS = {
-    "was not made by this command. It is empty": add_foreign_group,
-    "was not made by this command and holds 1": add_nonempty_foreign_group,
+    "is empty, but was not created by this tool": add_foreign_group,
+    "contains resources, such as theirs (1 in total)": add_nonempty_foreign_group,
     "is being deleted": lambda operator: add_foreign_group(operator, "Deleting"),
     "was created with other settings": change_immutable_settings,
-    "cluster.key: missing": delete_cluster_key,
-    "would be without the disk": delete_vm_with_shared_disk,
-    "nobody has accepted its terms": use_image_with_unaccepted_terms,
-    "it is in norwayeast, and the cluster in swedencentral": use_subnet_in_other_region,
+    "cluster.key is missing": delete_cluster_key,
+    "would be created without the shared disk": delete_vm_with_shared_disk,
+    "terms have not been accepted": use_image_with_unaccepted_terms,
+    "is in norwayeast, but the cluster's region is swedencentral": use_subnet_in_other_region,
     "size Standard_M8ms is not available": lambda _: ["--size", "Standard_M8ms"],
     "needs 6 more cores": lambda operator: operator.azure.limits.update(cores=4),
 }
@@ -221,7 +221,7 @@ def test_hints_guide_user_without_az_or_mfa_to_a_cluster(newcomer):
     azure.role_seconds = 1
     (newcomer.folder / "bin" / "az").rename(newcomer.folder / "az")
     no_az, no_second_factor = follow_hints_until_created(newcomer)
-    assert "nobody said which subscription: install" in no_az
+    assert "no Azure subscription is selected: install" in no_az
     assert "insufficient_claims" in no_second_factor
 
 
@@ -230,7 +230,7 @@ def test_hints_guide_free_trial_user_to_a_cluster(newcomer):
     newcomer.azure.limits |= {"cores": 4, "PublicIPAddresses": 3}
     newcomer.azure.allowed_regions = ("norwayeast", "francecentral")
     too_small, elsewhere = follow_hints_until_created(newcomer)
-    assert "needs 6 more cores, and this subscription may have 4 more" in too_small
+    assert "needs 6 more cores, but the subscription's quota allows only 4 more" in too_small
     assert "RequestDisallowedByAzure" in elsewhere
 
 
@@ -240,7 +240,7 @@ def test_hints_guide_student_to_a_cluster_with_public_load_balancer(newcomer):
     newcomer.azure.limits = {"cores": 6, "standardBasv2Family": 10, "PublicIPAddresses": 3}
     newcomer.azure.limits |= {"IPv4StandardSkuPublicIpAddresses": 3}
     (error,) = follow_hints_until_created(newcomer)
-    assert "needs 4 more public addresses, and this subscription may have 3 more" in error
+    assert "needs 4 more public addresses, but the subscription's quota allows only 3 more" in error
     assert newcomer.azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")
 
 

@@ -36,7 +36,7 @@ def test_up_closes_removed_ports_and_keeps_foreign_rules(operator):
     get_load_balancer(operator)["loadBalancingRules"].append(foreign)
     operator.write_settings(ports="8443", idle_minutes=30, tcp_reset=False)
     plan = operator.run("plan")
-    assert "loadBalancingRules[tcp-443]: there -> nothing" in plan.output
+    assert "loadBalancingRules[tcp-443]: will be removed" in plan.output
     run_up(operator)
     rules = get_load_balancer(operator)["loadBalancingRules"]
     assert {rule["name"] for rule in rules} == {"tcp-8443", "theirs"}
@@ -64,7 +64,7 @@ def test_cluster_port_is_used_by_probe_and_nodes(operator):
 def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operator):
     operator.write_settings(frontend="internal", ports="all", idle_minutes=100)
     outcome = operator.run("up", "--yes")
-    assert "answers at http://10.0.0.254/, within its network alone, once" in outcome.output
+    assert "reachable at http://10.0.0.254/, only from inside its network, as" in outcome.output
     assert "curl http" not in outcome.output  # The address is not reachable from here.
     assert f"status --cluster {NAME}\n" in outcome.output
     (frontend,) = get_load_balancer(operator)["frontendIPConfigurations"]
@@ -181,7 +181,7 @@ def test_up_refuses_subnet_with_too_few_free_addresses(operator, frontend, free)
     outcome = operator.run("up", "--yes")
     assert outcome.code == 2, outcome.output
     assert list_mutations(operator.azure) == [], outcome.output
-    assert f"it has {free - 1} free addresses, and the cluster needs {free} more" in outcome.output
+    assert f"has {free - 1} free addresses, but the cluster needs {free}." in outcome.output
     operator.azure.resources.popitem()
     run_up(operator)
     assert operator.run("plan").code == 0  # The subnet is full, but no address is needed.
@@ -199,7 +199,7 @@ def test_restricted_nodes_behind_nat_gateway_require_private_peer_addresses(oper
     outcome = operator.run("up", "--yes")
     assert outcome.code == 2, outcome.output
     assert list_mutations(operator.azure) == [], outcome.output
-    assert "from its NAT gateway out, not from their own public" in outcome.output
+    assert "the subnet's NAT gateway out instead of their public" in outcome.output
     assert "--peer-address private`" in outcome.output
     operator.write_settings(subnet=SUBNET, peer_address="private", **closed)
     run_up(operator)

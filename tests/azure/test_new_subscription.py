@@ -13,7 +13,7 @@ from tests.azure.support.fake_azure.server import TOKEN
 from tests.azure.support.helpers import create_cluster, list_mutations
 from tests.azure.support.matchers import match_put
 
-ROLE_PROMPT = "You lack the role Storage Blob Data Contributor for the web site's files, in cluster"
+ROLE_PROMPT = ", you need the role Storage Blob Data Contributor. Azure takes up to ten minutes"
 ROLE_MISSING = "`az role assignment create --role"
 SMALLEST_SIZE = "Standard_F1als_v7"
 
@@ -36,7 +36,7 @@ def run_suggested_command(operator, refused, typed="y\n"):
 
 def assert_cluster_created(operator, outcome):
     assert outcome.code == 0, outcome.output
-    assert "Cluster active-passive-cluster answers at" in outcome.output
+    assert "Cluster active-passive-cluster will be reachable at" in outcome.output
     machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
 

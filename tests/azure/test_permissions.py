@@ -17,8 +17,9 @@ def test_documented_role_has_exactly_the_required_actions(operator):
 
 
 DATA_ROLE_HINT = (
-    " needs a role for the web site's files, which Owner and Contributor do not include. Let an"
-    ' owner run `az role assignment create --role "Storage Blob Data Contributor" --assignee '
+    " lacks the role for reading and uploading releases. Owner and Contributor do not include it."
+    " Ask an owner of the subscription to run"
+    ' `az role assignment create --role "Storage Blob Data Contributor" --assignee '
 )
 
 
@@ -41,13 +42,15 @@ def test_unreadable_web_site_is_reported_and_other_changes_are_applied(operator)
     plan = operator.run("plan")
     assert plan.code == 3, plan.output
     assert "change    firewall node1-nsg" in plan.output
-    assert "upload    release\n          it can't be looked at: Authorization" in plan.output
+    assert (
+        "upload    release\n          the published release could not be read: Auth" in plan.output
+    )
     assert DATA_ROLE_HINT in plan.output
     outcome = operator.run_with_delayed_answer(
         "up", "Go on? [y/N]: ", lambda: None, "y\nn"
     )  # Declines the role.
     output = outcome.expect_error()
-    assert "changed while you were asked" not in output
+    assert "changed after the plan was shown" not in output
     assert DATA_ROLE_HINT in output
     assert not re.search("RequestId|Time:", output)
     ssh = operator.azure.get_firewall_rules("node1")["AllowSshFromOperator"]

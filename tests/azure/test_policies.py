@@ -87,7 +87,7 @@ def test_private_storage_account_requires_up_from_inside_the_network(operator):
     )
     operator.azure.inside = False
     refused = operator.run("up", "--yes").expect_error()
-    assert "run this from inside, where its private name is known." in refused
+    assert "Run this command on a computer in that network, where" in refused
     assert "virtualMachines" not in list_resource_types(operator)
     operator.azure.inside = True
     assert_cluster_works(operator)
@@ -98,7 +98,7 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     operator.azure.storage_closed = True
     operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
     up = operator.run("up", "--yes")
-    assert f"let that serve {operator.state}/site, now and after each release" in up.output
+    assert f"serve the directory {operator.state}/site, and keep it up to date" in up.output
     assert f"bootstrap_url = {CUSTOM_SITE_URL}/bootstrap\n" in operator.azure.get_custom_data(
         "node1"
     )

@@ -148,9 +148,9 @@ def with_settings(**values):
 
 REFUSALS = [
     # A function that prepares the situation, the expected message, and extra options.
-    (add_nonempty_foreign_group, "was not made by this command and holds 1 resources (payroll-db"),
-    (add_nonempty_foreign_group, "was not made by this command and holds 1 resources", "--adopt"),
-    (add_group, "It is empty: run `"),
+    (add_nonempty_foreign_group, "contains resources, such as payroll-db (1 in total)"),
+    (add_nonempty_foreign_group, "was not created by this tool and already contains", "--adopt"),
+    (add_group, "To use it for the cluster, run `"),
     (
         add_group_being_deleted,
         f"`az group wait --deleted --name {NAME} --subscription {SUBSCRIPTION}`",
@@ -170,14 +170,17 @@ REFUSALS = [
     (create_cluster, "--cluster-port=80`", "--cluster-port", "8080"),
     (WITHOUT_PORT_TAG, "--cluster-port=80`", "--cluster-port", "81"),
     (create_cluster, "--region=swedencentral`", "--region", "northeurope"),
-    (delete_cluster_key, "cluster.key: missing. Run `ssh azureuser@"),
-    (replace_cluster_key, "cluster.key: not the key of this cluster"),
+    (delete_cluster_key, "cluster.key is missing. To copy it from a node, run `ssh azureuser@"),
+    (replace_cluster_key, "cluster.key belongs to another cluster"),
     (use_private_key_as_public, "id.pub: not a public SSH key: use one line like"),
-    (with_quota("cores", 5), "needs 6 more cores, and this subscription may have 5 more.\nRun `"),
+    (
+        with_quota("cores", 5),
+        "needs 6 more cores, but the subscription's quota allows only 5 more.\nRun `",
+    ),
     (with_quota("standardBasv2Family", 4), "needs 6 more cores of standardbasv2family"),
     (with_quota("PublicIPAddresses", 3), "needs 4 more public addresses"),
     (with_quota("StandardSkuPublicIpAddresses", 3), "needs 4 more public addresses"),
-    (delete_vm_and_lower_quota, "the cluster needs 2 more cores, and this subscription"),
+    (delete_vm_and_lower_quota, "the cluster needs 2 more cores, but the subscription's"),
     (use_ecdsa_key, "use one line of ssh-ed25519 or ssh-rsa"),
     (delete_signing_key, "or name yours with signing_key in cluster.toml"),  # `up` has no --key.
     (
@@ -187,9 +190,12 @@ REFUSALS = [
     (use_wrong_secret, "service principal the-operator (AZURE_CLIENT_ID) was refused: "),
     (
         use_missing_address_service,
-        "give the range that may reach SSH, like --ssh-from 203.0.113.7/32",
+        "Give the address range that may connect by SSH, such as --ssh-from 203.0.113.7/32",
     ),
-    (with_settings(size="Standard_M8ms"), "Standard_M8ms is not available to you in zone 2"),
+    (
+        with_settings(size="Standard_M8ms"),
+        "Standard_M8ms is not available to this subscription in zone 2",
+    ),
     (with_settings(witness_size="Standard_None"), "node3: size Standard_None is not available"),
     # One example of invalid settings stands for all of them.
     (
@@ -206,7 +212,7 @@ REFUSALS = [
     ),
     (with_settings(image="Debian:debian-12:withdrawn:latest"), "there is no such image in sweden"),
     (use_ipv6_address, "ssh_from: '2001:db8::7/32' is no address range"),
-    (with_settings(), "nobody said which subscription: ", "--subscription", ""),
+    (with_settings(), "no Azure subscription is selected: ", "--subscription", ""),
     (with_settings(), "begins with https://", "--arm-endpoint", "http://127.0.0.1"),
     (delete_ssh_directory, "active-passive: operator's key: no file"),
     (forge_release, "generation 2: its signature is no operator's"),
@@ -218,7 +224,7 @@ REFUSALS = [
     (with_subnet(SUBNET.replace(NETWORK_GROUP, "none")), "there is no such subnet"),
     (
         with_subnet(SUBNET.replace(SUBSCRIPTION, "0" * 8)),
-        f"use one of the cluster's subscription, {SUBSCRIPTION}",
+        f"Use a subnet in the cluster's subscription, {SUBSCRIPTION}",
     ),
     (
         with_subnet(SUBNET.replace(NETWORK_GROUP, NAME)),
@@ -230,7 +236,7 @@ REFUSALS = [
     ),
     (
         with_subnet(SUBNET, "northeurope"),
-        "it is in northeurope, and the cluster in swedencentral: run `",
+        "in northeurope, but the cluster's region is swedencentral. To use the subnet's region",
     ),
     (switch_cluster_to_existing_subnet, "--subnet=`. Or run"),
     (create_balancer_without_interfaces, "--subnet=`. Or first run"),
@@ -247,7 +253,7 @@ REFUSALS = [
     # A disk must be larger to be shared by more nodes.
     (with_settings(nodes=5, disk_gib=512), "use 513 or more"),
     (with_settings(nodes=7, disk_gib=4096), "use 4097 or more"),
-    (with_settings(nodes=11, disk_gib=9000), "10 nodes at most can share a disk"),
+    (with_settings(nodes=11, disk_gib=9000), "at most 10 nodes can share a disk"),
 ]
 
 
@@ -295,8 +301,11 @@ def test_plan_registers_no_providers_in_new_subscription(operator, *, with_group
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        ({"size": "Standard_M8ms"}, "Standard_M8ms is not available to you in zone 2"),
-        ({"nodes": 11}, "needs 22 more cores, and this subscription may have 20 more"),
+        (
+            {"size": "Standard_M8ms"},
+            "Standard_M8ms is not available to this subscription in zone 2",
+        ),
+        ({"nodes": 11}, "needs 22 more cores, but the subscription's quota allows only 20 more"),
     ],
 )
 def test_up_checks_sizes_and_quota_right_after_registering_providers(operator, changed, message):

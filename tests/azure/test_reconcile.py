@@ -98,7 +98,7 @@ def test_up_aborts_when_plan_changes_during_prompt(operator):
     outcome = operator.run_with_delayed_answer(
         "up", "Go on? [y/N]: ", lambda: operator.azure.remove_vm("node2"), "y"
     )
-    assert "changed while you were asked: nothing was done" in outcome.expect_error()
+    assert "nothing was done, because the resources on Azure changed" in outcome.expect_error()
     assert list_mutations(operator.azure) == []
 
 
@@ -112,7 +112,7 @@ def test_changing_source_ranges_keeps_foreign_firewall_rules(operator):
     )
     plan = operator.run("plan")
     assert plan.code == 3
-    assert "securityRules[AllowHttpFromInternet]: there -> nothing" in plan.output
+    assert "securityRules[AllowHttpFromInternet]: will be removed" in plan.output
     run_up(operator)
     rules = operator.azure.get_firewall_rules("node2")
     assert set(rules) == {
@@ -155,7 +155,7 @@ def test_up_reverts_manual_changes_to_resources(operator):
     nic["ipConfigurations"][0]["properties"]["loadBalancerBackendAddressPools"] = []
     plan = operator.run("plan")
     assert "probes[probe].noHealthyBackendsBehavior: AllProbedUp -> AllProbedDown" in plan.output
-    assert "loadBalancerBackendAddressPools[nodes]: nothing -> new" in plan.output
+    assert "loadBalancerBackendAddressPools[nodes]: will be added" in plan.output
     run_up(operator)
     assert take_snapshot(operator) == before
 
@@ -165,7 +165,8 @@ def test_up_reports_but_does_not_resize_existing_vm(operator):
     operator.write_settings(size="Standard_D2s_v5")
     output = operator.run("up").expect_success()
     assert (
-        "virtual machine node1 stays, though it differs: hardwareProfile.vmSize:"
+        "virtual machine node1 differs from the settings, but is not updated:"
+        " hardwareProfile.vmSize:"
         " Standard_B2als_v2 -> Standard_D2s_v5" in output
     )
     assert list_mutations(operator.azure) == []

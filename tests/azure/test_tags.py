@@ -29,4 +29,6 @@ def test_new_tag_is_added_to_all_but_vms_and_foreign_tags_are_kept(operator):
     address = operator.azure.get_resource("publicIPAddresses", "node1PublicIp")
     assert address["tags"]["owner"] == "web"
     again = operator.run("plan", "--tags", "owner=web").expect_success()
-    assert "virtual machine node1 stays, though it differs: tags.owner" in again
+    assert (
+        "virtual machine node1 differs from the settings, but is not updated: tags.owner" in again
+    )

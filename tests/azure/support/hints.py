@@ -33,7 +33,7 @@ MANUAL_STEPS = {
     "Ask Azure for a higher quota": request_quota_increase,
     "upgrade them to pay-as-you-go": upgrade_subscription,
     "upgrade it if": upgrade_subscription,
-    "run this from inside": lambda operator: setattr(operator.azure, "inside", True),
+    "on a computer in that network": lambda operator: setattr(operator.azure, "inside", True),
     "unset them": lambda operator: operator.environment.pop("AZURE_CLIENT_ID"),
     "install the Azure CLI": lambda operator: (operator.folder / "az").rename(
         operator.folder / "bin" / "az"
@@ -111,7 +111,7 @@ def follow_hints_until_created(operator, *options, alternative=0, hints=None):
         if hints is not None:
             hints.append(get_hint(outcome))
         outcome, up_argv = follow_hint(operator, outcome, up_argv, alternative)
-    assert "answers at" in outcome.output
+    assert "will be reachable at" in outcome.output
     machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
     return errors
