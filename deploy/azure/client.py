@@ -26,7 +26,7 @@ from azure.core.pipeline.policies import (
 )
 from azure.core.polling import LROPoller
 from azure.mgmt.compute import ComputeManagementClient
-from azure.mgmt.compute.models import Disk, VirtualMachine
+from azure.mgmt.compute.models import Disk, VirtualMachine, VirtualMachineUpdate
 from azure.mgmt.core.policies import ARMChallengeAuthenticationPolicy
 from azure.mgmt.network import NetworkManagementClient
 from azure.mgmt.network.models import (
@@ -266,7 +266,10 @@ class AzureClient:
             with translate_decode_errors(self.target.arm_endpoint):
                 yield
         except (AzureError, OSError) as error:
-            message = self.format_error_with_hint(error, step_name)
+            message = format_azure_error(error)
+            # Building a hint may query Azure, which may fail too.
+            with suppress(AzureError):
+                message = self.format_error_with_hint(error, step_name)
             raise CommandError(f"{step_name}: {message}") from error
 
     # The resource group
@@ -346,6 +349,18 @@ class AzureClient:
     def wait_for_resource(self, operation: LROPoller[Any]) -> Body:
         """Wait for a create or update operation to finish, and return the resulting resource."""
         return require_id(wait_for_operation(operation))
+
+    def patch_vm(self, name: str, body: Body) -> None:
+        """Update only the given fields of a VM, and wait until Azure has applied them."""
+        vms = self.compute.virtual_machines
+        # The SDK does not repeat a PATCH whose response was lost, unless it is told that it may.
+        operation = vms.begin_update(
+            self.scope.group,
+            name,
+            VirtualMachineUpdate(body),
+            retry_on_methods=frozenset({"GET", "PATCH"}),
+        )
+        wait_for_operation(operation)
 
     def get_virtual_network(self, group: str, name: str) -> Body | None:
         """Fetch a virtual network from any resource group, or return None if it does not exist."""

@@ -32,6 +32,14 @@ does not look like Azure's
     unset them and run `az login`.
 (login`|PowerShell|machine) was refused:
     Run `az login`, and try again.
+userAssignedIdentities/assign/action.* linked scope\(s\) '(?P<identity>/[\w./()-]+)
+    You are signed in with {whose}, which may not assign the managed identity.
+    Ask an owner of the identity to run `az role
+    assignment create --role "Managed Identity Operator" --assignee {id} --scope '{identity}'
+    --subscription {subscription}`, and try again after ten minutes.
+FailedIdentityOperation
+    Check that the managed identity named in this error exists. If it does not, create it or correct
+    the setting managed_identity. Then try again.
 AuthorizationFailed
     You are signed in with {whose}, which lacks this permission. Ask an owner of the subscription to
     run `az role assignment create --role Contributor --assignee {id} --scope

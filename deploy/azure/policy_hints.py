@@ -125,7 +125,8 @@ def find_fix(cluster: AzureCluster, violation: Violation, step_name: str) -> Fix
     field = violation.tested_field or ""
     if field.lower() == VM_SIZE_FIELD:
         return find_size_fix(cluster, violation, step_name)
-    if step_name.startswith("virtual machine ") and step_name in cluster.existing:
+    resource_key = step_name.removeprefix("identity of ")
+    if resource_key.startswith("virtual machine ") and resource_key in cluster.existing:
         return None  # `azure up` does not update the tags of a VM.
     tag = TAG_FIELD_PATTERN.fullmatch(field)
     if tag:

@@ -42,8 +42,10 @@ from deploy.azure.resources import (
     Body,
     Resource,
     build_custom_data,
+    build_identity_body,
     get_provisioning_state,
     has_allocation_failed,
+    has_identity,
 )
 from deploy.azure.response_check import translate_decode_errors
 from deploy.release.edit import (
@@ -169,6 +171,9 @@ def plan_changes(cluster: AzureCluster) -> dict[str, Change]:
         changes[key] = plan_resource_change(resource, cluster.existing.get(key))
     for name, step in get_site_steps(cluster).items():
         changes[name] = step.plan(cluster)
+    for name in find_identity_steps(cluster):
+        identity_name = cluster.settings.managed_identity.rpartition("/")[2]
+        changes[name] = Change(Action.CHANGE, (f"add {identity_name}, without a restart",))
     return changes
 
 
@@ -200,6 +205,9 @@ def reconcile_cluster(cluster: AzureCluster, tracker: StepTracker) -> None:
         with tracker.track_step(name, step.plan(cluster).action):
             run_with_blob_data_role(cluster, tracker, partial(step.apply, cluster))
     reconcile_resources(cluster, "virtual machine", tracker)
+    for name, vm_name in find_identity_steps(cluster).items():
+        with tracker.track_step(name, Action.CHANGE):
+            retry_transient_errors(partial(assign_identity, cluster, vm_name))
 
 
 def register_providers(cluster: AzureCluster, tracker: StepTracker) -> None:
@@ -386,6 +394,34 @@ def validate_group_key(cluster: AzureCluster, cluster_key: str) -> None:
     tags = group.get("tags") or {}
     if "key" in tags and tags["key"] != compute_key_fingerprint(cluster_key):
         raise CommandError(CONCURRENT_CHANGE_MESSAGE)
+
+
+# The managed identity
+
+
+def find_identity_steps(cluster: AzureCluster) -> dict[str, str]:
+    """Return the names of existing VMs that lack the configured identity, keyed by step name."""
+    identity_id = cluster.settings.managed_identity
+    steps = {}
+    for node in cluster.plan.nodes:
+        key = f"virtual machine {node.name}"
+        vm = cluster.existing.get(key)
+        if identity_id and vm and not has_identity(vm, identity_id):
+            steps[f"identity of {key}"] = node.name
+    return steps
+
+
+def assign_identity(cluster: AzureCluster, vm_name: str) -> None:
+    """Add the configured managed identity to an existing VM, and keep its other identities.
+
+    A PATCH needs permission only for the new identity, while a PUT needs it for all of them
+    (Azure/azure-cli pull request 6845).
+    """
+    # The VM is read again, because a policy may just have given it a system-assigned identity.
+    vm = cluster.client.get_vm(vm_name) or {}
+    current_type = (vm.get("identity") or {}).get("type") or ""
+    body = build_identity_body(cluster.settings.managed_identity, current_type)
+    cluster.client.patch_vm(vm_name, body)
 
 
 # The website that hosts releases

@@ -12,7 +12,7 @@ from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.hints import follow_hints_until_created
 from tests.azure.support.matchers import match_put
-from tests.azure.support.scenarios import SUBNET, add_existing_network
+from tests.azure.support.scenarios import IDENTITY, SUBNET, add_existing_network
 
 
 def with_subscription(**state):
@@ -64,7 +64,15 @@ def forbid_public_addresses(operator):
     operator.azure.forbidden = "public addresses"
 
 
+def forbid_assigning_identity(operator):
+    operator.azure.identities = {IDENTITY.lower()}
+    operator.azure.denied = ("Microsoft.ManagedIdentity/*",)
+    return ["--managed-identity", IDENTITY]
+
+
 AZURE_ERROR_SETUPS = {
+    "userAssignedIdentities": [forbid_assigning_identity],
+    "FailedIdentityOperation": [lambda _: ["--managed-identity", IDENTITY]],
     "insufficient_claims": [with_az_session(factors=("pwd",))],
     "AADSTS": [with_az_session(failure_message=EXPIRED)],
     "(login`": [with_az_session(failure_message="Can't get the attribute.")],

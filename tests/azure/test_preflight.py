@@ -232,7 +232,7 @@ REFUSALS = [
     ),
     (
         with_subnet("web"),
-        "subnet = web: use the resource id of a subnet, which `az network vnet subnet",
+        "subnet = web: use the resource ID of a subnet, like /subscriptions/ID/resourceGroups",
     ),
     (
         with_subnet(SUBNET, "northeurope"),

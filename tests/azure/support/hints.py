@@ -5,7 +5,7 @@ import shlex
 import subprocess
 
 from tests.azure.support.fake_azure.operator import NAME
-from tests.azure.support.scenarios import add_group
+from tests.azure.support.scenarios import IDENTITY, add_group
 
 YES = "y\ny\n"
 
@@ -29,6 +29,7 @@ def create_empty_group(operator):
 
 MANUAL_STEPS = {
     "create an empty resource group": create_empty_group,
+    "create it or correct": lambda operator: operator.azure.identities.add(IDENTITY.lower()),
     "after ten minutes": lambda operator: setattr(operator.azure, "role_seconds", 0),
     "Ask Azure for a higher quota": request_quota_increase,
     "upgrade them to pay-as-you-go": upgrade_subscription,

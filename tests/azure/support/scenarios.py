@@ -53,6 +53,12 @@ def add_existing_network(operator, location="swedencentral"):
         }
 
 
+IDENTITY = (
+    f"/subscriptions/{SUBSCRIPTION}/resourceGroups/Security/providers/Microsoft.ManagedIdentity"
+    "/userAssignedIdentities/shop"
+)
+
+
 def write_file(operator, name, content):
     """Write a file in the operator's directory and return its path."""
     path = operator.folder / name
