@@ -37,6 +37,7 @@ WEBHOOK_URL_PATTERN = re.compile(r"https?://\S+")
 OUTAGE_TOPIC = "outage"
 NO_REDUNDANCY_TOPIC = "weak"
 UNPATCHED_TOPIC = "unpatched"
+KILLED_STOP_TOPIC_PREFIX = "killed: "
 
 
 class NotificationState(NamedTuple):
@@ -125,12 +126,17 @@ def build_notification_messages(
 ) -> dict[str, str]:
     """Return a message, keyed by topic, for everything that is currently worth reporting.
 
-    Any node reports an outage. Only the serving node reports the rest, to avoid duplicates.
+    Any node reports an outage, and the units that it has killed. Only the serving node reports the
+    rest, to avoid duplicates.
     """
     markers = result.view.markers
     messages = {}
     if result.cluster_outage:
         messages[OUTAGE_TOPIC] = f"{result.cluster_outage}."
+    if killed_stop := context.local.killed_stop:
+        # This waits for the failover to end, or else it would take a premature outage alert along.
+        text = "" if result.cluster_outage else f"On {context.node_name}, {killed_stop}."
+        messages[f"{KILLED_STOP_TOPIC_PREFIX}{killed_stop}"] = text
     if result.state.role != RolePhase.SERVING:
         return messages
     suffix = "" if last_active_node in ("", context.node_name) else f", after {last_active_node}"
@@ -190,7 +196,10 @@ def update_notification_state(
     if OUTAGE_TOPIC in messages and (outage_alerted or OUTAGE_TOPIC in persistent_topics):
         # During a lasting outage, each new attempt to serve is not worth a message.
         messages = {
-            topic: messages[topic] for topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC) if topic in messages
+            topic: text
+            for topic, text in messages.items()
+            if topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC)
+            or topic.startswith(KILLED_STOP_TOPIC_PREFIX)
         }
     # Forget topics that no longer apply, so that they are reported again if they come back.
     notified = [

@@ -96,6 +96,7 @@ class LocalStatus(NamedTuple):
     has_unflushed_data: bool = False  # Much data has yet to be written to the shared disk.
     is_leaving: bool = False  # The agent is shutting down, and hands over the role first.
     outage_alert_sent: bool = False  # The operator has been notified of the current outage.
+    killed_stop: Reason | None = None  # The units that a recent demotion had to kill.
 
     # Problems that lower this node's rank.
     unfit_reason: Reason | None = None  # It cannot serve.

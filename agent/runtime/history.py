@@ -104,6 +104,11 @@ class HistoryRecorder:
         if lines or not self._paths.history_page.exists():
             append_history(self._paths, lines)
 
+    def record_event(self, event: str, timestamp: float, reason: Reason) -> None:
+        """Append a history line for an event that does not change the node's state."""
+        line = format_history_line(event, timestamp, self._context, {"reason": reason})
+        append_history(self._paths, [line])
+
     def _build_context(self, status: dict[str, Any], result: CycleResult) -> HistoryContext:
         """Extract the state that the history tracks from the content of `status.json`."""
         node_name = status["node"]

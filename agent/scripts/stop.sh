@@ -22,6 +22,8 @@
 #     groups         The cgroups of the units, one per line.
 #     frozen         The term whose probe could not be removed because the file system was frozen.
 #     killed         The units that failed while they were being stopped. See generator.sh.
+#     overran        The units that were killed before they had stopped, each with the limit that it exceeded. The
+#                    agent reports them and removes the file (agent/features/killed_stop.py).
 #
 # The shell exits if it cannot fork, for example when memory has run out. The EXIT trap then fences the node, so
 # fence_immediately and the functions that it calls must use only shell builtins, and no subshell.
@@ -116,6 +118,19 @@ has_time_left() {
     [ "$remaining_cs" -gt 0 ]
 }
 
+# Add the cgroups that still have processes to `overran`. This must not delay their kill, so it starts no process.
+record_populated_cgroups() {
+    limit=lease
+    if [ "$kill_at_cs" = "$stop_deadline_cs" ]; then
+        limit=stop_seconds
+    fi
+    for cgroup in $cgroups; do
+        if read -r _ is_populated < "/sys/fs/cgroup/$cgroup/cgroup.events" && [ "$is_populated" = 1 ]; then
+            echo "${cgroup##*/} $limit" >> overran
+        fi
+    done
+}
+
 # Usage: list_units STATES UNIT...
 # On a busy machine, systemctl can take a second to respond.
 list_units() {
@@ -169,6 +184,7 @@ stop_deadline_cs=$((now_cs + stop_seconds * 100 - kill_delay_cs))
 # This loop runs in the background, because step 4 can be slow on a busy machine.
 while [ -e stops ]; do
     if ! has_time_left; then
+        record_populated_cgroups
         kill_cgroups
         remaining_cs=20 # Kill again soon, because systemd may still start a process.
     fi
@@ -233,7 +249,14 @@ done
 kill "$killer_pid"
 
 # A unit that failed only because of this stop counts as stopped. Earlier failures stay visible.
-list_failed_units | grep -vxF "$failed_before" | tee -a killed | xargs -r -d '\n' timeout 2 systemctl reset-failed
+failed_by_stop=$(list_failed_units | grep -vxF "$failed_before")
+if [ -n "$failed_by_stop" ]; then
+    printf '%s\n' "$failed_by_stop" >> killed
+    # systemd itself kills a unit whose own timeout is shorter. For each unit, it prints Result before Id.
+    timeout 1 systemctl show --property=Id,Result -- $failed_by_stop |
+        sed -n '/^Result=timeout$/,/^$/ s/^Id=\(.*\)/\1 TimeoutStopSec/p' >> overran
+    timeout 2 systemctl reset-failed $failed_by_stop
+fi
 
 if [ -n "$still_running" ]; then
     exit 0 # The EXIT trap kills once more, and `stops` tells the agent that the stop has not finished.

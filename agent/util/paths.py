@@ -102,6 +102,9 @@ class Paths:
         self.cgroup_list = self.runtime_dir / "groups"
         # These units were killed while stopping. Their next start makes up for the unclean stop.
         self.killed_units = self.runtime_dir / "killed"
+        # stop.sh lists the units that did not stop in time, and the agent keeps a report of them.
+        self.overrun_units = self.runtime_dir / "overran"
+        self.killed_stop_report = self.config_dir / "killed_stop.json"
         # These flags exist while disk.py checks the shared disk, or has a lot to flush to it.
         self.disk_check_flag = self.runtime_dir / "checks_disk"
         self.disk_flush_flag = self.runtime_dir / "saves_disk"

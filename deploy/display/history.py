@@ -22,7 +22,7 @@ MIN_UNCERTAINTY_SHOWN_SECONDS = 0.1
 
 
 def render_history_table(history: RoleHistory) -> RenderableType:
-    """Return a table of the role changes, with notes on unreachable nodes and on patching."""
+    """Return a table of the role changes, with notes on unreachable nodes, kills and patching."""
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
     for heading in ("when", "before", "after", "nobody active", "why"):
         table.add_column(heading, overflow="fold")
@@ -43,6 +43,9 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         Text(f"{name}: {error}: what the others saw of it is here.", "yellow")
         for name, error in history.fetch_errors.items()
     ]
+    for event in history.events:
+        if event["event"] == "killed":
+            notes.append(Text(f"{event['node']}: {event.get('reason', '')}.", "bold yellow"))
     notes += [Text(line) for line in describe_patch_outages(history.role_changes)]
     return Group(table if history.role_changes else Text("No role change is known."), *notes)
 

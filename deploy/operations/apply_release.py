@@ -333,16 +333,19 @@ def wait_until_applied(
     cluster = load_cluster_endpoints(session.state_dir)
     timeout = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
     # A new active node also needs time to start the service.
-    timeout += max(node.start_seconds or 0 for node in fetch_cluster_view(cluster).nodes)
+    initial_view = fetch_cluster_view(cluster)
+    timeout += max(node.start_seconds or 0 for node in initial_view.nodes)
     timeout += request.extra_timeout_seconds
 
     announced_nodes: set[str] = set()
     announced_job_wait = None
+    known_kills = set(describe_killed_stops(initial_view))
     completed_at = None
     spinner_text = f"waiting for the nodes, {timeout:.0f} s at most"
     with console.status(spinner_text) if console.is_terminal else nullcontext():
         for poll_count, view in enumerate(poll_cluster_views(cluster, timeout), start=1):
             lagging_nodes = find_lagging_nodes(view, release.generation)
+            announce_new_kills(session, view, known_kills)
             if poll_count == 1:
                 for notice in request.list_notices(view, release):
                     session.echo(notice)
@@ -383,6 +386,19 @@ def find_job_wait(view: ClusterView, release: Release, request: ChangeRequest) -
     if request.should_stop_waiting(view, release):
         return None
     return describe_job_wait(view, release)
+
+
+def describe_killed_stops(view: ClusterView) -> list[str]:
+    """Return a message for each node that recently killed units which did not stop in time."""
+    return [f"{node.node}: {node.killed_stop}." for node in view.nodes if node.killed_stop]
+
+
+def announce_new_kills(session: ClusterSession, view: ClusterView, known_kills: set[str]) -> None:
+    """Print each killed stop that is not in `known_kills`, and add it there."""
+    for message in describe_killed_stops(view):
+        if message not in known_kills:
+            known_kills.add(message)
+            session.echo(f"warning: {message}")
 
 
 def is_release_refused(view: ClusterView, lagging_nodes: dict[str, str], release: Release) -> bool:

@@ -101,6 +101,8 @@ class NodeView(NamedTuple):
     setup: Annotated[str | None, "setup"] = None  # Why the application is not installed yet.
     unfit: Annotated[str | None, "unfit"] = None  # Why the node cannot become active.
     warning: Annotated[str | None, "warning"] = None  # A problem that does not affect the role yet.
+    # The units that the node killed within the last day because they did not stop in time.
+    killed_stop: Annotated[str | None, "killed_stop", OMIT_IF_DEFAULT] = None
     outage: Annotated[str | None, "outage"] = None  # Why clients are not served, if the node knows.
     # The term of an active node, or the highest term that a passive node has voted for.
     term: Annotated[int | None, "term"] = None

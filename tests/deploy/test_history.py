@@ -202,3 +202,14 @@ def test_unsupported_picture_extension_is_rejected(cluster, tmp_path):
 def test_history_fails_when_no_node_has_one(cluster):
     result = cluster.run(history_command)
     assert "no node tells its history (node1: its agent notes nothing yet" in str(result.exception)
+
+
+def test_history_names_killed_units(cluster):
+    histories = make_power_cut_histories()
+    reason = loader.Reason("stop_killed", "redis.service was killed", unit="redis.service")
+    histories["node1"].append(990, "killed", reason=reason)
+    serve_histories(cluster, histories)
+    assert "node1: redis.service was killed." in cluster.run(history_command).output
+    events = json.loads(cluster.run(history_command, "--json").output)["events"]
+    assert events[-1]["codes"] == {"reason": {"code": "stop_killed", "unit": "redis.service"}}
+    assert len(fetch_role_changes(cluster)) == 4

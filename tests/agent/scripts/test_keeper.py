@@ -92,6 +92,7 @@ nice -n -20 sh $1/keeper.sh 7 $1/html # as systemd starts it
 sleep 1  # what still runs shows
 {{ ls /run/bootstrap $1/html; systemctl list-units --state=active --plain --no-legend; }} > $1/left
 systemctl list-units --state=failed --plain --no-legend > $1/failed
+cat /run/bootstrap/overran > $1/overran || :
 {later}
 """
 
@@ -123,12 +124,17 @@ class Case(NamedTuple):
     failed: str = ""  # A unit that has failed before the stop and may stay failed.
     later: str = ""  # Runs in the node's next active term.
     has_link: bool = True  # If false, only the agent's record lists the unit, as with Quadlet.
+    overran: str = ""  # A line that stop.sh must write about a killed unit.
 
 
 RESTARTS = "[Service]\nRestart=always\nRestartSec=0\n" + LOOP
 WRITER = {"writer.service": PART + "[Service]\n" + LOOP}
 CASES = {
-    "ignores SIGTERM": Case(WRITER),
+    "ignores SIGTERM": Case(WRITER, overran="writer.service lease"),
+    "own stop timeout is shorter": Case(
+        {"writer.service": PART + "[Service]\nTimeoutStopSec=100ms\n" + LOOP},
+        overran="writer.service TimeoutStopSec",
+    ),
     "unit only in agent's record": Case(
         {"shop.service": RESTARTS, "active.target.d/more.conf": "[Unit]\nWants=shop.service\n"},
         has_link=False,
@@ -239,6 +245,7 @@ def test_lease_expiry_removes_probe_and_kills_service(tmp_path, case):
         assert ("frozen" in left) == (case.meanwhile == FREEZE)
         assert case.failed in ["", *failed], failed
         assert joined not in failed, failed
+        assert case.overran in ["", *(tmp_path / "overran").read_text().splitlines()]
     finally:
         (top / "cgroup.kill").write_text("1")  # This includes child cgroups.
         groups = [*sorted((each for each in top.rglob("*") if each.is_dir()), reverse=True), top]

@@ -1,0 +1,114 @@
+"""Reports units that were killed at a demotion because they had not stopped in time.
+
+Such a unit may have been saving its data. stop.sh lists it, and this feature passes that on to
+`status.json`, the history and the webhook.
+"""
+
+import contextlib
+import json
+import time
+from collections.abc import Mapping
+from typing import Annotated, Any, NamedTuple
+
+from agent.protocol.context import LocalStatus
+from agent.rules.effects import CycleResult
+from agent.runtime.feature import Feature
+from agent.util.clocks import format_utc
+from agent.util.files import read_optional_text, write_atomic
+from agent.util.json_codec import read_json, to_json
+from agent.util.reason import Reason
+
+KILLED_STOP_WARNING_SECONDS = 86_400
+KILLED_STOP_NOTIFICATION_SECONDS = 3600
+"""A node forgets its sent notifications when it reboots, so old news is not offered for long."""
+SERVICE_SLICE = "active.slice"
+
+
+class KilledStop(NamedTuple):
+    """The last demotion at which this node killed units, stored in killed_stop.json."""
+
+    killed_at: Annotated[int, "at"]  # This is a Unix time.
+    message: Annotated[str, "message"]
+    first_unit: Annotated[str, "unit"]
+
+    def to_reason(self) -> Reason:
+        """Return the message together with its reason code."""
+        return Reason("stop_killed", self.message, unit=self.first_unit)
+
+
+def describe_exceeded_limit(limit: str, stop_seconds: float) -> str:
+    """Return why a unit was killed and what to do about it, given the limit that stop.sh names."""
+    if limit == "lease":
+        return (
+            "the node's lease ended before the stop had finished, so `stop_seconds` did not apply"
+        )
+    if limit == "TimeoutStopSec":
+        return (
+            "the stop took longer than the unit's own TimeoutStopSec=. Raise that setting, and"
+            f" `stop_seconds` ({stop_seconds:g}) if necessary"
+        )
+    return f"the stop took longer than {stop_seconds:g} s. Raise `stop_seconds`"
+
+
+def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledStop | None:
+    """Return a report on the lines `UNIT LIMIT` that stop.sh wrote, or None if there are none."""
+    limit_by_unit: dict[str, str] = {}
+    for line in text.splitlines():
+        unit, _, limit = line.partition(" ")
+        if unit and limit:
+            limit_by_unit.setdefault(unit, limit)
+    if not limit_by_unit:
+        return None
+    # The slice contains the units. It is only named if the agent had not seen them running yet.
+    if len(limit_by_unit) > 1:
+        limit_by_unit.pop(SERVICE_SLICE, None)
+    units_by_limit: dict[str, list[str]] = {}
+    for unit, limit in limit_by_unit.items():
+        units_by_limit.setdefault(limit, []).append(unit)
+    sentences = []
+    for limit, units in units_by_limit.items():
+        verb = "was" if len(units) == 1 else "were"
+        sentences.append(
+            f"{', '.join(units)} {verb} killed at {format_utc(killed_at)} and may have lost data:"
+            f" {describe_exceeded_limit(limit, stop_seconds)}"
+        )
+    return KilledStop(killed_at, "; ".join(sentences), next(iter(limit_by_unit)))
+
+
+class KilledStopFeature(Feature):
+    """Keeps the report of the last killed stop on disk, because a reboot often follows a stop."""
+
+    def start_run(self) -> None:
+        """Load the saved report."""
+        self.report: KilledStop | None = read_json(self.paths.killed_stop_report, KilledStop)
+
+    def find_recent_report(self, max_age_seconds: float) -> Reason | None:
+        """Return the last killed stop, or None if there was none within the given time."""
+        if self.report and abs(time.time() - self.report.killed_at) < max_age_seconds:
+            return self.report.to_reason()
+        return None
+
+    def before_cycle(self, local: LocalStatus) -> LocalStatus:
+        """Add a recent killed stop to the local status, from which notifications are built."""
+        return local._replace(killed_stop=self.find_recent_report(KILLED_STOP_NOTIFICATION_SECONDS))
+
+    def after_cycle(self, _result: CycleResult) -> Mapping[str, Any]:
+        """Record the units that a finished stop has killed, and warn about them for a day."""
+        if not self.paths.stopping_flag.exists():
+            with contextlib.suppress(OSError):  # Normally, stop.sh has left no list.
+                self.collect_report()
+        reason = self.find_recent_report(KILLED_STOP_WARNING_SECONDS)
+        self.warning = reason.message if reason else ""
+        return {"killed_stop": reason} if reason else {}
+
+    def collect_report(self) -> None:
+        """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""
+        killed_at = int(self.paths.overrun_units.stat().st_mtime)
+        text = read_optional_text(self.paths.overrun_units) or ""
+        report = parse_killed_stop(text, killed_at, self.settings.stop_seconds)
+        if report:
+            if report != self.report:
+                self.report = report
+                self.executor.history.record_event("killed", killed_at, report.to_reason())
+            write_atomic(self.paths.killed_stop_report, json.dumps(to_json(report)), sync=True)
+        self.paths.overrun_units.unlink()

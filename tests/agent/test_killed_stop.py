@@ -1,0 +1,83 @@
+"""Tests for reporting units that were killed because they did not stop in time."""
+
+import json
+import os
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+
+KILLED_REDIS = "active.slice stop_seconds\nredis.service stop_seconds\nredis.service lease\n"
+
+
+@pytest.fixture
+def node(open_node):
+    """Return node2, which is passive."""
+    node = open_node(me="node2")
+    node.set_peer_active("node1")
+    run_periods(node)
+    return node
+
+
+def report_kill(node):
+    """Write the list that stop.sh leaves, and return the message that is expected for it."""
+    now = int(loader.time.time())
+    node.paths.overrun_units.write_text(KILLED_REDIS)
+    os.utime(node.paths.overrun_units, (now, now))
+    return (
+        f"redis.service was killed at {loader.format_utc(now)} and may have lost data: the stop"
+        " took longer than 10 s. Raise `stop_seconds`"
+    )
+
+
+def test_killed_unit_is_in_status_for_a_day_and_in_history_once(node):
+    message = report_kill(node)
+    run_periods(node, 2)
+    status = node.read_status()
+    assert status["warning"] == status["killed_stop"] == message
+    assert status["codes"]["killed_stop"] == {"code": "stop_killed", "unit": "redis.service"}
+    lines = map(json.loads, node.paths.history_page.read_text().splitlines())
+    assert [line["reason"] for line in lines if line["event"] == "killed"] == [message]
+    node.advance_clock(loader.KILLED_STOP_WARNING_SECONDS)
+    run_periods(node)
+    assert "killed" not in node.paths.status.read_text()
+
+
+def test_kill_is_reported_only_after_stop_has_finished(node):
+    node.paths.stopping_flag.touch()
+    report_kill(node)
+    run_periods(node)
+    assert "killed_stop" not in node.read_status()
+    assert node.paths.overrun_units.exists()
+
+
+@pytest.mark.slow
+def test_webhook_gets_one_message_for_each_kill(node):
+    configure_webhook(node)
+    expected = []
+    for _ in range(2):
+        expected.append(f"lab: On node2, {report_kill(node)}.")
+        run_periods(node, 4)
+        assert list_messages(node) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "parts"),
+    [
+        ("a.service stop_seconds\nb.service stop_seconds\n", ["a.service, b.service were killed"]),
+        ("active.slice lease\n", ["active.slice was killed", "lease ended"]),
+        (
+            "a.service stop_seconds\nb.service TimeoutStopSec\n",
+            ["Raise `stop_seconds`; b.service was killed", "own TimeoutStopSec="],
+        ),
+    ],
+)
+def test_message_names_each_unit_with_limit_that_it_exceeded(text, parts):
+    message = loader.parse_killed_stop(text, 0, 10).message
+    assert [part for part in parts if part not in message] == []
+
+
+@pytest.mark.parametrize("text", ["", "\n \n", "\0\0"])
+def test_empty_or_corrupt_list_reports_nothing(text):
+    assert loader.parse_killed_stop(text, 0, 10) is None
