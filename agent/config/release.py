@@ -175,6 +175,8 @@ class Release(NamedTuple):
             offset_in_week = (
                 WEEKDAYS_FROM_EPOCH.index(weekday) * 86_400 + int(hour) * 3600 + int(minute) * 60
             )
+            # Unix time 0 began a week on a Thursday, so this is the time since the last weekly
+            # start.
             seconds_since_start = (wall_seconds - offset_in_week) % (7 * 86_400)
             start_times.append(int(wall_seconds - seconds_since_start))
         latest_start = max(start for start in start_times if start <= wall_seconds)

@@ -108,7 +108,11 @@ class ApplicationState(NamedTuple):
 
     @property
     def stage(self) -> ApplicationStage:
-        """Return how far this node has got with the application version of the release."""
+        """Return how far this node has got with the application version of the release.
+
+        `proven_version` is the version that has served successfully here. It is None if none ever
+        has, and "" while a new one is being installed or tried.
+        """
         if self.failure_reason:
             return ApplicationStage.FAILED
         if self.proven_version is None:
@@ -136,7 +140,9 @@ def adopt_rollout_step(
 ) -> ApplicationState:
     """Return the state with a new current rollout step, which starts at `now_seconds`.
 
-    If only the reason for a delay has changed, the time spent on each reason is carried over.
+    A step is the active node's latest decision in rolling out an application version. Each reason
+    for a delay has its own timeout. If only the reason has changed, the time spent on each is
+    therefore carried over, so that alternating reasons cannot put off the timeout forever.
     """
     previous = state.rollout_step
     blocked_seconds: dict[str, float] = {}
@@ -156,10 +162,15 @@ def adopt_rollout_step(
 def init_application_state(
     application: Application, checksums: str, installed_checksums: str, previous: ApplicationState
 ) -> ApplicationState:
-    """Return the initial state for an application version that is new to this node."""
+    """Return the initial state for an application version that is new to this node.
+
+    `checksums` lists the files of the new version, and `installed_checksums` those on the node. The
+    main question is which version, if any, counts as having served here (`proven_version`).
+    """
     has_files = checksums == installed_checksums
     proven_version = previous.proven_version or None
     if not proven_version and not previous.version and not has_files:
+        # The node has never tracked a version and lacks these files, so it keeps whatever it ran.
         proven_version = UNKNOWN_VERSION
     if has_files and proven_version != application.version:
         # A recreated VM starts with the version's files, but has never served with them.
@@ -218,12 +229,14 @@ def evaluate_application_trial(
         or result.cluster_outage
         or result.context.local.unhealthy_reason
     ):
+        # Clients are not fully served, so the count of uninterrupted time starts over.
         return state._replace(serving_since=0.0)
     if not state.serving_since:
         if state.baseline_restarts is None:
             state = state._replace(baseline_restarts=service.restart_count)
         return state._replace(serving_since=now_seconds)
     served_seconds = now_seconds - state.serving_since
+    # The health checks have had time to pass, so from here on their failure counts.
     if served_seconds >= warmup_seconds:
         state = state._replace(is_warmed_up=True)
     if state.is_warmed_up and served_seconds >= APPLICATION_TRIAL_SECONDS:
@@ -232,7 +245,11 @@ def evaluate_application_trial(
 
 
 def is_unit_missing_enablement(paths: Paths, unit: str) -> bool:
-    """Return whether a unit is meant to start with active.target, but has not been enabled."""
+    """Return whether a unit is meant to start with active.target, but has not been enabled.
+
+    active.target groups the units that run only on the active node. Such a unit would be stopped
+    with the target, but never started with it.
+    """
     # ServiceReadinessFeature writes this file.
     managed_lines = (read_optional_text(paths.managed_units) or "").splitlines()
     stops_with_role = f"{unit} {ACTIVE_TARGET}" in managed_lines
@@ -244,7 +261,10 @@ def is_unit_missing_enablement(paths: Paths, unit: str) -> bool:
 
 
 def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterContext) -> str:
-    """Return a status message that says what this node waits for before installing a version."""
+    """Return a status message that says what this node waits for before installing a version.
+
+    `step` is the active node's latest decision in the rollout, and names the node whose turn it is.
+    """
     if step.state == RolloutState.WAITING:
         return f"waits with {version}: {step.reason}"
     if context.node_name in context.drained:
@@ -303,7 +323,11 @@ class ApplicationUpdateFeature(Feature):
 
     @property
     def should_start_setup(self) -> bool:
-        """Return whether it is this node's turn to install, and setup.sh has yet to be started."""
+        """Return whether it is this node's turn to install, and setup.sh has yet to be started.
+
+        It is this node's turn if the rollout step names it for installing, or if no step exists for
+        the version. An installation that has failed is retried by setup.service itself.
+        """
         is_retrying = self.has_files and (self.paths.config_dir / "setup.failed").exists()
         is_own_turn = (
             self.own_step_state in SETUP_STEP_STATES or self.step.state == RolloutState.NOT_STARTED
@@ -319,12 +343,16 @@ class ApplicationUpdateFeature(Feature):
             self.state = state
 
     def before_cycle(self, local: LocalStatus) -> LocalStatus:
-        """Add this node's application version and rollout progress to its local status."""
+        """Add this node's application version and rollout progress to its local status.
+
+        Peers see these fields in this node's heartbeat, and the active node steers the rollout by
+        them. Nothing is added if the release has no application.
+        """
         release = self.executor.release
         if not (release and release.application):
             return local
         with contextlib.suppress(OSError):  # The next cycle tries again.
-            self.load_version_manifest(release.application, 0)
+            self.load_version_manifest(release.application, timeout_seconds=0)
         state = self.state
         local = local._replace(
             proven_version=state.proven_version,
@@ -332,13 +360,17 @@ class ApplicationUpdateFeature(Feature):
             application_error="",
             rollout_step=state.rollout_step,
         )
+        # The new version's file list is not decrypted yet, so there is no progress to report.
         if state.version != release.application.version:
             return local
+        # Report a result only for the rollout's latest attempt. That of an earlier attempt would be
+        # mistaken for the outcome of this one.
         if state.is_current_attempt:
             local = local._replace(
                 installed_version=state.version if self.is_set_up else "",
                 application_error=self.find_application_error(),
             )
+        # Favor this node in the election if it is to try the version, or avoid it if it lags.
         return self.adjust_ranking(local)
 
     def adjust_ranking(self, local: LocalStatus) -> LocalStatus:
@@ -348,6 +380,7 @@ class ApplicationUpdateFeature(Feature):
         or untested version is avoided.
         """
         state = self.state
+        # The passive role is the empty string, so `role` is true only on the active node.
         role = self.executor.role
         if state.stage == ApplicationStage.FAILED:
             message = f"its new application failed: {state.failure_reason}"
@@ -378,8 +411,11 @@ class ApplicationUpdateFeature(Feature):
             return self.state.failure_reason
         problem = find_setup_problem(self.paths) if self.has_files else None
         if problem:
+            # An installation that is merely unfinished is no error.
             return problem.message if problem.code == "setup_failed" else ""
         if self.state.stage == ApplicationStage.IN_PROGRESS:
+            # The version may have brought a unit file without enabling it, so that it would never
+            # run.
             for line in self.state.checksums.splitlines():
                 name = line[SETUP_FILE_NAME_COLUMN:]
                 if name and is_unit_missing_enablement(self.paths, name):
@@ -394,7 +430,7 @@ class ApplicationUpdateFeature(Feature):
             return {"application": None, "application_due": ""}
         application = release.application
         with contextlib.suppress(OSError):  # The next cycle tries again.
-            self.load_version_manifest(application, 0)
+            self.load_version_manifest(application, timeout_seconds=0)
             if self.state.version == application.version:
                 self.advance_rollout(result, release, application)
         progress: Reason | str = ""
@@ -430,6 +466,8 @@ class ApplicationUpdateFeature(Feature):
         installed_checksums = read_setup_checksums(self.paths, application.version)
         state = init_application_state(application, checksums, installed_checksums, self.state)
         if application.is_preinstalled and state.proven_version != application.version:
+            # The operator installed this version by hand, so record it as set up and as having
+            # served.
             (self.paths.config_dir / "setup.done").touch()
             write_atomic(self.paths.setup_checksums, checksums, sync=True)
             state = state._replace(proven_version=application.version)
@@ -445,6 +483,7 @@ class ApplicationUpdateFeature(Feature):
         state = self.state
         markers = result.view.markers
         now_seconds = result.view.observation.now_seconds
+        # The term numbers this node's time as the active node. 0 stands for a passive node.
         term = result.state.term if result.state.role in STARTING_OR_SERVING else 0
         if term != state.term:  # The service restarts with each term, and so does the trial.
             state = state._replace(serving_since=0.0, baseline_restarts=None, is_warmed_up=False)
@@ -474,7 +513,11 @@ class ApplicationUpdateFeature(Feature):
         self.save_state(self.apply_step(state))
 
     def apply_step(self, state: ApplicationState) -> ApplicationState:
-        """Return the state with the version marked on trial, proven or failed, as its step says."""
+        """Return the state with the version marked on trial, proven or failed, as its step says.
+
+        A step is the active node's latest decision in the rollout. Its verdict applies to every
+        node that has the version installed, not only to the one that tried it.
+        """
         step = state.rollout_step
         if step.version != state.version:
             return state
@@ -499,7 +542,13 @@ class ApplicationUpdateFeature(Feature):
         return state
 
     def finish_run(self) -> bool:
-        """Start installing the version if it is this node's turn, or resume after a power cut."""
+        """Start installing the version if it is this node's turn, or resume after a power cut.
+
+        Only a passive node installs. It begins once its own agent is not on trial after an update,
+        and a majority knows the rollout step that names it, so that a failover cannot lose that
+        step. The result is always True, because a rollout never holds up the confirmation of an
+        agent update.
+        """
         result = self.last_result
         release = self.executor.release
         if not (result and release and release.application):
@@ -534,7 +583,11 @@ class ApplicationUpdateFeature(Feature):
             try_systemctl("reset-failed", *units)
 
     def start_setup(self) -> None:
-        """Start setup.service to install the wanted application version. Raises `OSError`."""
+        """Start setup.service to install the wanted application version. Raises `OSError`.
+
+        setup.sh installs the files that `setup.sha256` lists. If that list is still another
+        version's, it is replaced first.
+        """
         config_dir = self.paths.config_dir
         if not self.has_files:
             # A recent `setup.tries` means that setup.sh is still installing another version.
@@ -549,6 +602,7 @@ class ApplicationUpdateFeature(Feature):
             # The file list goes first: without it, a reboot at this point installs nothing.
             for name in ("setup.sha256", "setup.done", "setup.failed"):
                 (config_dir / name).unlink(missing_ok=True)
+            # A version's name ends with eight hex digits that identify its files.
             version_hash = self.state.version[-8:]
             write_atomic(config_dir / "setup.version", f"{version_hash}\n", sync=True)
             write_atomic(self.paths.setup_checksums, self.state.checksums, sync=True)
@@ -557,6 +611,7 @@ class ApplicationUpdateFeature(Feature):
     def describe_progress(self, application: Application, result: CycleResult) -> Reason:
         """Return a status that says how far this node is with a version not yet proven here."""
         version = application.version
+        # Ignore a step from an earlier publication of the same version, which may have failed.
         step = self.step if self.step.publication == application.publication else RolloutStep()
         if application == self.undecryptable_application:
             message = f"the list of files of {version} failed to be decrypted"

@@ -49,7 +49,11 @@ class ServiceReadinessFeature(Feature):
         self.reloader: BackgroundWorker[None] = self.executor.systemd_tasks.create_worker()
 
     def find_problem(self) -> Reason | None:
-        """Return why the application is not ready to run on this node, or None if it is."""
+        """Return why the application is not ready to run on this node, or None if it is.
+
+        The setup script must have finished, and every unit of the service must be guarded, which
+        means that it cannot start on a passive node.
+        """
         service_units = self.executor.context.local.service_units
         # One good result per run is enough. A bad one is rechecked, as a reload may have fixed it.
         if self.unguarded_reason:
@@ -68,9 +72,15 @@ class ServiceReadinessFeature(Feature):
         return local._replace(unfit_reason=local.unfit_reason or self.find_problem())
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Save the service's units, and return any setup problem for status.json."""
+        """Record which systemd units make up the service, and report any setup problem.
+
+        The units that systemd reported in this election cycle, and those that an operator has
+        stopped, are written to files in /etc/bootstrap so that they are known after a reboot. The
+        result holds the `setup` entry of status.json.
+        """
         service = result.view.observation.service
         self.warning = service.warning_text
+        # None means that systemd has not reported the units.
         if service.managed_units is not None:
             with contextlib.suppress(OSError):  # The next cycle tries again.
                 self.save_managed_units(service.managed_units)
@@ -106,8 +116,11 @@ class ServiceReadinessFeature(Feature):
         saved_text = read_optional_text(self.paths.manually_stopped_units) or "0"
         saved_until, *saved_names = saved_text.split()
         if not result.state.has_role:
+            # Every unit is stopped on a passive node, so the list can only shrink there.
             names = [name for name in names if name in saved_names]
         if context.preferred_node == context.node_name and switchover_until != int(saved_until):
+            # A new switchover to this node asks for the service to run here, so forget earlier
+            # stops.
             names = [name for name in names if name not in saved_names]
         if names != saved_names:
             text = " ".join([str(switchover_until), *names]) if names else ""

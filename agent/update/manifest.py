@@ -66,12 +66,17 @@ FileDigests = dict[Path, set[str]]
 
 
 def read_owned_files(paths: Paths) -> FileDigests:
-    """Return the files that the cluster has created on this node, with their known digests."""
+    """Return the files that the cluster has created on this node, with their known digests.
+
+    They are listed in the manifest, a file in the format of `sha256sum`. Files that were installed
+    without a manifest entry get an empty set of digests, which matches any content.
+    """
     manifest = read_optional_text(paths.manifest)
     owned: FileDigests = {}
     for line in (manifest or "").splitlines():
         digest, _, name = line.partition("  ")
         owned.setdefault(Path(paths.root, name[1:]), set()).add(digest)
+    # Until the first installation ends, the files that started it are the cluster's too.
     names = [] if paths.installed_flag.exists() else [*INSTALLER_FILES]
     was_node = any((paths.config_dir / name).exists() for name in ("installed", "joined", "before"))
     # Agents up to 0.5.0 keep no manifest, and one may have run since the manifest was written.
@@ -107,6 +112,10 @@ def is_file_unmodified(path: Path, digests: set[str]) -> bool:
 def update_manifest(paths: Paths, files: Mapping[Path, str]) -> None:
     """Record files in the manifest before they are written. Raises `OSError`.
 
+    The manifest lists the SHA-256 of each file that the cluster owns. A file that is about to
+    change gets both its old and its new digest, so it is recognized even if the installation is
+    interrupted.
+
     A file with empty text is about to be deleted, and leaves the manifest. A file that the
     operator has edited is backed up first.
     """
@@ -117,6 +126,7 @@ def update_manifest(paths: Paths, files: Mapping[Path, str]) -> None:
         current_digest = hash_file(path)
         digests = {current_digest} if current_digest else set()
         if current_digest and not is_file_unmodified(path, recorded_digests):
+            # The operator edited this file. Its content must not be recorded as the cluster's.
             digests = recorded_digests
             if path in files:
                 write_atomic(get_backup_path(path), path.read_bytes())
