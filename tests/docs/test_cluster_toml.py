@@ -15,8 +15,6 @@ TEMPLATE = read_document("docs/cluster.toml")
 UNCOMMENTED_TEMPLATE = re.sub(r"^#(?=\w+ = )", "", TEMPLATE, flags=re.MULTILINE)
 INTEGER_SETTINGS = [name for name, field in SETTING_FIELDS.items() if type(field.default) is int]
 
-read = load_settings_text  # tests/deploy/test_settings.py imports this name.
-
 
 def find_setting_paragraph(name):
     """Return the template's paragraph that contains a setting and its comment, or ""."""

@@ -10,7 +10,7 @@ from unittest.mock import ANY
 import pytest
 
 from tests.agent.support import loader
-from tests.docs.examples import find_unit_errors
+from tests.docs.support.examples import find_unit_errors
 from tests.support.packaging import run_command
 
 CHECKOUT = Path(__file__).parents[3]
