@@ -277,7 +277,7 @@ def announce_command(name: str, kind: str, notice_seconds: float | None) -> None
 @lab_command.command("withdraw")
 @click.argument("name", metavar="NODE")
 def withdraw_command(name: str) -> None:
-    """Remove a node's scheduled events, as Azure does once they are over."""
+    """Remove a node's scheduled events, as if they were over."""
     with lock_running_lab() as lab:
         count = events.withdraw_events(events.EVENTS_FILE, lab.get_node(name).name)
     console.print(f"{name}: {count} scheduled events are over.")
