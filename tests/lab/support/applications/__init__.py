@@ -7,9 +7,13 @@ after crashes and moves.
 """
 
 import re
+import secrets
+import shutil
 import subprocess
 from itertools import pairwise
 from pathlib import Path
+
+from deploy.cluster.settings import read_cluster_toml
 
 FOLDER = Path(__file__).parents[4] / "docs/applications"
 LAB_UP_COMMAND = re.compile(r"^ *active-passive lab (up --config .*?)(?: +#.*)?$", re.MULTILINE)
@@ -20,6 +24,15 @@ def run(command, text="", seconds=20):
     return subprocess.run(
         command, input=text, capture_output=True, text=True, timeout=seconds, check=True
     ).stdout
+
+
+def copy_example(name, destination):
+    """Copy all examples, create the secret files of the named one, and return its directory."""
+    shutil.copytree(FOLDER, destination / "applications")
+    directory = destination / "applications" / name
+    for file in read_cluster_toml(directory / "cluster.toml").get("secrets", ()):
+        (directory / file).write_text(f"{secrets.token_hex(16)}\n")
+    return directory
 
 
 def list_names():
