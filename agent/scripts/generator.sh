@@ -62,16 +62,90 @@ find_unit_file() {
     echo /dev/null # Generators run in parallel, so another one may still be writing the file.
 }
 
-# Usage: write_cleanup_drop_in UNIT UNIT_FILE
+# Usage: list_drop_ins SERVICE
+# Print the paths of the service's drop-ins, in the order in which systemd applies them (systemd.unit(5)).
+list_drop_ins() {
+    directories="$unit_dir.control $unit_dir /run/systemd/system /usr/local/lib/systemd/system /usr/lib/systemd/system"
+    # shellcheck disable=SC2086 # Each directory is one word.
+    aliases=$(find $directories -maxdepth 1 \( -lname "$1" -o -lname "*/$1" \) -printf '%f ' 2> /dev/null) || :
+    names="$1 ${1%%@*}@.service $aliases"
+    # The drop-ins of web-.service also apply to web-shop.service, and those of `service` to all services.
+    prefix=${1%%@*}
+    while [ "${prefix%-*}" != "$prefix" ]; do
+        prefix=${prefix%-*}
+        names="$names $prefix-.service"
+    done
+    # Of several files with the same name, only the first one counts.
+    for name in $names service; do
+        for directory in $directories; do
+            for file in "$directory/$name.d"/*.conf; do
+                if [ -r "$file" ]; then
+                    printf '%s\n' "${file##*/}$file"
+                fi
+            done
+        done
+    done | LC_ALL=C sort --stable --unique -t / -k 1,1 | sed 's,^[^/]*,,'
+}
+
+# This awk program reads a service's unit file and drop-ins (systemd.syntax(7)). If the service has RemainAfterExit=yes,
+# it prints an ExecCondition= for each effective ExecStop= command, which runs that command after a killed stop.
+cleanup_program=$(
+    cat << 'AWK'
+function print_command(words, count,    prefix, program, guard, i) {
+    program = words[1]
+    match(program, /^["']?[-@:+!]*/)
+    prefix = substr(program, 1, RLENGTH)
+    program = (prefix ~ /^["']/ ? substr(prefix, 1, 1) : "") substr(program, RLENGTH + 1)
+    # With the prefix @, the second word is only the name of the process.
+    for (i = (prefix ~ /@/ ? 3 : 2); i <= count; i++) program = program " " words[i]
+    guard = "grep -sqxF -- \"$$0\" /run/bootstrap/killed && \"$$@\"; :"
+    # systemd turns $$ into $, unless the command has the prefix ":".
+    if (prefix ~ /:/) gsub(/\$\$/, "$", guard)
+    gsub(/[^:+!]/, "", prefix)
+    print "ExecCondition=" prefix "/bin/sh -c '" guard "' %n " program
+}
+function print_commands(text,    words, count, word) {
+    while (match(text, /([^ \t"'\\]|\\.|"([^"\\]|\\.)*"|'([^'\\]|\\.)*')+/)) {
+        word = substr(text, RSTART, RLENGTH)
+        text = substr(text, RSTART + RLENGTH)
+        if (word != ";") words[++count] = word
+        if (count && (word == ";" || text == "")) {
+            print_command(words, count)
+            count = 0
+        }
+    }
+}
+FNR == 1 { section = pending = "" }
+/^[ \t]*[#;]/ { next }
+match($0, /\\+$/) && RLENGTH % 2 { pending = pending substr($0, 1, length($0) - 1) " "; next }
+{ line = pending $0; pending = ""; gsub(/^[ \t]+|[ \t\r]+$/, "", line) }
+line ~ /^\[/ { section = line }
+section != "[Service]" { next }
+sub(/^RemainAfterExit[ \t]*=[ \t]*/, "", line) { remains = tolower(line) ~ /^(1|y|yes|t|true|on)$/ }
+sub(/^ExecStop[ \t]*=[ \t]*/, "", line) { if (line == "") stop_count = 0; else stops[++stop_count] = line }
+END {
+    if (remains) print "[Service]"
+    for (n = 1; remains && n <= stop_count; n++) print_commands(stops[n])
+}
+AWK
+)
+
+# Usage: write_cleanup_drop_in SERVICE UNIT_FILE
 # If a stop is killed, kernel state such as an IP address can stay behind. So if stop.sh has listed the unit in
 # `killed`, its ExecStop= commands run again before its next start. Their result is ignored.
 write_cleanup_drop_in() {
-    {
-        echo '[Service]'
-        # shellcheck disable=SC2016 # systemd turns $$ into $, and sed turns \& into &.
-        run_if_killed='grep -sqxF -- "$$0" /run/bootstrap/killed \&\& "$$@"; :'
-        sed -n "s|^ExecStop=[-@:+!]*\(.*[^\\]\)$|ExecCondition=/bin/sh -c '$run_if_killed' %n \1|p" "$2"
-    } > "$output_dir/$1.d/left-by-stop-of-cluster.conf"
+    cleanup=$(list_drop_ins "$1" | xargs -d '\n' awk "$cleanup_program" "$2") || :
+    if [ -n "$cleanup" ]; then
+        printf '%s\n' "$cleanup" > "$output_dir/$1.d/left-by-stop-of-cluster.conf"
+    fi
+}
+
+# Usage: write_late_order UNIT
+# By default, mounts, sockets and their like start before basic.target and stop after it. But the agent outlives the
+# service at a shutdown, and stops before basic.target. So the agent and such a unit would wait for each other.
+write_late_order() {
+    printf '[Unit]\nDefaultDependencies=no\nConflicts=shutdown.target\nBefore=shutdown.target\n' \
+        > "$output_dir/$1.d/order-of-cluster.conf"
 }
 
 # Usage: write_start_limits UNIT UNIT_FILE
@@ -119,8 +193,12 @@ END
     fi
     write_start_guard "$unit"
 
+    case $unit in
+        *.mount | *.automount | *.swap | *.socket | *.path) write_late_order "$unit" ;;
+    esac
+
     unit_file=$(find_unit_file "$unit")
-    if grep -qE '^RemainAfterExit=(yes|true|on|1)' "$unit_file" && [ "$unit" != "$disk_unit" ]; then
+    if [ "${unit##*.}" = service ] && [ "$unit" != "$disk_unit" ]; then
         write_cleanup_drop_in "$unit" "$unit_file"
     fi
 

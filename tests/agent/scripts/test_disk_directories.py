@@ -1,7 +1,7 @@
 """Test directories on the shared disk with the bundled disk.py and real bind mounts.
 
 Each node is a mount namespace with its own /etc, /run, /srv and /var. As in the lab, a shared
-directory stands in for the disk.
+directory stands in for the disk. tests/lab/test_disk_directories.py covers systemd and the agent.
 """
 
 import os

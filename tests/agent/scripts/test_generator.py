@@ -29,6 +29,8 @@ After=skip-missed-runs@%n.service
 [Timer]
 Persistent=true
 """
+LATE_ORDER = "[Unit]\nDefaultDependencies=no\nConflicts=shutdown.target\nBefore=shutdown.target\n"
+EARLY_SERVICE = "DefaultDependencies=no\nBefore=sysinit.target\n[Service]\nExecStart=/bin/true"
 WRITER = "[Unit]\nPartOf=active.target\n[Service]\nExecStart=/bin/true\n"
 
 
@@ -41,6 +43,8 @@ def build_expected_drop_ins(enabled, *others):
     if enabled.endswith(".service"):
         limit[f"{enabled}.d/limit-of-cluster.conf"] = START_LIMIT
         limit[f"{enabled}.d/0-start-of-cluster.conf"] = NO_START_TIMEOUT
+    if enabled.endswith((".mount", ".swap", ".socket", ".path")):
+        limit[f"{enabled}.d/order-of-cluster.conf"] = LATE_ORDER
     return limit | {
         f"{unit}.d/role-of-cluster.conf": START_GUARD
         + WANTED * (not unit.endswith("@.service"))
@@ -136,7 +140,7 @@ def test_managed_units_require_shared_disk(node):
     drop_ins = {
         name: text
         for name, text in node.run_generator().items()
-        if text not in (START_LIMIT, NO_START_TIMEOUT)
+        if text not in (START_LIMIT, NO_START_TIMEOUT, LATE_ORDER)
     }
     assert {name.partition(".d/")[0]: needs in text for name, text in drop_ins.items()} == {
         **dict.fromkeys(("billing.service", "mail.socket", "mail.service", "mail@.service"), True),
@@ -189,6 +193,61 @@ def test_killed_exec_stop_is_rerun_before_next_start(node, tmp_path):
         assert (tmp_path / "a b").exists() == is_rerun
 
 
+@pytest.mark.parametrize(
+    ("drop_ins", "expected"),
+    [
+        ({"my-tunnel.service.d/a.conf": "ExecStop=\nExecStop=/bin/new"}, ["/bin/new"]),
+        ({"my-tunnel.service.d/a.conf": "ExecStop = /bin/new"}, ["/bin/old", "/bin/new"]),
+        ({"my-.service.d/b.conf": "ExecStop=", "service.d/a.conf": "ExecStop=/bin/new"}, []),
+        ({"alias.service.d/a.conf": "ExecStop=\nExecStop=/bin/new"}, ["/bin/new"]),
+        ({"my-tunnel.service.d/a.conf": "", "service.d/a.conf": "ExecStop="}, ["/bin/old"]),
+        ({"my-tunnel.service.d/a.conf": "RemainAfterExit=no"}, []),
+        ({"my-tunnel.service.d/a.conf": "[X-Notes]\nExecStop="}, ["/bin/old"]),
+        (
+            {"my-tunnel.service.d/a.conf": "ExecStop=\nExecStop=-+/bin/new \\\n# why\n  'a ; b'"},
+            ["+/bin/new 'a ; b'"],
+        ),
+        (
+            {"my-tunnel.service.d/a.conf": 'ExecStop=@/bin/a name x \\; ; "-/bin/b c"'},
+            ["/bin/old", "/bin/a x \\;", '"/bin/b c"'],
+        ),
+    ],
+)
+def test_cleanup_runs_effective_exec_stop(node, drop_ins, expected):
+    node.enable("my-tunnel.service")
+    (node.units / "my-tunnel.service").write_text(f"{WRITER}RemainAfterExit=1\nExecStop=/bin/old\n")
+    (node.units / "alias.service").symlink_to("my-tunnel.service")
+    for name, text in drop_ins.items():
+        (node.units / name).parent.mkdir(exist_ok=True)
+        (node.units / name).write_text(f"[Service]\n{text}\n")
+    text = node.run_generator().get("my-tunnel.service.d/left-by-stop-of-cluster.conf", "")
+    commands = re.findall(r"ExecCondition=(\+?)/bin/sh -c .*? %n (.*)", text)
+    assert [prefix + command for prefix, command in commands] == expected
+
+
+@pytest.mark.parametrize(
+    ("unit", "settings", "wanted_by"),
+    [
+        ("mnt.mount", "[Mount]\nWhat=tmpfs\nWhere=/mnt\nType=tmpfs", "multi-user.target"),
+        ("writer.socket", "[Socket]\nListenStream=8080", "sockets.target"),
+        ("early.service", EARLY_SERVICE, "sysinit.target"),
+        ("writer.path", "[Path]\nPathExists=/mnt/new", "paths.target"),
+    ],
+)
+def test_early_unit_joins_cluster_with_disk_without_ordering_cycle(node, unit, settings, wanted_by):
+    (node.units / "writer.service").write_text(WRITER)
+    (node.units / unit).write_text(f"[Unit]\nPartOf=active.target\n{settings}\n")
+    (node.units / "boot.target").write_text(f"[Unit]\nWants={unit} {wanted_by} local-fs.target\n")
+    node.enable(unit)
+    node.enable("active-disk.service")
+    node.run_generator()
+    env = os.environ | {"SYSTEMD_UNIT_PATH": f"{node.units}:{node.output_dir}:{CHECKOUT}/systemd:"}
+    command = ["systemd-analyze", "verify", "--man=no", node.units / "boot.target"]
+    result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == 0
+    assert "cycle" not in result.stderr
+
+
 def test_timer_job_has_no_start_limit(node):
     node.enable("backup.service")
     node.enable("backup.timer")
@@ -204,7 +263,7 @@ def test_recorded_units_get_start_guard_and_auxiliary_units_no_limit(node):
     )
     node.record.write_text("".join(lines))
     helpers = build_expected_drop_ins("x.mount", r"my\x2dhelper.service", "b.service")
-    del helpers["x.mount.d/role-of-cluster.conf"]
+    del helpers["x.mount.d/role-of-cluster.conf"], helpers["x.mount.d/order-of-cluster.conf"]
     assert (
         node.run_generator()
         == build_expected_drop_ins("a.service")

@@ -1,0 +1,212 @@
+"""Directories on the shared disk follow the role on booted nodes, and survive going back.
+
+tests/agent/scripts/test_disk_directories.py has the quick tests.
+"""
+
+import smtplib
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from deploy.lab import LOAD_BALANCER_IP
+from deploy.lab.variants.old_release import extract_commit
+from tests.lab.prepare import DISK_USERS
+from tests.lab.support.cluster import BootedLab, run_cli, run_lab
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.upgrades import publish_from
+
+pytestmark = pytest.mark.long
+
+RELEASE_WITHOUT_DIRECTORIES = "d6d4057b"
+DISK = "python3 /etc/bootstrap/disk.py"
+FAST_TIMING = ("--period-seconds=6", "--look-seconds=2")
+SLOW_SECONDS = 240
+
+PACKAGES_SETUP = f"""#!/bin/sh
+set -eu
+systemd-sysusers --inline 'u postfix 544 - /var/spool/postfix' 'g postdrop 545' 'u redis 546' \\
+    'g sambashare 547' 'u anna 548'
+echo 'postfix postfix/main_mailer_type select Internet Site' | debconf-set-selections
+apt-get update
+DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \\
+    {" ".join(DISK_USERS)}
+postconf -e 'mynetworks = 0.0.0.0/0' 'defer_transports = smtp' 'smtpd_peername_lookup = no'
+printf 'appendonly yes\\nappendfsync always\\n' >> /etc/redis/redis.conf
+{DISK} bind /var/spool/postfix
+{DISK} bind /var/lib/redis
+{DISK} bind /var/lib/samba
+for unit in postfix redis-server smbd nmbd; do
+    mkdir -p /etc/systemd/system/$unit.service.d
+    printf '[Unit]\\nPartOf=active.target\\n' > /etc/systemd/system/$unit.service.d/cluster.conf
+    systemctl add-wants active.target $unit.service
+done
+"""
+
+# The ledger keeps no file open, so only the order of the stop protects its last entry.
+LEDGER_SETUP = """#!/bin/sh
+set -eu
+mkdir -p /var/lib/ledger /var/lib/archive /srv/active/from-setup
+cd /etc/systemd/system
+cat > ledger.service <<'END'
+[Unit]
+PartOf=active.target
+[Service]
+ExecStartPre=+/usr/bin/install --directory /srv/active/archive
+BindPaths=-/srv/active/archive:/var/lib/archive
+ExecStart=/bin/sh -c 'echo start %H | tee -a /var/lib/ledger/log /var/lib/archive/log; \\
+    exec tail -f /dev/null'
+ExecStop=/bin/sh -c 'sleep 1; echo stop %H | tee -a /var/lib/ledger/log /var/lib/archive/log'
+[Install]
+WantedBy=active.target
+END
+cat > mnt-scratch.mount <<'END'
+[Unit]
+PartOf=active.target
+[Mount]
+What=tmpfs
+Where=/mnt/scratch
+Type=tmpfs
+[Install]
+WantedBy=active.target multi-user.target
+END
+systemctl daemon-reload
+systemctl enable ledger.service mnt-scratch.mount
+"""
+BIND_LINES = f"{DISK} bind /var/lib/ledger\n{DISK} bind /var/lib/archive\n"
+
+
+@contextmanager
+def boot_with_setup(directory, script, *options):
+    """Boot a lab with a shared disk and this setup script, and yield it once node1 is active."""
+    (directory / "setup.sh").write_text(script)
+    run_lab("up", "--disk-gib=1", f"--setup={directory}/setup.sh", *FAST_TIMING, *options)
+    cluster = BootedLab(3, 6, 2, demo=True)
+    cluster.start_sampling()
+    try:
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        yield cluster
+    finally:
+        cluster.stop_sampling()
+    cluster.assert_never_two()
+
+
+def run_script(cluster, name, script):
+    return cluster.shell(name, "sh", "-euc", script).strip()
+
+
+def succeeds(cluster, name, script):
+    with suppress(AssertionError):
+        run_script(cluster, name, script)
+        return True
+    return False
+
+
+def wait_until_active(cluster, name):
+    cluster.wait_for(f"{name} active", lambda: cluster.get_active_nodes() == {name}, SLOW_SECONDS)
+
+
+def crash_active_node(cluster):
+    cluster.power_off("node1")
+    cluster.wait_for("failover", lambda: cluster.get_active_nodes() - {"node1"}, SLOW_SECONDS)
+    return cluster.get_active_nodes().pop()
+
+
+def read_ledger(cluster, name):
+    return run_script(cluster, name, "cat /var/lib/ledger/log").splitlines()
+
+
+@with_no_lab
+def test_postfix_queue_samba_users_and_redis_keys_follow_role(tmp_path):
+    packages = [f"--package={name}" for name in DISK_USERS]
+    options = "--ports=25", *packages
+    with boot_with_setup(tmp_path, PACKAGES_SETUP, *options) as cluster:
+
+        def send_mail():
+            with suppress(OSError), smtplib.SMTP(LOAD_BALANCER_IP, 25, "a.example", 5) as client:
+                return not client.sendmail("a@example.com", "b@example.org", "Subject: bill\n\n.")
+            return False
+
+        def assert_data_present(name):
+            assert run_script(cluster, name, "redis-cli get customer") == "anna"
+            assert "b@example.org" in run_script(cluster, name, "postqueue -j")
+            # Samba would let an unknown user in as a guest, whatever the password.
+            assert succeeds(cluster, name, "smbclient -L localhost -U anna%sesame")
+            assert not succeeds(cluster, name, "smbclient -L localhost -U anna%wrong")
+
+        cluster.wait_for("a mail accepted", send_mail)
+        run_script(cluster, "node1", "redis-cli set customer anna")
+        run_script(cluster, "node1", "printf 'sesame\\nsesame\\n' | smbpasswd -s -a anna")
+        assert not succeeds(cluster, "node2", "pdbedit -L | grep anna")
+        assert_data_present(crash_active_node(cluster))
+        cluster.power_on("node1")
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        assert_data_present("node1")
+
+        run_script(cluster, "node3", "groupmod --gid 600 postdrop")
+        cluster.wait_for(
+            "a warning on node3",
+            lambda: "postdrop is 600" in cluster.fetch_status("node3").get("warning", ""),
+            SLOW_SECONDS,
+        )
+        assert "postdrop is 600" in run_cli("status", "--json")
+        drop_in = "/etc/systemd/system/postfix.service.d/cluster.conf"
+        setting = "[Service]\\nBindPaths=-/srv/active/mail:/var/mail\\n"
+        run_script(cluster, "node3", f"printf '{setting}' >> {drop_in}; systemctl daemon-reload")
+        problems = run_script(cluster, "node3", "! python3 /etc/bootstrap/loader.py check")
+        assert "postdrop is 600" in problems
+        assert "BindPaths= of postfix.service does not apply to postfix@-.service" in problems
+
+
+@with_no_lab
+def test_line_added_to_running_cluster_loses_nothing_in_failed_trial_and_retry(tmp_path):
+    """One directory has its data on node1's own disk, and the other is bound by BindPaths=."""
+    with boot_with_setup(tmp_path, LEDGER_SETUP) as cluster:
+        assert run_script(cluster, "node1", "ls /srv/active") == "archive"
+        assert not succeeds(cluster, "node2", "test -e /srv/active/archive")
+        run_script(cluster, "node1", "echo invoice | tee -a /var/lib/ledger/log /srv/active/*/log")
+
+        (tmp_path / "setup.sh").write_text(LEDGER_SETUP + BIND_LINES)
+        publish = "up", f"--setup={tmp_path}/setup.sh"
+        assert "active-disk.service" in run_lab(*publish, code=1)
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        assert "disk.py copy /var/lib/" in run_script(cluster, "node2", "journalctl -u active-disk")
+        assert run_script(cluster, "node1", "ls /srv/active") == "archive"
+
+        run_script(cluster, "node1", "systemctl stop ledger")
+        run_script(cluster, "node1", f"{DISK} copy /var/lib/ledger")
+        run_script(cluster, "node1", f"{DISK} adopt /var/lib/archive /srv/active/archive")
+        run_script(cluster, "node1", "systemctl start ledger; echo refund >> /var/lib/ledger/log")
+        run_cli("switchover", "--to=node2")
+        wait_until_active(cluster, "node2")
+        assert {"invoice", "refund"} <= set(read_ledger(cluster, "node2"))
+        assert "invoice" in run_script(cluster, "node2", "cat /var/lib/archive/log")
+        assert not succeeds(cluster, "node1", "grep -e ledger -e archive /proc/self/mountinfo")
+
+
+@with_no_lab
+def test_directory_survives_shutdown_disk_failure_and_older_agent(tmp_path):
+    with boot_with_setup(tmp_path, LEDGER_SETUP + f"{DISK} bind /var/lib/ledger\n") as cluster:
+        run_script(cluster, "node1", "echo invoice >> /var/lib/ledger/log; systemctl poweroff")
+        wait_until_active(cluster, "node2")
+        assert read_ledger(cluster, "node2")[-3:] == ["invoice", "stop node1", "start node2"]
+        cluster.power_on("node1")
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        assert not succeeds(cluster, "node1", "journalctl -b | grep 'ordering cycle'")
+        run_script(cluster, "node1", "systemctl is-active local-fs.target mnt-scratch.mount")
+
+        run_script(cluster, "node1", "systemctl kill --signal=KILL active-disk.service")
+        wait_until_active(cluster, "node2")
+        assert run_script(cluster, "node1", "ls /var/lib/ledger") == ""
+        run_script(cluster, "node1", "systemctl reset-failed")
+
+        (tmp_path / "old").mkdir()
+        extract_commit(RELEASE_WITHOUT_DIRECTORIES, tmp_path / "old")
+        publish_from(tmp_path / "old")
+        has_old_files = "! grep -q mount-directories /etc/bootstrap/disk.py"
+        for name in cluster.nodes:
+            cluster.wait_for(name, lambda n=name: succeeds(cluster, n, has_old_files), SLOW_SECONDS)
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        run_script(cluster, "node1", "echo refund >> /var/lib/ledger/log")
+        assert {"invoice", "refund"} <= set(read_ledger(cluster, crash_active_node(cluster)))
+        for name in cluster.nodes:
+            assert not (cluster.get_root(name) / "var/lib/ledger/log").exists()
