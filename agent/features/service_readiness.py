@@ -113,12 +113,12 @@ class ServiceReadinessFeature(Feature):
         release = self.executor.release
         # The expiry time identifies a switchover, so that each one clears the list only once.
         switchover_until = release.preferred.until if release and release.preferred else 0
-        saved_text = read_optional_text(self.paths.manually_stopped_units) or "0"
-        saved_until, *saved_names = saved_text.split()
+        saved_text = read_optional_text(self.paths.manually_stopped_units) or ""
+        saved_until, *saved_names = saved_text.split() or ["0"]
         if not result.state.has_role:
             # Every unit is stopped on a passive node, so the list can only shrink there.
             names = [name for name in names if name in saved_names]
-        if context.preferred_node == context.node_name and switchover_until != int(saved_until):
+        if context.preferred_node == context.node_name and str(switchover_until) != saved_until:
             # A new switchover to this node asks for the service to run here, so forget earlier
             # stops.
             names = [name for name in names if name not in saved_names]

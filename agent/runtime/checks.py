@@ -28,9 +28,16 @@ from agent.runtime.feature import Feature
 from agent.runtime.status_page import find_unfit_reason
 from agent.runtime.trace_log import log_cycle_trace
 from agent.service.query import refresh_service_status
-from agent.service.records import enabled_units, has_cluster_drop_in, known_units
+from agent.service.records import (
+    enabled_units,
+    has_cluster_drop_in,
+    known_units,
+    read_managed_units,
+)
 from agent.service.show_output import parse_show_output
+from agent.service.stop_timeouts import describe_long_stop_timeouts
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
+from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
 from agent.update.install import find_apache_config_error
 from agent.update.release_client import SELF_CHECK_PASSED_MESSAGE
 from agent.util.background import BackgroundTasks
@@ -48,7 +55,6 @@ READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")
 DOCKER_RESTART_POLICY_PATTERN = re.compile(
     r"\brestart[:= ]+[\"']?(always|unless-stopped|on-failure)"
 )
-UNIT_DIRECTORIES = ("etc/systemd/system", "usr/local/lib/systemd/system", "lib/systemd/system")
 
 
 def evaluate_responses(
@@ -120,11 +126,11 @@ def check_node(
     full_disk = find_full_disk(paths)
     if full_disk:
         problems.append(f"the disk at {full_disk} is full")
-    for line in (read_optional_text(paths.managed_units) or "").splitlines():
-        # A line names a unit, followed by any units that made it a part of the service.
-        unit, *pulled_in_by = line.split()
+    for unit, pulled_in_by in read_managed_units(paths):
         if pulled_in_by:
-            print(f"{unit} runs on the active node alone, because of {pulled_in_by[0]}.")
+            print(f"{unit} runs on the active node alone, because of {pulled_in_by}.")
+    for warning in describe_long_stop_timeouts(paths, settings.stop_seconds):
+        print(f"Warning: {warning}")
     if any(problems):
         raise ConfigError("\nloader.py: ".join(str(problem) for problem in problems if problem))
     print(f"{result.reason}. Nothing is wrong here.")
@@ -151,33 +157,18 @@ def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> st
     return f"it sees no majority: {'; '.join(peer_errors)}"
 
 
-def scan_units_part_of_target(paths: Paths) -> set[str]:
-    """Return the units whose unit file or drop-in declares `PartOf=active.target`."""
-    pattern = re.compile(rf"^PartOf=.*\b{ACTIVE_TARGET}\b", re.MULTILINE)
-    units = set()
-    for relative_directory in UNIT_DIRECTORIES:
-        directory = Path(paths.root, relative_directory)
-        for unit_file in directory.glob("*.*"):
-            name = unit_file.resolve().name  # An alias is a symlink to the real unit.
-            if pattern.search(read_optional_text(unit_file) or ""):
-                units.add(name)
-        for drop_in in directory.glob("*.d/*.conf"):
-            if pattern.search(read_optional_text(drop_in) or ""):
-                units.add(drop_in.parent.name.removesuffix(".d"))
-    return units
-
-
 def diagnose_unenabled_units(paths: Paths) -> list[str]:
     """Return a message for each unit that stops with `active.target` but does not start with it.
 
     A package may install such a unit without enabling it.
     """
     # The disk's unit is enabled automatically if the cluster has a shared disk.
-    enabled = {*enabled_units(paths), DISK_UNIT}
+    enabled = {resolve_unit_alias(paths, name) for name in (*enabled_units(paths), DISK_UNIT)}
     # A timer starts the service that has the same name.
     triggered = {f"{name.rpartition('.')[0]}.service" for name in enabled}
+    declared = {name for name, _ in scan_units_part_of(paths, [ACTIVE_TARGET])}
     messages = []
-    for name in sorted(scan_units_part_of_target(paths) - enabled - triggered):
+    for name in sorted(declared - enabled - triggered):
         is_template = "@." in name  # Only a template's instances are enabled.
         if not is_template and not has_cluster_drop_in(paths, name):
             messages.append(

@@ -158,3 +158,50 @@ def test_check_reports_all_problems_at_once(node):
     ):
         assert line.startswith(f"loader.py: {wrong}")
     assert "hunter2" not in result.errors + result.journal
+
+
+def test_check_ignores_blank_lines_in_list_of_units(node):
+    node.join_unit("shop.service", "active")
+    node.paths.managed_units.write_text("\n  \nworker.service shop.service\n\n")
+    assert loader.known_units(node.paths) == ("shop.service", "worker.service")
+    message = "worker.service runs on the active node alone, because of shop.service."
+    assert message in node.run("check").journal.splitlines()
+
+
+@pytest.mark.parametrize("alias_directory", ["lib/systemd/system", "etc/systemd/system"])
+@pytest.mark.parametrize("edited", ["mysql.service", "mariadb.service"])
+@pytest.mark.parametrize("enabled", ["mysql.service", "mariadb.service"])
+def test_check_accepts_unit_that_joined_by_alias(node, alias_directory, edited, enabled):
+    unit_file = Path(node.paths.root, "lib/systemd/system/mariadb.service")
+    unit_file.parent.mkdir(parents=True, exist_ok=True)
+    unit_file.write_text("[Service]\n")
+    drop_in = node.paths.agent_unit.parent / f"{edited}.d/cluster.conf"
+    drop_in.parent.mkdir(parents=True)
+    drop_in.write_text("[Unit]\nPartOf=active.target\n")
+    Path(node.paths.root, alias_directory, "mysql.service").symlink_to(unit_file)
+    assert "add-wants active.target mariadb.service`" in node.run("check").errors
+    node.join_unit(enabled)
+    assert "add-wants" not in node.run("check").errors
+
+
+@pytest.mark.parametrize(
+    ("setting", "effective", "requested"),
+    [
+        ("TimeoutStopSec=0", "infinity", "unlimited time"),
+        ("TimeoutSec=900", "15min", "15min"),
+        ("TimeoutStopSec=90", "1min 30s", "1min 30s"),
+        ("TimeoutStopSec=10.5", "10.500000s", "10.500000s"),
+        ("TimeoutStopSec=10", "10s", None),
+        ("TimeoutStopSec=500ms", "500ms", None),
+        ("TimeoutStartSec=900", "1min 30s", None),  # This is systemd's default.
+    ],
+)
+def test_check_warns_if_unit_asks_for_more_than_stop_seconds(node, setting, effective, requested):
+    node.join_unit("redis.service")
+    node.systemd.unit_files["redis.service"] = f"[Service]\n{setting}\n"
+    node.systemd.properties["redis.service"] = {"TimeoutStopUSec": effective}
+    result = node.run("check")
+    assert result.code == 0
+    warning = f"redis.service asks for {requested} to stop, but a planned move kills it after 10 s"
+    assert (warning in result.journal) == bool(requested)
+    assert ("stop_seconds" in result.journal) == bool(requested)

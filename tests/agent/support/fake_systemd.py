@@ -72,6 +72,7 @@ class Systemd:
         self.units = {}  # The ActiveState of active.target and of each joined unit.
         self.load_states = {}  # The LoadState of each unit that is not loaded.
         self.properties = {}  # Further properties, by unit.
+        self.unit_files = {}  # The output of `systemctl cat`, by unit.
         self.stop_requested_at = {}  # In seconds, by unit. A start clears the entry.
         self.state_after_start = "active"
         self.state_after_stop = "inactive"
@@ -133,6 +134,7 @@ class Systemd:
             return ""
         verbs = {"show": self._show, "start": self._start, "set-environment": self._set_environment}
         verbs |= {"reset-failed": self._reset_failed, "daemon-reload": self._reload}
+        verbs["cat"] = lambda _, name: self.unit_files.get(name, "")
         return verbs[verb](*argv) if verb in verbs else self._accept_other_command(verb, *argv)
 
     def _accept_other_command(self, *argv):
@@ -178,6 +180,8 @@ class Systemd:
         self.paths.keeper.write_text(f"{self.keepers[-1]} {1 << 22}\n")  # No process has this PID.
 
     def _show(self, properties, end, *names):
+        if end == "--value":
+            return self._get_properties(names[-1])[properties.removeprefix("--property=")] + "\n"
         assert properties == f"--property={','.join(loader.UNIT_PROPERTIES)}"
         assert end == "--"
         return "\n\n".join(

@@ -1,0 +1,58 @@
+"""Find the units that ask for more time to stop than the cluster allows."""
+
+import contextlib
+import math
+import re
+from collections.abc import Iterator
+
+from agent.service.records import known_units
+from agent.service.systemd import DISK_UNIT
+from agent.util.paths import Paths
+from agent.util.systemctl import run_systemd_command
+
+STOP_TIMEOUT_SETTING_PATTERN = re.compile(r"^\s*Timeout(Stop)?Sec\s*=", re.MULTILINE)
+SECONDS_PER_TIME_UNIT = {
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1,
+    "min": 60,
+    "h": 3600,
+    "d": 86_400,
+    "w": 604_800,
+    "month": 2_629_800,
+    "y": 31_557_600,
+}
+
+
+def parse_systemd_timespan(text: str) -> float:
+    """Convert a time span that systemctl prints, such as "1min 30s", to seconds, or else to 0."""
+    if text == "infinity":
+        return math.inf
+    parts = re.findall(r"(\d+(?:\.\d+)?)([a-z]+)", text)
+    return sum(float(number) * SECONDS_PER_TIME_UNIT.get(unit, 0) for number, unit in parts)
+
+
+def query_explicit_stop_timeout(unit: str) -> str:
+    """Return the stop timeout that a unit's files set, or "" if they set none or are unreadable."""
+    with contextlib.suppress(OSError):
+        # systemd reports its default of 90 s in the same way as a value that the unit has set.
+        if STOP_TIMEOUT_SETTING_PATTERN.search(run_systemd_command("systemctl", "cat", "--", unit)):
+            options = ("--property=TimeoutStopUSec", "--value")
+            return run_systemd_command("systemctl", "show", *options, "--", unit).strip()
+    return ""
+
+
+def describe_long_stop_timeouts(paths: Paths, stop_seconds: float) -> Iterator[str]:
+    """Yield a warning for each service unit that sets a stop timeout above `stop_seconds`."""
+    for unit in known_units(paths):
+        # The disk's unit is never killed.
+        if unit == DISK_UNIT or not unit.endswith(".service"):
+            continue
+        timeout = query_explicit_stop_timeout(unit)
+        if parse_systemd_timespan(timeout) > stop_seconds:
+            requested = "unlimited time" if timeout == "infinity" else timeout
+            yield (
+                f"{unit} asks for {requested} to stop, but a planned move kills it after"
+                f" {stop_seconds:g} s. If it needs longer, raise `stop_seconds`. Otherwise set"
+                f" TimeoutStopSec={stop_seconds:g} in a drop-in."
+            )
