@@ -27,6 +27,7 @@ from agent.rules.application_rollout import (
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import find_peer_with_newer_release
 from agent.runtime.feature import Feature
+from agent.service.forgotten_units import find_forgotten_units
 from agent.service.records import known_units, linked_units
 from agent.service.status import ServiceState, ServiceStatus, format_units
 from agent.service.systemd import ACTIVE_TARGET
@@ -293,6 +294,8 @@ class ApplicationUpdateFeature(Feature):
         )
         # Each encrypted file list has its own worker, so a late result can't pass for a newer list.
         self.decrypters: dict[str, BackgroundWorker[str]] = {}
+        self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.background.create_worker()
+        self.has_scanned_units = False
         self.last_result: CycleResult | None = None
         self.undecryptable_application: Application | None = None
 
@@ -500,6 +503,7 @@ class ApplicationUpdateFeature(Feature):
             )  # This includes the gap between rounds.
             warmup_seconds = self.settings.healthy_after * round_seconds
             state = evaluate_application_trial(state, result, warmup_seconds)
+            state = self.reject_forgotten_units(state)
 
         step = find_newest_rollout_step(state.rollout_step, markers)
         # A newly active node may not know the newest step, so it waits a cycle before deciding.
@@ -511,6 +515,22 @@ class ApplicationUpdateFeature(Feature):
         if step != state.rollout_step or term != state.term:
             state = adopt_rollout_step(state, step, term, now_seconds)
         self.save_state(self.apply_step(state))
+
+    def reject_forgotten_units(self, state: ApplicationState) -> ApplicationState:
+        """Return the state marked as failed if nothing has started a unit of the version on trial.
+
+        The units are checked once per run, in the background. A later cycle picks up a late result.
+        """
+        if state.stage != ApplicationStage.IN_PROGRESS or not state.serving_since:
+            return state
+        if not self.has_scanned_units:
+            self.has_scanned_units = True
+            self.unit_scanner.submit(lambda _: find_forgotten_units(self.paths))
+        units = self.unit_scanner.result(self.settings.timing.optional_wait_seconds)
+        if isinstance(units, tuple) and units:
+            reason = f"{units[0]} is not enabled, and nothing else starts it"
+            return state._replace(failure_reason=reason, failed_unit=units[0])
+        return state
 
     def apply_step(self, state: ApplicationState) -> ApplicationState:
         """Return the state with the version marked on trial, proven or failed, as its step says.

@@ -27,6 +27,7 @@ from agent.runtime.executor import EffectExecutor, create_executor
 from agent.runtime.feature import Feature
 from agent.runtime.status_page import find_unfit_reason
 from agent.runtime.trace_log import log_cycle_trace
+from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status
 from agent.service.records import (
     enabled_units,
@@ -168,7 +169,7 @@ def diagnose_unenabled_units(paths: Paths) -> list[str]:
     triggered = {f"{name.rpartition('.')[0]}.service" for name in enabled}
     declared = {name for name, _ in scan_units_part_of(paths, [ACTIVE_TARGET])}
     messages = []
-    for name in sorted(declared - enabled - triggered):
+    for name in sorted(declared - enabled - triggered - list_dropped_units(paths)):
         is_template = "@." in name  # Only a template's instances are enabled.
         if not is_template and not has_cluster_drop_in(paths, name):
             messages.append(

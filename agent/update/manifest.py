@@ -57,7 +57,7 @@ EDITED_FILE_HINT = (
 SCRIPT_STATE_FILES = """
     before first-boot has_patch_window join.log joined kept_back patched patched.tmp __pycache__
     setup setup.before setup.done setup.failed setup.run setup.said setup.secret setup.tries
-    setup.version secrets.names secrets.version
+    setup.enabled setup.lines setup.others setup.version secrets.names secrets.version
 """
 """The shell scripts keep these files in /etc/bootstrap, next to the agent's own."""
 

@@ -8,6 +8,7 @@ from agent import ConfigError
 from agent.config.release import SIGNATURE_NAMESPACE
 from agent.config.settings import AgentSettings
 from agent.protocol.marker import remove_markers
+from agent.service.dropped_units import DROPPED_DROP_IN, list_dropped_units
 from agent.service.query import refresh_service_status
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.update.install import get_apache_instance, list_boot_units
@@ -39,9 +40,11 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     if packages is None:
         raise ConfigError("this machine was made for its cluster: delete the machine instead")
     # systemd is queried directly, because the records of a stopped agent may be stale.
-    if managed := refresh_service_status(paths, (ACTIVE_TARGET,)).managed_units:
+    managed = refresh_service_status(paths, (ACTIVE_TARGET,)).managed_units or ()
+    joined = {unit.name for unit in managed if unit.pulled_in_by in (None, ACTIVE_TARGET)}
+    if remaining := joined - list_dropped_units(paths):
         raise ConfigError(
-            f"{managed[0].name} runs with the role: take it out of the cluster first"
+            f"{min(remaining)} runs with the role: take it out of the cluster first"
             " (docs/running-machines.md)"
         )
     files = [
@@ -58,6 +61,7 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     # Template units, which have "@" in their names, cannot be stopped themselves.
     run_logged_command("systemctl", "stop", apache, *(name for name in units if "@" not in name))
     delete_pages(paths)
+    delete_paths(paths, list(paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}")))
     delete_paths(paths, [*files, paths.agent_unit.parent / f"{ACTIVE_TARGET}.wants/{DISK_UNIT}"])
     run_logged_command("systemctl", "daemon-reload")
     run_logged_command("sh", "-c", REMOVE_PORT_GUARD_COMMAND)

@@ -94,6 +94,8 @@ class Paths:
         self.stopping_flag = self.runtime_dir / "stops"
         # This lists the units that belong to the service without being enabled in active.target.
         self.managed_units = self.config_dir / "service"
+        # setup.sh puts a drop-in here for each unit that the application no longer enables.
+        self.dropped_units_dir = self.agent_unit.parent.with_name("system.control")
         self.manually_stopped_units = self.config_dir / "stopped"
         # This keeps manually stopped units from starting along with the others.
         self.inhibited_units_dir = self.runtime_dir / "held"

@@ -39,7 +39,7 @@ ENABLES = """#!/bin/sh
 set -eu
 ls ../../{wants} ..
 for unit in {units}; do ln -sf "/etc/systemd/system/$unit" "../../{wants}/$unit"; done
-exit {code}
+{text}exit {code}
 """
 ONCE = b"#!/bin/sh\necho begun\necho once >> ../ran\n"
 
@@ -54,14 +54,15 @@ class Node:
     """A directory with the files that cloud-init writes on a node."""
 
     def __init__(self, root, site):
-        self.etc = root / "bootstrap"
+        self.root = root
+        self.etc = root / "etc/bootstrap"
         self.bin = root / "bin"
         self.site = site
         for folder in (self.etc, self.bin):
-            folder.mkdir()
+            folder.mkdir(parents=True)
         (self.bin / "sleep").write_text(SLEEP)
         for name in ("dpkg", "systemctl"):
-            (self.bin / name).write_text(f'#!/bin/sh\necho "$*" >> {root}/{name}\n')
+            (self.bin / name).write_text(f'#!/bin/sh\necho "$*" >> {root}/etc/{name}\n')
         for path in self.bin.iterdir():
             path.chmod(0o755)
 
@@ -117,6 +118,28 @@ class Node:
     def enabled_units(self):
         """The units that are enabled under active.target."""
         return sorted(path.name for path in (self.etc.parent / WANTS).iterdir())
+
+    @property
+    def dropped_units(self):
+        """The units that have the drop-in of a unit that is no longer enabled."""
+        drop_ins = self.etc.parent.glob("systemd/system.control/*.d/dropped-of-cluster.conf")
+        return sorted(path.parent.stem for path in drop_ins)
+
+    def enable_by_hand(self, unit, directory=WANTS):
+        link = self.etc.parent / directory / unit
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(f"/etc/systemd/system/{unit}")
+
+    def install_version(self, setup):
+        """Set up a version, which must succeed, and return the script's output."""
+        if (self.etc / "setup.sha256").exists():
+            self.switch_version(setup)
+        else:
+            (self.etc.parent / WANTS).mkdir(parents=True, exist_ok=True)
+            self.write_first_boot_files(setup)
+        result = self.run_setup()
+        assert self.is_done, result.output
+        return result.output
 
     @property
     def failed(self):
@@ -270,7 +293,7 @@ def test_new_version_is_decrypted_and_replaces_old_files(node, key):
 
 def make_version(*units, code=0, text="", **files):
     """Return setup files whose script enables the given units and exits with `code`."""
-    script = ENABLES.format(wants=WANTS, units=" ".join(units), code=code) + text
+    script = ENABLES.format(wants=WANTS, units=" ".join(units), code=code, text=text)
     return {"setup.sh": script.encode()} | dict.fromkeys((*units, *files), b"\n")
 
 
@@ -289,17 +312,111 @@ def test_obsolete_units_are_removed_only_after_successful_setup(node):
     )  # This version fails.
     node.run_setup(max_attempts=2)
     assert node.enabled_units == [*preexisting, own, "exporter.service", "mail.service"]
-    node.switch_version(make_version(own, text="# it also needs mail.service\n"))
-    result = node.run_setup()
-    assert "exporter.service" in result.output  # It stays until this version succeeds.
+    assert node.dropped_units == []
+    node.install_version(make_version(own, "mail.service", text="# no exporter.service\n"))
     assert node.enabled_units == [*preexisting, own, "mail.service"]
-    assert (node.etc.parent / "systemctl").read_text() == "daemon-reload\n"
+    assert node.dropped_units == ["exporter.service"]
+    assert (node.etc.parent / "systemctl").read_text().endswith("daemon-reload\n")
     assert sorted(path.name for path in (node.etc / "setup").iterdir()) == [
         own,
+        "mail.service",
         "setup.sh",
         "state",
     ]
     assert not (node.etc / "setup.before").exists()
+
+
+def test_unit_that_moved_into_archive_stays_enabled_until_it_is_dropped(node):
+    node.install_version(make_version("web.service", "worker.service"))
+    script = f"#!/bin/sh\nfor u in web worker; do ln -s ../$u.service ../../{WANTS}; done\n"
+    node.install_version({"setup.sh": script.encode(), "units.tar": b"\n"})
+    assert node.enabled_units == ["web.service", "worker.service"]
+    assert node.dropped_units == []
+    node.install_version(make_version("web.service"))
+    assert node.enabled_units == ["web.service"]
+
+
+def test_renamed_unit_is_dropped_and_returns_with_old_version(node):
+    node.install_version(make_version("worker.service"))
+    node.install_version(make_version("mail-worker.service"))
+    assert node.enabled_units == ["mail-worker.service"]
+    assert node.dropped_units == ["worker.service"]
+    node.install_version(make_version("worker.service"))
+    assert node.enabled_units == ["worker.service"]
+    assert node.dropped_units == ["mail-worker.service"]
+
+
+def test_units_stay_guarded_while_setup_script_runs(node):
+    node.install_version(make_version("web.service"))
+    text = "cd ../../systemd/system.control; ls active.target.wants; cat web.service.d/*\n"
+    lines = node.install_version(make_version(text=text)).splitlines()
+    assert {"web.service", "ConditionPathExists=/run/bootstrap/starts"} <= set(lines)
+    assert not (node.etc.parent / "systemd/system.control/active.target.wants").exists()
+
+
+def test_units_of_operator_package_and_cluster_stay_enabled(node):
+    package_link = "var/lib/systemd/deb-systemd-helper-enabled/active.target.wants/deb.service"
+    for name in (package_link, "etc/systemd/system/apache2.service.d/bootstrap.conf"):
+        (node.root / name).parent.mkdir(parents=True)
+        (node.root / name).touch()
+    others = ["active-disk.service", "apache2.service", "deb.service"]
+    node.install_version(make_version(*others, "web.service", **{"hand.service": b""}))
+    node.enable_by_hand("hand.service")
+    node.install_version(make_version())
+    assert node.enabled_units == [*others, "hand.service"]
+    node.enable_by_hand("web.service")
+    node.install_version(make_version(text="# The next version.\n"))
+    assert node.enabled_units == [*others, "hand.service", "web.service"]
+    assert node.dropped_units == []
+
+
+def test_only_links_under_units_of_service_are_dropped(node):
+    text = """cd ../../systemd/system
+for unit in web ssh; do
+    mkdir $unit.service.wants
+    ln -s ../$unit-log.service $unit.service.wants
+done
+"""
+    node.install_version(make_version("web.service", text=text))
+    node.install_version(make_version("web.service"))
+    links = node.etc.parent.glob("systemd/system/*.service.wants/*")
+    assert [link.name for link in links] == ["ssh-log.service"]
+    assert node.dropped_units == ["web-log.service"]
+
+
+def test_units_of_interrupted_attempt_are_dropped_by_next_version(node):
+    node.install_version(make_version("old.service", "web.service"))
+    node.switch_version(make_version("new.service", text="kill -KILL 0\n"))
+    assert node.run_setup().code == -signal.SIGKILL
+    node.install_version(make_version("web.service"))
+    assert node.enabled_units == ["web.service"]
+    assert node.dropped_units == ["new.service", "old.service"]
+
+
+@pytest.mark.parametrize("went_back", [False, True], ids=["upgraded", "went back and forth"])
+@pytest.mark.parametrize(
+    ("commands", "shipped"),
+    [
+        ("systemctl enable web worker", ()),
+        ("systemctl --now enable web.service \\\n  'worker.service' # not hand.service", ()),
+        ("systemctl add-wants active.target worker.service", ()),
+        ("for name in web worker; do\n  systemctl enable $name\ndone", ()),
+        ("systemctl enable *.service", ("worker.service",)),
+        ("./enable-units", ("worker.service",)),
+    ],
+)
+def test_units_that_older_agent_set_up_are_dropped(node, commands, shipped, went_back):
+    """Agents up to 0.8.0 leave the script's files in setup.run, but no record of its links."""
+    node.install_version(make_version(**dict.fromkeys(shipped)))
+    if went_back:
+        os.utime(node.etc / "setup.enabled", (0, 0))
+    else:
+        (node.etc / "setup.enabled").unlink()
+    (node.etc / "setup.run/setup.sh").write_text(f"apt-get install hand\n{commands}\n")
+    for unit in ("hand.service", "web.service", "worker.service"):
+        node.enable_by_hand(unit)
+    node.install_version(make_version("web.service", "mail-worker.service"))
+    assert node.enabled_units == ["hand.service", "mail-worker.service", "web.service"]
 
 
 @pytest.mark.parametrize(
