@@ -1,16 +1,16 @@
 #!/bin/sh
-# Installs all parts on a node: runs as root, again until it succeeds.
+# Installs all parts on a node. It runs as root, and is repeated until it succeeds.
 set -eu
 sh ./setup.sh                                 # PostgreSQL
-DEBIAN_FRONTEND=noninteractive apt-get install --yes nginx python3-psycopg2
-rm -f /etc/nginx/sites-enabled/default        # it wants port 80, which is the cluster's
+DEBIAN_FRONTEND=noninteractive apt-get install --yes curl nginx python3-psycopg2
+rm -f /etc/nginx/sites-enabled/default        # This site listens on port 80, which the cluster uses.
 cp nginx.conf /etc/nginx/conf.d/shop.conf
 systemd-sysusers --inline 'u shop 544 Shop'
-cp shop.service worker.service nightly.service nightly.timer /etc/systemd/system/
-# The unit of a package gets its lines from beside.
+cp shop.service shop-answers.service worker.service nightly.service nightly.timer /etc/systemd/system/
+# A drop-in adds the package's own unit to the cluster.
 mkdir -p /etc/systemd/system/nginx.service.d
 printf '[Unit]\nPartOf=active.target\n[Service]\nRestart=always\n' > /etc/systemd/system/nginx.service.d/shop.conf
 systemctl daemon-reload
-systemctl enable shop.service worker.service nightly.timer
+systemctl enable shop.service shop-answers.service worker.service nightly.timer
 systemctl add-wants active.target nginx.service
-systemctl reset-failed nginx.service          # the package has tried to start it at port 80
+systemctl reset-failed nginx.service          # The package has tried to start nginx on port 80.

@@ -1,0 +1,17 @@
+#!/bin/sh
+# Replaces the shop's database with its backup. Run it as postgres on the active node, while the shop is stopped.
+#
+# The backup is loaded into a new database, so later migrations are not in its way, and a missing or damaged backup
+# changes nothing. The replaced database stays as shop_replaced until the next restore.
+set -eu
+cd /srv/active/postgresql
+run_sql() {
+    psql --no-psqlrc --quiet --set=ON_ERROR_STOP=1 --single-transaction --output=/dev/null "$@"
+}
+dropdb --if-exists shop_restored
+createdb --owner=shop shop_restored
+run_sql --file=shop.sql shop_restored
+dropdb --if-exists shop_replaced
+run_sql --command='ALTER DATABASE shop RENAME TO shop_replaced' \
+    --command='ALTER DATABASE shop_restored RENAME TO shop' postgres
+echo "The backup is restored."
