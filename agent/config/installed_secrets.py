@@ -36,3 +36,13 @@ def read_setup_checksums(paths: Paths, version: str) -> str:
     if secrets_version and version.endswith(secrets_version.strip()):
         return checksums
     return ""
+
+
+def has_outdated_secrets(paths: Paths) -> bool:
+    """Return whether the installed application lacks its secrets, as an older agent leaves it."""
+    if not has_secrets(read_optional_text(paths.setup_checksums) or ""):
+        return False
+    secrets_version = read_optional_text(paths.config_dir / "secrets.version")
+    setup_version = read_optional_text(paths.config_dir / "setup.version")
+    # The files of a first-boot document have no version.
+    return secrets_version is None or setup_version not in (None, secrets_version)

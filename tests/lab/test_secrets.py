@@ -117,3 +117,22 @@ def test_secrets_arrive_at_first_boot_roll_out_survive_key_rotation_and_never_le
     assert not (cluster.get_root("node3") / "etc/bootstrap/setup.version").exists()
     assert rollout.read_passwords() == [second] * 3
     rollout.assert_no_leak()
+
+
+@pytest.mark.long
+@with_no_lab
+def test_missing_credential_on_passive_node_is_reported_and_can_be_restored(tmp_path):
+    rollout = SecretRollout(tmp_path)
+    cluster = rollout.cluster
+    password = rollout.publish_password("right", *FAST_LAB)
+    cluster.shell("node2", "rm", "/etc/credstore/db-password")
+    warning = "billing.service needs /etc/credstore/db-password, which is missing on this node"
+    cluster.wait_for("warned", lambda: warning in cluster.fetch_status("node2").get("warning", ""))
+    assert warning in " ".join(rollout.run("status").split())
+    assert warning in cluster.shell("node2", "sh", "-c", "! python3 /etc/bootstrap/loader.py check")
+    cluster.shell(
+        "node2", "sh", "-c", "rm /etc/bootstrap/setup.done; systemctl start setup.service"
+    )
+    cluster.wait_for("repaired", lambda: cluster.fetch_status("node2").get("warning") == "")
+    cluster.wait_for("set up", (cluster.get_root("node2") / "etc/bootstrap/setup.done").exists)
+    assert rollout.read_passwords() == [password] * 3

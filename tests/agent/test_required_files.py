@@ -1,0 +1,103 @@
+"""Test the warning about environment files and credentials that a node lacks."""
+
+from pathlib import Path
+
+import pytest
+
+from agent.config.installed_secrets import SECRET_NAMES_FILE, has_outdated_secrets
+from agent.features.required_files import describe_missing_files, list_required_files
+from agent.util.paths import Paths
+from tests.agent.support.fake_systemd import write_program
+from tests.agent.test_apache_restart import run_until_warning_changes
+
+UNIT = "etc/systemd/system/billing@eu.service"
+TEMPLATE = "lib/systemd/system/billing@.service"
+WANTS = "etc/systemd/system/active.target.wants"
+
+
+def write_files(root, files):
+    for name, text in files.items():
+        Path(root, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(root, name).write_text(text, encoding="utf-8")
+
+
+def find_missing_paths(root, files):
+    write_files(root, {f"{WANTS}/billing@eu.service": "", **files})
+    paths = Paths(str(root))
+    message = describe_missing_files(paths, *list_required_files(paths))
+    return [word.rstrip(",") for word in message.split() if word.startswith("/")]
+
+
+@pytest.mark.parametrize(
+    ("lines", "missing"),
+    [
+        ("EnvironmentFile=/etc/a", ["/etc/a"]),
+        (" EnvironmentFile = /etc/%i.env ", ["/etc/eu.env"]),
+        ("LoadCredential=a:/etc/a\nLoadCredential=b", ["/etc/a", "/etc/credstore/b"]),
+        ("LoadCredentialEncrypted=a:b", ["/etc/credstore.encrypted/b"]),
+        ("EnvironmentFile=/etc/present\nLoadCredential=stored", []),
+        ("EnvironmentFile=-/etc/a\n#EnvironmentFile=/etc/b", []),
+        ("EnvironmentFile=/etc/a\nEnvironmentFile=", []),
+        ("LoadCredential=a:/etc/a\nSetCredential=a:default", []),
+        ("EnvironmentFile=/srv/active/a\nEnvironmentFile=/run/a", []),
+        ("EnvironmentFile=/etc/*.env\nEnvironmentFile=/etc/%H", []),
+    ],
+)
+def test_only_required_local_files_are_reported(tmp_path, lines, missing):
+    files = {TEMPLATE: f"[Service]\n{lines}\n", "etc/present": "", "usr/lib/credstore/stored": ""}
+    assert find_missing_paths(tmp_path, files) == missing
+
+
+def test_drop_ins_and_files_in_etc_override_those_of_packages(tmp_path):
+    files = {
+        TEMPLATE: "EnvironmentFile=/etc/replaced",
+        UNIT: "EnvironmentFile=/etc/a",
+        f"{TEMPLATE}.d/1.conf": "EnvironmentFile=/etc/replaced",
+        f"{UNIT}.d/1.conf": "EnvironmentFile=/etc/b",
+        f"{TEMPLATE}.d/2.conf": "EnvironmentFile=/etc/c",
+    }
+    assert find_missing_paths(tmp_path, files) == ["/etc/a", "/etc/b", "/etc/c"]
+
+
+def test_files_that_only_the_active_node_mounts_are_not_reported(tmp_path):
+    files = {
+        UNIT: "LoadCredential=a:/var/lib/db/a\nLoadCredential=b:/mnt/b\nLoadCredential=c:/link/c",
+        f"{WANTS}/active-disk.service": "",
+        "etc/systemd/system/active-disk.service.d/directories.conf": "X-Directory=/var/lib/db",
+        f"{WANTS}/mnt.mount": "",
+        "etc/systemd/system/mnt.mount": "Where=/mnt",
+    }
+    (tmp_path / "link").symlink_to("srv/active")
+    assert find_missing_paths(tmp_path, files) == []
+
+
+@pytest.mark.parametrize(
+    ("versions", "is_outdated"),
+    [
+        ({}, True),
+        ({"secrets.version": "a\n"}, False),
+        ({"secrets.version": "a\n", "setup.version": "a\n"}, False),
+        ({"secrets.version": "a\n", "setup.version": "b\n"}, True),
+    ],
+)
+def test_version_that_older_agent_installed_has_outdated_secrets(tmp_path, versions, is_outdated):
+    paths = Paths(str(tmp_path))
+    assert not has_outdated_secrets(paths)
+    write_files(paths.config_dir, {"setup.sha256": f"00  {SECRET_NAMES_FILE}\n", **versions})
+    assert has_outdated_secrets(paths) == is_outdated
+
+
+def test_passive_node_warns_in_status_and_check_until_file_is_copied(world):
+    write_program(world.bin_dir / "apache2ctl", "exit 0")
+    world.join_unit("billing.service")
+    unit_file = {"etc/systemd/system/billing.service": "EnvironmentFile=/etc/billing.env\n"}
+    write_files(world.paths.root, unit_file)
+    world.start_as_passive()
+    world.set_peer_active("node2")
+    warning = "billing.service needs /etc/billing.env, which is missing on this node"
+    status = run_until_warning_changes(world, "")
+    assert warning in status["warning"]
+    assert not status["unfit"]
+    assert warning in world.run("check").errors
+    write_files(world.paths.root, {"etc/billing.env": ""})
+    assert not run_until_warning_changes(world, status["warning"])["warning"]
