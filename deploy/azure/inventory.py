@@ -30,7 +30,6 @@ from deploy.azure.response_check import translate_decode_errors
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
-from deploy.cluster.secret_files import add_secret_names
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles
 from deploy.release.edit import (
@@ -105,10 +104,6 @@ class AzureCluster:
     purchase_body: Body = field(default_factory=dict)
     # This becomes `ImmutableSettings.secure_boot` if the cluster has no VMs yet.
     secure_boot: str = ""
-
-    def __post_init__(self) -> None:
-        """Validate the secrets, and add the list of their names to the setup files."""
-        self.setup = add_secret_names(dict(self.setup), self.settings.secrets)
 
     @property
     def settings(self) -> Settings:

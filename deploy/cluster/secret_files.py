@@ -64,11 +64,7 @@ def read_application_files(
     Raise `CommandError` if a setup file or a secret is invalid, or if a setup file would give a
     secret away.
     """
-    return add_secret_names(read_setup_files(setup_paths), secret_paths)
-
-
-def add_secret_names(setup: dict[str, bytes], secret_paths: Iterable[str]) -> dict[str, bytes]:
-    """Return the setup files with the list of the secrets' names, after validating the secrets."""
+    setup = read_setup_files(setup_paths)
     secrets = read_secret_files(secret_paths)
     if SECRET_NAMES_FILE in setup:
         raise CommandError(f"setup: the cluster needs the name {SECRET_NAMES_FILE}: rename yours.")

@@ -50,8 +50,8 @@ from deploy.azure.resources import ADMIN_USERNAME, RESOURCE_TYPES, Body
 from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
 from deploy.cluster.plan import Plan, build_plan, is_url
+from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import Settings
-from deploy.cluster.setup_files import read_setup_files
 from deploy.display.status import create_progress_display
 from deploy.release.publish import AGENT_DOWNGRADE_WARNING, cache_release, load_cached_release
 from deploy.release.signing import find_signing_key, read_login_key, read_public_key
@@ -176,7 +176,7 @@ def compare_with_azure(
     signing_key = find_signing_key(settings.signing_key)
     read_public_key(signing_key)  # This fails early if the key is unusable.
     ssh_key = read_login_key(settings.ssh_key)
-    setup = read_setup_files(settings.setup)
+    setup = read_application_files(settings.setup, settings.secrets)
     client = connect_to_azure(target, settings.name)
     state_dir = get_state_dir(settings.name)
     cluster = AzureCluster(

@@ -118,7 +118,14 @@ def validate_join_settings(plan: Plan, current_release: Release | None) -> None:
             " the releases, such as https://releases.example.com."
         )
     # If the release already ships an application, a joining VM installs it from there.
-    if settings.setup and not (current_release and current_release.application):
+    if current_release and current_release.application:
+        return
+    if settings.secrets:
+        raise CommandError(
+            "secrets: let the machines join without `setup` and `secrets`. Then add both settings,"
+            " and run `publish --config cluster.toml`."
+        )
+    if settings.setup:
         raise CommandError("setup: is for new machines: install your service on these yourself.")
 
 
