@@ -272,7 +272,9 @@ class Case:
         context = f"case {self.seed}: {self.history}; passive: {self.passive_periods}"
         assert not violations, "\n".join([context, *violations])
         started_parts = {part for part, _, _ in log}
-        return sum(job.name in started_parts for job in self.jobs), len(self.reported_timers)
+        started = sum(job.name in started_parts for job in self.jobs)
+        missed = sum(job.timer in self.reported_timers for job in self.jobs)
+        return started, missed
 
 
 def create_machine(suite):
