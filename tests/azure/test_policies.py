@@ -81,7 +81,8 @@ def test_private_storage_account_requires_up_from_inside_the_network(operator):
     add_existing_network(operator)
     operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)
     refused = operator.run("up", "--yes")
-    assert "--web-site private --subnet ID`" in refused.output
+    assert "--yes --web-site private`" in refused.output  # The configured subnet is kept.
+    assert "azure down" not in refused.output
     operator.write_settings(
         **PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET, web_site="private"
     )

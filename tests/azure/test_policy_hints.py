@@ -131,9 +131,11 @@ def get_tags(operator):
 
 @pytest.fixture
 def running(operator):
-    """Return an operator who has a cluster and the `az` command."""
+    """Return an operator who has a cluster and an `az login` session."""
+    create_cluster(operator)
     install_az(operator, SCRIPT.replace("URL", operator.azure.url))
-    return create_cluster(operator)
+    operator.azure.az.run(operator.azure, ["login"])
+    return operator
 
 
 # ---------------------------------------------------------------- published definitions
