@@ -1,7 +1,9 @@
-# Alerts for each cluster that prometheus.yml collects. `active-passive status` says what to do.
+# Prometheus alert rules for the clusters that prometheus.yml scrapes. When an alert fires, run
+# `active-passive status` to see the cause and the next step.
 #
-# A node whose last run was due more than 60 s ago says nothing about now: its agent hangs or is
-# stopped. Use three times `period_seconds` where that is longer.
+# If a node's agent hangs or is stopped, Apache keeps serving its old metrics. Several rules
+# therefore ignore nodes whose metrics are older than 60 seconds. If `period_seconds` is greater
+# than 20, replace 60 with three times that value.
 groups:
   - name: active-passive
     rules:
@@ -16,7 +18,7 @@ groups:
           summary: "{{ $labels.cluster }}: no node is active"
 
       - alert: NotServed
-        # On average, because a service that fails again and again runs for moments.
+        # The rule uses an average, because a service in a crash loop is up for brief moments.
         expr: |
           avg_over_time((
             max by (cluster) (
@@ -34,7 +36,8 @@ groups:
           count by (cluster)
           (active_passive_active == 1 and time() - active_passive_last_run_timestamp_seconds < 60)
             > 1
-        for: 1m # the page of a node that hangs is believed for nearly as long
+        # A hung node's old metrics can show it as active for up to a minute after a failover.
+        for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} nodes say that they are active"
@@ -59,7 +62,7 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.instance }} could not serve"
 
       - alert: RoleFlaps
-        # Each time that a node becomes active has a term of its own.
+        # The term increases whenever a node becomes active, so its changes count the moves.
         expr: |
           changes(max by (cluster) (active_passive_term and active_passive_active == 1)[30m:15s])
             >= 3
