@@ -4,7 +4,7 @@ A release bundles the modules of this package into one file, `loader.py`. Unlike
 package, a package with an `__init__.py` is not shadowed by an `agent` module later on `sys.path`.
 """
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 
 class ConfigError(Exception):
