@@ -17,6 +17,7 @@ UMOUNT_FAILED = 32  # This is an exit code of umount.
 CGROUP_DIR = Path("/sys/fs/cgroup")
 SERVICE_CGROUPS_PATH = Path("/run/bootstrap/groups")  # The agent lists them here for stop.sh.
 KILL_WAIT_SECONDS = 5
+KILL_SETTLE_SECONDS = 0.5  # After a kill, systemd starts a unit's ExecStop= within this time.
 
 
 class Mount(NamedTuple):
@@ -102,7 +103,7 @@ def kill_service() -> bool:
         for cgroup in cgroups:
             with contextlib.suppress(OSError):
                 (cgroup / "cgroup.kill").write_text("1", encoding="utf-8")
-        time.sleep(0.05)
+        time.sleep(KILL_SETTLE_SECONDS)
     return True
 
 
