@@ -144,17 +144,20 @@ def find_non_azure_identity(paths: Paths) -> Identity | None:
 def resolve_identity(
     fetcher: BackgroundWorker[Identity], paths: Paths, timeout_seconds: float, until_seconds: float
 ) -> Identity:
-    """Return this node's identity from the metadata service, or else the one cached this boot.
+    """Return this VM's name and addresses, as Azure's metadata service reports them.
 
-    Without a cached identity the node can do nothing else, so it waits until only a short cycle
-    fits before `until_seconds` (by `time.monotonic()`). Raises `ConfigError` if there is still
-    none.
+    `fetcher` has already sent the request. If no answer arrives within `timeout_seconds`, the
+    identity cached since the last boot is returned.
+
+    Without a cached identity the node can do nothing else. It then waits until shortly before
+    `until_seconds` (by `time.monotonic()`), and raises `ConfigError` if there is still no answer.
     """
     logging.info("Reading instance metadata service")
     cached: Identity | None = read_json(paths.identity, Identity)
     if cached is None:
-        # Wait for the rest of the period, but keep a little time for one election cycle.
-        timeout_seconds = until_seconds - time.monotonic() - 5 * timeout_seconds
+        # Wait as long as possible, but leave a moment to take part in the election afterwards.
+        election_reserve_seconds = 5 * timeout_seconds
+        timeout_seconds = until_seconds - time.monotonic() - election_reserve_seconds
     identity = find_non_azure_identity(paths) or fetcher.result(timeout_seconds)
     if not isinstance(identity, Identity):
         logging.warning("Instance metadata service: %s", identity or "no answer yet")
@@ -166,6 +169,7 @@ def resolve_identity(
         try_write_atomic(paths.identity, json.dumps(to_json(identity)))
     logging.info("Local node name: %s", identity.name)
     logging.info("Local node private IP: %s", identity.private_ip)
+    # This line only introduces the public IP in the log. `fetcher` has done the reading.
     logging.info("Reading load balancer metadata service")
     logging.info("Local node public IP: %s", identity.public_ip or "not known, in no pool yet")
     return identity

@@ -19,20 +19,23 @@ def has_secrets(checksums: str) -> bool:
 
 
 def read_setup_checksums(paths: Paths, version: str) -> str:
-    """Return the text of `setup.sha256`, or "" if the node's secrets are not those of `version`.
+    """Return the checksums of the application's files, or "" if the node has the wrong secrets.
 
-    That file has no digests of secrets, so two versions that differ only in a secret have the same
-    text. Returning "" makes the node install the version anyway.
+    The checksums are the text of `setup.sha256`, which does not cover the content of secrets. So
+    two versions that differ only in a password have the same checksums. The result "" tells the
+    caller that `version` still has to be installed.
     """
     checksums = read_optional_text(paths.setup_checksums) or ""
     if not has_secrets(checksums):
         return checksums
+    # This file names the version whose secrets are installed.
     secrets_version = read_optional_text(paths.config_dir / "secrets.version")
     if not (paths.config_dir / "setup.done").exists():
-        # The setup that is under way installs the secrets of `setup.version`.
+        # An installation is under way. It will install the secrets of the version in this file.
         secrets_version = read_optional_text(paths.config_dir / "setup.version") or secrets_version
         if not secrets_version:
             return checksums  # A first boot installs the secrets of the newest release.
+    # Both files hold only the hash with which the name of a version ends.
     if secrets_version and version.endswith(secrets_version.strip()):
         return checksums
     return ""

@@ -34,10 +34,15 @@ def read_keys(paths: Paths) -> list[bytes]:
 
 
 def write_keys(keys: list[bytes], paths: Paths) -> None:
-    """Replace the stored cluster keys, losing none in a power cut. Raises `OSError`."""
+    """Replace the stored cluster keys, losing none in a power cut. Raises `OSError`.
+
+    The first key goes into the file `cluster_key`. After a key rotation, all keys also go into the
+    file `next_keys`. Readers combine the two files.
+    """
     write_atomic(paths.cluster_key, f"{keys[0].hex()}\n", sync=True, mode=0o600)
     text = ""
-    # cloud-init may restore the original key file, so an existing list keeps even a single key.
+    # cloud-init may overwrite `cluster_key` with the original key. So once `next_keys` exists, it
+    # keeps a copy of the keys even if only one is left.
     if len(keys) > 1 or paths.next_keys.exists():
         # The oldest agents expect a number: the release generation from which the key is valid.
         text = "".join(f"{key.hex()} 1\n" for key in keys)

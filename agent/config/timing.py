@@ -133,14 +133,18 @@ def derive_timing(
     pause_seconds: float,
     stop_seconds: float = 0,
 ) -> Timing:
-    """Validate the operator's timing settings, and derive all other protocol durations.
+    """Validate the operator's timing settings, and return all durations of the election protocol.
 
-    `look_seconds` is the interval between election cycles. A vote (promise) lasts for one such
-    interval, some slack, and the longest tolerated VM pause. The winner's lease is shorter than the
-    promise, and it stops serving a margin before the lease ends. Section 2 of docs/protocol.md has
-    the formulas, and the inequalities that they satisfy.
+    The agent works in periods of `period_seconds`, and starts an election cycle every
+    `look_seconds`. `pause_seconds` is the longest VM pause to tolerate. `stop_seconds` is the time
+    that the service gets to stop, or 0 if there is no service.
+
+    A vote is a promise to vote for no other node. The winner's lease must end before that promise
+    does, and the winner stops serving a margin before its lease ends. Section 2 of docs/protocol.md
+    has the exact inequalities.
     """
     validate_timing(period_seconds, look_seconds, pause_seconds)
+    # A promise covers the time until the next cycle, some slack, and a VM pause.
     promise_seconds = look_seconds + max(2.5, 0.35 * look_seconds) + pause_seconds
     kill_seconds = SERVICE_KILL_SECONDS if stop_seconds else 0.0
     # The promise grows by the kill time, so that the usable part of the lease stays the same.
@@ -159,7 +163,9 @@ def derive_timing(
         fence_margin_seconds=margin_seconds,
         poll_interval_seconds=poll_seconds,
         handover_wait_seconds=max(0.3 * look_seconds, 3 * round_seconds),
+        # The last cycle of a period must end, with its last request, before the next period begins.
         max_last_cycle_seconds=min(0.85 * look_seconds, 0.95 * look_seconds - round_seconds - 0.1),
+        # A peer's heartbeat must stay valid for well over one cycle, and while the lease is usable.
         max_marker_age_seconds=max(1.45 * look_seconds, lease_seconds - margin_seconds),
         request_timeout_seconds=timeout_seconds,
         connect_timeout_seconds=min(3.0, max(0.3, 0.075 * look_seconds)),
@@ -179,14 +185,16 @@ def choose_default_cycle_seconds(period_seconds: float) -> float:
 def compute_max_failover_seconds(timing: Timing) -> float:
     """Return the worst-case time from a crash of the active node until another is elected.
 
-    This assumes that all nodes start their election cycles at the same time.
+    This assumes that all nodes start their election cycles at the same time. A cycle starts every
+    `look_seconds`, and the agent runs its cycles in batches called periods.
     """
-    # Votes for the crashed node bind their voters for `promise_seconds` after its last request was
-    # read. Collecting new votes takes one round of requests, or two if one is lost.
+    # A round is one request to every peer. The voters read the crashed node's last request within
+    # one round, and then may not vote for another node for `promise_seconds`.
     round_seconds = timing.request_timeout_seconds + timing.poll_interval_seconds
     freed_seconds = timing.promise_seconds + round_seconds
-    # In the worst case, the votes come free in the last election cycle of a period. If two rounds
-    # no longer fit into that cycle, the election waits for the next one.
+    # The election takes two rounds if a request is lost. The last cycle of a period is cut short to
+    # leave time for housekeeping. If two rounds don't fit into it, the election waits for the next
+    # cycle.
     cycle_offset_seconds = freed_seconds % timing.look_seconds
     if cycle_offset_seconds + 2 * round_seconds > timing.max_last_cycle_seconds:
         freed_seconds += timing.look_seconds - cycle_offset_seconds

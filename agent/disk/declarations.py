@@ -159,7 +159,12 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
 
 def update_declarations(added: Iterable[Path] = (), removed: Iterable[Path] = ()) -> None:
-    """Change the directories that this node declares, and update the copy of this program."""
+    """Add to or remove from the list of directories that this node mounts from the shared disk.
+
+    A directory on that list is called declared. The list is stored in a systemd drop-in, which runs
+    a copy of this program to mount the directories. The copy keeps working if a downgrade of the
+    agent replaces the original. An empty list needs neither the drop-in nor the copy.
+    """
     with lock_directory(PROGRAM_COPY_PATH.parent):
         before = read_declared_directories()
         after = (before | set(added)) - set(removed)

@@ -169,6 +169,8 @@ def copy_to_disk(directory: Path) -> None:
                 mount_directory(directory)
         finally:
             shutil.rmtree(STAGING_DIR, ignore_errors=True)
+        # The command `allow-fill` may have left a file that permits this copy. It is valid only
+        # once.
         get_permit_path(directory).unlink(missing_ok=True)
         sync_store()
 
@@ -187,9 +189,11 @@ def mount_directory(directory: Path) -> None:
 
 
 def mount_directories() -> None:
-    """Mount all directories of the disk, after filling the new ones that this node declares.
+    """Bind-mount the service's data directories, such as /var/lib/mysql, from the shared disk.
 
-    Raise `RefusalError` if one is missing and must not be filled from this node.
+    Each node keeps a list of the directories that it needs (its declared directories). If one of
+    them is not on the disk yet, this node's local directory is copied there first. Raise
+    `RefusalError` if that is unsafe because the local directory may be stale.
     """
     require_mounted_disk()
     stored = list_stored_directories()
@@ -202,9 +206,12 @@ def mount_directories() -> None:
     for directory in missing:
         if refusal := find_fill_refusal(directory):
             raise RefusalError(refusal)
+    # From now on, this node also needs the directories that other nodes have put on the disk.
     update_declarations(added=stored)
     for directory in missing:
         print(f"Filling {directory} on the shared disk from this node's copy.", flush=True)
+        # A copy can be slow. While this flag exists, the agent gives the service more time to
+        # start.
         DISK_CHECK_FLAG_PATH.touch()
         try:
             copy_to_disk(directory)
@@ -302,7 +309,12 @@ def finish_migration(directory: Path) -> None:
 
 
 def allow_fill(directory: Path) -> None:
-    """Let the next active node that declares a directory fill it (the command `allow-fill`)."""
+    """Permit one initial copy of a directory to the shared disk (the command `allow-fill`).
+
+    Once a service has run, nodes refuse to copy their local directories to the disk, because the
+    data may be stale. An operator lifts that refusal with this command, for example before adding a
+    database to the application.
+    """
     validate_request(directory)
     require_mounted_disk()
     require_absent_from_disk(directory)
@@ -312,6 +324,9 @@ def allow_fill(directory: Path) -> None:
             f" service and run `{DISK_COMMAND} copy {directory}` instead"
         )
     create_store()
+    # The next active node that needs the directory finds this file and makes the copy.
     get_permit_path(directory).touch()
     sync_store()
+    # The `bind` line is the call of `disk.py bind` in the application's setup script. The package
+    # is the one that creates the directory's first content, such as mysql-server.
     print(f"The next active node that has the `bind` line fills {directory} from its package.")

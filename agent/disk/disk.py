@@ -98,7 +98,9 @@ FSCK_ERRORS_CORRECTED = 1  # This is an exit code of fsck.
 def repair_filesystem(device: str) -> None:
     """Run fsck, which takes seconds after a crash but may take hours if ext4 recorded errors."""
     if has_recorded_errors(device):
+        # The message means that the node stays active, and starts the service after the check.
         print(f"The disk at {MOUNT_POINT} has errors: checking all of it. The role waits for that.")
+        # While this flag exists, the agent gives the service more time to start.
         DISK_CHECK_FLAG_PATH.touch()
     try:
         run_disk_command("fsck.ext4", "-p", device, max_exit_code=FSCK_ERRORS_CORRECTED)
@@ -136,12 +138,17 @@ def flush_disks(deadline: float) -> float:
 
 
 def flush_disks_forever() -> None:
-    """Sync all disks periodically, and sooner when much data is unwritten."""
+    """Sync all disks periodically, and sooner when much data is unwritten.
+
+    While much data is unwritten, `flush_disks` creates a flag file that makes the agent delay a
+    handover to another node. `deadline` limits that delay.
+    """
     deadline = time.monotonic() + MAX_FLUSH_WAIT_SECONDS
     while True:
         deadline = flush_disks(deadline)
         for _ in range(WATCH_INTERVAL_SECONDS):
             time.sleep(1)
+            # Sync again at once if a handover may be waiting, or if unwritten data has piled up.
             if DISK_FLUSH_FLAG_PATH.exists() or read_dirty_bytes() > MAX_DIRTY_BYTES:
                 break
 
@@ -258,9 +265,13 @@ def read_disk_unit_state() -> str:
 
 
 def refresh_node() -> None:
-    """Declare the disk's directories on this node too, and save the warnings for the agent.
+    """Record which directories the shared disk holds, and save warnings about the disk.
 
-    A passive node thereby keeps a directory under an older agent, even without the `bind` line.
+    Another node may have moved a directory such as /var/lib/mysql to the disk. This node adds it to
+    its own list of directories to mount. The list stays in effect even if the agent is downgraded
+    to a version that doesn't know about such directories.
+
+    The agent reads the warnings from a file, and shows them in the node's status.
     """
     try:
         update_declarations(added=list_stored_directories())

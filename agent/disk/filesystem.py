@@ -109,9 +109,14 @@ def list_disk_signatures(device: str) -> set[str]:
 
 
 def choose_scan_samples(disk_bytes: int) -> dict[int, int]:
-    """Return the parts of a disk where existing data leaves traces, as sizes by offset."""
+    """Return which parts of a disk to read to see whether it is blank, as sizes by offset.
+
+    Reading the whole disk would take too long. So the samples are the places where file systems
+    keep metadata: both ends of the disk, and regular intervals in between.
+    """
     samples = {0: EDGE_SCAN_BYTES, max(0, disk_bytes - EDGE_SCAN_BYTES): EDGE_SCAN_BYTES}
-    # Sample every half block group, or a multiple of that on a large disk.
+    # ext4 divides a disk into block groups, and keeps backup superblocks at the start of some. The
+    # samples are half a group apart. On a large disk the step grows, which limits their number.
     half_groups = disk_bytes // BLOCK_GROUP_BYTES * 2
     step = BLOCK_GROUP_BYTES // 2 * (1 + half_groups // MAX_SCAN_SAMPLES)
     # XFS keeps superblock copies at each quarter.
@@ -119,6 +124,7 @@ def choose_scan_samples(disk_bytes: int) -> dict[int, int]:
     end = disk_bytes - SCAN_SAMPLE_BYTES
     for offsets in (
         range(step, end, step),
+        # A file system inside a partition is shifted by the offset of that partition.
         range(step + FIRST_PARTITION_OFFSET_BYTES, end, step),
         range(quarter, end, quarter),
     ):
@@ -189,7 +195,12 @@ def describe_unusable_disk(
 
 
 def create_filesystem(device: str) -> None:
-    """Format the disk as ext4, and label it last so that an interrupted format is repeated."""
+    """Format the disk as ext4, in such a way that an interrupted format can be repeated.
+
+    First a tag with the new file system's UUID is written near the end of the disk. The label is
+    set last. A node that finds the tag and an unlabeled file system with that UUID knows that the
+    disk holds no data, and formats it again.
+    """
     new_uuid = uuid.uuid4()
     with Path(device).open("r+b", buffering=0) as file:
         tag_offset = find_formatting_tag_offset(file.fileno())
@@ -208,7 +219,9 @@ def write_in_use_tag(device: str) -> None:
         fd = file.fileno()
         os.pwrite(fd, IN_USE_TAG, 0)
         tag_offset = find_formatting_tag_offset(fd)
-        # A leftover tag makes version 0.4.0 reformat. Match it in full, as a file may be here.
+        # Formatting left a "not finished" tag near the end of the disk. Erase that tag, because
+        # agent 0.4.0 would format the disk again on seeing it. The file system may have reused the
+        # block for a file, so write only if the block still begins with the tag.
         old_tag = os.pread(fd, MAX_TAG_BYTES, tag_offset)
         if old_tag.startswith((FORMATTING_TAG, LEGACY_FORMATTING_TAG)):
             os.pwrite(fd, IN_USE_TAG.ljust(MAX_TAG_BYTES, b"\0"), tag_offset)

@@ -45,6 +45,7 @@ def parse_mount_path(text: str) -> Path:
 def list_disk_binds() -> list[Path]:
     """Return where directories of the shared disk are bind-mounted, newest first."""
     mounts = read_mounts()
+    # The disk itself is mounted here. In a local test cluster, `LAB_DISK_DIR` stands in for it.
     own_paths = (Path(MOUNT_POINT), Path(LAB_DISK_DIR))
     disks = [mount for mount in mounts if mount.mount_point in own_paths]
     binds = []
@@ -52,7 +53,8 @@ def list_disk_binds() -> list[Path]:
         is_from_disk = any(
             mount.device == disk.device and mount.root.is_relative_to(disk.root) for disk in disks
         )
-        # The name identifies a bind even after somebody has unmounted the disk itself.
+        # The bound directories are in the disk's directory `STORE_NAME`. That name in the source
+        # path identifies a bind mount even after somebody has unmounted the disk itself.
         if (is_from_disk or STORE_NAME in mount.root.parts) and mount not in disks:
             binds.append(mount.mount_point)
     return binds

@@ -80,10 +80,14 @@ def find_owner_ids() -> set[tuple[OwnerKind, int]]:
 
 
 def record_file_owners(local_names: OwnerNames) -> set[tuple[OwnerKind, int]]:
-    """Record on the disk who owns its files, and return the IDs that still lack a name."""
+    """Save the names of the files' owners on the shared disk, and return the IDs without a name.
+
+    The same numeric ID may be a different user or group on another node. Each node compares its
+    accounts with the saved names to detect that. `local_names` has this node's names by ID.
+    """
     recorded = read_file_owners()
     owner_ids = find_owner_ids()
-    # The node that first saw an ID on the disk has probably created those files.
+    # A saved name wins over this node's name. The node that saved it probably created the files.
     names = {**local_names, **recorded}
     owners = {key: name for key, name in names.items() if key in owner_ids}
     for kind in OWNER_KINDS:

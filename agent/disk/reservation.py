@@ -97,7 +97,9 @@ class ScsiDisk:
             status, host_status, driver_status, missing_bytes = struct.unpack_from(
                 SG_IO_RESULT_FORMAT, result, SG_IO_RESULT_OFFSET
             )
-            # Hyper-V's driver may add an error to a refusal, and to a short response.
+            # Hyper-V's driver may report a transport error although the disk has answered. A
+            # failure status or a partial response proves that the disk answered. The good status
+            # proves nothing, because it is 0, which is also the value when no answer arrives.
             has_responded = status != SCSI_STATUS_GOOD or 0 < missing_bytes < response_bytes
             has_transport_error = host_status or driver_status & SG_DRIVER_ERROR_MASK
             if has_transport_error and not has_responded:

@@ -117,12 +117,16 @@ class ApacheCheckFeature(Feature):
         return local._replace(unreachable_reason=Reason("pages_unserved", self.confirmed_problem))
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
-        """Record the result of a finished check, and return `probe_expires` for status.json.
+        """Record whether Apache serves the agent's pages correctly, and return a status.json entry.
 
-        `probe_expires` says whether Apache refuses the load balancer's probe once the lease is
-        over. The check's result is "" for success, a problem's text, a `RequestError`, or None if
-        none has finished.
+        A background check requests the pages from the local Apache. A confirmed problem makes the
+        cluster prefer another node. It is saved to a file, so that it outlasts this object.
+
+        The entry `probe_expires` says whether Apache refuses the load balancer's probe once this
+        node's lease on the active role is over.
         """
+        # The result is "" for success, a problem's text, a `RequestError`, or None if no check has
+        # ended.
         result = self.checker.result(0)
         if isinstance(result, str):
             # A problem is confirmed by the second failed check in a row.
@@ -172,6 +176,8 @@ class ApacheCheckFeature(Feature):
         """
         paths = self.paths
         timing = self.settings.timing
+        # Apache must refuse the probe once this node's lease on the active role has expired. Test
+        # that.
         self.probe_expires = is_expired_probe_refused(session, self.base_url, timing)
         session.headers["Cache-Control"] = "no-cache"  # Peers send this header too.
         peers = sorted(self.executor.peer_client.peers_with_marker)
@@ -189,6 +195,7 @@ class ApacheCheckFeature(Feature):
             # The page may have been removed during the request.
             if read_expected_page(paths, path) is not None:
                 return self.describe_bad_response(response.status, path.name)
+        # All pages are fine. The only problem left is an Apache that ignores the lease's expiry.
         return "" if self.probe_expires else LEASE_IGNORED_REASON.message
 
     def describe_bad_response(self, status: int, page_name: str) -> str:

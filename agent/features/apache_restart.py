@@ -38,12 +38,18 @@ class ApacheRestartFeature(Feature):
         self.tester: BackgroundWorker[None] = self.background.create_worker()
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Start a test if one is due, and turn the last error into this node's warning."""
+        """Test Apache's configuration from time to time, and warn if Apache could not restart.
+
+        The test runs in the background. Peers read this node's vote through Apache, so a failed
+        restart would take the node out of the election. The result adds nothing to status.json.
+        """
         is_due = not 0 <= time.time() - self.last_test.tested_at < APACHE_TEST_INTERVAL_SECONDS
         # Apache runs if a peer has read this node's page. Otherwise apache2ctl might create its
         # runtime directories, which the agent's sandbox does not allow.
         if is_due and result.view.markers and not self.tester.is_pending:
-            self.save_result(self.last_test.error)  # The next run must not overlap a slow test.
+            # Saving the old result updates `tested_at`, so no second test starts while this one
+            # runs.
+            self.save_result(self.last_test.error)
             self.tester.submit(
                 lambda _: self.save_result(find_apache_config_error(self.settings) or "")
             )

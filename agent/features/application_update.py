@@ -165,16 +165,20 @@ def init_application_state(
 ) -> ApplicationState:
     """Return the initial state for an application version that is new to this node.
 
-    `checksums` lists the files of the new version, and `installed_checksums` those on the node. The
-    main question is which version, if any, counts as having served here (`proven_version`).
+    `checksums` lists the files of the new version, and `installed_checksums` those on the node.
+
+    The work is to choose `proven_version`, the version that has served clients on this node. None
+    means that no version has. `UNKNOWN_VERSION` means that the node has an application from before
+    versions were tracked.
     """
     has_files = checksums == installed_checksums
     proven_version = previous.proven_version or None
     if not proven_version and not previous.version and not has_files:
         # The node has never tracked a version and lacks these files, so it keeps whatever it ran.
         proven_version = UNKNOWN_VERSION
+    # The new files have replaced whatever served here, but have not served themselves. For example,
+    # a recreated VM starts with the newest files.
     if has_files and proven_version != application.version:
-        # A recreated VM starts with the version's files, but has never served with them.
         proven_version = None
     return ApplicationState(
         application.version,
@@ -186,15 +190,22 @@ def init_application_state(
 
 
 def detect_unit_failure(state: ApplicationState, service: ServiceStatus) -> ApplicationState | None:
-    """Return the state marked as failed if a unit has failed, stopped or crashed, or else None."""
+    """Return `state` marked as failed if a unit of the application is down or has crashed.
+
+    Return None if the units are fine.
+    """
     down_units = service.failed_units
-    # Once the version is proven, a stopped unit may be the operator's doing.
+    # A new version must keep all its units running. After the version has passed its trial (is
+    # proven), a stopped unit may be the operator's doing, and does not count.
     if not down_units and state.stage != ApplicationStage.PROVEN:
         down_units = service.stopped_units
+    # In the other states the service is starting, stopping or unknown, so a down unit proves
+    # nothing.
     if service.state in (ServiceState.RUNNING, ServiceState.FAILED) and down_units:
         reason = f"{format_units(down_units)} failed, or has ended"
         return state._replace(failure_reason=reason, failed_unit=down_units[0])
     # A unit may restart while it waits for its database, but not once clients are served.
+    # `baseline_restarts` is the restart count at that moment, and None before it.
     if state.baseline_restarts is not None and service.restart_count > state.baseline_restarts:
         reason = f"{format_units(service.restarted_units)} has crashed, and was started again"
         return state._replace(failure_reason=reason, failed_unit=service.restarted_units[0])
@@ -233,11 +244,13 @@ def evaluate_application_trial(
         # Clients are not fully served, so the count of uninterrupted time starts over.
         return state._replace(serving_since=0.0)
     if not state.serving_since:
+        # Clients are served from now on. `detect_unit_failure` counts any further restart as a
+        # crash.
         if state.baseline_restarts is None:
             state = state._replace(baseline_restarts=service.restart_count)
         return state._replace(serving_since=now_seconds)
     served_seconds = now_seconds - state.serving_since
-    # The health checks have had time to pass, so from here on their failure counts.
+    # The health checks have had time to pass. `adjust_ranking` ignores their failures until then.
     if served_seconds >= warmup_seconds:
         state = state._replace(is_warmed_up=True)
     if state.is_warmed_up and served_seconds >= APPLICATION_TRIAL_SECONDS:
@@ -251,9 +264,11 @@ def is_unit_missing_enablement(paths: Paths, unit: str) -> bool:
     active.target groups the units that run only on the active node. Such a unit would be stopped
     with the target, but never started with it.
     """
-    # ServiceReadinessFeature writes this file.
+    # This file lists the service's units. A line "UNIT PARENT" says that UNIT belongs to the
+    # service through PARENT, for example because it has `PartOf=PARENT`.
     managed_lines = (read_optional_text(paths.managed_units) or "").splitlines()
     stops_with_role = f"{unit} {ACTIVE_TARGET}" in managed_lines
+    # `linked_units` are the units that have been enabled in active.target.
     if not stops_with_role or unit in linked_units(paths):
         return False
     # A unit without this WantedBy= line may be pulled in by another unit instead.
@@ -326,15 +341,17 @@ class ApplicationUpdateFeature(Feature):
 
     @property
     def should_start_setup(self) -> bool:
-        """Return whether it is this node's turn to install, and setup.sh has yet to be started.
+        """Return whether this node should start setup.sh to install the new application version.
 
-        It is this node's turn if the rollout step names it for installing, or if no step exists for
-        the version. An installation that has failed is retried by setup.service itself.
+        Nodes install a version one at a time. The active node announces whose turn it is in a
+        rollout step. If no step exists for the version, this node need not wait for one.
         """
+        # setup.sh has failed with this version's files, and setup.service retries by itself.
         is_retrying = self.has_files and (self.paths.config_dir / "setup.failed").exists()
         is_own_turn = (
             self.own_step_state in SETUP_STEP_STATES or self.step.state == RolloutState.NOT_STARTED
         )
+        # The stage is `IN_PROGRESS` once `begin_attempt` has recorded that this node may install.
         if self.state.stage != ApplicationStage.IN_PROGRESS or not is_own_turn:
             return False
         return not self.is_set_up and not is_retrying
@@ -357,6 +374,8 @@ class ApplicationUpdateFeature(Feature):
         with contextlib.suppress(OSError):  # The next cycle tries again.
             self.load_version_manifest(release.application, timeout_seconds=0)
         state = self.state
+        # `proven_version` is the version that has served clients here. The two empty fields mean
+        # "no result yet", and are filled in below if there is one.
         local = local._replace(
             proven_version=state.proven_version,
             installed_version="",
@@ -366,8 +385,8 @@ class ApplicationUpdateFeature(Feature):
         # The new version's file list is not decrypted yet, so there is no progress to report.
         if state.version != release.application.version:
             return local
-        # Report a result only for the rollout's latest attempt. That of an earlier attempt would be
-        # mistaken for the outcome of this one.
+        # The active node may ask for the same version again, and numbers these attempts. Report
+        # only the result of the latest attempt, because an older result would be mistaken for it.
         if state.is_current_attempt:
             local = local._replace(
                 installed_version=state.version if self.is_set_up else "",
@@ -391,14 +410,18 @@ class ApplicationUpdateFeature(Feature):
                 "application_failed", message, version=state.version, unit=state.failed_unit
             )
             return local._replace(unhealthy_reason=failure)
-        if self.own_step_state in CANARY_STEP_STATES and (
-            role or self.step.state == RolloutState.MOVING
-        ):
+        # `self.step` is the active node's latest decision in the rollout. The canary is favored
+        # while the active role is being moved to it (`MOVING`), and while it has the role.
+        is_canary = self.own_step_state in CANARY_STEP_STATES
+        if is_canary and (role or self.step.state == RolloutState.MOVING):
             # Health checks that query the service fail until it has been running for a while.
             unhealthy = local.unhealthy_reason if state.is_warmed_up else None
+            # A pending agent or OS update is hidden, so that it cannot move the role during the
+            # test.
             return local._replace(is_canary=True, pending_update=None, unhealthy_reason=unhealthy)
         if local.avoid_reason:
             return local
+        # The new version has passed its test on another node, but this node does not have it yet.
         if self.step.state == RolloutState.PROVEN and state.stage != ApplicationStage.PROVEN:
             message = "another node has served with a newer application"
             return local._replace(avoid_reason=Reason("older_application", message))
@@ -444,8 +467,9 @@ class ApplicationUpdateFeature(Feature):
     def load_version_manifest(self, application: Application, timeout_seconds: float) -> None:
         """Decrypt the file list of a new application version, and start tracking that version.
 
-        Decryption runs in the background. If it takes longer than the timeout, a later call picks
-        up the result. Raises `OSError`.
+        The file list (manifest) has one line of `sha256sum` output for each file. Decryption runs
+        in the background. If it takes longer than the timeout, a later call picks up the result.
+        Raises `OSError`.
         """
         if (
             application.version == self.state.version
@@ -460,8 +484,10 @@ class ApplicationUpdateFeature(Feature):
             keys = read_keys(self.paths)
             decrypter.submit(lambda _: decrypt_with_keys(ciphertext, keys, SETUP_MANIFEST_PATTERN))
         text = decrypter.result(timeout_seconds)
+        # None means that the decryption is still running.
         if text is None:
             return
+        # The worker returns an exception if it failed, and "" if none of this node's keys fits.
         if not isinstance(text, str) or not text:
             self.undecryptable_application = application
             return
@@ -479,9 +505,11 @@ class ApplicationUpdateFeature(Feature):
     def advance_rollout(
         self, result: CycleResult, release: Release, application: Application
     ) -> None:
-        """Evaluate the new version, adopt the newest rollout step, and save the progress.
+        """Update and save this node's view of the application rollout after an election cycle.
 
-        The active node also decides the next step. Raises `OSError`.
+        The active node steers the rollout by publishing steps, such as "node2 installs the
+        version". Every node adopts the newest step that it sees. A node that serves with the new
+        version also judges whether the version works. Raises `OSError`.
         """
         state = self.state
         markers = result.view.markers
@@ -496,17 +524,18 @@ class ApplicationUpdateFeature(Feature):
             and self.step.node
             and state.stage == ApplicationStage.PROVEN
         )
+        # The canary is the first node to serve with the version. It judges only the latest attempt.
         is_observed = self.own_step_state in CANARY_STEP_STATES or is_spreading
         if is_observed and state.is_current_attempt and state.stage != ApplicationStage.FAILED:
-            round_seconds = (
-                self.settings.health_seconds + 6
-            )  # This includes the gap between rounds.
+            # One round of health checks takes this long, including up to 6 s until the next round.
+            round_seconds = self.settings.health_seconds + 6
             warmup_seconds = self.settings.healthy_after * round_seconds
             state = evaluate_application_trial(state, result, warmup_seconds)
             state = self.reject_forgotten_units(state)
 
         step = find_newest_rollout_step(state.rollout_step, markers)
-        # A newly active node may not know the newest step, so it waits a cycle before deciding.
+        # Only the active node decides the next step. A newly active node may not know the newest
+        # step, so it waits one cycle.
         is_coordinator = term and term == state.term and step == state.rollout_step
         if is_coordinator and not find_peer_with_newer_release(result.context, markers):
             blocked_seconds = state.total_blocked_seconds(now_seconds)
@@ -542,8 +571,10 @@ class ApplicationUpdateFeature(Feature):
         if step.version != state.version:
             return state
         is_own_step = step.node == self.executor.context.node_name
+        # Each try of a version has an attempt number. This node is to try a version that it has
+        # already installed, so it joins the attempt here. An empty `proven_version` means "on
+        # trial".
         if step.state == RolloutState.ON_TRIAL and is_own_step and not state.is_current_attempt:
-            # The version was already installed here, so this attempt had no setup step.
             return state._replace(
                 started_attempt=step.attempt, proven_version="", failure_reason="", failed_unit=""
             )
@@ -562,12 +593,10 @@ class ApplicationUpdateFeature(Feature):
         return state
 
     def finish_run(self) -> bool:
-        """Start installing the version if it is this node's turn, or resume after a power cut.
+        """Start installing the new application version if it is this node's turn, and return True.
 
-        Only a passive node installs. It begins once its own agent is not on trial after an update,
-        and a majority knows the rollout step that names it, so that a failover cannot lose that
-        step. The result is always True, because a rollout never holds up the confirmation of an
-        agent update.
+        The active node announces whose turn it is in a rollout step. Only a passive node installs.
+        True tells the caller that this feature has no objection to keeping a newly updated agent.
         """
         result = self.last_result
         release = self.executor.release
@@ -576,27 +605,37 @@ class ApplicationUpdateFeature(Feature):
         is_passive = not result.state.has_role
         with contextlib.suppress(OSError):  # The next run tries again.
             self.load_version_manifest(release.application, self.run_deadline - time.monotonic())
+            # The step tells this node to install, and the node has not begun to do so.
             is_due = self.own_step_state in SETUP_STEP_STATES and not self.state.is_current_attempt
+            # A node whose own agent is on trial after an update must wait.
             is_ready = is_passive and result.context.local.is_proven
             if (
                 is_due
                 and is_ready
+                # A majority must know the step, so that a failover cannot lose it.
                 and is_step_committed(self.state.rollout_step, result.context, result.view.markers)
             ):
                 self.begin_attempt()
+            # This follows `begin_attempt`. It also resumes an installation after a power cut.
             if self.should_start_setup and is_passive:
                 self.start_setup()
         return True
 
     def begin_attempt(self) -> None:
-        """Record that this node has started to install the version, and clear old failures.
+        """Record that this node starts to install the new application version. Raises `OSError`.
 
-        The state is saved first, because the node may crash at any point. Raises `OSError`.
+        The active node numbers each try (attempt) of a version. Failures of earlier attempts are
+        cleared. The record is saved first, so that the node resumes the installation after a crash.
         """
+        step = self.state.rollout_step
         state = ApplicationState(
-            self.state.version, self.state.checksums, "", rollout_step=self.state.rollout_step
+            version=self.state.version,
+            checksums=self.state.checksums,
+            proven_version="",  # The empty string means that an update is in progress.
+            rollout_step=step,
+            started_attempt=step.attempt,
         )
-        self.save_state(state._replace(started_attempt=state.rollout_step.attempt))
+        self.save_state(state)
         (self.paths.config_dir / "setup.failed").unlink(missing_ok=True)
         # Units that failed under the previous version must not count against this one.
         if units := known_units(self.paths):
@@ -609,6 +648,7 @@ class ApplicationUpdateFeature(Feature):
         version's, it is replaced first.
         """
         config_dir = self.paths.config_dir
+        # `has_files` is true if `setup.sha256` already lists the files of the wanted version.
         if not self.has_files:
             # A recent `setup.tries` means that setup.sh is still installing another version.
             tries = config_dir / "setup.tries"
@@ -619,7 +659,8 @@ class ApplicationUpdateFeature(Feature):
             old_files = read_optional_text(config_dir / "setup.before") or ""
             old_files += read_optional_text(self.paths.setup_checksums) or ""
             write_atomic(config_dir / "setup.before", old_files, sync=True)
-            # The file list goes first: without it, a reboot at this point installs nothing.
+            # Delete the old list before the two result files. Otherwise a reboot between the
+            # deletions would install the old version again.
             for name in ("setup.sha256", "setup.done", "setup.failed"):
                 (config_dir / name).unlink(missing_ok=True)
             # A version's name ends with eight hex digits that identify its files.
@@ -629,13 +670,18 @@ class ApplicationUpdateFeature(Feature):
         run_systemd_command("systemctl", "start", "--no-block", "setup.service")
 
     def describe_progress(self, application: Application, result: CycleResult) -> Reason:
-        """Return a status that says how far this node is with a version not yet proven here."""
+        """Return a status message about this node's progress with a new application version.
+
+        `step` is the active node's latest decision in the rollout. It names the node whose turn it
+        is to install or try the version.
+        """
         version = application.version
         # Ignore a step from an earlier publication of the same version, which may have failed.
         step = self.step if self.step.publication == application.publication else RolloutStep()
         if application == self.undecryptable_application:
             message = f"the list of files of {version} failed to be decrypted"
             return Reason("application_unreadable", message, version=version)
+        # The release names the version, but this node has not decrypted its file list yet.
         if self.state.version != version:
             return Reason("application_heard_of", f"hears of {version}")
         if step.state == RolloutState.FAILED:
@@ -645,6 +691,7 @@ class ApplicationUpdateFeature(Feature):
             return Reason("application_waits", describe_rollout_wait(version, step, result.context))
         if self.is_set_up:
             return Reason("application_on_trial", f"tries {version}{format_trial_suffix(result)}")
+        # This node is installing. A setup failure counts only if it concerns this version's files.
         problem = find_setup_problem(self.paths) if self.has_files else None
         failure = f": {problem}" if problem and problem.code == "setup_failed" else ""
         return Reason("application_set_up", f"sets {version} up{failure}", cause=problem)

@@ -60,7 +60,8 @@ def find_health_failure(paths: Paths, settings: AgentSettings) -> Reason | None:
         return Reason("health_checks_silent", message)
     if unhealthy_flag != "1":
         return None
-    # Old versions of health.sh append the check's output, which must not be published.
+    # The failure reads "NAME failed (REASON)". Old versions of health.sh wrote "NAME says: OUTPUT"
+    # instead. The output must not be published, so that form becomes "NAME failed".
     summary, separator, _ = failure.partition(" says: ")
     suffix = " failed" if separator else ""
     check_name = summary.partition(" failed (")[0]

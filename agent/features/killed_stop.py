@@ -51,7 +51,11 @@ def describe_exceeded_limit(limit: str, stop_seconds: float) -> str:
 
 
 def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledStop | None:
-    """Return a report on the lines `UNIT LIMIT` that stop.sh wrote, or None if there are none."""
+    """Return a report on the units that were killed while stopping, or None if there were none.
+
+    stop.sh writes `text`. Each line has a unit and the time limit that the unit exceeded, for
+    example "mysql.service stop_seconds".
+    """
     limit_by_unit: dict[str, str] = {}
     for line in text.splitlines():
         unit, _, limit = line.partition(" ")
@@ -59,7 +63,8 @@ def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledS
             limit_by_unit.setdefault(unit, limit)
     if not limit_by_unit:
         return None
-    # The slice contains the units. It is only named if the agent had not seen them running yet.
+    # stop.sh also lists the slice that contains the units. Report the slice only if no unit is
+    # listed.
     if len(limit_by_unit) > 1:
         limit_by_unit.pop(SERVICE_SLICE, None)
     units_by_limit: dict[str, list[str]] = {}

@@ -126,6 +126,9 @@ def build_notification_messages(
 ) -> dict[str, str]:
     """Return a message, keyed by topic, for everything that is currently worth reporting.
 
+    A topic identifies a condition, such as "outage". An empty message means that the condition
+    applies but must not be sent yet.
+
     Any node reports an outage, and the units that it has killed. Only the serving node reports the
     rest, to avoid duplicates.
     """
@@ -134,7 +137,8 @@ def build_notification_messages(
     if result.cluster_outage:
         messages[OUTAGE_TOPIC] = f"{result.cluster_outage}."
     if killed_stop := context.local.killed_stop:
-        # This waits for the failover to end, or else it would take a premature outage alert along.
+        # Hold this message back during a failover. All unsent messages go out together, so sending
+        # this one would also send an outage alert for what may be a short interruption.
         text = "" if result.cluster_outage else f"On {context.node_name}, {killed_stop}."
         messages[f"{KILLED_STOP_TOPIC_PREFIX}{killed_stop}"] = text
     if result.state.role != RolePhase.SERVING:
@@ -194,7 +198,8 @@ def update_notification_state(
     peer_has_alerted = any(marker.outage_alert_sent for marker in markers.values())
     outage_alerted = OUTAGE_TOPIC in state.notified_topics or peer_has_alerted
     if OUTAGE_TOPIC in messages and (outage_alerted or OUTAGE_TOPIC in persistent_topics):
-        # During a lasting outage, each new attempt to serve is not worth a message.
+        # During a lasting outage, nodes keep trying to serve, and each try would cause messages.
+        # Keep only the outage and the topics that don't depend on who is active.
         messages = {
             topic: text
             for topic, text in messages.items()
@@ -209,8 +214,8 @@ def update_notification_state(
         notified.append(OUTAGE_TOPIC)
 
     serving = [name for name, marker in markers.items() if marker.is_active and marker.is_serving]
-    # This node becomes the last active node only after its takeover has been announced, because
-    # that message names its predecessor.
+    # "term N" is the topic that announces this node's takeover. That message names the previous
+    # active node, so `last_active_node` must not change before the message is sent.
     if f"term {result.state.term}" in notified:
         serving.append(context.node_name)
     unsent = {topic: text for topic, text in messages.items() if text and topic not in notified}
@@ -226,11 +231,10 @@ def update_notification_state(
 def schedule_notification_retry(
     state: NotificationState, period_seconds: float
 ) -> NotificationState:
-    """Return the state after a failed delivery, with a retry scheduled by exponential backoff.
+    """Return the state after the webhook rejected a message, with the time of the next try.
 
-    The backoff limits duplicates from a webhook that delivers a message but does not confirm it.
-    All topics except an outage become due again, so that there is still something to retry once the
-    rejected message no longer applies.
+    The delay grows exponentially. That limits duplicates from a webhook that delivers a message but
+    does not confirm it.
     """
     delay_seconds = min(
         period_seconds * (4.0**state.failure_count - 1), MAX_WEBHOOK_BACKOFF_SECONDS
@@ -239,6 +243,9 @@ def schedule_notification_retry(
         failed_messages=state.pending_messages,
         failure_count=state.failure_count + 1,
         retry_at=time.time() + delay_seconds,
+        # A topic is a condition to report, such as "node1 is active". Mark the reported topics as
+        # unsent. The rejected message may become obsolete, and only a successful delivery shows
+        # that the webhook works again. An outage alert is not repeated.
         notified_topics=[topic for topic in state.notified_topics if topic == OUTAGE_TOPIC],
     )
 
@@ -266,15 +273,15 @@ class NotificationFeature(Feature):
         release = self.executor.release
         if release and release.encrypted_webhook_url:
             self.collect_delivery_result(0)
-            if (
-                release.encrypted_webhook_url != self.state.encrypted_webhook_url
-                and not self.topics_in_flight
-            ):  # A new webhook starts from an empty state, so that it gets a first message.
+            is_new_webhook = release.encrypted_webhook_url != self.state.encrypted_webhook_url
+            # Forget what was sent, so that a new webhook gets a first message. Wait for any
+            # delivery to the old webhook to end, or its result would be credited to the new one.
+            if is_new_webhook and not self.topics_in_flight:
                 self.state = NotificationState(
-                    self.state.last_active_node,
-                    {},
-                    [],
-                    {},
+                    last_active_node=self.state.last_active_node,
+                    first_seen_at={},
+                    notified_topics=[],
+                    pending_messages={},
                     encrypted_webhook_url=release.encrypted_webhook_url,
                 )
             self.save_state(update_notification_state(self.state, result, time.time()))

@@ -128,11 +128,11 @@ class ScheduledEventsFeature(Feature):
         return local._replace(avoid_reason=reason)
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Approve this VM's scheduled events once another node serves, or if none is able to.
+        """Let Azure start its scheduled maintenance of this VM once the cluster can spare the node.
 
-        A node that was active when the run began waits for the next run, because the load balancer
-        needs time to notice the change. The remaining nodes must be a majority. If several nodes
-        have events, the least preferred goes first, and the next one waits until it is back.
+        That is the case when another node serves and the remaining nodes are a majority. It is also
+        the case when no peer is healthy, because waiting would not help. If several nodes have
+        events, the least preferred node goes first.
         """
         context = result.context
         markers = result.view.markers
@@ -144,14 +144,16 @@ class ScheduledEventsFeature(Feature):
         ]
         successors = [name for name in serving if name not in affected]
         more_preferred = context.order[: context.order.index(context.node_name)]
-        # Count the peers that will stay up and may vote. A peer with an event of its own has
-        # lowered its rank, and counts only if it is ahead in the order, because it then waits for
-        # this node.
+        # Two kinds of peers will stay up. Healthy peers have no event of their own. More preferred
+        # peers may have one, but they wait for this node. A peer that has just booted may not vote
+        # yet (holdoff).
         remaining_voters = [
             name
             for name in {*healthy, *more_preferred}
             if name in markers and not markers[name].in_vote_holdoff
         ]
+        # `was_active` stays true for the rest of the agent's period (20 s by default). That gives
+        # the load balancer time to notice the new active node.
         has_handed_over = (
             successors and not self.was_active and len(remaining_voters) >= context.majority
         )

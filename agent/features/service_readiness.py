@@ -19,11 +19,12 @@ from agent.util.systemctl import try_systemctl
 
 
 def find_setup_problem(paths: Paths) -> Reason | None:
-    """Return why setup.sh has not finished installing the application, or None if all is well."""
-    if (
-        not (paths.config_dir / "setup.sha256").exists()
-        or (paths.config_dir / "setup.done").exists()
-    ):
+    """Return why setup.sh has not finished installing the application, or None if all is well.
+
+    If the setup failed, the reason's field `file` names the application file that caused it.
+    """
+    has_application = (paths.config_dir / "setup.sha256").exists()
+    if not has_application or (paths.config_dir / "setup.done").exists():
         return None
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
     if reason.startswith(SECRETS_FAILURE_PREFIX):
@@ -55,12 +56,14 @@ class ServiceReadinessFeature(Feature):
         means that it cannot start on a passive node.
         """
         service_units = self.executor.context.local.service_units
-        # One good result per run is enough. A bad one is rechecked, as a reload may have fixed it.
+        # The reason starts out as "not known yet", so the first call always checks. The check is
+        # repeated until it passes, because a reload of systemd may fix the problem.
         if self.unguarded_reason:
             self.unguarded_reason = find_unguarded_unit(self.paths, service_units)
         if problem := find_setup_problem(self.paths):
             return Reason("not_set_up", f"its application is not set up: {problem}", cause=problem)
-        # If this run began without a service, only the next run can start units added since.
+        # The agent loads `service_units` once per period (run). If it found none, it cannot start a
+        # unit that was enabled since then until the next period.
         new_units = () if service_units else known_units(self.paths)
         if not new_units:
             return self.unguarded_reason
@@ -93,25 +96,35 @@ class ServiceReadinessFeature(Feature):
         return True
 
     def save_managed_units(self, units: tuple[ManagedUnit, ...]) -> None:
-        """Save the service's units that no symlink identifies, and reload systemd if needed.
+        """Save the list of the service's units, and reload systemd if needed.
 
-        The reload runs generator.sh, which reads both this list and the symlinks.
+        The reload runs generator.sh. That script gives each listed unit a guard, which keeps the
+        unit from starting on a passive node.
         """
+        # generator.sh finds the units enabled in active.target by their symlinks, so they are left
+        # out. The line of such a unit is just its name.
         linked = linked_units(self.paths)
         lines = [unit.to_line() for unit in units]
         text = "".join(f"{line}\n" for line in lines if line not in linked)
         has_changed = text != (read_optional_text(self.paths.managed_units) or "")
         if has_changed:
             write_atomic(self.paths.managed_units, text, sync=True)
+        # Also reload once if a unit still lacks its guard.
         if has_changed or (self.unguarded_reason and not self.has_reloaded):
             self.has_reloaded = True
             self.reloader.submit(lambda _: try_systemctl("daemon-reload"))
 
     def save_manually_stopped_units(self, names: list[str], result: CycleResult) -> None:
-        """Remember manually stopped units until they restart or a switchover selects this node."""
+        """Save which units an operator has stopped, so that they stay stopped after a reboot.
+
+        A unit leaves the list when it is started again. A switchover to this node (the operator's
+        request to make it active) clears the list.
+        """
         context = result.context
         release = self.executor.release
-        # The expiry time identifies a switchover, so that each one clears the list only once.
+        # The file holds the expiry time of the last switchover, followed by the unit names. The
+        # time tells a new switchover from one that was already in effect when the units were
+        # stopped.
         switchover_until = release.preferred.until if release and release.preferred else 0
         saved_text = read_optional_text(self.paths.manually_stopped_units) or ""
         saved_until, *saved_names = saved_text.split() or ["0"]

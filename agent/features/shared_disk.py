@@ -28,7 +28,10 @@ DISK_CHECK_TIMEOUT_SECONDS = 90
 
 
 def is_service_running_in_cluster(result: CycleResult) -> bool:
-    """Return whether this node or a peer is serving with any unit besides that of the disk."""
+    """Return whether the active node, which may be a peer, runs a service for clients.
+
+    The unit that only mounts the shared disk does not count as a service.
+    """
     unit_lists = [
         marker.enabled_units
         for marker in result.view.markers.values()
@@ -73,20 +76,28 @@ class SharedDiskFeature(Feature):
     """Publishes the warnings of `disk.py`, and records that the cluster has run a service."""
 
     def start_run(self) -> None:
-        """Read what earlier runs have recorded."""
+        """Find out whether this node uses the shared disk, and whether a service has ever run.
+
+        Once a service has run, this node's local data may be stale, and `disk.py` refuses to copy
+        it to the shared disk.
+        """
         self.has_disk = DISK_UNIT in linked_units(self.paths)
         self.warnings_path = self.paths.runtime_dir / DISK_WARNINGS_NAME
         self.service_has_run_flag = self.paths.config_dir / SERVICE_HAS_RUN_NAME
-        # On a machine that has joined, `disk.py` always assumes that a service has run.
+        # The file `joined` marks a machine that existed before it became a node. Such a machine may
+        # have old data, so it always counts as having run a service.
         is_joined = (self.paths.config_dir / "joined").exists()
         self.has_service_run = is_joined or self.service_has_run_flag.exists()
         self.disk_program = ["/usr/bin/python3", "-B", str(self.paths.config_dir / "disk.py")]
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Take over the latest warnings, and record the first sight of a running service.
+        """Load the warnings that `disk.py` has saved, and record whether a service has ever run.
 
-        From then on another node may have newer data, so `disk.py` fills no directory from this
-        node. That also matters in a cluster that gets its disk later.
+        Once any node has run a service, this node's local data may be stale. A flag file then keeps
+        `disk.py` from copying that data to the shared disk. The flag is written even without a
+        disk, because the cluster may get one later.
+
+        The result is empty, because this feature adds no entries to status.json.
         """
         if not self.has_service_run and is_service_running_in_cluster(result):
             with contextlib.suppress(OSError):  # The next cycle tries again.
@@ -98,7 +109,12 @@ class SharedDiskFeature(Feature):
         return {}
 
     def finish_run(self) -> bool:
-        """Have systemd run `disk.py refresh` once a minute, and in each run while it warns."""
+        """Start a background check of the shared disk if one is due, and return True.
+
+        The check is due once a minute. While the disk has a warning, it is due on every call, so
+        that a repair shows quickly. True tells the caller that this feature has no objection to
+        keeping a newly updated agent.
+        """
         # An outdated disk.py may not have that command.
         if not self.has_disk or self.executor.outdated_files:
             return True
@@ -124,10 +140,13 @@ class SharedDiskFeature(Feature):
             return None
         problems = []
         try:
+            # While this node's files await an update, its disk.py may lack the command `check`.
             if not self.executor.outdated_files:
                 command = [*self.disk_program, "check"]
                 _, output = run_command(command, timeout_seconds=DISK_CHECK_TIMEOUT_SECONDS)
                 problems += output.splitlines()
+            # `BindPaths=` has no effect on a unit that only starts the actual server, so report
+            # those.
             problems += describe_ineffective_binds(self.paths, known_units(self.paths))
         except (RequestError, OSError) as error:
             problems.append(f"The shared disk could not be checked: {error}")

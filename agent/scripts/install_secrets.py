@@ -163,15 +163,18 @@ def store_secrets(secrets: dict[str, bytes]) -> None:
 
 def install_secrets() -> None:
     """Install the secrets of the version being set up, and delete those of earlier versions."""
+    # `setup.sha256` lists the version's files. Without a list of secret names, it has no secrets.
     if WANTED_NAMES_FILE.name not in read_words(Path("setup.sha256")):
         store_secrets({})
         OWNED_NAMES_FILE.unlink()
         return
+    # Look for this version's encrypted secrets in the releases that are stored on this node.
     application = find_application()
     if application is None:
         installed_version = read_words(INSTALLED_VERSION_FILE)
+        # The node no longer has that release. That is fine if the secrets are already installed.
         if installed_version and installed_version == read_words(Path("setup.version")):
-            return  # An earlier attempt installed them, and newer releases have replaced theirs.
+            return
         raise SecretsError(f"the release has no secrets for this version: {PUBLISH_HINT}")
     secrets = decrypt_secrets(application["secrets"])
     for name in read_words(WANTED_NAMES_FILE):

@@ -8,14 +8,19 @@ TCP_REPAIR = 19  # This socket option is defined in linux/tcp.h.
 
 
 def bind_port(port: int) -> socket.socket:
-    """Return a socket bound to the port, even if Apache already uses that port."""
+    """Return a socket that reserves the port for Apache, even if Apache already uses that port.
+
+    The socket never listens. It only keeps other programs from taking the port.
+    """
     family = socket.AF_INET6 if os.path.exists("/proc/net/if_inet6") else socket.AF_INET  # noqa: PTH110
     port_socket = socket.socket(family)
     port_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     try:
         port_socket.bind(("", port))
     except OSError:
-        # Apache's connections belong to www-data. Only repair mode can bind alongside them.
+        # `SO_REUSEPORT` shares a port only between sockets of the same user, and Apache's open
+        # connections belong to www-data. In TCP repair mode, the kernel skips the check for
+        # conflicts.
         port_socket.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
         port_socket.bind(("", port))
         port_socket.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 0)

@@ -18,7 +18,13 @@ Jobs = Mapping[str, set[str]]
 
 
 def find_jobs(units: Units, managed: Collection[str], primary: Collection[str]) -> Jobs:
-    """Return the jobs among the managed units."""
+    """Return the service's jobs, as a map from each job's main unit to all units of that job.
+
+    A job is a unit that a timer or path unit starts, such as a nightly backup, plus the units that
+    it pulls in. Units that the service runs anyway are not part of any job.
+
+    `managed` names all units of the service, and `primary` those enabled in `active.target`.
+    """
     triggered = [name for name in managed if is_triggered_by(units[name], TRIGGER_SUFFIXES)]
     on_demand = [name for name in managed if is_triggered_by(units[name], (".socket",))]
     insiders = {ACTIVE_TARGET, *managed}

@@ -27,13 +27,16 @@ def find_last_trigger_time(timer: Unit) -> int | None:
 
 
 def find_due_time(timer: Unit) -> int | None:
-    """Return when the next unfinished run of a started timer is due, or None if there is none."""
+    """Return the Unix time at which a timer's job is due, or None if it will not run again.
+
+    While the job is running, the result is the time at which it was triggered.
+    """
     last_trigger = find_last_trigger_time(timer)
     # A timer is "running" while the unit that it triggered has not finished.
     if timer["SubState"] == "running":
         return last_trigger
-    # `TimersCalendar` has the times without `RandomizedDelaySec=`. A node that starts the timer
-    # during the delay skips that run, so the run counts as due from the start of the delay.
+    # `RandomizedDelaySec=` delays a run past its calendar time. A failover during that delay loses
+    # the run. So the run counts as due at the calendar time, which `TimersCalendar` shows.
     calendar_times = re.findall(r"next_elapse=(.*)", timer["TimersCalendar"])
     times = parse_utc_timestamps(" ".join([*calendar_times, timer["NextElapseUSecRealtime"]]))
     # An expression that will never match again keeps showing its last time.
@@ -63,16 +66,21 @@ def query_paused_due_time(timer: Unit) -> int | None:
 def advance_due_times(
     previous: Mapping[str, int], deadlines: Iterable[TimerDeadline], now: float
 ) -> dict[str, int]:
-    """Return when each timer's next unfinished run is due, given the times known so far.
+    """Return the time at which each timer's job is due, by timer name.
 
-    A due time stays until all units of its job have ended, even if the timer has moved on.
+    `deadlines` has what systemd reports now, and `previous` is the last result of this function. A
+    timer keeps its previous time until that run of its job has finished.
     """
     due_times = {}
     for deadline in deadlines:
         due_at = deadline.due_at
         previous_due_at = previous.get(deadline.timer)
-        is_unfinished = deadline.is_job_lingering and (previous_due_at or now) < now
-        if is_unfinished or (due_at is None and deadline.is_suspended):
+        was_due = (previous_due_at or now) < now
+        # The timer has moved on to its next run, but units of the last run are still working.
+        is_unfinished = deadline.is_job_lingering and was_due
+        # A timer that the agent has stopped for a handover reports no time, but is still due.
+        is_paused = due_at is None and deadline.is_suspended
+        if is_unfinished or is_paused:
             due_at = previous_due_at
         if due_at is not None:
             due_times[deadline.timer] = due_at
