@@ -1,6 +1,7 @@
 """Follow the installation of an application version in the lab, and report it for `lab up`."""
 
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 
@@ -10,6 +11,7 @@ from deploy.status.hints import (
     SERVICE_FAILURE_CODES,
     collect_reason_codes,
     format_hint,
+    walk_causes,
 )
 from deploy.status.node_view import NodeView
 from deploy.util.environment import get_program_command
@@ -62,8 +64,11 @@ def describe_node_progress(node: NodeView, version: str | None) -> str:
         return f"has {version}"
     if node.get_reason_fields("application_due").get("code") == "application_failed":
         return ""  # Every node repeats this failure, and the final report has it once.
+    setup = node.get_reason_fields("setup")
+    if setup.get("code") == "setup_unfinished":
+        return "runs the setup script"
     if node.setup:
-        return f"setup: {node.setup}{format_hint(node.get_reason_fields('setup'))}"
+        return f"setup: {node.setup}{format_hint(setup)}"
     return node.application_due or ""
 
 
@@ -92,6 +97,18 @@ def follow_rollout(
     return view
 
 
+def format_journal_command(view: ClusterView, name: str) -> str:
+    """Return a command that shows the named node's log of the setup and of any failed unit."""
+    units = ["setup.service"]
+    for node in view.nodes:
+        if node.node == name:
+            causes = walk_causes(node.get_reason_fields("unfit"))
+            units += [cause["unit"] for cause in causes if cause.get("unit")]
+    options = [f"--unit={unit}" for unit in units]
+    arguments = shlex.join(["lab", "shell", name, "journalctl", "--lines=50", *options])
+    return f"{get_program_command()} {arguments}"
+
+
 def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:
     """Yield the lines that say why a rollout did not succeed, and what to do next."""
     nodes_by_message: dict[str, list[str]] = {}
@@ -106,5 +123,5 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
     yield f"The rollout of version {version} did not succeed."
     for message, names in nodes_by_message.items():
         yield f"Reported by {format_name_list(names)}: {message}."
-    yield f"See why: {get_program_command()} lab shell {failed_node} journalctl --lines=200"
+    yield f"See why: {format_journal_command(view, failed_node)}"
     yield "Then correct your files, or put the previous ones back, and repeat this command."

@@ -27,7 +27,9 @@ def make_view(verdict="served", **fields):
 def make_failed_view(version):
     reason = {"code": "application_failed", "node": "node2", "version": version}
     message = f"{version} failed on node2: shop.service failed"
-    return make_view(application="v1", application_due=message, codes={"application_due": reason})
+    unfit = {"code": "application_failed", "unit": "shop.service"}
+    codes = {"application_due": reason, "unfit": unfit}
+    return make_view(application="v1", application_due=message, codes=codes)
 
 
 def test_progress_is_printed_once_per_change():
@@ -46,6 +48,7 @@ def test_failed_version_is_reported_once_with_next_step():
     lines += describe_rollout_failure(view, "v2")
     assert "\n".join(lines).count("shop.service failed") == 1
     assert "lab shell node2 journalctl" in lines[-2]
+    assert lines[-2].endswith("--unit=shop.service")
     assert "put the previous ones back" in lines[-1]
 
 
