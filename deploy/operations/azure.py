@@ -50,6 +50,7 @@ from deploy.azure.resources import ADMIN_USERNAME, RESOURCE_TYPES, Body
 from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
 from deploy.cluster.plan import Plan, build_plan, is_url
+from deploy.cluster.ports import format_ports
 from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import Settings
 from deploy.display.status import create_progress_display
@@ -414,7 +415,7 @@ def print_cluster_summary(cluster: AzureCluster, console: Console) -> None:
     if is_http:
         location = f"{url}/"
     else:
-        ports = ", ".join(map(str, cluster.plan.ports))
+        ports = format_ports(cluster.plan.ports)
         location = f"{cluster.get_load_balancer_ip()}, ports {ports},"
     if is_internal:
         location = f"{location.rstrip(',')}, only from inside its network,"

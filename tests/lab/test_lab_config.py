@@ -178,3 +178,11 @@ def test_running_lab_keeps_its_timing_and_refuses_other_timing(written, times, o
             resolve_lab_config(**dict(zip(BASE_TIMING_SETTINGS, requested, strict=True)))
         assert f"a lab of 3 nodes with {description}" in str(refused.value)
         assert str(refused.value).endswith("is up: `lab down` first.")
+
+
+def test_lab_with_largest_port_range_is_saved_and_forwarded(lab_dir):
+    lab = resolve_lab_config(ports=("30001-30299",))
+    state.save_lab(lab)
+    (lab_dir / "endpoints.json").write_text("{}")
+    assert resolve_lab_config(ports=("30001-30299",)) == lab
+    assert cloud_services.render_haproxy_frontend(lab.plan).count(" bind ") == 299
