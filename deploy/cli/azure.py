@@ -9,7 +9,7 @@ from rich.console import Console
 
 from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
-from deploy.cli.options import CommandT, all_setting_options, parse_path
+from deploy.cli.options import PATH_TYPE, CommandT, all_setting_options
 from deploy.cluster.settings import Settings, load_settings
 from deploy.operations.azure_import import import_azure_operations
 from deploy.state_dir import get_state_dir
@@ -92,7 +92,7 @@ def template_command(config: Path | None, **options: Any) -> None:
 
 @azure_command.command("down")
 @click.option(
-    "--config", type=parse_path, help="Settings file from which to read the cluster's name."
+    "--config", type=PATH_TYPE, help="Settings file from which to read the cluster's name."
 )
 @click.option("--name", help="Name of the cluster and of its resource group.")
 @azure_target_options

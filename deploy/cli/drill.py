@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from deploy.cli.cluster_selection import release_options
-from deploy.cli.options import parse_path
+from deploy.cli.options import PATH_TYPE
 from deploy.operations.apply_release import (
     ClusterSession,
     open_release_site,
@@ -31,7 +31,7 @@ EXIT_DRILL_FAILED = 1
     "--crash", is_flag=True, help="Power off the active node instead of doing a planned switchover."
 )
 @click.option(
-    "--page", "report_file", type=parse_path, help="File for the HTML report.  [./drill-TIME.html]"
+    "--page", "report_file", type=PATH_TYPE, help="File for the HTML report.  [./drill-TIME.html]"
 )
 @release_options
 def drill_command(session: ClusterSession, report_file: Path | None, *, crash: bool) -> None:

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import click
 
-from deploy.cli.options import key_option, parse_path
+from deploy.cli.options import PATH_TYPE, key_option
 from deploy.operations.join import prepare_join
 
 
 @click.command("join")
-@click.argument("nodes_file", metavar="NODES_INFO", type=parse_path)
+@click.argument("nodes_file", metavar="NODES_INFO", type=PATH_TYPE)
 @click.option(
     "--load-balancer",
     "balancer",
@@ -17,7 +17,7 @@ from deploy.operations.join import prepare_join
     metavar="ADDRESS",
     help="Address of the cluster's load balancer.",
 )
-@click.option("--config", type=parse_path, help="Settings file.  [cluster.toml, if it exists]")
+@click.option("--config", type=PATH_TYPE, help="Settings file.  [cluster.toml, if it exists]")
 @key_option
 def join_command(nodes_file: Path, balancer: str, config: Path | None, *, key: str) -> None:
     """Form a cluster from existing VMs.

@@ -7,7 +7,7 @@ import click
 
 from deploy import CommandError
 from deploy.cli.cluster_selection import release_options
-from deploy.cli.options import parse_path
+from deploy.cli.options import PATH_TYPE
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, execute_request
 from deploy.release.edit import (
     add_signer,
@@ -24,7 +24,7 @@ def keys_command() -> None:
 
 
 @keys_command.command("add")
-@click.argument("file", type=parse_path)
+@click.argument("file", type=PATH_TYPE)
 @release_options
 def keys_add_command(session: ClusterSession, file: Path) -> None:
     """Allow the public key in FILE to sign releases."""
@@ -33,7 +33,7 @@ def keys_add_command(session: ClusterSession, file: Path) -> None:
 
 
 @keys_command.command("remove")
-@click.argument("file", type=parse_path)
+@click.argument("file", type=PATH_TYPE)
 @release_options
 def keys_remove_command(session: ClusterSession, file: Path) -> None:
     """Stop accepting releases signed by the public key in FILE."""

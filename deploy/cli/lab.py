@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from deploy import CommandError
-from deploy.cli.options import parse_path, setting_options
+from deploy.cli.options import PATH_TYPE, setting_options
 from deploy.cluster.ports import format_number_ranges
 from deploy.lab import (
     LAB_CACHE_DIR,
@@ -108,7 +108,7 @@ def lab_command() -> None:
 )
 @click.option(
     "--config",
-    type=parse_path,
+    type=PATH_TYPE,
     help="Settings file. Settings that do not apply to a lab are ignored.",
 )
 @setting_options("nodes", "setup", "secrets", *LAB_SETTINGS)

@@ -7,7 +7,7 @@ import click
 
 from agent.config.keys import read_key
 from agent.util.json_codec import values_by_key
-from deploy.cli.options import key_option, parse_path, setting_options
+from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
@@ -38,12 +38,17 @@ def agent_command() -> None:
 @click.argument("node")
 @click.option(
     "--nodes-info",
-    type=parse_path,
+    type=PATH_TYPE,
     default=DEFAULT_NODES_FILE,
     help="File with the addresses of the nodes.",
 )
-@click.option("--bootstrap-url", default=BOOTSTRAP_URL, show_default=True)
-@click.option("--cluster-key", "key_file", type=parse_path, help=CLUSTER_KEY_HELP)
+@click.option(
+    "--bootstrap-url",
+    default=BOOTSTRAP_URL,
+    show_default=True,
+    help="URL from which the node downloads releases.",
+)
+@click.option("--cluster-key", "key_file", type=PATH_TYPE, help=CLUSTER_KEY_HELP)
 @setting_options("name", *LOADER_CONF_SETTINGS, "setup", "secrets")
 @key_option
 def user_data_command(

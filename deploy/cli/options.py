@@ -21,11 +21,31 @@ def parse_path(value: str | Path) -> Path:
     return expand_user_path(str(value))
 
 
+def parse_duration(text: str) -> int:
+    """Convert a duration such as 90s, 30m, 1h or 2d to seconds."""
+    match = re.fullmatch(r"(\d{1,6})([smhd])", text)
+    if not match:
+        raise click.BadParameter(f"{text!r}: use a time like 90s, 30m, 1h or 2d.")
+    count, unit = match.groups()
+    return int(count) * SECONDS_PER_UNIT[unit]
+
+
+def make_argument_type(name: str, parse: Callable[[Any], Any]) -> Any:
+    """Return a click type that converts values with `parse` and appears as `name` in the help."""
+    argument_type = click.types.FuncParamType(parse)
+    argument_type.name = name
+    return argument_type
+
+
+PATH_TYPE = make_argument_type("path", parse_path)
+DURATION_TYPE = make_argument_type("duration", parse_duration)
+
+
 def all_setting_options(command: CommandT) -> CommandT:
     """Add `--config` and one option per cluster setting to a command."""
     add_settings = setting_options(*SETTING_FIELDS)
     add_config = click.option(
-        "--config", type=parse_path, help=f"Settings file.  [{SETTINGS_FILE}, if it exists]"
+        "--config", type=PATH_TYPE, help=f"Settings file.  [{SETTINGS_FILE}, if it exists]"
     )
     return add_config(add_settings(command))
 
@@ -69,21 +89,12 @@ def make_setting_option(name: str) -> Callable[[CommandT], CommandT]:
     )
 
 
-def parse_duration(text: str) -> int:
-    """Convert a duration such as 90s, 30m, 1h or 2d to seconds."""
-    match = re.fullmatch(r"(\d{1,6})([smhd])", text)
-    if not match:
-        raise click.BadParameter(f"{text!r}: use a time like 90s, 30m, 1h or 2d.")
-    count, unit = match.groups()
-    return int(count) * SECONDS_PER_UNIT[unit]
-
-
 def duration_option(default: str) -> Callable[[CommandFunction], CommandFunction]:
     """Return a `--for` option that passes a duration to a command as `seconds`."""
     return click.option(
         "--for",
         "seconds",
-        type=parse_duration,
+        type=DURATION_TYPE,
         default=default,
         show_default=True,
         help="How long it lasts.",

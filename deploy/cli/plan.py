@@ -7,7 +7,7 @@ from typing import Any
 import click
 from rich.console import Console
 
-from deploy.cli.options import all_setting_options, parse_path
+from deploy.cli.options import PATH_TYPE, all_setting_options
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
 from deploy.cluster.secret_files import read_application_files
@@ -18,7 +18,7 @@ from deploy.state_dir import apply_saved_region
 
 @click.command("plan")
 @all_setting_options
-@click.option("--nodes-info", type=parse_path, help="File with the addresses of existing VMs.")
+@click.option("--nodes-info", type=PATH_TYPE, help="File with the addresses of existing VMs.")
 @click.option("--json", "as_json", is_flag=True, help="Print the whole plan as JSON.")
 def plan_command(
     config: Path | None, nodes_info: Path | None, *, as_json: bool, **options: Any

@@ -11,7 +11,7 @@ from deploy.cli.cluster_selection import (
     resolve_cluster,
     select_cluster_for_publish,
 )
-from deploy.cli.options import key_option, parse_path
+from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.settings import SETTINGS_FILE
 from deploy.operations.apply_release import ClusterSession, OperatorSession
 from deploy.operations.publish import publish_to_cluster, publish_to_directory
@@ -28,14 +28,14 @@ UPLOAD_REMINDER = (
 @click.option(
     "--to",
     "directory",
-    type=parse_path,
+    type=PATH_TYPE,
     help="Publish to this folder of a web server.  [the cluster's web site]",
 )
 @click.option("--cluster", envvar=CLUSTER_ENV_VAR, metavar="NAME|FOLDER", help=CLUSTER_OPTION_HELP)
-@click.option("--nodes-info", type=parse_path, help="File with new node addresses and their order.")
+@click.option("--nodes-info", type=PATH_TYPE, help="File with new node addresses and their order.")
 @click.option(
     "--config",
-    type=parse_path,
+    type=PATH_TYPE,
     help="Settings file to apply to running nodes, for example setup, pause_seconds and notify. "
     f" [{SETTINGS_FILE}, for a first release and with --to]",
 )

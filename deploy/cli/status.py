@@ -11,8 +11,8 @@ from rich.console import Console
 from agent.util.json_codec import to_json
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import (
-    parse_duration,
-    parse_path,
+    DURATION_TYPE,
+    PATH_TYPE,
 )
 from deploy.display.history import render_history_table, save_history_plot
 from deploy.display.status import print_status_changes, render_status, show_live_status
@@ -67,7 +67,7 @@ def watch_command(state_dir: Path, seconds: float | None) -> None:
 @click.option(
     "--since",
     "seconds",
-    type=parse_duration,
+    type=DURATION_TYPE,
     default="90d",
     help="How far back to go, such as 12h or 1d.",
 )
@@ -75,7 +75,7 @@ def watch_command(state_dir: Path, seconds: float | None) -> None:
 @click.option(
     "--picture",
     "plot_file",
-    type=parse_path,
+    type=PATH_TYPE,
     help="Also save a timeline to this .svg or .png file.",
 )
 def history_command(state_dir: Path, seconds: int, as_json: bool, plot_file: Path | None) -> None:

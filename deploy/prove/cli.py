@@ -7,15 +7,15 @@ from typing import Any
 import click
 
 from deploy.cli.azure import azure_target_options, create_plain_console, resolve_target_and_settings
-from deploy.cli.options import parse_path, setting_options
+from deploy.cli.options import PATH_TYPE, setting_options
 
 
 @click.command("prove")
-@click.option("--config", type=parse_path, help="For region, size, image, tags and ssh_from.")
+@click.option("--config", type=PATH_TYPE, help="For region, size, image, tags and ssh_from.")
 @setting_options("region", "size")
 @azure_target_options
 @click.option(
-    "--page", "file", type=parse_path, help="Where the page goes.  [prove-TIME.html, here]"
+    "--page", "file", type=PATH_TYPE, help="Where the page goes.  [prove-TIME.html, here]"
 )
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def prove_command(config: Path | None, file: Path | None, *, yes: bool, **options: Any) -> None:
