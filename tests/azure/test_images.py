@@ -33,8 +33,9 @@ def test_up_requires_accepted_image_terms_before_creating_anything(operator, ima
     add_gallery_image(operator)
     operator.write_settings(image=image)
     refused = operator.run("up", "--yes")
-    accept = "--publisher hardened --offer ubuntu --plan level-1`"
-    assert f"run `az vm image terms accept {accept}" in refused.output
+    accept = "--publisher hardened --offer ubuntu --plan level-1"
+    accept += f" --subscription {operator.azure.subscription}"
+    assert f"run `az vm image terms accept {accept}`" in refused.output
     assert refused.code == 2
     assert operator.azure.groups.keys() == {NETWORK_GROUP}
     operator.azure.accepted.add(("hardened", "ubuntu", "level-1"))
