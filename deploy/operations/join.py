@@ -41,7 +41,7 @@ The service that runs there already comes last: see docs/running-machines.md."""
 
 DNS_STEP_MESSAGE = """\
 3. Create the name that leads clients to the active node:
-   az deployment group create --resource-group GROUP --template-file {file}
+   az deployment group create --subscription ID --resource-group GROUP --template-file {file}
 """
 
 
