@@ -216,11 +216,12 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
 
 
 def load_promise_duration(paths: Paths) -> float:
-    """Return for how many seconds a vote from before the last reboot may bind this node.
+    """Return for how many seconds this node's votes were valid before it rebooted.
 
-    A vote is a promise to vote for no other node for that long, and a reboot erases it.
+    A vote is a promise to vote for no other node for that long. A reboot erases the vote, so the
+    node must wait that long before it votes again.
 
-    This is 0 if no duration was ever saved, and the longest possible one if the file is unusable.
+    The result is 0 if no duration was ever saved, and the maximum if the file is unusable.
     """
     try:
         saved_seconds = float(paths.promise_duration.read_text(encoding="ascii"))

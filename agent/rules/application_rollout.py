@@ -91,6 +91,9 @@ class RolloutContext(NamedTuple):
         """
         last = self.last_step
         term = self.cycle_result.state.term
+        # A switchover is an operator's request to make a given node active. The step stores its
+        # expiry time, so that a later switchover can be recognized as a request to retry a failed
+        # version.
         switchover = self.release.preferred
         new_attempt = new_attempt or not self.is_target_unchanged
         if (last.state, last.node, last.reason) == (state, node, reason) and not new_attempt:
@@ -99,6 +102,7 @@ class RolloutContext(NamedTuple):
             term=term,
             number=last.number + 1 if last.term == term else 1,
             version=self.target.version,
+            # This number increases when the operator publishes a failed version again.
             publication=self.target.publication,
             state=state,
             node=node,
@@ -118,12 +122,15 @@ def decide_rollout_step(rollout: RolloutContext) -> RolloutStep:
     switchover = rollout.release.preferred
     if not rollout.is_target_unchanged:
         return choose_canary(rollout)
+    # After a failure, look for a switchover (an operator's request to make a node active) that is
+    # newer than the failure. The expiry time `until` tells one switchover from another.
     if (
         last.state == RolloutState.FAILED
         and switchover
         and switchover.until != last.switchover_until
     ):
-        # A new switchover to the node on which the version failed is a request to try again.
+        # A switchover to the node on which the version failed is a request to try again. A
+        # switchover to any other node leaves the rollout failed.
         if rollout.cycle_result.context.preferred_node == last.node:
             return choose_canary(rollout)
         return last
@@ -144,9 +151,11 @@ def choose_canary(rollout: RolloutContext) -> RolloutStep:
     if version in {local.proven_version, *(marker.proven_version for marker in markers.values())}:
         return choose_next_rollout_node(rollout)
     if not last.version:
-        # No step has ever been recorded, so an older agent may have begun with this version.
+        # This active node got the version at its first boot, and has never had another one.
         if local.proven_version is None and local.installed_version == version:
             return choose_next_rollout_node(rollout)  # This node is already serving with it.
+        # A failure on a peer counts, unless the operator has published the version again to retry
+        # it.
         failed = next((name for name, marker in markers.items() if marker.application_error), None)
         if failed and not rollout.target.publication:
             return rollout.make_step(RolloutState.FAILED, failed, markers[failed].application_error)
@@ -176,18 +185,22 @@ def choose_canary(rollout: RolloutContext) -> RolloutStep:
 
 
 def advance_waiting_step(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of a rollout that is waiting for something.
+    """Return the next step of an application rollout that is blocked.
 
-    While a node that has begun with the version is unreachable, no other node gets it.
+    A step is the active node's decision on how the rollout goes on. `last.node` is the node that
+    has begun to install the new version, or "" if none has. While that node is unreachable, no
+    other node gets the version, because the version may be what broke the node.
     """
     last = rollout.last_step
     context = rollout.cycle_result.context
+    # A drained node may not become active, so it can never test the version.
     if last.node in context.drained:
         return rollout.make_step(RolloutState.FAILED, last.node, ROLLOUT_NODE_DRAINED)
-    # No node has begun, or the one that has is reachable, so check again what blocks the rollout.
+    # `markers` has the reachable peers. If the node is not missing, check the other blockers again.
     if last.node in ("", context.node_name, *rollout.cycle_result.view.markers):
         return choose_canary(rollout)
-    # `blocked_seconds` measures the node's absence only once the step gives that as its reason.
+    # `blocked_seconds` is the time spent on `last.reason`, so it counts only if that is the
+    # absence.
     has_timed_out = (
         last.reason == ROLLOUT_NODE_UNREACHABLE
         and rollout.blocked_seconds > ROLLOUT_ABSENCE_TIMEOUT_SECONDS
@@ -215,14 +228,15 @@ def iter_rollout_blockers(rollout: RolloutContext, node: str) -> Iterator[str]:
         yield "no other node is there that could try it"
     if rollout.release.is_in_maintenance(result.view.observation.wall_seconds):
         yield "the maintenance ends first"
-    # All peers need the new agent first. The active node is exempt, because no other node may be
-    # able to take over from it before the trial.
+    # If the release also has a new agent, all peers must run that agent first. This active node may
+    # keep its old agent, because it may be unable to hand over until the application works.
     needs_new_agent = (
         local.pending_update is not None and local.pending_update.kind == UpdateKind.AGENT
     )
     build = rollout.release.build if needs_new_agent else local.build
     for marker in markers.values():
         if (
+            # A peer reports no `installed_version` if its agent is too old to know about rollouts.
             marker.installed_version is None
             or marker.build != build
             or (needs_new_agent and not marker.is_proven)
@@ -237,14 +251,15 @@ def iter_rollout_blockers(rollout: RolloutContext, node: str) -> Iterator[str]:
 
 
 def advance_setup_step(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of a rollout whose first node is installing the new version.
+    """Return the next step of a rollout while one node (the canary) installs the new version.
 
-    Once that node is ready, the active role moves to it.
+    This runs on the active node. Once the canary is ready, the active role moves to the canary.
     """
     last = rollout.last_step
     context = rollout.cycle_result.context
     node = last.node
     marker = rollout.cycle_result.view.markers.get(node)
+    # A failover has made the canary active. An active node does not install, so choose again.
     if node == context.node_name:
         # The canary had to become active before it could begin, so the choice is made again.
         return choose_canary(rollout)
@@ -252,8 +267,8 @@ def advance_setup_step(rollout: RolloutContext) -> RolloutStep:
         return rollout.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
     if marker is None or not has_finished_setup(marker, last):
         return wait_for_canary_setup(rollout, marker)
-    # The current version has a service, but the new one has enabled no unit. The node would become
-    # active and run nothing.
+    # The current version has a service, but the new version has enabled no unit in active.target.
+    # The canary would become active and run nothing.
     if context.local.enabled_units and not marker.enabled_units:
         return rollout.make_step(RolloutState.FAILED, node, "no unit of it runs with the role")
     if blocker := find_rollout_blocker(rollout, node):
@@ -273,7 +288,9 @@ def has_finished_setup(marker: Marker, step: RolloutStep) -> bool:
 
 
 def wait_for_canary_setup(rollout: RolloutContext, marker: Marker | None) -> RolloutStep:
-    """Return the rollout step for an unfinished installation, which fails after a timeout.
+    """Return the rollout's next step while a node is still installing the new version.
+
+    The rollout keeps waiting until a timeout expires, and then it fails.
 
     `marker` is the heartbeat of the installing node, or None if that node is unreachable. Each
     situation has its own timeout: `setup.sh` still runs, the node is unreachable, or `setup.sh`
@@ -322,9 +339,11 @@ def advance_trial_step(rollout: RolloutContext) -> RolloutStep:
 
 
 def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of a rollout whose trial has neither passed nor failed yet.
+    """Return the next step of a rollout whose new version has neither passed nor failed its test.
 
-    The active role should move to the node that tries the version, and stay there.
+    One node tests the version by serving with it. This runs on the active node, which either is
+    that node (`is_local`) or has to hand the role over to it. The rollout fails if that takes too
+    long.
     """
     last = rollout.last_step
     node = last.node
@@ -338,12 +357,14 @@ def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
     if not is_local and (blocker := find_rollout_blocker(rollout, node)):
         return rollout.make_step(RolloutState.WAITING, node, blocker)
 
-    # A running job delays the handover. Changing the step's reason switches to another timeout.
+    # A running job, such as a backup, delays the handover. The step's reason names that job.
     jobs = () if is_local else rollout.cycle_result.view.observation.service.running_jobs
     delay_reason = f"{jobs[0]} ends first" if jobs else ""
-    # The note that the role was lost must stay, because a second loss fails the trial.
+    # Time is counted separately for each reason, so publish a changed reason first. The reason
+    # `ROLLOUT_ROLE_LOST` must stay, because a second loss of the role fails the test.
     if last.reason not in (ROLLOUT_ROLE_LOST, delay_reason):
         return rollout.make_step(last.state, node, delay_reason)
+    # The test gets as long as an installation. The handover gets as long as an unreachable node.
     timeout_seconds = ROLLOUT_SETUP_TIMEOUT_SECONDS if is_local else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     if jobs:
         timeout_seconds += MAX_JOB_WAIT_SECONDS
@@ -392,7 +413,9 @@ def choose_next_rollout_node(rollout: RolloutContext) -> RolloutStep:
     The step names no node if none can install it at the moment, or if all have it.
     """
     last = rollout.last_step
+    # These are the reachable peers that are not drained.
     peers = rollout.eligible_peers
+    # This is true if the last step already told a node to install this same tested version.
     is_spreading = rollout.is_target_unchanged and last.state == RolloutState.PROVEN
     # The step's reason lists the nodes that were skipped because their `setup.sh` hangs.
     reason = last.reason if is_spreading else ""
@@ -406,6 +429,7 @@ def choose_next_rollout_node(rollout: RolloutContext) -> RolloutStep:
             return last
         # Skip this node, so that it does not block the other nodes and updates forever.
         reason = f"{reason or ROLLOUT_SETUP_HUNG_PREFIX} {last.node}"
+    # `is_proven` is about the peer's agent, whereas `proven_version` is about its application.
     ready = [name for name in outdated if peers[name].is_proven and name not in reason.split()]
     if rollout.release.is_in_maintenance(rollout.cycle_result.view.observation.wall_seconds):
         ready = []

@@ -78,8 +78,8 @@ def build_outgoing_markers(
     All markers carry the same state and vote. Each also echoes the newest vote request read from
     its receiver, which shows the receiver that the marker is fresh. `markers` are the peers' own.
     """
-    # Peers with the first released agent know no ranks. They need extra fields to learn that this
-    # active node wants a healthier one to take over.
+    # A higher tier is a worse rank. The first released agent knows no ranks. It needs extra fields
+    # to learn that this active node has a problem, and wants a healthy peer to take over.
     is_penalized = state.has_role and state.rank.tier >= Tier.LAST_RESORT_ACTIVE
     is_yielding = is_penalized and any(
         marker.rank.tier <= Tier.NORMAL for marker in markers.values()
@@ -92,6 +92,7 @@ def build_outgoing_markers(
     template = template._replace(node_outage=state.node_outage)
     outgoing = {}
     for peer in context.peers:
+        # `acked_ms` has the newest vote request of each peer that has been responding.
         if peer in state.acked_ms:
             marker = template._replace(receiver=peer, acked_ms=dict(state.acked_ms[peer]))
             outgoing[peer] = OutgoingMarker(marker, extra_fields)
@@ -237,11 +238,11 @@ def begin_cycle(
             return state, False
         state = decision.state
     elif fault and not state.has_role and state.vote and state.vote.candidate == context.node_name:
-        # The agent was interrupted while it voted for itself, so peers may be bound to it as well:
-        # that counts as a failure. Had it voted for another node, it would have held nobody up.
+        # The agent was interrupted while it was a candidate. Peers that voted for it could not vote
+        # for another node meanwhile, so the interruption counts as a failure.
         state = record_failure(state, fault, now)
     if state.has_role:
-        # A worse rank is published at once, so that peers with one cycle per run see it in time.
+        # Publish a worse rank at once. An older peer may read it only once every period.
         rank, _ = compute_rank(context, state, view)
         state = replace(state, rank=max(state.rank, rank))
     state = replace(state, request_ms=int(now * 1000), cycle_started_at=now, cycle_finished=False)
@@ -291,6 +292,8 @@ def apply_decision(
             # The phase advances if the probe was created, or if the service has yet to be started.
             if observation.effect_result.succeeded and (create_probe or not state.has_role):
                 role = RolePhase.SERVING if create_probe else RolePhase.STARTING
+                # Clients are not served while the service starts, so that counts as an outage
+                # already.
                 outage = (
                     None if create_probe else Reason(None, "its service was not there after 0 s")
                 )
@@ -303,6 +306,8 @@ def apply_decision(
                     observation = yield StartService(state.term, fence_at)
         if decision.units_to_retry:
             observation = yield RetryUnits(decision.units_to_retry)
+        # While a handover waits for a running job, the timers and path units (triggers) are paused,
+        # so that no new job starts. They resume if the handover is called off.
         trigger_effect = choose_trigger_effect(state.job_wait, view.observation.service)
         if trigger_effect and state.role == RolePhase.SERVING:
             observation = yield trigger_effect
@@ -338,7 +343,8 @@ def run_cycle(
         return CycleResult(
             replace(state, cycle_finished=False), context, view, PROBE_NOT_REMOVED_REASON
         )
-    # In the cycle of its promotion, a node still needs the due times of its predecessor.
+    # A serving node publishes when its timers are due. A node that is promoted in this cycle must
+    # not overwrite those times yet: it needs the previous active node's times to find missed jobs.
     was_serving = state.role == RolePhase.SERVING
     while True:
         observation = yield poll
@@ -382,6 +388,7 @@ def finish_cycle(
     must_leave = context.local.is_leaving and state.role in STARTING_OR_SERVING
     if must_leave and (yield from try_demote(PLANNED_STOP_REASON)):
         state = step_down(context, state, view.observation.now_seconds)
+    # Without a quorum, this node cannot tell whether the cluster has a newer release.
     is_up_to_date = view.had_quorum and not find_peer_with_newer_release(context, view.markers)
     final_state = replace(
         state,
@@ -389,8 +396,11 @@ def finish_cycle(
             name: acked for name, acked in state.acked_ms.items() if name in view.responding_peers
         },
         cycle_finished=succeeded,
+        # The active node hands over to a candidate that is the best in two cycles in a row.
         previous_preferred_candidate=better_candidate,
+        # A recovered node needs enough good cycles in a row before it takes the role back.
         good_cycles=state.good_cycles + 1 if view.had_quorum and succeeded else 0,
+        # A node that lags behind a peer's release for too many cycles gets a worse rank.
         outdated_cycles=0 if is_up_to_date else state.outdated_cycles + 1,
     )
     try:
@@ -426,19 +436,23 @@ def run_cycles(
     start: Observation,
     run_deadline: float,
 ) -> CycleSteps:
-    """Run election cycles, yielding each result, until the deadline or until the node has left.
+    """Run the election cycles of one period (20 s by default), and yield the result of each.
 
     The first cycle starts at once. The others start whenever the wall clock is a multiple of
-    `look_seconds`, and so at the same time on all nodes. `run_deadline` is the end of this period's
-    work, on the raw monotonic clock. Besides results, this yields actions for the executor to
-    perform.
+    `look_seconds` (2 s by default), and so at the same time on all nodes. In each cycle, the node
+    polls its peers until the outcome is settled or the cycle's `deadline` passes.
+
+    The loop ends at `run_deadline`, on the raw monotonic clock. On a node that is shutting down
+    (`is_leaving`), it ends once the node is passive. Besides results, this yields actions for the
+    executor to perform.
     """
     while True:
         context = get_context()
         timing = context.timing
         is_leaving = context.local.is_leaving
         has_several_cycles = timing.look_seconds < timing.period_seconds
-        # chrony may shorten a sleep, so a slightly early start counts for the upcoming interval.
+        # Work out how far past its scheduled time this cycle began. chrony may shorten a sleep, so
+        # a slightly early start counts as negative lateness, not as almost a whole interval.
         early_seconds = timing.look_seconds / 10
         late_seconds = (start.wall_seconds + early_seconds) % timing.look_seconds - early_seconds
         next_cycle_at = start.now_seconds + timing.look_seconds - late_seconds

@@ -80,6 +80,8 @@ def find_cluster_outage_reason(
     """Return why no node is serving clients, as far as this node knows, or None if one is.
 
     The status pages, the metrics and the notifications all use this one definition of an outage.
+
+    `reason` explains why this node has its current role, for example "too few votes".
     """
     active_nodes = [
         ActiveNode(marker.is_serving, name, marker.node_outage)
@@ -97,7 +99,8 @@ def find_cluster_outage_reason(
             return None
         message = f"{active.name} is active, but {active.outage}"
         return Reason("unserved", message, cause=active.outage, node=active.name)
-    # Votes expire within seconds, so a vote for a node that we cannot see means that it is up.
+    # A peer may be voting for a node that this node cannot reach. Votes expire within seconds, so
+    # that node is up. It is probably serving, so no outage is reported.
     candidates = {vote.candidate for vote in collect_visible_votes(state, view)}
     if candidates - {context.node_name, *view.markers}:
         return None

@@ -42,7 +42,10 @@ def update_job_wait(
     has_successor: bool,
     has_outage: bool,
 ) -> JobWait | None:
-    """Return the handover's wait for jobs after this poll, or None if jobs may start as usual.
+    """Return the state of a handover's wait for running jobs, or None if there is no wait.
+
+    A planned handover lets jobs such as a backup finish first. While the wait exists, the timers
+    are paused, so that no new job starts.
 
     `has_successor` means that a better-ranked node is requesting votes. `has_outage` means that
     this node does not fully serve its clients.
@@ -58,17 +61,24 @@ def update_job_wait(
         wait = JobWait(started_at=now, needed_at=now)
 
     avoid_reason = context.local.avoid_reason
-    is_announced = avoid_reason is not None and avoid_reason.code in URGENT_AVOID_CODES
+    is_vm_interruption_due = avoid_reason is not None and avoid_reason.code in URGENT_AVOID_CODES
     has_timed_out = now - wait.started_at >= MAX_JOB_WAIT_SECONDS
-    if has_outage or is_announced or has_timed_out or is_handover_urgent(context, service):
+    if (
+        has_outage
+        or is_vm_interruption_due
+        or has_timed_out
+        or is_handover_urgent(context, service)
+    ):
         if state.job_wait is None:
             return None
+        # The handover cannot wait any longer. A closed wait accepts no further jobs.
         wait = wait._replace(jobs=(), is_closed=True)
     elif service.state != ServiceState.UNKNOWN:
         wait = update_awaited_jobs(wait, service)
 
     if has_successor and wait.jobs:
         return wait._replace(needed_at=now)
+    # Keep the timers paused for a little longer, so that no job starts just before the handover.
     return wait if now - wait.needed_at < JOB_WAIT_GRACE_SECONDS else None
 
 
@@ -80,13 +90,15 @@ def update_awaited_jobs(wait: JobWait, service: ServiceStatus) -> JobWait:
 
 
 def refresh_job_due_times(context: ClusterContext, observation: Observation) -> ClusterContext:
-    """Return the context with the due times that a serving node advertises after this poll.
+    """Return the context with the latest times at which the service's timers are due.
 
-    The poll that sees a job end may also hand the role over. The marker of that poll must already
-    show the job as done, or the next active node would report it as missed.
+    The active node publishes these times in its heartbeat, so that its successor can detect missed
+    runs. They are refreshed before every decision. Otherwise a handover right after a job ends
+    would make the successor report that job as missed.
     """
     service = observation.service
     previous = context.local.job_due_times
+    # The timers can be read only while the service runs, and the service may have none.
     if service.state != ServiceState.RUNNING or not (previous or service.timer_deadlines):
         return context
     due_times = advance_due_times(previous, service.timer_deadlines, observation.wall_seconds)

@@ -51,7 +51,10 @@ def find_update_due_reason(
 def find_nodes_updating_first(
     context: ClusterContext, markers: Markers, *, is_active: bool
 ) -> set[str]:
-    """Return the nodes that must finish updating before this node may begin.
+    """Return the nodes that must finish updating before this node may begin its own update.
+
+    `markers` has the heartbeat of each reachable peer. A peer is "proven" once it has shown that it
+    works after its last update.
 
     OS patches wait for agent updates and application rollouts, and rollouts wait for agent updates.
     An update that has begun waits for nothing. These dependencies have no cycle, so they cannot
@@ -59,17 +62,23 @@ def find_nodes_updating_first(
     """
     pending = context.local.pending_update
     if pending is None:
-        # Without an update of its own, answer as for an agent update that no peer has yet.
+        # Nothing is pending, so answer who would go first if a new agent were published now.
         pending = PendingUpdate(UpdateKind.AGENT, "", AGENT_UPDATE_REASON)
     is_os_patch = pending.kind == UpdateKind.OS_PATCH
+    # These are this node and all nodes that are less preferred.
     nodes_from_here = context.order[context.order.index(context.node_name) :]
 
     def must_wait_for(name: str) -> bool:
-        """Return whether this node's update has to wait for the named peer."""
+        """Return whether this node's update has to wait for the named peer.
+
+        The peer's marker is its heartbeat, and is missing if the peer is unreachable. The peer is
+        "proven" once it has shown that it works after its last update.
+        """
         marker = markers.get(name)
         is_drained = name in context.drained
         if not marker:
-            # An absent node may have been broken by its patches. A drained one is in maintenance.
+            # An absent node may have been broken by its patches, so OS patches wait for it. They do
+            # not if the node is drained, or if the operator has asked to skip it.
             return is_os_patch and name != pending.skipped_node and not is_drained
         is_updating = marker.is_patching or not marker.is_proven
         # OS patches wait for any peer that is in mid-update, but not for an idle, drained one.
@@ -79,8 +88,10 @@ def find_nodes_updating_first(
             has_update = marker.build == pending.target
         else:
             has_update = marker.patch_level >= int(pending.target)
-        # Passive nodes go first, starting from the end of the order. The active node goes last.
+        # Passive nodes go first, the least preferred one before the others. The active node goes
+        # last. `nodes_from_here` are this node and the less preferred ones.
         goes_first = is_active or (name in nodes_from_here and not marker.is_active)
+        # Wait for a peer that goes first until it has the update and works with it.
         return not (has_update and marker.is_proven) and goes_first
 
     if pending.kind == UpdateKind.OS_PATCH_IN_PROGRESS:
@@ -95,10 +106,10 @@ def find_nodes_updating_first(
 
 
 def describe_update_blocker(context: ClusterContext, markers: Markers, *, is_active: bool) -> str:
-    """Describe the node that holds up this node's update, or return "" if none does.
+    """Return the name of the node that holds up this node's update, or "" if none does.
 
-    Nodes update one at a time, so several may be ahead of this one. The one that the others wait
-    for as well is named. `markers` has the heartbeat of each reachable peer.
+    Nodes update one at a time, so several may be ahead of this one. The result is the node whose
+    turn it is. `markers` has the heartbeat of each reachable peer.
     """
     names = find_nodes_updating_first(context, markers, is_active=is_active)
     if context.local.pending_update and len(markers) < context.majority:
@@ -106,9 +117,12 @@ def describe_update_blocker(context: ClusterContext, markers: Markers, *, is_act
         names |= set(context.peers) - markers.keys()
     if not names:
         return ""
-    # A node that is absent or updating holds up all others. Otherwise the last in the order does.
+    # A peer is idle if it is not patching, and its last update has passed its trial (is proven).
     idle = {name for name, marker in markers.items() if marker.is_proven and not marker.is_patching}
+    # An absent or updating node holds up all others. Among idle nodes, the least preferred goes
+    # first.
     blocker = min(names, key=lambda name: (name in idle, -context.order.index(name)))
+    # This node is the blocker if its OS patches wait for its own application rollout.
     if blocker == context.node_name or blocker in markers:
         return blocker
     return f"{blocker}, which does not answer"

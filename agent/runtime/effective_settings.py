@@ -21,15 +21,18 @@ def load_effective_settings(paths: Paths, release: Release | None) -> AgentSetti
     """
     settings = read_agent_settings(paths.loader_conf)
     if release:
-        # The service's settings, like the timing, apply once install.py writes them to loader.conf.
+        # Most published settings apply at once. The service's settings and the timing apply only
+        # after install.py has written them to loader.conf.
         immediate_names = set(SHARED_SETTING_FIELDS) - set(SERVICE_SETTING_NAMES)
         published = values_by_key(release.settings)
         overrides = {name: value for name, value in published.items() if name in immediate_names}
         settings = replace(settings, **overrides)
+    # The agent works in periods (20 s by default), with an election cycle every `look_seconds`.
     period_seconds = settings.timing.period_seconds
     cycle_seconds = settings.timing.look_seconds
     if "Type=oneshot" in (read_optional_text(paths.agent_unit) or ""):
-        # The systemd unit of older releases would kill a run that has more than one cycle.
+        # The systemd unit of older releases kills the agent after a short time, so only one cycle
+        # fits into a period.
         cycle_seconds = period_seconds
     # A published application counts as a service even before it is installed here, because the
     # first node to run it needs votes that last long enough to stop it.

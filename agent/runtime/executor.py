@@ -153,15 +153,19 @@ class EffectExecutor:
             enabled_units=units,
         )
         if self.paths.disk_check_flag.exists():
-            # A failover would not help, because the next node would start the check all over.
+            # The shared disk is being checked, so extend the service's start timeout. A failover
+            # would not help, because the next node would start the check all over.
             context = context.with_local_status(start_seconds=FSCK_TIMEOUT_SECONDS)
         if not self.release:
             return context
         patch_progress = read_patch_progress(self.paths)
         context = apply_patch_progress(context, patch_progress, self.release)
-        # An agent update replaces any pending OS update, unless that has already begun or the
-        # release's agent has been rejected.
+        # The release is the operator's published configuration, and names the agent version (build)
+        # to run. This node is outdated if it runs another build, or if its installed files are out
+        # of date.
         is_outdated = bool(self.outdated_files) or self.release.build != context.local.build
+        # Updating the agent takes priority over OS updates, unless those have already begun or the
+        # new agent has been rejected.
         if is_outdated and not (self.build_rejection or patch_progress.is_in_progress):
             context = context.with_local_status(pending_update=self._plan_update(self.release))
         return apply_release_directives(self.release, context, time.time())
@@ -194,14 +198,17 @@ class EffectExecutor:
         node has ended. The file does not exist yet during a start, and is restored if another
         program deletes it.
         """
-        # The wall clock is read first, so that a pause between the two readings makes Apache's
-        # lease deadline earlier, not later.
+        # Apache's deadline for the probe is `wall_seconds` plus the lease time that is left at
+        # `now`. With the wall clock read first, a pause between the readings makes that deadline
+        # earlier, which is safe.
         wall_seconds = time.time()
         now = read_raw_clock()
         if self.role in STARTING_OR_SERVING:
             has_probe = not self.has_term_ended()
         else:
             has_probe = self.paths.probe.exists()
+        # If a lease expired while a backup had frozen the disk, this file has that election's
+        # number.
         frozen_term = (read_optional_text(self.paths.frozen_disk_term) or "").strip()
         return Observation(
             now, wall_seconds, has_probe, service=self.service.status, frozen_disk_term=frozen_term
@@ -314,6 +321,8 @@ class EffectExecutor:
         """Poll all peers and systemd in parallel, and return the peers' responses by node name.
 
         Only the peers in `wait_for` are waited for. A late response is returned by a later poll.
+
+        `is_first_poll` is true for the first poll of an election cycle.
         """
         self.service.submit_status_query(is_first_poll=is_first_poll)
         port = self.settings.cluster_port
@@ -322,12 +331,15 @@ class EffectExecutor:
         }
         responses = self.peer_client.poll(base_urls, wait_for)
         self.service.collect_status(has_role=self.role != RolePhase.PASSIVE)
+        # This flag file is created when the service is started, so without it no start has
+        # happened.
         was_never_started = (
             self.service.status.state == ServiceState.STOPPED
             and not self.paths.start_allowed_flag.exists()
         )
         if self.role == RolePhase.STARTING and was_never_started:
-            # systemd was too busy to accept the start before the previous run ended, so retry it.
+            # systemd was too busy to accept the start. Mark the start as pending, so that the next
+            # renewal of the lease tries again.
             self.service.invalidate_status(pending_start_term=self.term)
         return responses
 
@@ -392,6 +404,8 @@ class EffectExecutor:
             return False
         # From here on, an operator may start the units that were stopped manually.
         self.service.inhibit_units(())
+        # This file lists units that were killed at the last stop, so that their next start cleans
+        # up first. The service has started, so the list is no longer needed.
         remove_path(self.paths.killed_units)
         self.history.probe_changes.append(ProbeCreation(time.time(), self.term))
         return True
@@ -409,11 +423,14 @@ class EffectExecutor:
         was_probe_deleted = self.role == RolePhase.SERVING and not self.paths.probe.exists()
         self.write_lease_files(fence_at, probe_expires_at)
         if was_probe_deleted:
-            # Another program deleted the file, perhaps while deploying a web site.
+            # Another program deleted the probe file, perhaps while deploying a web site. Restore
+            # it.
             return self.create_probe(fence_at)
+        # systemd was too busy to accept the start of the service, so try again.
         if self.service.pending_start_term:
             self.service.start_service(self.service.pending_start_term, fence_at)
-        # Until the service runs, the file is staged under another name. A demotion removes both.
+        # While the service starts, the probe file waits under another name (`staged_probe`). A
+        # demotion removes both files, so the node is still active if either exists.
         return self.paths.probe.exists() or self.paths.staged_probe.exists()
 
     def write_lease_files(self, fence_at: float, probe_expires_at: float) -> None:
@@ -471,8 +488,8 @@ def create_executor(
             f"{paths.nodes_info}: {identity.name!r}, this node, is not in it: add it."
         )
     logging.info("There are total: %d nodes in the cluster", len(nodes))
-    # If the service was enabled after the timing was derived, the timing leaves no time to stop it.
-    # It is then ignored until the next run.
+    # `stop_seconds` is 0 if the node had no service when the settings were loaded. The votes are
+    # then too short to stop a service safely, so any new units are ignored until the next period.
     service_units = known_units(paths) if settings.timing.stop_seconds else ()
     # An update is on trial for as long as the files for its rollback exist.
     on_trial = bool(read_optional_text(paths.legacy_trial)) or paths.rollback_list.exists()

@@ -141,22 +141,27 @@ class HistoryRecorder:
     def _report_role_changes(
         self, current: HistoryContext, status: dict[str, Any], result: CycleResult
     ) -> Iterator[str]:
-        """Yield a history line for each active term that began or ended since the last cycle.
+        """Yield a history line for each time that a node became active or stopped being active.
 
-        This node's own changes come first, with the exact times at which it created or removed the
-        load balancer's probe file. `previous` follows along, so that each line is compared with the
-        one before.
+        `current` and `previous` are snapshots of who is active, and in which term (election). This
+        node's own changes come first, with the exact times at which it created or removed the load
+        balancer's probe file. `previous` is updated after each change.
+
+        `_report_term_end` yields a line only if `previous` has an active node.
         """
         previous = self._context
         node_name = current.node
         votes = {name: status[name] for name in ("reachable", "needed", "lease_seconds")}
         for change in self.probe_changes:
+            # This node stopped being active.
             if isinstance(change, ProbeRemoval):
                 yield from self._report_term_end(
                     previous, current, result, change.removed_at, change.reason
                 )
                 previous = current._replace(active_node="", term=previous.term)
                 continue
+            # This node became active. If a peer was active before, report the end of its term
+            # first.
             if previous.active_node != node_name:
                 yield from self._report_term_end(previous, current, result, change.created_at)
             previous = current._replace(active_node=node_name, term=change.term)
@@ -216,8 +221,12 @@ class HistoryRecorder:
         fence_at = compute_lease_expiry(result.context, last_state) - fence_margin_seconds
         # Convert the end of the lease from the raw monotonic clock to the wall clock.
         fence_timestamp = fence_at + (last_state.wall_offset_seconds or 0.0)
-        # If the agent found the probe already gone, the keeper removed it when the lease expired.
+        # The lease had expired if its end is before this cycle. It had also expired if the agent
+        # has a cause but did not remove the probe itself, because the fencing process had already
+        # done so.
         was_fenced = fence_at <= result.state.cycle_started_at or (cause and not removed_at)
+        # The computed time is usable only if the saved state is from the term that ended, and if
+        # the time is in the past. Neither is certain after a reboot or a clock step.
         if ended.term == last_state.term and was_fenced and 0 < fence_timestamp <= time.time():
             message = f"{ended.node} lost the role: {format_reason(cause)}"
             reason = Reason("lost_role", message, cause=cause)
@@ -243,15 +252,19 @@ class HistoryRecorder:
         noticed_at = state.cycle_started_at + offset_seconds
         reason = Reason("node_silent", f"{name} does not answer", node=name)
         details: dict[str, Any] = {"reason": reason}
+        # `acked_ms` lists the peers that responded in the previous cycle. If the peer is among
+        # them, it failed between that cycle and this one.
         if name in last_state.acked_ms:
-            # The peer failed at some point between its last response and this cycle.
             details["seen_at"] = format_utc_ms(last_state.cycle_started_at + offset_seconds)
         return format_history_line("role", noticed_at, ended, details)
 
     def _report_release_and_fitness(
         self, current: HistoryContext, release: dict[str, Any]
     ) -> Iterator[str]:
-        """Yield history lines for a new or refused release, and a changed ability to serve.
+        """Yield a history line for each change in this node's release or fitness.
+
+        The changes are: a new release is in effect, the node starts or stops refusing a release, or
+        the reason why it cannot become active has changed.
 
         `release` is the entry of that name in `status.json`. A generation is the number of a
         release, the signed configuration that the operator publishes.
@@ -279,8 +292,10 @@ def format_history_line(
         **values_by_key(context),
         **(details or {}),
     }
-    # The reason codes must be collected before the reasons are converted to plain text.
+    # A reason has a message for people and a code for scripts, such as "node_silent". Collect the
+    # codes while the fields still hold `Reason` objects.
     codes = collect_reason_fields(fields)
+    # Then replace the context's raw values with their JSON form, in which a reason is only text.
     fields |= to_json(context)
     if codes:
         fields["codes"] = codes

@@ -156,7 +156,9 @@ def apply_patch_progress(
     return context.with_local_status(
         pending_update=pending,
         patch_level=last_install.due_at if last_install.step == PatchStep.DONE else 0,
+        # After its reboot, the node is on trial until it has shown that it could serve again.
         is_patching=progress.is_in_progress or progress.is_on_trial,
+        # A drained node is not expected to update, so a missed deadline is no failure for it.
         patch_failed=bool(last_install.describe_failure(drained=drained)),
     )
 
@@ -207,12 +209,16 @@ def advance_patching(
 ) -> None:
     """Start the next step of the OS updates, if one is due and this node may take it.
 
-    All nodes list their updates immediately, so that a node without any need not hand over the
-    active role. They install and reboot one at a time. Raises `OSError`.
+    A round of updates has these steps: list the updates, wait for this node's turn, install,
+    reboot, and show that the node still works (the trial). All nodes list at once, but they install
+    and reboot one at a time. A dry run ends after the listing. Raises `OSError`.
     """
+    # Turn Ubuntu's own daily upgrades off if the cluster has a window for updates.
     sync_patch_window_flag(paths, release)
     progress = read_patch_progress(paths)
     wall_seconds = time.time()
+    # `due_at` identifies the newest round, which may be a dry run. `is_install_due` ignores dry
+    # runs.
     due_at = release.find_patch_due_time(wall_seconds)
     is_install_due = bool(release.find_patch_install_time(wall_seconds))
     # An operator's request to install stays valid, whatever this node's clock says.
@@ -221,7 +227,8 @@ def advance_patching(
     is_listing = progress.step in (PatchStep.LISTING, PatchStep.LISTING_ONLY)
 
     if progress.is_on_trial and is_healthy_after_patching(release, result, unfit_reason):
-        # The node has rebooted and works, so this round of updates is complete.
+        # The node has rebooted and works, so this round is complete. During the reboot, the detail
+        # begins with the old boot ID, which is no longer needed.
         _boot_id, _, detail = progress.detail.partition(" ")
         save_patch_progress(paths, PatchProgress(progress.due_at, PatchStep.DONE, detail))
     elif (

@@ -118,11 +118,13 @@ class PeerClient:
             # The peer closed the idle connection, so retry on a new one.
             response = http_request(session, url, timeout_seconds=timeout)
         seconds = (time.monotonic() - started_at) / round_trips
+        # status.json shows the fastest request, because it best reflects the network's own latency.
         self.round_trip_seconds[name] = min(seconds, self.round_trip_seconds.get(name, seconds))
         if response.status not in (200, 404):
             raise RequestError(f"status {response.status}")
-        # A peer that cannot reach this node removes only the marker. If its status page is gone as
-        # well, another program has emptied its document root.
+        # A 404 normally means that the peer cannot reach this node, and has withdrawn its marker.
+        # If its status page is gone as well, another program has emptied its document root. That is
+        # raised as an error, so that the status shows the real cause.
         if response.status == 404 and name in self.peers_with_marker:
             status_page = http_request(session, f"{base_url}/status.json", timeout_seconds=timeout)
             if status_page.status == 404:

@@ -83,10 +83,11 @@ class SelfUpdater:
         self.first_request.result(min(COMMAND_TIMEOUT_SECONDS, remaining_seconds))
 
     def recover_with_new_release(self) -> None:
-        """Install the agent of a release that has just arrived, in case it fixes a failing agent.
+        """After the agent has failed, install a newly published agent in case it has the fix.
 
-        A release that was already stored is not installed this way. For such a release, the peers
-        determine whose turn it is, and report whether it has failed elsewhere.
+        `initial_release` is the release that was already stored before this failure. Its agent is
+        not installed here. It goes through the normal update, in which nodes take turns, and skip
+        an agent that has failed on a peer.
         """
         self.wait_for_release()
         release = load_current_release(self.paths)
@@ -100,17 +101,20 @@ class SelfUpdater:
             replace_agent(release, self.paths)
 
     def finish_run(self, *, saw_majority: bool, features_proven: bool) -> None:
-        """Count this period as a success for an update that is on trial, or extend the trial.
+        """Record whether a newly installed agent has worked, which decides whether it is kept.
 
-        An update is rolled back unless the agent completes two periods (runs) in a row with it.
-
-        The trial is extended if no majority was reachable or the release check did not finish. The
-        new agent could be the cause, and it would then be unable to fetch a fix.
+        An update is on trial: a timer rolls it back unless the agent works for two periods (of 20 s
+        by default) in a row. This is called at the end of each period. `features_proven` says
+        whether the agent's tasks besides the election also work. If they do not, the timer keeps
+        running.
         """
         self.wait_for_release()
         if not self.trial_id:
             return
         with contextlib.suppress(OSError):
+            # `first_request` is the check for a new release. Without peers or that check, the
+            # period proves nothing. The network may be at fault, so the rollback is postponed for a
+            # limited time.
             if not saw_majority or self.first_request.is_pending:
                 extend_trial(self.trial_id, self.paths)
             elif features_proven:

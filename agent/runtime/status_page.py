@@ -53,14 +53,14 @@ def build_release_status(
 ) -> dict[str, Any]:
     """Return the `status.json` entries about the current release and the operator's commands.
 
-    A release is the signed configuration that the operator publishes, and its generation is its
-    number. It is pending while this node refuses it, a reachable peer has another one, or this node
-    has yet to run its agent (build) successfully outside of maintenance.
+    A release is the signed configuration that the operator publishes. Its generation is its number,
+    and its build is the agent version that it names.
     """
     context = result.context
     release = executor.release
     last_check = read_json(executor.paths.last_release_check) or {}
     refused = parse_reason(last_check.get("refused"))
+    # `codes` is the machine-readable form of `refused`, so the two are always replaced together.
     codes = last_check.get("codes", {})
     runs_release = release and release.build == context.local.build and context.local.is_proven
     if release and not (refused or runs_release):
@@ -80,21 +80,23 @@ def build_release_status(
     request = read_json(executor.paths.releases_dir / f"{generation}/request.json") or {}
     return {
         "release": {
-            "held": generation,
-            "effective": generation,
-            "runs": context.local.build,
-            "proven": context.local.is_proven,
-            "refused": refused or "",
+            "held": generation,  # The release that is stored on this node.
+            "effective": generation,  # The release in effect, which is always the stored one.
+            "runs": context.local.build,  # The agent version that is running.
+            "proven": context.local.is_proven,  # That agent has passed its trial.
+            "refused": refused or "",  # Why a release was rejected or cannot be installed.
+            # This warns about a change by hand that has no effect, such as an unsigned agent.
             "ignored": last_check.get("ignored") or executor.edited_file_warning or "",
-            "waits_for": waits_for,
-            "pending": bool(refused or waits_for or is_update_pending),
-            "asked": request.get("asked", ""),
+            "waits_for": waits_for,  # The reachable peers that have another release.
+            "pending": bool(refused or waits_for or is_update_pending),  # It is not fully applied.
+            "asked": request.get("asked", ""),  # What the operator changed with this release.
             "signed_by": request.get("signed_by", ""),
         },
         "drained": context.node_name in context.drained,
         "prefer": context.preferred_node,
         "maintenance_until": release.maintenance_until if release and in_maintenance else None,
         "failback": release.settings.failback if release else "auto",
+        # This says why the active role does not move back to a more preferred node.
         "role_stays": release.find_no_failback_reason(wall_seconds) if release else "",
         "codes": codes,
     }
@@ -179,9 +181,12 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "peers": {name: build_peer_status(executor, result, name) for name in context.peers},
         "vote": {"candidate": vote.candidate, "seconds": vote.remaining_seconds} if vote else None,
         "lease_seconds": round(max(0.0, lease_seconds), 1) if state.has_role else None,
+        # After a boot, the node may not vote for this much longer.
         "holding_seconds": round(max(0.0, state.holdoff_ends_at - now), 1) or None,
+        # After a failure, the node ranks last in elections for this much longer.
         "resting_seconds": round(backoff_seconds, 1) if backoff_seconds > 0 else None,
         "worst_case_failover_seconds": round(compute_max_failover_seconds(timing), 1),
+        # This is the time that the service gets to start, or 0 if there is no service.
         "start_seconds": executor.settings.start_seconds if context.local.service_units else 0,
         **build_release_status(executor, result, observation.wall_seconds),
         "updates_failed": context.local.patch_failed,

@@ -224,17 +224,18 @@ def try_begin_file_trial(
 def begin_file_trial(paths: Paths, changed: FileContents, units: list[str]) -> None:
     """Back up the files about to change, and start the timer that would roll them back.
 
-    The trial is the time in which the agent must work with the new files for them to be kept.
-
-    A rollback also restarts those of `units` that existed before, and any that the change removes.
+    The timer restores the backup unless the agent shows in time that it works with the new files.
+    That time is the trial. `units` are the systemd units that the change will restart.
     """
     install_rollback_files(paths, changed)
     added = {path.name for path in changed if not path.exists()}
+    # A rollback restarts the same units, without the new ones and with those that the change
+    # removes.
     old_units = [name for name in units if name not in added] + list_obsolete_boot_units(changed)
     files = [*changed, *list_unit_symlinks(paths, changed), paths.manifest]
-    save_rollback_snapshot(
-        paths, files, " ".join(old_units), f"{hash_file(paths.agent_file)[:12]}\n"
-    )
+    # A rollback records this agent version (build) as one that has failed on this node.
+    build = hash_file(paths.agent_file)[:12]
+    save_rollback_snapshot(paths, files, units=" ".join(old_units), build=f"{build}\n")
     run_logged_command("systemctl", "restart", "undo.timer")
 
 
@@ -272,12 +273,15 @@ def install_node_files(paths: Paths, settings: AgentSettings, release: Release |
     units = []
     if not is_installed or any("apache2" in str(path) for path in changed):
         units.append(apache)
-    # Boot units other than services, such as timers, are restarted after any change.
+    # The cluster's timers and other non-service units that start at boot are always restarted, so
+    # that any new settings take effect.
     units += [name for name in list_boot_units(settings) if not name.endswith(".service")]
     if any("chrony" in str(path) for path in changed):
         units.append(CHRONY_UNIT_GLOB)
+    # An update checks for conflicting files here, and reports each conflict only once.
     if is_installed and not try_begin_file_trial(paths, settings, changed, units):
         return []
+    # A first installation has skipped that check. It fails if an operator's file is in the way.
     if conflict := find_file_conflict(paths, changed):
         raise ConfigError(conflict)
     if old_units := list_obsolete_boot_units(changed):
@@ -300,6 +304,7 @@ def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[
     else:
         boot_units.append(apache)
     run_logged_command("systemctl", "--root=/", "enable", *boot_units)
+    # This unit normally runs at boot. It makes sure that the node starts out as a passive node.
     run_logged_command("systemctl", "start", "bootup.service")
     try:
         run_logged_command("systemctl", "restart", *units)
@@ -309,9 +314,11 @@ def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[
         raise
     os.sync()
     paths.installed_flag.touch()
+    # The cluster's own installation is complete, so install the operator's application.
     run_logged_command("systemctl", "start", "--no-block", "setup.service")
     if paths.rollback_list.exists():
-        # This is an update, and all of it is in place, so the agent's runs now count for its trial.
+        # This is an update, which is rolled back unless the agent works with it. The flag says that
+        # all new files are in place, so that the agent's successes count from now on.
         paths.rollback_ready_flag.touch()
 
 

@@ -76,10 +76,12 @@ def read_owned_files(paths: Paths) -> FileDigests:
     for line in (manifest or "").splitlines():
         digest, _, name = line.partition("  ")
         owned.setdefault(Path(paths.root, name[1:]), set()).add(digest)
-    # Until the first installation ends, the files that started it are the cluster's too.
+    # During the first installation, the installer's own files are not in the manifest yet.
     names = [] if paths.installed_flag.exists() else [*INSTALLER_FILES]
+    # Any of these files shows that some version of the agent has been installed on this machine.
     was_node = any((paths.config_dir / name).exists() for name in ("installed", "joined", "before"))
-    # Agents up to 0.5.0 keep no manifest, and one may have run since the manifest was written.
+    # Agents up to 0.5.0 keep no manifest, so their files are added from fixed lists. Only those
+    # agents write `legacy_trial`, so that file shows that one has run even if a manifest exists.
     if was_node and (manifest is None or paths.legacy_trial.exists()):
         names += [f"/etc/systemd/system/{name}" for name in UNITS_UNTIL_0_5_0.split()]
         apache_files = (

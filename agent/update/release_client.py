@@ -78,7 +78,11 @@ class VerifiedRelease(NamedTuple):
 
 
 def validate_same_nodes(release: Release, current: Release | None, paths: Paths) -> None:
-    """Raise `ConfigError` if a release adds, removes or renames any node of the cluster."""
+    """Raise `ConfigError` if a release adds, removes or renames any node of the cluster.
+
+    The set of nodes is fixed. While a change spreads, a majority of the old set and a majority of
+    the new set could each elect an active node. To replace a machine, the operator reuses its name.
+    """
     nodes = current.nodes if current else read_nodes(paths)
     if set(nodes) != set(release.nodes):
         raise ConfigError(
@@ -122,7 +126,9 @@ def store_rotated_keys(releases: list[Release], paths: Paths) -> None:
         if new_key:
             keys.append(bytes.fromhex(new_key))
             write_keys(keys, paths)
-        # Only the last key has to decrypt, and a new node already has the latest key.
+        # A failure is harmless for an earlier release, because this node may already have a later
+        # key. It is also harmless on a new node (no current release), which was created with the
+        # latest key.
         elif release is releases[-1] and load_current_release(paths):
             raise ConfigError("its new key of the cluster is not for the one that this node has.")
 
@@ -251,14 +257,17 @@ class ReleaseClient(NamedTuple):
         signers = self.read_trusted_signers(latest_json, current)
         first = current.generation + 1 if current else generation
         chain: list[VerifiedRelease] = []
-        # Each release names the signers of the next. A missing number was never published.
+        # Each release names the keys that may sign the next, so they are verified in order. A
+        # release that is missing or invalid is skipped. That is safe, because it adds no trusted
+        # keys.
         for number in range(first, min(generation, first + MAX_CATCH_UP_RELEASES)):
             with contextlib.suppress(ConfigError, RequestError):
                 data = self.download(f"releases/{number}/release.json", MAX_RELEASE_BYTES)
                 if parse_unverified_generation(data) == number:
                     chain.append(self.verify(data, signers))
                     signers = chain[-1].release.allowed_signers
-        # Add the latest release, unless the limit ended a chain before it got that far.
+        # Add the latest release if it is within the limit. Also try it if no earlier release was
+        # usable, because the node would otherwise never make progress.
         if not chain or generation < first + MAX_CATCH_UP_RELEASES:
             chain.append(self.verify(latest_json, signers))
         return chain
@@ -297,9 +306,14 @@ class ReleaseClient(NamedTuple):
         return source
 
     def accept(self, latest_json: bytes) -> None:
-        """Verify the latest release.json, and store it with its agent and keys if it is new.
+        """Verify the downloaded release.json, and store that release if it is new.
 
-        release.json is written last, so a partly stored release has no effect. Raises `OSError`.
+        The generation is a release's number. In the messages, a node "holds" the release that it
+        has stored. The agent and the keys are stored first and release.json last, so a partly
+        stored release has no effect.
+
+        Raises `ConfigError` if the release is refused, and `RequestError` or `OSError` if a later
+        try may succeed.
         """
         paths = self.paths
         current = load_current_release(paths)
@@ -308,6 +322,7 @@ class ReleaseClient(NamedTuple):
             current_path = paths.releases_dir / str(current.generation) / "release.json"
             if latest_json == current_path.read_bytes():
                 return
+        # The content differs from the stored release, so the number must be higher.
         if current and generation == current.generation:
             raise ConfigError("this node holds another one of that number.")
         if current and generation < current.generation:
@@ -331,8 +346,8 @@ class ReleaseClient(NamedTuple):
         write_atomic(release_dir / "release.json", data, sync=True)
         logging.warning("Release %d is held.", release.generation)
         if release.generation < generation:
-            # Only some of the missed releases were fetched. A temporary error makes the next run go
-            # on.
+            # The node was so far behind that it got only some of the missed releases. The error
+            # makes the agent come back for the rest.
             raise RequestError(f"{release.generation} is held by now, of many that were missed")
 
     def try_accept(self, latest_json: bytes) -> ReleaseRefusal | None:
@@ -397,9 +412,11 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
         # The site does not serve a loader.py, so there is nothing to warn about.
         etag = digest = ""
     current = load_current_release(paths)
+    # Without an ETag the file is never downloaded again, so a warning could never be cleared.
     is_unsigned = current and etag and digest != current.agent_file.sha256
     result = last_check | {
         "agent": [etag, digest],
+        # status.json shows this text. The key means that the uploaded file is being ignored.
         "ignored": UNSIGNED_AGENT_WARNING if is_unsigned else "",
     }
     if result != last_check:

@@ -103,21 +103,20 @@ def read_trial_id(paths: Paths) -> str:
 
 
 def extend_trial(trial: str, paths: Paths) -> None:
-    """Postpone the rollback of a new agent or new files, because the last run proved nothing.
+    """Postpone the automatic rollback of an update, because the agent could not test it.
 
-    An update is on trial until the agent has worked with it, and a systemd timer rolls it back
-    otherwise. If the agent reached too few peers, the network may be at fault. The timer is then
-    restarted, for up to `PEER_CONTACT_TIMEOUT_SECONDS` after the trial began. `trial` identifies
-    the update.
+    A systemd timer rolls an update back unless the agent works with it. If the agent reached too
+    few peers, the network may be at fault instead of the update. So the timer is restarted, for up
+    to `PEER_CONTACT_TIMEOUT_SECONDS` after the update was installed. `trial` identifies the update.
     """
     if paths.rollback_ready_flag.exists():
         start_file = paths.rollback_ready_flag
         timer = "undo.timer"
     else:
-        # An agent of 0.5.0 or older began this trial, with its own file and timer. If that agent is
-        # restored, the file `loader.unheard` tells it that it may try this update again.
+        # An agent of 0.5.0 or older installed this update, and uses another file and timer.
         start_file = paths.legacy_trial
         timer = "rollback.timer"
+        # After a rollback, this file tells the old agent that the update may be tried again.
         write_atomic(paths.config_dir / "loader.unheard", trial)
     # The file was written when the trial began. `abs` allows for a clock that was set back.
     if abs(time.time() - start_file.stat().st_mtime) < PEER_CONTACT_TIMEOUT_SECONDS:

@@ -64,18 +64,20 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     delete_paths(paths, list(paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}")))
     delete_paths(paths, [*files, paths.agent_unit.parent / f"{ACTIVE_TARGET}.wants/{DISK_UNIT}"])
     run_logged_command("systemctl", "daemon-reload")
+    # Remove the routing rule that keeps ordinary users from connecting to the nodes' cluster port.
     run_logged_command("sh", "-c", REMOVE_PORT_GUARD_COMMAND)
     if paths.shared_disk.exists():
         run_logged_command("chattr", "-i", str(paths.shared_disk))  # disk.py made it immutable.
+        # disk.py records the owners of the service's files in this file.
         delete_paths(paths, [paths.shared_disk / ".owners"])
     with contextlib.suppress(OSError):  # It may hold the operator's checks, or not exist.
         (paths.config_dir / "health.d").rmdir()
     for directory in DEDICATED_APACHE_UNUSED_DIRS:
         with contextlib.suppress(OSError):  # It may hold somebody's files, or not exist.
             Path(paths.root, directory).rmdir()
-    # The agent is deleted last, so that a failed uninstall can be run again.
     delete_paths(
         paths,
+        # The state files include loader.py. It goes last, so that a failed uninstall can be rerun.
         [*paths.logfile.parent.glob("logfile.log*"), paths.runtime_dir, *list_state_files(paths)],
     )
     print_leftovers(paths, packages.split())

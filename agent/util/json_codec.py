@@ -161,9 +161,11 @@ def _encode_record(record: Any, *, sparse: bool) -> Any:
     encoded = {}
     for key, member in json_fields(record.__class__).items():
         value = getattr(record, member.attribute)
+        may_omit_default = not is_array and (sparse or member.omit_if_default)
         if key == UNKNOWN_KEYS:
+            # This field holds the keys that no other field claimed when the record was decoded.
             encoded.update(value)
-        elif is_array or not (sparse or member.omit_if_default) or value != member.default:
+        elif not may_omit_default or value != member.default:
             if member.conversion:
                 value = member.conversion.encode(value)
             elif member.annotation in _ARRAY_RECORDS:
@@ -245,10 +247,16 @@ class _JsonDecoder(NamedTuple):
         return record_class(**arguments)
 
     def decode_scalar(self, expected: Any, value: Any, key: str) -> Any:
-        """Check a value that has no parts to convert. An integer is also a valid float."""
+        """Return a JSON string, number or boolean as the expected type, or raise `TypeError`.
+
+        An integer is also a valid float. If `self.bounded` is set, a number must be at least 0 and
+        below `MAX_JSON_NUMBER`. The agent's numbers are times and counters, so any other value is
+        corrupt.
+        """
         is_number = type(value) in (int, float)
         if type(value) is expected or (is_number and expected is float):
-            if not (is_number and self.bounded) or 0 <= value < MAX_JSON_NUMBER:
+            must_check_range = is_number and self.bounded
+            if not must_check_range or 0 <= value < MAX_JSON_NUMBER:
                 return value
         elif _matches_type(expected, value):
             # The value is a string that names a member of the expected enum.

@@ -46,7 +46,10 @@ class Paths:
         self.identity = self.runtime_dir / "identity.json"
 
     def _define_update_paths(self) -> None:
-        """Define the files that are used to install releases and to roll them back."""
+        """Set the attributes for the files that are used to install and roll back updates.
+
+        A new update is on trial: it is rolled back unless the agent works for two periods in a row.
+        """
         self.agent_file = self.config_dir / "loader.py"
         # A new agent is stored here during its self-check. Only root can read a failure's output.
         self.staged_agent = self.config_dir / "loader.tmp.py"
@@ -65,11 +68,16 @@ class Paths:
         self.rollback_list = self.rollback_dir / "list"
         self.rollback_ready_flag = self.rollback_dir / "ready"  # All new files are in place.
         self.rolled_back_builds = self.config_dir / "files.refused"  # Each rollback adds a line.
-        self.trial_good_run = self.runtime_dir / "good_run"  # It names a trial after a good run.
-        self.legacy_trial = self.config_dir / "loader.trial"  # Versions up to 0.5.0 write this.
+        # This holds the ID of the update on trial once the agent has worked for the first period.
+        self.trial_good_run = self.runtime_dir / "good_run"
+        # Agents up to 0.5.0 mark an update as being on trial with this file instead.
+        self.legacy_trial = self.config_dir / "loader.trial"
 
     def _define_election_paths(self) -> None:
-        """Define the files that hold the election state and coordinate the agent's processes."""
+        """Set the attributes for the files that hold the election state and coordinate processes.
+
+        The keeper is a separate process that demotes the active node when its lease expires.
+        """
         self.state = self.runtime_dir / "state.json"
         self.boot_timestamp = self.runtime_dir / "booted"
         self.promise_duration = self.config_dir / "promise_seconds"
@@ -77,16 +85,20 @@ class Paths:
         self.lease_until = self.runtime_dir / "lease_until"  # Apache reads the lease's end here.
         self.lease = self.runtime_dir / "lease"  # The keeper reads its deadlines here.
         self.keeper = self.runtime_dir / "keeper"  # It holds the keeper's term and process ID.
-        # This holds the last term that ended while the disk was frozen.
+        # This holds the number of the last election (term) whose lease expired while the file
+        # system was frozen, as it is during a backup.
         self.frozen_disk_term = self.runtime_dir / "frozen"
         self.last_logged_role = self.runtime_dir / "role"
-        self.last_journal_line = self.runtime_dir / "told"  # It is stored without countdowns.
+        # This holds the last status logged to the journal, so that it is not repeated. Remaining
+        # times are left out, because they change in every cycle.
+        self.last_journal_line = self.runtime_dir / "told"
         self.lock = self.runtime_dir / "run.lock"
         self.lock_wanted_flag = self.runtime_dir / "awaited"  # A process waits for the lock.
         self.leaving_flag = self.runtime_dir / "leaving"  # A graceful shutdown has begun.
 
     def _define_service_paths(self) -> None:
-        """Define the files that track the operator's service, its jobs and the shared disk."""
+        """Set the attributes for the files that track the service, its jobs and the shared disk."""
+        # health.sh writes the result of the operator's health checks here.
         self.health = self.runtime_dir / "health"
         # Units may start while the first flag exists. stop.sh renames it to the second flag, which
         # stays until all units have stopped.
@@ -101,8 +113,10 @@ class Paths:
         self.inhibited_units_dir = self.runtime_dir / "held"
         # These timers and path units are stopped while a handover waits for a job.
         self.paused_triggers = self.runtime_dir / "paused"
+        # This lists the service's cgroups, so that stop.sh can kill them without asking systemd.
         self.cgroup_list = self.runtime_dir / "groups"
-        # These units were killed while stopping. Their next start makes up for the unclean stop.
+        # These units were killed while stopping. Their `ExecStop=` commands run before their next
+        # start.
         self.killed_units = self.runtime_dir / "killed"
         # stop.sh lists the units that did not stop in time, and the agent keeps a report of them.
         self.overrun_units = self.runtime_dir / "overran"
