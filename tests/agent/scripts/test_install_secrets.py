@@ -27,7 +27,7 @@ class SecretsNode(Node):
 
     def __init__(self, root, site):
         super().__init__(root, site)
-        self.credstore = root / "credstore"
+        self.credstore = self.etc.parent / "credstore"
         self.operator_key = root / "operator.key"
         self.write_first_boot_files({"setup.sh": SCRIPT})
         (self.etc / "install_secrets.py").write_text(EMBEDDED_FILES["install_secrets.py"])
