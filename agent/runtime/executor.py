@@ -403,7 +403,7 @@ class EffectExecutor:
         if not self.create_probe(fence_at):
             return False
         # From here on, an operator may start the units that were stopped manually.
-        self.service.inhibit_units(())
+        self.service.release_inhibited_units()
         # This file lists units that were killed at the last stop, so that their next start cleans
         # up first. The service has started, so the list is no longer needed.
         remove_path(self.paths.killed_units)

@@ -167,7 +167,8 @@ write_start_limits() {
 write_timer_drop_in() {
     printf '[Unit]\nWants=%s\nAfter=%s\n[Timer]\nPersistent=true\n' "$skip_missed_unit" "$skip_missed_unit" \
         > "$output_dir/$1.d/zz-timer-of-cluster.conf"
-    # A timer without OnCalendar= must have no stamp file, or systemd would consider its OnBootSec= as done.
+    # A timer without OnCalendar= must have no stamp file, or systemd would consider its OnBootSec= as done. If the query
+    # fails, the file stays. %S is /var/lib.
     cat > "$output_dir/skip-missed-runs@.service" << 'END'
 [Unit]
 Description=Cluster: %i skips the runs that were due before it started
@@ -176,10 +177,10 @@ StartLimitIntervalSec=0
 [Service]
 Type=oneshot
 TimeoutStartSec=20
-ExecStart=mkdir -p /var/lib/systemd/timers
-ExecStart=touch /var/lib/systemd/timers/stamp-%i
-ExecStart=sh -ec 'times=$$(systemctl show --value --property=TimersCalendar -- "$$0"); [ "$$times" ] || rm -- "$$1"' \
-    %i /var/lib/systemd/timers/stamp-%i
+ExecStart=mkdir -p %S/systemd/timers
+ExecStart=touch %S/systemd/timers/stamp-%i
+ExecStart=-sh -ec 'times=$$(systemctl show --value --property=TimersCalendar -- "$$0"); [ "$$times" ] || rm -- "$$1"' \
+    %i %S/systemd/timers/stamp-%i
 END
 }
 

@@ -42,6 +42,20 @@ def test_whole_job_is_held_back_if_its_timer_pulls_it_in():
     assert evaluate(timer={"Requires": JOB}).eager_job_units == (STEP, JOB)
 
 
+def test_queued_start_of_held_back_job_is_cancelled_before_it_is_released(world, monkeypatch):
+    controller = loader.ServiceController(world.paths, (TIMER,), None, None)
+    controller.status = evaluate(timer={"Requires": JOB}, job={"Job": "12"})
+    controller.inhibit_units([JOB])
+    held_job = world.paths.inhibited_units_dir / JOB
+    calls = []
+    monkeypatch.setattr(
+        loader, "try_systemctl", lambda *argv: calls.append((*argv, held_job.exists()))
+    )
+    controller.release_inhibited_units()
+    assert calls == [("cancel", "12", True)]
+    assert not held_job.exists()
+
+
 def test_failed_job_is_only_warning_even_if_its_timer_requires_it():
     status = evaluate(timer={"Requires": JOB}, job={"ActiveState": "failed"})
     assert status.failed_units == ()

@@ -15,6 +15,7 @@ TRIGGERS = {
     "deferred.timer": "[Timer]\nOnCalendar={later}\nAccuracySec=10ms",
     "relative.timer": "[Timer]\nOnActiveSec=10ms\nAccuracySec=10ms",
     "boot.timer": "[Timer]\nOnBootSec=10ms\nAccuracySec=10ms",
+    "eager.timer": "Requires=eager.service\n[Timer]\nOnCalendar=2199-01-01",
     "inbox.path": "[Path]\nPathExists=/run/inbox",
 }
 
@@ -39,10 +40,15 @@ def test_each_kind_of_trigger_across_demotion_and_cancelled_handover(suite):
         command = f"/bin/sh -c 'rm -f /run/{name}; echo {name} >> /run/runs'"
         machine.write(f"{UNIT_DIRECTORY}/{name}.service", f"[Service]\nExecStart={command}\n")
     machine.write(f"{UNIT_DIRECTORY}/inbox.service.d/slow.conf", "[Service]\nExecStopPost=sleep 60")
+    # The start of this job is still queued when the promotion is complete.
+    queued = "[Unit]\nWants=slow.service\nAfter=slow.service"
+    machine.write(f"{UNIT_DIRECTORY}/eager.service.d/queued.conf", queued)
+    slow = "[Service]\nType=oneshot\nExecStart=sleep 3\n[Install]\nWantedBy=multi-user.target"
+    machine.write(f"{UNIT_DIRECTORY}/slow.service", slow)
     # A unit that multi-user.target wants keeps systemd from forgetting when the timers last ran.
     server = "[Service]\nExecStart=tail -f /dev/null\n[Install]\nWantedBy=multi-user.target\n"
     machine.write(f"{UNIT_DIRECTORY}/web.service", JOINS_SERVICE + server)
-    machine.run(f"systemctl enable web.service {' '.join(TRIGGERS)}")
+    machine.run(f"systemctl enable web.service slow.service {' '.join(TRIGGERS)}")
     machine.call_agent("run_cycle", "")
 
     def count_runs(name):
@@ -71,7 +77,7 @@ def test_each_kind_of_trigger_across_demotion_and_cancelled_handover(suite):
     machine.call_agent("end_job_wait")
     machine.call_agent("observe_jobs", 2, False)
     wait_for("the deferred job", lambda: count_runs("deferred") == 1, 5)
-    assert count_runs("missed") == 0
+    assert count_runs("missed") == count_runs("eager") == 0
 
 
 @pytest.mark.long

@@ -86,7 +86,9 @@ def start(term):
     service.start_service(term, loader.read_raw_clock() + 60)
 
 def serve():
-    make_executor().service.inhibit_units(())
+    service = make_executor().service
+    service.status = loader.refresh_service_status(paths, service.units)
+    service.release_inhibited_units()
 
 def demote():
     loader.demote_node(paths)
