@@ -71,7 +71,7 @@ def test_selected_node_sets_up_new_version_and_reports_progress(world):
     assert run_and_read_progress(world) == ("", "tries 2 0b0b0b0b once it gets the role")
 
 
-def test_pending_application_extends_promise_duration(world):
+def test_votes_last_longer_as_soon_as_an_application_is_published(world):
     """Otherwise the node with the new version could never become active for its trial."""
     with_service = loader.derive_timing(*world.timing[:3], stop_seconds=10).promise_seconds
     run_and_read_progress(world)
@@ -157,7 +157,7 @@ def test_manually_installed_version_is_recorded_without_setup(world):
     assert list_setup_starts(world) == []
 
 
-def test_file_list_encrypted_with_wrong_key_is_reported(world, tmp_path):
+def test_agent_reports_application_manifest_that_it_cannot_decrypt(world, tmp_path):
     key = tmp_path / "key"
     key.write_text("7f" * 32)
     world.adopt_release(
@@ -167,7 +167,7 @@ def test_file_list_encrypted_with_wrong_key_is_reported(world, tmp_path):
     assert "failed to be decrypted" in run_and_read_progress(world)[1]
 
 
-def test_first_service_set_up_during_run_waits_for_next_run(open_node):
+def test_node_is_ineligible_in_agent_loop_that_installs_its_first_service(open_node):
     """The run has a service's timing, but would become active without starting the unit."""
     world = open_node(me="node3", period=20, cycle_seconds=2)
     world.set_peer_active("node1")

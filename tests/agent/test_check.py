@@ -97,7 +97,7 @@ def test_check_passes_on_healthy_node_and_reports_modified_files(node):
     assert result.errors.endswith(f"will be replaced: {node.paths.agent_unit}\n")
 
 
-def test_check_reports_part_of_unit_that_active_target_does_not_start(node):
+def test_check_command_fails_if_unit_stops_but_does_not_start_with_active_role(node):
     """After `systemctl edit`, the unit's own target still starts it on every node."""
     edited = node.paths.agent_unit.parent / "billing.service.d/override.conf"
     edited.parent.mkdir(parents=True)
@@ -109,13 +109,13 @@ def test_check_reports_part_of_unit_that_active_target_does_not_start(node):
     assert "billing" not in node.run("check").errors
 
 
-def test_check_lists_indirectly_managed_units(node):
+def test_check_command_lists_units_tied_to_active_node_by_dependency(node):
     node.paths.managed_units.write_text("shop.service\nworker.service shop.service\n")
     message = "worker.service runs on the active node alone, because of shop.service."
     assert message in node.run("check").journal.splitlines()
 
 
-def test_check_reports_cluster_apache_enabled_under_active_target(node):
+def test_check_command_fails_if_agents_apache_is_tied_to_active_role(node):
     drop_in = node.paths.agent_unit.parent / "apache2.service.d/bootstrap.conf"
     drop_in.parent.mkdir()
     drop_in.write_text("[Unit]\n")
@@ -171,7 +171,9 @@ def test_check_ignores_blank_lines_in_list_of_units(node):
 @pytest.mark.parametrize("alias_directory", ["lib/systemd/system", "etc/systemd/system"])
 @pytest.mark.parametrize("edited", ["mysql.service", "mariadb.service"])
 @pytest.mark.parametrize("enabled", ["mysql.service", "mariadb.service"])
-def test_check_accepts_unit_that_joined_by_alias(node, alias_directory, edited, enabled):
+def test_check_command_accepts_unit_that_is_enabled_under_an_alias(
+    node, alias_directory, edited, enabled
+):
     unit_file = Path(node.paths.root, "lib/systemd/system/mariadb.service")
     unit_file.parent.mkdir(parents=True, exist_ok=True)
     unit_file.write_text("[Service]\n")
@@ -196,7 +198,9 @@ def test_check_accepts_unit_that_joined_by_alias(node, alias_directory, edited, 
         ("TimeoutStartSec=900", "1min 30s", None),  # This is systemd's default.
     ],
 )
-def test_check_warns_if_unit_asks_for_more_than_stop_seconds(node, setting, effective, requested):
+def test_check_command_warns_if_unit_stop_timeout_exceeds_cluster_limit(
+    node, setting, effective, requested
+):
     node.join_unit("redis.service")
     node.systemd.unit_files["redis.service"] = f"[Service]\n{setting}\n"
     node.systemd.properties["redis.service"] = {"TimeoutStopUSec": effective}

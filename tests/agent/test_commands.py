@@ -40,7 +40,7 @@ def test_dry_run_without_metadata_fails_unless_identity_is_cached(world):
     assert ACTIVE_REASON in result.journal
 
 
-def test_bootup_removes_only_probe_and_markers(world):
+def test_boot_cleanup_removes_agent_pages_but_keeps_other_web_content(world):
     world.run()
     html = world.paths.document_root
     gone = html / "node9.html"  # This node has left the cluster.
@@ -61,7 +61,7 @@ def test_bootup_removes_only_probe_and_markers(world):
     assert world.paths.lease_until.read_text() == ""  # Apache refuses the probe with a 403.
 
 
-def test_manual_bootup_keeps_election_state(world):
+def test_running_boot_cleanup_manually_keeps_election_state(world):
     world.start_as_active()
     before = world.read_state()
     world.run("bootup")
@@ -88,7 +88,7 @@ def test_leave_hands_over_role_and_exits_once_peer_is_active(world):
     assert result.seconds < 1.5 * world.period
 
 
-def test_leave_returns_immediately_on_passive_node(node2):
+def test_leave_command_returns_immediately_on_passive_node(node2):
     node2.start_as_passive()
     result = node2.run("leave")
     assert result.code == 0

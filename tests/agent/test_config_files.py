@@ -19,7 +19,7 @@ DIVISORS = "use a divisor of 60 between 2 and 60."
 @pytest.mark.parametrize(
     ("period", "cycle_seconds"), [(2, 2), (3, 3), (4, 2), (5, 5), (15, 3), (20, 2), (60, 2)]
 )
-def test_default_cycle_is_smallest_divisor_of_period_from_two_seconds(
+def test_default_election_interval_divides_agent_loop_and_is_at_least_2s(
     tmp_path, period, cycle_seconds
 ):
     path = tmp_path / "loader.conf"
@@ -116,7 +116,7 @@ def test_all_valid_timings_satisfy_protocol_inequalities():
         assert [rule for rule, holds in kept.items() if not holds] == [], settings
 
 
-def test_promise_duration_grows_only_when_a_service_has_joined(tmp_path):
+def test_votes_last_longer_only_if_a_service_is_configured(tmp_path):
     paths = loader.Paths(str(tmp_path))
     paths.loader_conf.parent.mkdir(parents=True)
     paths.loader_conf.write_text("[loader]\nstop_seconds = 5\n")
@@ -244,7 +244,7 @@ BAD_FILES = {
 
 
 @pytest.mark.parametrize(("file", "content", "reason"), BAD_FILES.values(), ids=BAD_FILES)
-def test_invalid_input_file_demotes_active_node_and_logs_reason(world, file, content, reason):
+def test_missing_or_invalid_config_file_demotes_active_node(world, file, content, reason):
     world.start_as_active()
     path = find_input_file(world, file)
     path.unlink()
@@ -296,7 +296,7 @@ def test_status_names_invalid_file_and_setting_but_not_value(world, file, conten
     assert "hunter2" not in json.dumps(status)
 
 
-def test_failed_run_keeps_timestamp_of_last_cycle_in_status(world):
+def test_failing_agent_keeps_time_of_last_election_round_in_status(world):
     world.paths.loader_conf.write_text("[agent]\n")
     assert world.run().code == 2
     status = world.read_status()  # Without a cached identity, the host name is used.
@@ -324,7 +324,7 @@ def test_status_names_exception_type_but_not_its_message(world):
     assert world.read_status()["reason"] == "node1 takes no part: a fault of the agent (KeyError)"
 
 
-def test_failed_run_does_not_publish_target_of_status_symlink(world):
+def test_failing_agent_does_not_leak_file_through_symlinked_status_page(world):
     secret = world.root / "secret.json"
     secret.write_text('{"password": "hunter2"}')
     world.paths.status.symlink_to(secret)

@@ -87,12 +87,12 @@ REMAINING_SECONDS = {
 @pytest.mark.parametrize(
     ("cycle_seconds", "phase", "left"), REMAINING_SECONDS.values(), ids=REMAINING_SECONDS
 )
-def test_remaining_run_time_ends_before_period_boundary(cycle_seconds, phase, left):
+def test_agent_loop_deadline_falls_before_start_of_next_loop(cycle_seconds, phase, left):
     times = loader.derive_timing(PERIOD, cycle_seconds, 0)
     assert loader.compute_remaining_run_seconds(times, 1_800_000_000 + phase) == pytest.approx(left)
 
 
-def test_run_started_mid_period_cycles_at_once_and_ends_on_time(world):
+def test_agent_loop_that_starts_late_polls_at_once_and_ends_on_time(world):
     world.advance_to_phase(15.2)
     world.start_as_active()
     cycles = record_cycles(world)
@@ -149,7 +149,7 @@ def without_marker(honest, polls):
 
 
 @pytest.mark.parametrize(("status", "ends"), [(NOT_FOUND, False), (Page(), True)])
-def test_missing_markers_demote_node_unless_peers_lost_all_pages(world, status, ends):
+def test_missing_heartbeats_demote_node_unless_peer_web_roots_were_wiped(world, status, ends):
     """A web site deployment may delete the pages on all nodes at once."""
     for peer in world.peers:
         honest = world.cloud.site(world.hosts[peer]).pages["/node1.html"]
@@ -229,7 +229,7 @@ def test_busy_systemd_does_not_delay_lease_renewal(node):
     assert left_seconds > node.timing.lease_seconds - node.timing.request_timeout_seconds + 0.05
 
 
-def test_start_aborted_by_keeper_is_not_a_service_failure(node):
+def test_service_start_aborted_by_fencing_is_not_a_service_failure(node):
     """Otherwise a busy machine would make a good version fail its trial."""
 
     def fence():
@@ -252,7 +252,7 @@ def test_service_start_is_retried_after_systemd_timeout(node):
     assert len(node.systemd.keepers) == 1
 
 
-def test_timed_out_service_start_is_retried_in_next_run(node):
+def test_timed_out_service_start_is_retried_in_next_agent_loop(node):
     node.systemd.verbs_to_drop = ["set-environment"] * 1000
     node.run()
     node.systemd.verbs_to_drop = []
@@ -276,7 +276,7 @@ def test_stop_cancels_pending_service_start(node):
     assert node.systemd.units[loader.ACTIVE_TARGET] == "inactive"
 
 
-def test_demotion_with_pending_start_reports_service_stopped(node):
+def test_service_counts_as_stopped_if_node_is_demoted_before_it_starts(node):
     settings = loader.load_effective_settings(node.paths, None)
     executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
     node.systemd.verbs_to_drop = ["start"]
@@ -289,7 +289,7 @@ def test_demotion_with_pending_start_reports_service_stopped(node):
     assert executor.service.status.state == "stopped"
 
 
-def test_unit_warning_is_logged_once_even_without_managed_units(open_node):
+def test_misconfigured_unit_is_logged_once_even_if_node_has_no_service(open_node):
     node = open_node(period=PERIOD, cycle_seconds=CYCLE)
     apache = "apache2.service"
     drop_in = node.paths.agent_unit.parent / f"{apache}.d/bootstrap.conf"
@@ -351,7 +351,7 @@ def test_later_cycles_open_no_new_connections_threads_or_processes(passive):
 # ---- Signals and handover
 
 
-def test_sigterm_ends_run_promptly_and_leave_causes_no_backoff(passive):
+def test_agent_exits_promptly_on_sigterm_without_counting_a_failure(passive):
     run_in_cycle(passive, 1, lambda: os.kill(passive.pid, signal.SIGTERM))
     result = passive.run()
     assert result.code == (-signal.SIGTERM)
@@ -363,7 +363,7 @@ def test_sigterm_ends_run_promptly_and_leave_causes_no_backoff(passive):
     assert passive.read_state()["failures"] == 0
 
 
-def test_leaving_flag_makes_running_agent_hand_over_and_exit(world):
+def test_running_agent_hands_over_and_exits_when_shutdown_is_requested(world):
     cycles = record_cycles(
         world, lambda: (world.is_active, len(cycles) == 2 and world.paths.leaving_flag.touch())
     )
@@ -376,7 +376,7 @@ def test_leaving_flag_makes_running_agent_hand_over_and_exit(world):
     ]
 
 
-def test_leave_demotes_node_when_no_agent_is_running(world):
+def test_leave_command_demotes_node_when_no_agent_is_running(world):
     world.advance_to_phase(1.5)
     world.start_as_active()
     world.advance_clock(3.5)  # The lease ends just after the next cycle begins.
@@ -388,7 +388,7 @@ def test_leave_demotes_node_when_no_agent_is_running(world):
     assert world.read_state()["role"] == ""
 
 
-def test_node_stays_active_if_killed_run_restarts_immediately(world):
+def test_node_stays_active_if_killed_agent_restarts_immediately(world):
     run_in_cycle(world, 1, lambda: os.kill(world.pid, signal.SIGKILL))
     assert world.run().code == -signal.SIGKILL
     cycles = record_cycles(world, lambda: world.is_active)
@@ -441,7 +441,7 @@ def refuse_own_page(world, name, times):
 
 
 @pytest.mark.parametrize("name", ["/probe.html", "/status.json", "/node2.html"])
-def test_node_lowers_rank_if_local_apache_refuses_its_pages(world, name):
+def test_node_lowers_its_election_priority_if_local_apache_answers_403(world, name):
     refuse_own_page(world, name, CYCLE * 1000)
     cycles = record_cycles(world, lambda: world.read_marker_for("node3").rank.tier)
     result = world.run()
@@ -449,7 +449,7 @@ def test_node_lowers_rank_if_local_apache_refuses_its_pages(world, name):
     assert loader.Tier.LAST_RESORT_ACTIVE in {tier for _, tier in cycles}
 
 
-def test_single_error_from_local_apache_does_not_lower_rank(world):
+def test_single_error_from_local_apache_does_not_lower_election_priority(world):
     asked = refuse_own_page(world, "/status.json", 1)
     cycles = record_cycles(world, lambda: world.read_marker_for("node3").rank.tier)
     world.run()
@@ -457,7 +457,7 @@ def test_single_error_from_local_apache_does_not_lower_rank(world):
     assert len(asked) == 2  # The check stops after one success.
 
 
-def test_peer_answering_403_is_polled_only_three_times_per_run(passive):
+def test_peer_answering_403_is_polled_only_three_times_per_agent_loop(passive):
     passive.serve_marker("node3", Page("", 403))
     passive.run()
     assert len(passive.cloud.site(passive.hosts["node3"]).asked_for("/node2.html")) == 3

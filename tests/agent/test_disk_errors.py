@@ -40,7 +40,7 @@ def test_full_disk_does_not_extend_lease_and_is_reported(world):
     assert world.read_marker_for("node2").incarnation_id == world.read_state()["epoch"]
 
 
-def test_marker_is_not_updated_if_state_cannot_be_saved(world):
+def test_heartbeat_is_not_updated_if_election_state_cannot_be_saved(world):
     world.start_as_active()
     before = world.read_marker_for("node2")
     result = run_in_mount_namespace(world, 'full "$run"')
@@ -59,7 +59,7 @@ def test_vote_is_not_published_if_term_cannot_be_saved(node2):
     assert node2.read_marker_for("node1").vote.term == 1000
 
 
-def test_node_stays_active_if_unit_list_and_log_are_unwritable(world):
+def test_node_stays_active_if_it_cannot_write_log_or_list_of_service_units(world):
     world.join_unit("writer.service")
     world.systemd.properties = {"mailer.service": {"PartOf": "writer.service"}}
     world.systemd.properties["writer.service"] = {"ConsistsOf": "mailer.service"}

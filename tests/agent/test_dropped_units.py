@@ -36,17 +36,17 @@ def evaluate(web, worker):
 
 
 @pytest.mark.parametrize("worker", [{}, {"ActiveState": "failed"}, {"Requires": "web.service"}])
-def test_dropped_unit_and_its_dependency_stay_guarded_but_are_neither_started_nor_missed(worker):
+def test_unit_removed_by_update_is_still_fenced_but_not_started(worker):
     status = evaluate({}, worker)
     assert {"queue.service", "worker.service"} <= {unit.name for unit in status.managed_units}
     assert (status.extra_start_units, status.warnings, status.failed_units) == ((), (), ())
 
 
-def test_dropped_unit_that_service_requires_still_counts():
+def test_failure_of_removed_unit_is_reported_if_service_still_requires_it():
     assert "worker.service" in evaluate({"Requires": "worker.service"}, {}).failed_units
 
 
-def test_check_does_not_advise_enabling_dropped_unit(world):
+def test_check_command_does_not_advise_enabling_unit_removed_by_update(world):
     world.paths.agent_unit.with_name("worker.service").write_text(f"[Unit]\nPartOf={TARGET}\n")
     assert "add-wants" in world.run("check").errors
     drop_in = world.paths.dropped_units_dir / "worker.service.d" / loader.DROPPED_DROP_IN
@@ -73,7 +73,7 @@ def find_forgotten(world, monkeypatch):
 
 
 @pytest.mark.parametrize("owner", [TARGET, "web.service"])
-def test_installed_unit_that_nothing_starts_is_forgotten(find_forgotten, owner):
+def test_installed_unit_that_nothing_starts_is_reported_as_not_enabled(find_forgotten, owner):
     assert find_forgotten(owner) == ("worker.service",)
 
 
@@ -87,17 +87,19 @@ def test_installed_unit_that_nothing_starts_is_forgotten(find_forgotten, owner):
         {"owner": "ssh.service"},
     ],
 )
-def test_running_job_triggered_or_unrelated_unit_is_not_forgotten(find_forgotten, properties):
+def test_running_triggered_or_unrelated_unit_is_not_reported_as_disabled(
+    find_forgotten, properties
+):
     assert find_forgotten(**properties) == ()
 
 
-def test_unit_file_of_earlier_version_is_not_forgotten(world, find_forgotten):
+def test_unit_file_of_earlier_version_is_not_reported_as_disabled(world, find_forgotten):
     later = world.paths.setup_checksums.stat().st_mtime + 3600
     os.utime(world.paths.setup_checksums, (later, later))
     assert find_forgotten() == ()
 
 
-def test_units_of_cluster_and_optional_units_of_package_are_not_forgotten(world, find_forgotten):
+def test_built_in_and_optional_package_units_are_not_reported_as_disabled(world, find_forgotten):
     world.paths.agent_unit.with_name(loader.DISK_UNIT).write_text(f"[Unit]\nPartOf={TARGET}\n")
     optional = Path(world.paths.root, "lib/systemd/system/web-tcp.socket")
     optional.parent.mkdir(parents=True, exist_ok=True)
@@ -105,7 +107,7 @@ def test_units_of_cluster_and_optional_units_of_package_are_not_forgotten(world,
     assert find_forgotten() == ("worker.service",)
 
 
-def test_forgotten_unit_fails_version_once_it_serves_on_trial(world, find_forgotten):
+def test_canary_fails_if_new_version_ships_unit_that_nothing_starts(world, find_forgotten):
     find_forgotten()
     background = SimpleNamespace(create_worker=ImmediateWorker)
     executor = SimpleNamespace(paths=world.paths, settings=loader.AgentSettings())

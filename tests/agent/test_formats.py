@@ -138,16 +138,16 @@ def read_marker(page):
     return loader.parse_marker(make_members("node1"), "node2", answer)
 
 
-def test_marker_is_written():
+def test_heartbeat_is_written_as_in_golden_file():
     assert_recorded("marker.html", write_marker(examples.MARKER))
 
 
-def test_marker_is_read():
+def test_heartbeat_is_parsed_from_golden_file():
     assert read_marker(read_recording("marker.html")) == examples.MARKER
 
 
 @pytest.mark.parametrize("key", INVERTED_MARKERS)
-def test_each_boolean_of_a_marker_has_its_own_key(key):
+def test_each_boolean_in_heartbeat_maps_to_its_own_json_key(key):
     members = make_members("node1")
     expected = loader.extract_verified_fields(members, read_recording("marker.html").decode())
     expected[key] = not expected[key]
@@ -156,7 +156,7 @@ def test_each_boolean_of_a_marker_has_its_own_key(key):
     assert read_marker(page) == INVERTED_MARKERS[key]
 
 
-def test_marker_with_default_values_is_written_and_read():
+def test_heartbeat_with_default_values_matches_golden_file():
     marker = loader.Marker(
         sender="node2",
         receiver="node1",
@@ -179,18 +179,18 @@ def test_marker_with_default_values_is_written_and_read():
 # Election state
 
 
-def test_state_and_term_are_written(machine, paths):
+def test_election_state_and_term_are_written_as_in_golden_files(machine, paths):
     machine.save_state(examples.STATE)
     assert_recorded("state.json", paths.state.read_bytes())
     assert_recorded("term", paths.highest_voted_term.read_bytes())
 
 
-def test_state_is_read(paths):
+def test_election_state_is_parsed_from_golden_file(paths):
     install_recording("state.json", paths.state)
     assert loader.load_state(paths, examples.SETTINGS.timing) == examples.STATE
 
 
-def test_wait_for_jobs_is_optional_key_of_state(machine, paths):
+def test_state_file_gains_one_key_while_handover_waits_for_timer_jobs(machine, paths):
     wait = loader.JobWait(started_at=1.5, needed_at=2.5, jobs=("backup.service",), is_closed=True)
     state = dataclasses.replace(examples.STATE, job_wait=wait)
     machine.save_state(state)
@@ -200,12 +200,12 @@ def test_wait_for_jobs_is_optional_key_of_state(machine, paths):
     assert loader.load_state(paths, examples.SETTINGS.timing) == state
 
 
-def test_term_is_read(paths):
+def test_highest_voted_term_is_parsed_from_golden_file(paths):
     install_recording("term", paths.highest_voted_term)
     assert loader.load_highest_voted_term(paths) == examples.TERM
 
 
-def test_state_with_default_values_is_written_and_read(machine, paths):
+def test_election_state_with_default_values_matches_golden_file(machine, paths):
     state = loader.ElectionState(
         incarnation_id="epoch-of-boot", holdoff_ends_at=5003.5, boot_id="id-of-boot"
     )
@@ -222,7 +222,9 @@ def test_state_with_default_values_is_written_and_read(machine, paths):
         (dataclasses.replace(examples.STATE, is_candidate=False), False),
     ],
 )
-def test_loader_service_recognizes_an_idle_node_in_the_state_file(machine, paths, state, is_idle):
+def test_grep_in_agent_unit_recognizes_passive_non_candidate_in_state_file(
+    machine, paths, state, is_idle
+):
     unit = (CHECKOUT / "systemd/loader.service").read_text()
     pattern = re.search(r'grep -q "([^"]+)" state\.json', unit)[1]
     machine.save_state(state)
@@ -231,14 +233,14 @@ def test_loader_service_recognizes_an_idle_node_in_the_state_file(machine, paths
     assert ('"asks": false, "role": "",' in text) == is_idle
 
 
-def test_promise_duration_is_written_and_read(paths):
+def test_saved_vote_duration_matches_golden_file(paths):
     times = examples.SETTINGS.timing._replace(promise_seconds=13.5)
     loader.save_promise_duration(paths, examples.STATE, times, examples.MONOTONIC_SECONDS)
     assert_recorded("promise_seconds", paths.promise_duration.read_bytes())
     assert loader.load_promise_duration(paths) == 13.5
 
 
-def test_lease_is_written(paths):
+def test_lease_deadlines_are_written_as_in_golden_file(paths):
     loader.write_lease_deadlines(paths, 46, 5007.5, 4.0)
     assert_recorded("lease", paths.lease.read_bytes())
 
@@ -247,19 +249,19 @@ def test_lease_is_written(paths):
 
 
 @pytest.mark.parametrize("name", RELEASES)
-def test_release_is_read(name):
+def test_cluster_config_is_parsed_from_golden_file(name):
     release = loader.parse_release(read_recording(name))
     assert release == RELEASES[name]
     assert list(release.nodes) == ["node1", "node3", "node2"]
 
 
 @pytest.mark.parametrize("name", RELEASES)
-def test_release_is_written(name):
+def test_cluster_config_is_written_as_in_golden_file(name):
     release = edit.deserialize_release(read_recording(name), name)
     assert_recorded(name, edit.serialize_release(release))
 
 
-def test_settings_are_read(paths):
+def test_agent_settings_are_parsed_from_golden_file(paths):
     install_recording("loader.conf", paths.loader_conf)
     settings = loader.read_agent_settings(paths.loader_conf)
     assert settings == examples.SETTINGS
@@ -268,14 +270,14 @@ def test_settings_are_read(paths):
     assert settings.timing.pause_seconds == 6
 
 
-def test_each_boolean_setting_has_its_own_key(paths):
+def test_boolean_settings_are_parsed_independently_of_each_other(paths):
     paths.loader_conf.write_text("[loader]\nscheduled_events = false\nwait_for_stop = true\n")
     assert loader.read_agent_settings(paths.loader_conf) == loader.AgentSettings(
         scheduled_events=False, wait_for_stop=True
     )
 
 
-def test_settings_of_a_release_are_written(paths):
+def test_agent_settings_from_cluster_config_are_written_as_in_golden_file(paths):
     paths.loader_conf.write_text(
         "[loader]\n"
         "bootstrap_url = https://releases.example/shop\n"
@@ -293,51 +295,51 @@ def test_settings_of_a_release_are_written(paths):
 # Files that one run leaves for the next
 
 
-def test_identity_is_written(paths):
+def test_cached_vm_identity_is_written_as_in_golden_file(paths):
     fetcher = loader.BackgroundWorker()
     fetcher.submit(lambda _: examples.IDENTITY)
     loader.resolve_identity(fetcher, paths, 1, time.monotonic() + 60)
     assert_recorded("identity.json", paths.identity.read_bytes())
 
 
-def test_identity_is_read(paths):
+def test_cached_vm_identity_is_parsed_from_golden_file(paths):
     install_recording("identity.json", paths.identity)
     assert loader.resolve_identity(loader.BackgroundWorker(), paths, 0, 0) == examples.IDENTITY
 
 
-def test_application_state_is_written(machine, paths):
+def test_application_update_state_is_written_as_in_golden_file(machine, paths):
     make_feature(loader.ApplicationUpdateFeature, machine).save_state(examples.APPLICATION)
     assert_recorded("application.json", paths.application_state.read_bytes())
 
 
-def test_application_state_is_read(machine, paths):
+def test_application_update_state_is_parsed_from_golden_file(machine, paths):
     install_recording("application.json", paths.application_state)
     assert make_feature(loader.ApplicationUpdateFeature, machine).state == examples.APPLICATION
 
 
-def test_notification_state_is_written(machine, paths):
+def test_webhook_delivery_state_is_written_as_in_golden_file(machine, paths):
     make_feature(loader.NotificationFeature, machine).save_state(examples.NEWS)
     assert_recorded("news.json", (paths.runtime_dir / "news.json").read_bytes())
 
 
-def test_notification_state_is_read(machine, paths):
+def test_webhook_delivery_state_is_parsed_from_golden_file(machine, paths):
     install_recording("news.json", paths.runtime_dir / "news.json")
     assert make_feature(loader.NotificationFeature, machine).state == examples.NEWS
 
 
-def test_schedule_is_written(machine, paths):
+def test_timer_job_schedule_is_written_as_in_golden_file(machine, paths):
     feature = make_feature(loader.MissedJobsFeature, machine)
     feature.schedule = loader.TimerSchedule(missed_jobs=examples.SCHEDULE.missed_jobs)
     feature.after_cycle(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
     assert_recorded("schedule.json", paths.schedule_state.read_bytes())
 
 
-def test_schedule_is_read(machine, paths):
+def test_timer_job_schedule_is_parsed_from_golden_file(machine, paths):
     install_recording("schedule.json", paths.schedule_state)
     assert make_feature(loader.MissedJobsFeature, machine).schedule == examples.SCHEDULE
 
 
-def test_overdue_state_is_written(machine, paths):
+def test_failures_of_recurring_tasks_are_written_as_in_golden_file(machine, paths):
     install_recording("news.json", paths.runtime_dir / "news.json")
     feature = make_feature(loader.OverdueTasksFeature, machine)
     feature.failures = examples.OVERDUE
@@ -346,17 +348,17 @@ def test_overdue_state_is_written(machine, paths):
     assert_recorded("overdue.json", (paths.runtime_dir / "overdue.json").read_bytes())
 
 
-def test_overdue_state_is_read(machine, paths):
+def test_failures_of_recurring_tasks_are_parsed_from_golden_file(machine, paths):
     install_recording("overdue.json", paths.overdue_state)
     assert make_feature(loader.OverdueTasksFeature, machine).failures == examples.OVERDUE
 
 
-def test_patch_state_is_written(paths):
+def test_os_patching_progress_is_written_as_in_golden_file(paths):
     loader.save_patch_progress(paths, examples.PATCH_STATE)
     assert_recorded("patched", (paths.config_dir / "patched").read_bytes())
 
 
-def test_patch_state_is_read(paths):
+def test_os_patching_progress_is_parsed_from_golden_file(paths):
     install_recording("patched", paths.config_dir / "patched")
     assert loader.read_patch_progress(paths) == examples.PATCH_STATE
 
@@ -404,7 +406,7 @@ def test_status_of_a_passive_node_is_written(machine, paths):
     assert_recorded("status-passive.json", read_status(paths))
 
 
-def test_status_and_metrics_are_read_and_updated_after_a_failed_run(paths):
+def test_status_and_metrics_match_golden_files_after_agent_failure(paths):
     install_recording("status-active.json", paths.status)
     install_recording("metrics", paths.metrics)
     loader.write_failure_status(paths, ValueError())
@@ -467,7 +469,7 @@ def test_approval_of_an_event_is_sent_and_remembered(paths):
     assert_recorded("approved.json", (paths.runtime_dir / "approved.json").read_bytes())
 
 
-def test_answer_of_the_release_site_is_written(paths):
+def test_result_of_last_config_download_is_written_as_in_golden_file(paths):
     server = FakeServer(b"{}")
     loader.sync_release(server.session, "http://releases.example", paths, time.monotonic() + 60)
     assert_recorded("last-answer.json", paths.last_release_check.read_bytes())
@@ -480,7 +482,7 @@ def test_answer_of_the_release_site_is_written(paths):
         ("message-teams.json", "https://shop.webhook.office.com/shop"),
     ],
 )
-def test_notification_is_written(name, address):
+def test_webhook_payload_is_written_as_in_golden_file(name, address):
     assert_recorded(name, loader.format_webhook_payload(address, "shop: node1 is active.").encode())
 
 
@@ -533,12 +535,12 @@ def find_unset_fields(value):
     ],
     ids=lambda record: type(record).__name__,
 )
-def test_recording_sets_every_field(record):
+def test_golden_file_examples_set_every_field_of_their_record(record):
     """The tests above show that each of these examples equals its recording."""
     assert list(find_unset_fields(record)) == []
 
 
-def test_unset_fields_are_found_in_nested_records():
+def test_golden_file_coverage_check_finds_unset_fields_in_nested_records():
     state = dataclasses.replace(
         examples.STATE, pauses={}, highest_voted_term=examples.TERM._replace(number=0)
     )

@@ -126,7 +126,7 @@ def test_check_with_endless_output_uses_bounded_memory(node, command):
     assert len((node.paths.runtime_dir / "health.said").read_text()) <= 1000
 
 
-def test_check_output_in_legacy_health_file_is_not_published(node):
+def test_script_output_in_legacy_health_file_is_left_out_of_failure_message(node):
     node.write_check("disk", "exit 1")
     node.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk says: token=secret\n")
     assert (
@@ -187,7 +187,7 @@ def test_non_executable_check_warns_without_demoting_node(world):
 
 
 @pytest.mark.parametrize(("unhealthy", "stays"), [("stay", True), ("stop", False)])
-def test_unhealthy_setting_decides_role_when_no_peer_is_healthy(world, unhealthy, stays):
+def test_config_decides_whether_unhealthy_node_stays_active_as_last_resort(world, unhealthy, stays):
     for peer in world.peers:
         world.set_peer_voting(peer, unfit=True)
     world.start_as_active()

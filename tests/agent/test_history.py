@@ -95,7 +95,7 @@ def test_loss_of_active_peer_is_recorded_with_last_seen_time(node2):
     assert 2 < compute_age_seconds(lost, "seen_at") - compute_age_seconds(lost) < 2 + node2.period
 
 
-def test_failed_run_records_demotion_without_setting_value(world):
+def test_history_records_demotion_without_leaking_invalid_config_value(world):
     world.run()
     world.write_settings(period_seconds="a secret")
     world.run()
@@ -104,7 +104,7 @@ def test_failed_run_records_demotion_without_setting_value(world):
     assert summarize_history(world)[1:] == [("role", "", reason)]
 
 
-def test_clock_step_refused_release_and_failed_check_are_recorded(world):
+def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
     world.run()
     world.update_state(wall_offset_seconds=world.read_state()["wall_offset_seconds"] + 300)
     world.publish(world.make_release() | {"cluster": "another"})

@@ -23,7 +23,7 @@ def test_metadata_outage_does_not_demote_node_with_cached_identity(world, page, 
     assert result.seconds < 0.95 * world.period
 
 
-def test_node_without_identity_turns_passive_within_one_period(world):
+def test_node_turns_passive_promptly_if_it_cannot_get_its_name_from_imds(world):
     world.paths.probe.touch()
     world.serve_metadata(INSTANCE, SILENT)
     result = world.run()
@@ -47,7 +47,7 @@ def test_booting_node_becomes_active_despite_slow_metadata(open_node, cycle_seco
     assert 10 < result.seconds < 20
 
 
-def test_identity_tolerates_letter_case_and_missing_load_balancer(world):
+def test_node_identifies_itself_despite_name_case_and_no_load_balancer_data(world):
     page = world.cloud.site(world.metadata_host).pages[INSTANCE]
     world.serve_metadata(INSTANCE, replace(page, body=page.body.replace("node1", "Node1")))
     world.serve_metadata(LOAD_BALANCER, SILENT)

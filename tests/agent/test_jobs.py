@@ -31,14 +31,14 @@ def evaluate(**changes):
     return loader.evaluate_service(units, loader.ServiceRecord(start_allowed=True))
 
 
-def test_promotion_starts_no_part_of_job():
+def test_becoming_active_does_not_start_any_unit_of_a_timer_job():
     status = evaluate(job={"WantedBy": "multi-user.target"})
     assert status.extra_start_units == ()
     assert status.eager_job_units == ()
     assert (status.running_jobs, status.warnings) == ((), ())
 
 
-def test_whole_job_is_held_back_if_its_timer_pulls_it_in():
+def test_timer_job_is_kept_from_starting_as_a_dependency_of_its_timer():
     assert evaluate(timer={"Requires": JOB}).eager_job_units == (STEP, JOB)
 
 
@@ -73,33 +73,33 @@ WORKING = {
 
 @pytest.mark.parametrize("part", ["job", "step"])
 @pytest.mark.parametrize("how", WORKING)
-def test_job_runs_while_any_of_its_units_works(part, how):
+def test_timer_job_counts_as_running_while_any_of_its_units_runs(part, how):
     assert evaluate(**{part: WORKING[how]}).running_jobs == (JOB,)
 
 
-def test_finished_step_that_remains_active_does_not_keep_job_running():
+def test_exited_step_with_remain_after_exit_does_not_keep_timer_job_running():
     step = {"ActiveState": "active", "SubState": "exited", "RemainAfterExit": "yes"}
     assert evaluate(step=step).running_jobs == ()
 
 
-def test_unit_that_server_also_wants_is_not_part_of_job():
+def test_unit_shared_with_main_service_does_not_count_as_running_timer_job():
     step = WORKING["simple"] | {"WantedBy": f"{JOB} {WEB}"}
     status = evaluate(web={"Wants": STEP}, step=step)
     assert status.running_jobs == ()
     assert STEP in status.extra_start_units
 
 
-def test_unit_that_joined_service_itself_is_no_job():
+def test_unit_enabled_as_part_of_service_is_not_treated_as_timer_job():
     status = evaluate(target={"Wants": f"{WEB} {TIMER} {JOB}"}, job=WORKING["oneshot"])
     assert (status.running_jobs, status.armed_triggers) == ((), ())
 
 
-def test_timer_is_not_paused_if_that_would_stop_its_job():
+def test_handover_does_not_pause_timer_if_running_job_is_bound_to_it():
     assert evaluate().armed_triggers == (TIMER,)
     assert evaluate(timer={"BoundBy": JOB}, job={"BindsTo": TIMER}).armed_triggers == ()
 
 
-def test_failure_wins_if_dependencies_went_down_differently():
+def test_stop_is_blamed_on_crashed_dependency_even_if_others_stopped_cleanly():
     """Twenty dependencies make it unlikely that the order of a set hides the fault."""
 
     def make_unit(name, state, **properties):
@@ -128,7 +128,7 @@ def format_calendar(*times):
     return "\n".join(f"{{ OnCalendar=daily ; next_elapse={format_time(at)} }}" for at in times)
 
 
-def test_run_is_due_from_start_of_its_random_delay():
+def test_timer_job_due_time_ignores_randomized_delay():
     timer = {
         "LastTriggerUSec": format_time(1000),
         "TimersCalendar": format_calendar(900, 2000, 9000),
@@ -137,7 +137,7 @@ def test_run_is_due_from_start_of_its_random_delay():
     assert loader.find_due_time(loader.Unit(timer)) == 2000
 
 
-def test_due_time_stays_while_last_step_of_job_runs():
+def test_timer_job_stays_due_until_its_last_step_has_finished():
     timer = {"TimersCalendar": format_calendar(DAY), "SubState": "waiting"}
     for step, due_at in ((WORKING["simple"], 1000), ({}, DAY)):
         deadlines = evaluate(timer=timer, step=step).timer_deadlines

@@ -60,7 +60,7 @@ def test_sparse_output_omits_defaults_and_sorts_keys():
     assert json.dumps(to_json(shape, sparse=True)) == '{"points": [[0, 2]], "title": "line"}'
 
 
-def test_a_field_without_a_key_is_an_error():
+def test_json_codec_rejects_field_that_declares_no_json_key():
     with pytest.raises(NotImplementedError, match="count declares no JSON key"):
         to_json(Keyless(1))
     with pytest.raises(NotImplementedError, match="count declares no JSON key"):
@@ -94,7 +94,7 @@ def test_a_union_with_str_accepts_unknown_enum_values():
         (Drawing, []),
     ],
 )
-def test_invalid_values_are_rejected(annotation, value):
+def test_json_decoder_rejects_values_that_do_not_match_declared_type(annotation, value):
     with pytest.raises(TypeError):
         from_json(annotation, value)
 

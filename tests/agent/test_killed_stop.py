@@ -44,7 +44,7 @@ def test_killed_unit_is_in_status_for_a_day_and_in_history_once(node):
     assert "killed" not in node.paths.status.read_text()
 
 
-def test_kill_is_reported_only_after_stop_has_finished(node):
+def test_killed_unit_is_reported_only_after_whole_service_has_stopped(node):
     node.paths.stopping_flag.touch()
     report_kill(node)
     run_periods(node)
@@ -53,7 +53,7 @@ def test_kill_is_reported_only_after_stop_has_finished(node):
 
 
 @pytest.mark.slow
-def test_webhook_gets_one_message_for_each_kill(node):
+def test_webhook_is_notified_once_whenever_slow_stopping_unit_is_killed(node):
     configure_webhook(node)
     expected = []
     for _ in range(2):
@@ -79,5 +79,5 @@ def test_message_names_each_unit_with_limit_that_it_exceeded(text, parts):
 
 
 @pytest.mark.parametrize("text", ["", "\n \n", "\0\0"])
-def test_empty_or_corrupt_list_reports_nothing(text):
+def test_empty_or_corrupt_list_of_killed_units_gives_no_warning(text):
     assert loader.parse_killed_stop(text, 0, 10) is None

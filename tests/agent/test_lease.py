@@ -9,7 +9,7 @@ from tests.agent.support import loader
 from tests.support.http_server import SILENT, Page
 
 
-def test_keeper_and_apache_get_lease_end_before_probe_appears(world):
+def test_fencing_is_armed_before_health_probe_page_is_created(world):
     result = world.run()
     ((call, pages),) = world.systemd.calls
     assert call == "systemd-run"
@@ -51,7 +51,7 @@ def test_stall_after_reading_clock_does_not_extend_lease(world, monkeypatch):
     assert world.read_lease_end() <= until_seconds
 
 
-def test_node_stays_passive_and_frees_votes_if_keeper_cannot_start(
+def test_node_gives_up_election_if_fencing_process_cannot_start(
     world,
 ):
     world.systemd.is_responding = False
@@ -72,7 +72,7 @@ def test_node_stays_passive_and_frees_votes_if_keeper_cannot_start(
     assert state["failures"] == 1
 
 
-def test_losing_keeper_or_probe_ends_term_and_next_term_gets_new_keeper(world):
+def test_losing_fencing_process_or_health_probe_page_forces_new_term(world):
     world.run()
     first = world.read_status()["term"]
     world.systemd.kill_keeper()
@@ -89,7 +89,9 @@ def test_losing_keeper_or_probe_ends_term_and_next_term_gets_new_keeper(world):
 
 
 @pytest.mark.parametrize(("role", "status"), [("active", 200), ("passive", 404)])
-def test_warns_if_apache_does_not_refuse_expired_probe(world, monkeypatch, role, status):
+def test_agent_warns_if_apache_serves_health_probe_after_lease_expiry(
+    world, monkeypatch, role, status
+):
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")
     world.serve_own_pages(Page("", status))
     if role == "active":
@@ -104,7 +106,7 @@ def test_warns_if_apache_does_not_refuse_expired_probe(world, monkeypatch, role,
     assert result.journal.endswith(f". {loader.LEASE_IGNORED_REASON}")
 
 
-def test_run_does_not_wait_for_unresponsive_local_apache(world):
+def test_agent_loop_is_not_delayed_by_unresponsive_local_apache(world):
     world.serve_own_pages(SILENT)
     result = world.run()
     assert world.is_active

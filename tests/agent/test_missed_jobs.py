@@ -73,7 +73,7 @@ def test_active_node_publishes_due_time_of_waiting_or_running_job(world, state, 
     assert world.read_status()["warning"] == ""
 
 
-def test_job_that_predecessor_finished_just_before_handover_is_not_reported(world):
+def test_timer_job_finished_just_before_handover_is_not_reported_as_missed(world):
     now = int(loader.time.time())
     set_timer_due(world, now + 2 * HOUR)
     rank = loader.Rank(loader.Tier.PREFERRED, 0, 1)
@@ -101,7 +101,7 @@ def begin_wait_for_job(world):
     return due_at
 
 
-def test_timer_is_paused_while_handover_waits_and_its_run_stays_due(world):
+def test_timer_is_paused_while_handover_waits_for_running_job(world):
     due_at = begin_wait_for_job(world)
     status = world.read_status()
     assert world.is_active
@@ -111,7 +111,7 @@ def test_timer_is_paused_while_handover_waits_and_its_run_stays_due(world):
     assert world.read_marker_for("node2").job_due_times == {TIMER: due_at}
 
 
-def test_marker_of_handover_shows_awaited_job_as_finished(world):
+def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     begin_wait_for_job(world)
     world.systemd.calendar_output = (
         "Normalized form: *-*-* 00:00:00\n"
@@ -125,7 +125,7 @@ def test_marker_of_handover_shows_awaited_job_as_finished(world):
     assert world.read_marker_for("node2").job_due_times == {TIMER: 1_800_000_000}
 
 
-def test_timer_resumes_if_successor_withdraws(world):
+def test_paused_job_timer_resumes_if_no_peer_wants_to_take_over_anymore(world):
     begin_wait_for_job(world)
     world.set_peer_voting("node2")
     started_at = loader.time.time()

@@ -20,7 +20,7 @@ from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_
 pytestmark = pytest.mark.slow
 
 
-def test_new_webhook_gets_message_immediately(world):
+def test_changed_webhook_url_is_told_at_once_which_node_is_active(world):
     configure_webhook(world)
     run_periods(world, 2)
     configure_webhook(world, address="/secret#new")  # A new URL for the same endpoint.
@@ -85,7 +85,7 @@ def test_failed_os_updates_are_reported_once(world):
 
 
 @pytest.mark.parametrize("alerted", [False, True], ids=["nobody else did", "another did"])
-def test_last_node_sends_outage_alert_only_if_no_peer_did(open_node, alerted):
+def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, alerted):
     node = open_node(me="node3")
     configure_webhook(node)
     node.adopt_release(
@@ -124,7 +124,7 @@ def test_hanging_webhook_delays_no_run_and_gets_message_once_it_answers(world):
     [("https", False), ("https", True), ("http", True)],
     ids=["TLS handshake stalls", "proxy ignores CONNECT", "proxy swallows POST"],
 )
-def test_message_is_not_sent_if_connection_stays_silent(scheme, is_proxy):
+def test_webhook_request_times_out_if_server_or_proxy_never_answers(scheme, is_proxy):
     with socket.create_server(("127.0.0.1", 0)) as server, loader.create_session() as session:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         if is_proxy:
@@ -190,7 +190,7 @@ DISCORD = "https://discord.com/api/webhooks/12/a-B_c"
         ("https://hooks.slack.com/services/a/b/c", '{"text": "up"}'),
     ],
 )
-def test_payload_has_format_of_service(address, body):
+def test_webhook_payload_format_is_chosen_by_webhook_url(address, body):
     assert loader.format_webhook_payload(address, "up") == body
 
 

@@ -103,7 +103,7 @@ def render_status_output(world):
 
 
 @pytest.mark.parametrize("name", loader.RECURRING_TASKS)
-def test_overdue_task_is_reported_with_hint_until_disabled(world, name):
+def test_long_failing_task_is_reported_until_the_task_is_disabled(world, name):
     stop, hint, disable = FAILURES[name]
     stop(world)
     run_periods(world, 2)
@@ -169,7 +169,7 @@ def test_active_node_sends_one_message_for_overdue_tasks_of_peers(world):
         ((9 * DAY, {"x": 99 * DAY}), 9 * DAY + 60, 9 * DAY + 60),  # The start lies in the future.
     ],
 )
-def test_failure_duration_counts_only_uptime(last, now, since):
+def test_failure_duration_of_recurring_task_excludes_node_downtime(last, now, since):
     assert loader.update_task_failures(loader.TaskFailures(*last), ["x"], now) == (
         now,
         {"x": since},
@@ -177,7 +177,7 @@ def test_failure_duration_counts_only_uptime(last, now, since):
     assert loader.update_task_failures(loader.TaskFailures(*last), [], now) == (now, {})
 
 
-def test_overdue_state_is_saved_hourly_and_restored_after_reboot(world):
+def test_failures_of_recurring_tasks_are_saved_hourly_and_survive_reboot(world):
     break_release_site(world)
     run_periods(world, 2)
     saved = world.paths.overdue_state.read_text()

@@ -73,7 +73,7 @@ def test_losing_quorum_demotes_node_without_backoff(world):
     assert world.read_state()["failures"] == 0
 
 
-def test_hung_node_removes_probe_before_polling_peers_and_backs_off(world):
+def test_node_resuming_after_lease_expiry_demotes_itself_before_polling(world):
     world.start_as_active()
     world.advance_clock(world.timing.lease_seconds)
     probes = []
@@ -96,7 +96,7 @@ def test_hung_node_removes_probe_before_polling_peers_and_backs_off(world):
     assert "rests for" in world.read_status()["reason"]
 
 
-def test_marker_is_kept_for_flaky_peer_and_removed_for_offline_peer(world):
+def test_heartbeat_is_published_for_flaky_peer_but_not_for_offline_peer(world):
     world.start_as_active()
     honest = world.cloud.site(world.hosts["node3"]).pages["/node1.html"]
     missing = iter([True] * 2)
@@ -206,7 +206,7 @@ def serve_bad_marker(world, peer, case):
     )
 
 
-def test_invalid_markers_are_ignored_and_logged_once(open_node):
+def test_invalid_heartbeats_are_ignored_and_logged_once(open_node):
     world, result, bad = run_with_bad_peers(open_node, BAD_MARKERS, serve_bad_marker)
     assert set(bad.values()).isdisjoint(
         {*world.read_status()["reachable"], *world.read_state()["grants"]}
@@ -218,7 +218,7 @@ def test_invalid_markers_are_ignored_and_logged_once(open_node):
         assert reason in message
 
 
-def test_markers_are_compatible_with_first_release(world):
+def test_heartbeats_are_compatible_with_oldest_agent_version(world):
     """The peer's marker is signed by hand, and has a field that no version knows."""
     first = {"candidate": False, "quorum_runs": 5, "yields_to": None, "at": "", "unfit": ""}
     ours = ("mac", "rank", "asks", "promise_seconds")
@@ -247,7 +247,7 @@ def test_peer_with_stale_marker_counts_as_unreachable(world):
     assert result.has_logged("heard nothing new")
 
 
-def test_marker_page_is_human_readable_and_omits_key(world):
+def test_heartbeat_page_is_human_readable_and_omits_cluster_key(world):
     world.run()
     page = (world.paths.document_root / "node2.html").read_text()
     assert page.startswith("<!doctype html><title>node1 sees node2</title>\n")

@@ -13,7 +13,7 @@ from tests.agent.support.world import insert_after_definition
 FAILED = Reason("service_failed", "its service failed: a.service", unit="a.service", disk="")
 
 
-def test_reason_serializes_as_message_and_suffix_keeps_code():
+def test_status_reason_keeps_its_code_when_text_is_appended():
     assert str(FAILED) == "its service failed: a.service"
     assert loader.to_json([FAILED]) == ["its service failed: a.service"]
     longer = FAILED.with_suffix("; the next try is in 5 s")
@@ -22,7 +22,7 @@ def test_reason_serializes_as_message_and_suffix_keeps_code():
     assert longer.describe_code() == FAILED.describe_code() == expected
 
 
-def test_nested_reason_reports_own_code_and_cause():
+def test_status_reason_reports_its_own_code_and_that_of_its_cause():
     larger = Reason("gave_up", f"node1 gave the role up: {FAILED}", cause=FAILED)
     assert larger.describe_code() == {"code": "gave_up", "cause": FAILED.describe_code()}
     stored = loader.parse_reason(loader.to_json(larger))

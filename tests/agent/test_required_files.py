@@ -43,7 +43,7 @@ def find_missing_paths(root, files):
         ("EnvironmentFile=/etc/*.env\nEnvironmentFile=/etc/%H", []),
     ],
 )
-def test_only_required_local_files_are_reported(tmp_path, lines, missing):
+def test_only_local_files_that_a_unit_requires_are_reported_as_missing(tmp_path, lines, missing):
     files = {TEMPLATE: f"[Service]\n{lines}\n", "etc/present": "", "usr/lib/credstore/stored": ""}
     assert find_missing_paths(tmp_path, files) == missing
 
@@ -59,7 +59,7 @@ def test_drop_ins_and_files_in_etc_override_those_of_packages(tmp_path):
     assert find_missing_paths(tmp_path, files) == ["/etc/a", "/etc/b", "/etc/c"]
 
 
-def test_files_that_only_the_active_node_mounts_are_not_reported(tmp_path):
+def test_files_mounted_only_on_active_node_are_not_reported_as_missing(tmp_path):
     files = {
         UNIT: "LoadCredential=a:/var/lib/db/a\nLoadCredential=b:/mnt/b\nLoadCredential=c:/link/c",
         f"{WANTS}/active-disk.service": "",
@@ -80,14 +80,16 @@ def test_files_that_only_the_active_node_mounts_are_not_reported(tmp_path):
         ({"secrets.version": "a\n", "setup.version": "b\n"}, True),
     ],
 )
-def test_version_that_older_agent_installed_has_outdated_secrets(tmp_path, versions, is_outdated):
+def test_secrets_count_as_outdated_if_older_agent_installed_the_application(
+    tmp_path, versions, is_outdated
+):
     paths = Paths(str(tmp_path))
     assert not has_outdated_secrets(paths)
     write_files(paths.config_dir, {"setup.sha256": f"00  {SECRET_NAMES_FILE}\n", **versions})
     assert has_outdated_secrets(paths) == is_outdated
 
 
-def test_passive_node_warns_in_status_and_check_until_file_is_copied(world):
+def test_passive_node_warns_while_environment_file_of_service_is_missing(world):
     write_program(world.bin_dir / "apache2ctl", "exit 0")
     world.join_unit("billing.service")
     unit_file = {"etc/systemd/system/billing.service": "EnvironmentFile=/etc/billing.env\n"}

@@ -17,7 +17,7 @@ exec /bin/ln "$@"
 """
 
 
-def test_rollback_in_progress_completes_even_if_trial_ends(tmp_path):
+def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_path):
     paths = loader.Paths(str(tmp_path))
     for path in (
         paths.agent_file,
@@ -47,7 +47,9 @@ def test_rollback_in_progress_completes_even_if_trial_ends(tmp_path):
     ] * 2
 
 
-def test_restoring_config_backup_keeps_ownership_of_newer_files(tmp_path, monkeypatch):
+def test_agent_still_recognizes_its_own_files_after_config_backup_is_restored(
+    tmp_path, monkeypatch
+):
     paths = loader.Paths(str(tmp_path))
     unit = "systemd/new.service"
     paths.config_dir.mkdir(parents=True)

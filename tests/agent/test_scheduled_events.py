@@ -63,7 +63,7 @@ def test_scheduled_event_causes_handover_then_single_approval(world):
     assert world.is_active
 
 
-def test_started_event_causes_handover_without_approval(world):
+def test_azure_event_already_in_progress_causes_handover_and_is_not_approved(world):
     kinds = ("Preempt", "Reboot", "Redeploy", "Terminate")
     world.announce_events(*kinds, EventStatus="Started", NotBefore="")
     assert_handed_over(world, world.run(), ", ".join(kinds))
@@ -86,7 +86,7 @@ def test_failed_approval_is_resent_in_next_run(world, response):
 
 
 @pytest.mark.parametrize("azures_names", [["node1", "Node2"], ["web_1", "Web_2"]])
-def test_event_shared_with_active_node_is_approved_after_its_handover(world, azures_names):
+def test_event_that_also_affects_active_peer_is_approved_after_it_hands_over(world, azures_names):
     """Azure's VM names may differ from the node names, and come in any letter case."""
     for node, machine in zip(("node1", "node2"), azures_names, strict=True):
         if machine.lower() != node:
@@ -103,7 +103,7 @@ def test_event_shared_with_active_node_is_approved_after_its_handover(world, azu
     assert world.list_approved_events() == ["the Freeze"]
 
 
-def test_preferred_node_delays_approval_until_peer_has_rebooted(world):
+def test_node_approves_its_azure_reboot_only_after_peer_has_rebooted(world):
     """Otherwise both nodes would be down at once, and the third has no majority."""
     world.start_as_passive()
     world.set_peer_active("node3")
@@ -165,7 +165,7 @@ def test_unrelated_events_and_metadata_errors_do_not_demote_or_delay(world, arra
 
 
 @pytest.mark.parametrize("response", [Page("", 429), SILENT])
-def test_known_event_persists_through_metadata_errors_until_disabled(world, response):
+def test_known_azure_event_is_remembered_while_metadata_service_fails(world, response):
     """Otherwise every late response would make the node take the role back briefly."""
     world.announce_events("Freeze")
     assert_handed_over(world, world.run(), "Freeze")
@@ -180,7 +180,7 @@ def test_known_event_persists_through_metadata_errors_until_disabled(world, resp
 # ---- Runs of several cycles
 
 
-def test_events_are_fetched_once_per_run_and_late_response_is_used(
+def test_slow_scheduled_events_response_is_used_without_asking_again(
     open_node,
 ):
     world = open_node(period=20, cycle_seconds=2)

@@ -202,7 +202,7 @@ def test_update_fails_until_conflicting_foreign_file_is_renamed(world):
     run_until_installed(world, newer)
 
 
-def test_trial_ends_after_two_consecutive_good_runs(world):
+def test_agent_update_is_confirmed_after_two_consecutive_successful_loops(world):
     newer = world.localize_agent(SOURCE) + "# newer\n"
     update_to(world, newer)
     assert run_like_systemd(world) == 0
@@ -220,7 +220,7 @@ def test_trial_ends_after_two_consecutive_good_runs(world):
     assert versions == {"version": loader.__version__, "generation": shown.build}
 
 
-def test_trial_does_not_end_if_agent_cannot_check_for_releases(world):
+def test_agent_update_is_not_confirmed_if_new_agent_cannot_fetch_config(world):
     update_to(world, replace_function(world, "fetch_new_release", "sys.exit()"))
     assert RESTARTED in [call for call, _ in world.systemd.calls]
     assert [
@@ -230,7 +230,7 @@ def test_trial_does_not_end_if_agent_cannot_check_for_releases(world):
     ] == [0, 0, True]
 
 
-def test_network_outage_extends_trial_and_update_is_retried(world):
+def test_agent_update_rolled_back_during_network_outage_is_retried(world):
     """Without a network, the trial is extended for ten minutes. The update is retried later."""
     newer = world.localize_agent(SOURCE) + "# newer\n"
     update_to(world, newer)
@@ -258,7 +258,7 @@ def test_crashing_agent_still_installs_fixed_release(world):
     assert passes_trial(world)
 
 
-def test_trial_started_by_legacy_agent_completes(world):
+def test_agent_update_started_by_legacy_agent_is_confirmed(world):
     """Agents up to 0.5.0 use other files and units for a trial."""
     for name in loader.TRIAL_FILES_UNTIL_0_5_0.split():
         (world.paths.config_dir / name).write_text("SHA taker\n")
@@ -285,7 +285,7 @@ def test_files_installed_by_legacy_agent_are_added_to_manifest(world):
 # ---- Update order
 
 
-def test_agent_update_waits_for_earlier_nodes_and_for_metadata(node2):
+def test_agent_update_waits_for_its_turn_and_for_instance_metadata(node2):
     before = node2.paths.agent_file.read_text()
     newer = before + "# newer\n"
     node2.publish(node2.make_release(newer))

@@ -20,14 +20,16 @@ from tests.agent.support.fake_systemd import write_program
     ],
     ids=["service runs", "service is starting", "only the disk"],
 )
-def test_passive_node_records_that_peer_has_run_service(world, units, is_serving, is_recorded):
+def test_passive_node_records_on_disk_that_service_was_started_on_peer(
+    world, units, is_serving, is_recorded
+):
     world.set_peer_active("node2", enabled_units=units, is_serving=is_serving)
     world.take_offline("node3")
     world.run()
     assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists() == is_recorded
 
 
-def test_active_node_records_that_it_has_run_service(world):
+def test_active_node_records_on_disk_that_service_was_started(world):
     world.join_unit("shop.service")
     world.run()
     assert world.is_active
@@ -62,7 +64,9 @@ def test_disk_warnings_are_refreshed_and_shown_by_status_and_check(world, monkey
 
 
 @pytest.mark.parametrize("server_has_bind", [False, True])
-def test_bind_paths_on_wrapper_unit_alone_is_reported(monkeypatch, server_has_bind):
+def test_warning_is_given_if_bind_paths_setting_misses_the_real_daemon_unit(
+    monkeypatch, server_has_bind
+):
     wrapper = {"Type": "oneshot", "RemainAfterExit": "yes", "Wants": "postfix@-.service"}
     units = {"postfix.service": Unit(wrapper), "postfix@-.service": Unit({"Type": "forking"})}
     binds = "-/srv/active/postfix:/var/spool/postfix:rbind /opt/keys:/etc/keys:rbind\n"

@@ -25,7 +25,7 @@ def plant(kind, path, target):
 
 
 @pytest.mark.parametrize("kind", ["a pipe", "a link", "a folder"])
-def test_run_replaces_pipes_links_and_directories_at_its_output_paths(world, kind):
+def test_agent_replaces_fifos_links_and_directories_at_its_output_paths(world, kind):
     names = ["node2.html", "status.json", "metrics", "history.jsonl", ".probe.html"]
     names += [f".{name}.tmp" for name in names]
     names += ["probe.html"]
@@ -48,7 +48,7 @@ def test_run_replaces_pipes_links_and_directories_at_its_output_paths(world, kin
     assert [(path / "kept").read_text() for path in aside] == ["somebody's"] * len(kept)
 
 
-def test_deleted_pages_are_restored_in_same_run(world):
+def test_agent_restores_its_pages_without_failover_if_web_root_is_wiped(world):
     world.run()
     history = world.paths.history.read_text()
     deployments = iter([*world.paths.document_root.iterdir()])
@@ -95,14 +95,14 @@ def test_unprivileged_user_cannot_block_run_with_file_locks(world):
         os.close(each)
 
 
-def test_pages_and_lease_file_are_world_readable_despite_umask(world):
+def test_agent_web_pages_and_lease_file_are_world_readable_despite_umask(world):
     world.run(prepare=[partial(os.umask, 0o077)])
     paths = world.paths
     for path in (paths.probe, paths.status, paths.document_root / "node2.html", paths.lease_until):
         assert path.stat().st_mode & 0o777 == 0o644, path
 
 
-def test_markers_and_probe_are_fetched_from_cluster_port(world):
+def test_heartbeats_and_health_probe_are_fetched_from_configured_port(world):
     for name, entry in world.nodes.items():
         bare = {kind: entry[kind].partition(":")[0] for kind in ("private_ip", "public_ip")}
         world.nodes[name] = entry | bare

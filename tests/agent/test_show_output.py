@@ -23,7 +23,7 @@ def format_command(arguments, path="/bin/sh"):
 @repeatable
 @given(COMMANDS_BY_UNIT)
 @example([["-c printf GET / HTTP/1.0\r\n\r\n"], ["-c import sys\nprint(1)\nsys.exit()"]])
-def test_arguments_of_commands_never_change_other_properties(commands_by_unit):
+def test_exec_start_arguments_cannot_corrupt_other_parsed_unit_properties(commands_by_unit):
     blocks = []
     expected = []
     for number, arguments in enumerate(commands_by_unit):
@@ -41,13 +41,13 @@ def test_arguments_of_commands_never_change_other_properties(commands_by_unit):
 
 @repeatable
 @given(ARGUMENTS)
-def test_garbage_does_not_hide_the_units_before_it(garbage):
+def test_garbage_at_end_of_systemctl_output_does_not_hide_earlier_units(garbage):
     parsed = loader.parse_show_output(f"Id=web.service\n\n{garbage}")
     assert parsed[0] == {"Id": "web.service"}
 
 
 @pytest.mark.parametrize("output", ["", "nonsense\n\n=\n", "Id=active.target\nWants='\n"])
-def test_unreadable_answer_gives_unknown_state_and_warning(world, monkeypatch, output):
+def test_unparsable_systemctl_output_gives_unknown_state_and_warning(world, monkeypatch, output):
     monkeypatch.setattr(loader, "run_systemd_command", lambda *_: output)
     status = loader.refresh_service_status(world.paths, ("web.service",))
     assert status.state == "unknown"
@@ -64,6 +64,6 @@ def test_unreadable_answer_gives_unknown_state_and_warning(world, monkeypatch, o
         ([("/bin/sleep", "5"), ("/opt/migrate", "")], False),
     ],
 )
-def test_unit_is_wrapper_only_if_its_one_command_is_sleep(commands, is_wrapper):
+def test_unit_counts_as_placeholder_only_if_its_sole_command_is_sleep(commands, is_wrapper):
     value = "\n".join(format_command(arguments, path) for path, arguments in commands)
     assert loader.Unit({"ExecStart": value}).is_wrapper == is_wrapper

@@ -10,7 +10,7 @@ from tests.agent.support import loader
 from tests.agent.support.world import SOURCE
 
 
-def test_first_run_after_boot_withholds_vote_for_saved_promise_duration(world):
+def test_rebooted_node_does_not_vote_until_its_earlier_vote_has_expired(world):
     """The previous boot's promise duration applies, regardless of the current settings."""
     world.write_settings(period_seconds=20, look_seconds=20)
     world.run()
@@ -29,12 +29,12 @@ def test_first_run_after_boot_withholds_vote_for_saved_promise_duration(world):
 
 
 @pytest.mark.parametrize("content", ["", "nan", "a word", "1e99", "-3"])
-def test_corrupt_promise_file_means_longest_promise_duration(world, content):
+def test_longest_vote_duration_is_assumed_if_saved_value_is_corrupt(world, content):
     world.paths.promise_duration.write_text(content)
     assert loader.load_promise_duration(world.paths) > 70
 
 
-def test_term_is_saved_before_probe_appears_and_survives_reboot(world):
+def test_term_is_saved_before_node_becomes_active_and_survives_reboot(world):
     world.run()
     (term, *candidate) = json.loads(world.paths.highest_voted_term.read_text())
     probe = world.paths.probe.stat()
@@ -113,7 +113,7 @@ def stop_before_commit(world):
     return run
 
 
-def test_run_killed_before_publishing_probe_leaves_node_passive(world):
+def test_node_stays_passive_if_agent_is_killed_just_before_promotion(world):
     stopped = stop_before_commit(world)
     stopped.process.kill()
     stopped.wait()
@@ -126,7 +126,7 @@ def test_run_killed_before_publishing_probe_leaves_node_passive(world):
     assert not world.paths.staged_probe.exists()
 
 
-def test_frozen_run_cannot_publish_probe_after_fencing(world):
+def test_agent_resuming_from_hang_cannot_enable_health_probe_after_fencing(world):
     frozen = stop_before_commit(world)
     world.advance_clock(world.timing.lease_seconds)
     for page in (world.paths.probe, world.paths.staged_probe):

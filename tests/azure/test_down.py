@@ -28,7 +28,7 @@ def write_partial_files(operator):
         (operator.state / f".{name}.4711").write_text("half of it")
 
 
-def test_up_and_down_remove_partial_files_and_keep_operator_files(
+def test_up_and_down_commands_remove_temp_files_but_keep_user_files(
     operator,
 ):
     write_partial_files(operator)

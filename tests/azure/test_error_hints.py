@@ -220,7 +220,7 @@ def test_following_hint_creates_second_cluster_with_new_immutable_settings(newco
 # ---------------------------------------------------------------- several errors in a row
 
 
-def test_hints_guide_user_without_az_or_mfa_to_a_cluster(newcomer):
+def test_user_without_azure_cli_or_mfa_can_create_cluster_by_following_hints(newcomer):
     """The Azure CLI is not installed, and signing in asks only for a password."""
     azure = newcomer.azure
     azure.az.run(azure, ["logout"])
@@ -242,7 +242,7 @@ def test_hints_guide_free_trial_user_to_a_cluster(newcomer):
     assert "RequestDisallowedByAzure" in elsewhere
 
 
-def test_hints_guide_student_to_a_cluster_with_public_load_balancer(newcomer):
+def test_student_subscription_can_create_cluster_by_following_error_hints(newcomer):
     """The quotas are those publicly reported for Azure for Students on 2026-11-27."""
     newcomer.azure.offer = "AzureForStudents_2018-01-01"
     newcomer.azure.limits = {"cores": 6, "standardBasv2Family": 10, "PublicIPAddresses": 3}
@@ -252,7 +252,7 @@ def test_hints_guide_student_to_a_cluster_with_public_load_balancer(newcomer):
     assert newcomer.azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")
 
 
-def test_hints_guide_guest_of_another_tenant_to_a_cluster(newcomer):
+def test_guest_of_another_tenant_can_create_cluster_by_following_error_hints(newcomer):
     make_guest(newcomer)
     newcomer.azure.allowed = ("*/read",)
     newcomer.azure.az.prompted_factors = ("pwd",)
@@ -262,7 +262,7 @@ def test_hints_guide_guest_of_another_tenant_to_a_cluster(newcomer):
     assert "AuthorizationFailed" in no_role
 
 
-def test_hints_guide_user_under_company_policies_to_a_cluster(newcomer):
+def test_user_under_company_policies_can_create_cluster_by_following_hints(newcomer):
     add_existing_network(newcomer, location="norwayeast")
     newcomer.azure.required_tags = ("CostCenter",)
     newcomer.azure.company_regions = ("norwayeast",)

@@ -69,7 +69,7 @@ def test_existing_vms_get_the_identity_and_keep_their_other_ones(operator):
     assert operator.run("plan").code == 0
 
 
-def test_identity_survives_vm_update_without_the_setting(operator):
+def test_vm_update_keeps_managed_identity_that_config_no_longer_mentions(operator):
     configure_identity(create_cluster(operator))
     run_up(operator)
     operator.write_settings(disk_gib=64)

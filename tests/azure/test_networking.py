@@ -188,7 +188,7 @@ def test_up_refuses_subnet_with_too_few_free_addresses(operator, frontend, free)
 
 
 @pytest.mark.parametrize("closed", [{"frontend": "internal"}, {"cluster_port": 8080}])
-def test_restricted_nodes_behind_nat_gateway_require_private_peer_addresses(operator, closed):
+def test_firewalled_nodes_behind_nat_gateway_must_use_private_peer_addresses(operator, closed):
     """Traffic to a public address comes from the gateway's address, which no node allows."""
     add_existing_network(operator)
     (web,) = operator.azure.get_resource("virtualNetworks", "hub")["properties"]["subnets"]

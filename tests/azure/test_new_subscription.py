@@ -124,7 +124,7 @@ def test_unavailable_witness_size_suggests_other_witness_size(newcomer):
     assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
 
 
-def test_prove_quota_error_suggests_a_prove_command(operator):
+def test_prove_command_suggests_usable_retry_when_quota_is_too_low(operator):
     """`prove` must reach the load balancer from outside, so an internal one is not suggested."""
     operator.azure.limits["cores"] = 4
     refused = operator.run("prove")
@@ -139,7 +139,7 @@ def test_prove_quota_error_suggests_a_prove_command(operator):
 
 
 @pytest.mark.parametrize("allowed", [(), ("norwayeast", "francecentral")])
-def test_closed_region_is_reported_once_with_an_open_alternative(newcomer, allowed):
+def test_disallowed_region_is_reported_once_and_an_allowed_one_is_suggested(newcomer, allowed):
     newcomer.azure.allowed_regions = allowed
     refused = run_azure(newcomer, "up", "--region", "westeurope")
     assert refused.output.count("was disallowed by Azure") == 1

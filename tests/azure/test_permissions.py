@@ -34,7 +34,7 @@ def test_up_without_blob_role_names_it_and_creates_no_vm(operator):
     run_up(operator)
 
 
-def test_unreadable_web_site_is_reported_and_other_changes_are_applied(operator):
+def test_firewall_change_is_applied_even_if_blob_storage_is_unreadable(operator):
     """Each storage error has a new request ID, which must not count as a changed plan."""
     create_cluster(operator)
     operator.azure.allowed_data_actions = ()

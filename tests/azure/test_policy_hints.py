@@ -142,7 +142,7 @@ def running(operator):
 
 
 @pytest.mark.parametrize("definition", PUBLISHED_POLICIES)
-def test_hint_for_published_policy_leads_to_new_cluster(newcomer, definition):
+def test_cluster_can_be_created_by_following_hint_for_known_azure_policy(newcomer, definition):
     policy, expected, _ = PUBLISHED_POLICIES[definition]
     add_existing_network(newcomer)
     newcomer.azure.policies = [policy]
@@ -151,7 +151,7 @@ def test_hint_for_published_policy_leads_to_new_cluster(newcomer, definition):
 
 
 @pytest.mark.parametrize("definition", PUBLISHED_POLICIES)
-def test_hint_for_published_policy_keeps_running_cluster(running, definition):
+def test_following_hint_for_known_azure_policy_does_not_delete_running_cluster(running, definition):
     """A new tag updates all resources but the VMs, and a lost VM is created again."""
     policy, _, expected = PUBLISHED_POLICIES[definition]
     running.azure.policies = [policy]
@@ -168,7 +168,7 @@ def test_hint_for_published_policy_keeps_running_cluster(running, definition):
 
 
 @pytest.mark.parametrize("options", [(), ("--tags", "environment=qa"), ("--tags=Environment=qa",)])
-def test_tag_policy_with_list_suggests_one_value_and_names_the_others(newcomer, options):
+def test_tag_hint_suggests_one_allowed_value_and_lists_the_alternatives(newcomer, options):
     condition = ("tags[Environment]", "NotIn", STAGES)
     newcomer.azure.policies = [deny("stages", "", condition, covers_groups=True)]
     (hint,) = follow_hints(newcomer, "--tags", "team=web", *options)
@@ -185,13 +185,13 @@ def test_tag_policy_is_understood_in_every_spelling(newcomer, field):
     assert get_tags(newcomer)["Environment"] == "VALUE"
 
 
-def test_tag_hint_repeats_other_tags_from_the_settings_file(operator):
+def test_command_suggested_for_required_tag_keeps_other_configured_tags(operator):
     operator.write_settings(tags={"team": "web", "stage": "qa"})
     operator.azure.required_tags = ("stage=test",)
     assert " --tags stage=test --tags team=web`" in get_hint(operator.run("up", "--yes"))
 
 
-def test_tag_that_only_limits_another_rule_is_not_suggested(newcomer):
+def test_hint_does_not_suggest_tag_that_would_evade_the_policy(newcomer):
     """Setting the tag would evade the policy instead of satisfying it."""
     opt_out = ("tags[SkipChecks]", "NotEquals", "true")
     newcomer.azure.policies = [deny("copy", STORAGE, opt_out, COPY_SCOPE.conditions[-1])]
@@ -206,7 +206,7 @@ def test_tag_policy_that_denies_updating_a_vm_suggests_exemption(running):
     assert EXEMPTION in hint
 
 
-def test_denied_resource_group_names_who_has_to_act(newcomer):
+def test_hint_refers_to_policy_owner_if_resource_group_is_denied(newcomer):
     """A group that does not exist cannot be the scope of an exemption."""
     newcomer.azure.policies = [deny("costs", GROUP, ("tags[CostCenter]", "NotLike", "CC-*"))]
     (hint,) = follow_hints(newcomer)
@@ -226,7 +226,7 @@ def test_denied_resource_group_names_who_has_to_act(newcomer):
     ],
     ids=lambda policy: policy.name,
 )
-def test_unknown_policy_is_named_with_an_exemption(newcomer, policy):
+def test_hint_for_unknown_policy_names_it_instead_of_suggesting_a_retry(newcomer, policy):
     add_existing_network(newcomer)
     newcomer.azure.policies = [policy]
     (hint,) = follow_hints(newcomer)
@@ -265,7 +265,7 @@ def test_exemption_covers_only_the_violated_policies_of_an_initiative(newcomer):
     assert exempted == [(policy.name,) for policy in members]
 
 
-def test_group_with_exemption_is_not_deleted_to_satisfy_a_later_policy(newcomer):
+def test_hints_do_not_suggest_deleting_resource_group_with_policy_exemption(newcomer):
     """The exemption would be deleted with the group, and its policy would deny the next attempt."""
     newcomer.azure.policies = [SUBNET_WITHOUT_NSG]
     newcomer.azure.forbidden = "public addresses on interfaces"
@@ -296,7 +296,7 @@ def test_shared_disk_without_vms_is_not_deleted_to_satisfy_a_policy(newcomer):
 # ---------------------------------------------------------------- regions, sizes and quotas
 
 
-def test_allowed_region_without_zones_is_skipped(newcomer):
+def test_region_hint_skips_allowed_region_without_availability_zones(newcomer):
     newcomer.azure.allowed_regions = ("northcentralus", "canadacentral")
     (hint,) = follow_hints(newcomer)
     assert "--region canadacentral`" in hint
@@ -339,7 +339,7 @@ def test_allocation_error_suggests_another_size(newcomer, code, kind):
     assert "--size Standard_D2s_v5`" in hint
 
 
-def test_zone_without_any_capacity_suggests_no_size_twice_and_no_quota(operator):
+def test_hints_for_exhausted_zone_suggest_each_vm_size_at_most_once(operator):
     create_cluster(operator).azure.remove_vm("node2")
     operator.azure.exhausted_zones = {(size, "2") for size in SIZES}
     options = []
@@ -365,7 +365,7 @@ def test_zone_without_any_capacity_suggests_no_size_twice_and_no_quota(operator)
         "Run `az network vnet list`.",
     ],
 )
-def test_advice_check_rejects_harmful_or_ambiguous_command(operator, output):
+def test_hint_validator_rejects_harmful_or_ambiguous_suggested_command(operator, output):
     create_cluster(operator)
     with pytest.raises(AssertionError):
         check_advice(operator.azure, ["azure", "up"], output)

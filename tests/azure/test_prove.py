@@ -50,7 +50,9 @@ def runner(operator, tmp_path, monkeypatch):
 
 
 @pytest.mark.long  # The delay must exceed what a busy machine could cause.
-def test_prove_detects_slow_first_upload(runner, operator, monkeypatch):
+def test_prove_command_detects_slow_first_upload_to_new_storage_account(
+    runner, operator, monkeypatch
+):
     monkeypatch.setattr(arm_checks, "FIRST_UPLOAD_LIMIT_SECONDS", 40)
     operator.azure.web_site_seconds = 41
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
@@ -82,7 +84,7 @@ def test_deletion_check_fails_when_azure_keeps_the_group(runner, operator):
     assert not runner.is_deleted
 
 
-def test_slow_load_balancer_does_not_fail_node_only_drill_report():
+def test_failover_check_of_nodes_passes_even_if_load_balancer_is_slow():
     path = [("node1", ""), ("node2", "")]
     move = DrillMove("node1 switched off", "node2", "", "", 60.0, [], 9.5, path)
     metadata = {
@@ -211,7 +213,9 @@ FAULTS = [
 ]
 
 
-def test_each_check_detects_its_injected_fault(runner, operator, web_nodes, has_verdict):
+def test_each_check_of_prove_command_detects_its_injected_fault(
+    runner, operator, web_nodes, has_verdict
+):
     azure = operator.azure
     cluster = runner.cluster
     cluster.persistent_responders = ["node1"] * 3
@@ -235,7 +239,7 @@ def fail_over_to_node2(web):
     web.serve("node2")
 
 
-def test_vm_operation_checks_detect_wrong_effect_on_nodes(
+def test_prove_command_detects_unexpected_cluster_reaction_to_vm_operations(
     runner, azures_address, web_nodes, has_verdict, monkeypatch
 ):
     """Each request first has its normal effect on the nodes, and then a wrong one."""
@@ -282,7 +286,7 @@ def test_printed_cleanup_command_deletes_everything_after_sigkill(operator, numb
     assert operator.azure.snapshot()["groups"] == {}
 
 
-def test_ctrl_c_during_prove_deletes_everything(operator):
+def test_prove_command_deletes_its_azure_resources_on_ctrl_c(operator):
     operator.azure.operation_seconds = 1
     process, output = operator.start("prove", "--yes", "--page", "page.html")
     while len(list_mutations(operator.azure)) < 5:
@@ -296,7 +300,9 @@ def test_ctrl_c_during_prove_deletes_everything(operator):
     assert "Does Azure delete all of it?" in (output.parent / "page.html").read_text()
 
 
-def test_prove_prints_cleanup_command_after_network_loss(runner, operator, monkeypatch, capsys):
+def test_prove_command_prints_cleanup_instructions_after_network_loss(
+    runner, operator, monkeypatch, capsys
+):
     monkeypatch.setattr(client, "MAX_RETRIES", 0)
     azure = operator.azure
     is_first = match_put("virtualMachines")
@@ -324,7 +330,7 @@ def test_prove_prints_cleanup_command_when_deletion_fails(operator):
     assert operator.azure.snapshot()["groups"] == {}
 
 
-def test_declining_prove_prompt_creates_nothing(operator):
+def test_prove_command_creates_nothing_if_user_declines_confirmation(operator):
     outcome = operator.run("prove", typed="n\n")
     assert outcome.code == 130, outcome.output
     assert "powerOff/action" in outcome.output
@@ -336,7 +342,7 @@ def test_declining_prove_prompt_creates_nothing(operator):
 # ---------------------------------------------------------------- redaction
 
 
-def test_prove_report_contains_no_identifying_data(runner, operator):
+def test_report_of_prove_command_contains_no_identifying_data(runner, operator):
     for keyword in ("first file", "fetch its release", "zone of its own", "second `azure up`"):
         verdict(runner, CREATION_CHECK if not runner.results else find_row(keyword))
     change_probe_interval(operator.azure)

@@ -105,7 +105,7 @@ def wait_until_provisioned(operator, key):
 
 
 @pytest.mark.parametrize("key", RESOURCE_KEYS)
-def test_fake_get_returns_exactly_the_recorded_keys(standing, key):
+def test_fake_azure_returns_same_resource_fields_as_real_azure(standing, key):
     facts = FACTS["resources"][get_planned_resource(key).kind]
     response = send_request(standing, "GET", get_resource_path(key))
     actual = set(iter_key_paths(response.json()))
@@ -121,7 +121,7 @@ def test_fake_get_returns_exactly_the_recorded_keys(standing, key):
     assert list_recorded_headers(response) == facts["get_headers"]
 
 
-def test_fake_resource_group_and_blob_service_return_recorded_keys(standing):
+def test_fake_resource_group_and_blob_service_have_same_fields_as_real_azure(standing):
     group = send_request(standing, "GET", GROUP).json()
     assert {
         key for key in iter_key_paths(group) if not key.startswith("tags.")

@@ -62,5 +62,7 @@ def test_non_azure_response_gives_one_line_error_suggesting_a_proxy(
         ("plan", match_any, "a list"),
     ],
 )
-def test_non_azure_response_to_poll_or_sign_in_gives_no_traceback(operator, command, matches, kind):
+def test_proxy_error_page_during_polling_or_login_causes_no_traceback(
+    operator, command, matches, kind
+):
     run_behind_proxy(operator, command, matches, kind)

@@ -28,7 +28,7 @@ CLUSTERS = {
 
 
 @pytest.mark.parametrize("settings", CLUSTERS.values(), ids=CLUSTERS)
-def test_template_deployment_plus_read_only_up_equals_normal_up(operator, settings):
+def test_arm_template_deployment_gives_same_resources_as_up_command(operator, settings):
     add_existing_network(operator)
     operator.write_settings(**settings)
     by_up = format_snapshot(run_up(operator))

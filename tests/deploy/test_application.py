@@ -187,7 +187,7 @@ def test_invalid_setting_is_rejected_before_publishing(app, line):
     assert app.cluster.read_release().generation == 1
 
 
-def test_empty_setup_list_removes_application_from_release(app):
+def test_publishing_no_setup_files_removes_application_from_cluster_config(app):
     app.write_files({"setup.sh": SCRIPT}, "start_seconds = 90", 'unhealthy = "stop"')
     app.publish()
     assert app.cluster.read_release().settings.start_seconds == 90
@@ -276,7 +276,7 @@ def test_application_is_published_only_after_old_agents_upgrade(app):
     assert app.application
 
 
-def test_old_agent_defers_application_but_not_other_settings(app):
+def test_publish_command_updates_only_settings_if_an_agent_is_too_old(app):
     app.publish()
     before = app.application
     files = app.read_published_files()
@@ -289,7 +289,7 @@ def test_old_agent_defers_application_but_not_other_settings(app):
     assert app.cluster.read_release().settings.pause_seconds == 0
 
 
-def test_installed_flag_marks_version_as_preinstalled(app):
+def test_application_stays_marked_as_preinstalled_until_its_files_change(app):
     app.publish("--installed")
     assert app.application.is_preinstalled
     app.publish()  # The version is unchanged.
@@ -301,7 +301,7 @@ def test_installed_flag_marks_version_as_preinstalled(app):
     assert "use it with --config" in str(refused.exception)
 
 
-def test_publish_without_config_only_reports_differences(app, monkeypatch):
+def test_publish_command_only_reports_local_edits_without_config_option(app, monkeypatch):
     app.write_files({"setup.sh": SCRIPT}, 'name = "lab"', "stop_seconds = 20")
     monkeypatch.chdir(app.folder)
     result = app.cluster.run("publish")

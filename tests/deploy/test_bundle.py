@@ -68,14 +68,14 @@ def test_bundle_has_no_duplicate_or_undefined_names(source, modules):
     assert result.stdout == "All checks passed!\n", result.stderr
 
 
-def test_agent_command_prints_identical_bundle():
+def test_agent_command_prints_same_source_regardless_of_hash_seed():
     seed = {"PYTHONHASHSEED": "1"}  # The bundle must not depend on the order of sets.
     assert (
         run_command(sys.executable, "-m", "deploy", "agent", folder=CHECKOUT_DIR, **seed) == SOURCE
     )
 
 
-def test_loader_in_checkout_prints_version_and_help_but_refuses_to_run():
+def test_unbundled_agent_prints_version_and_help_but_refuses_to_run():
     def run_loader(*words):
         command = [sys.executable, "-I", "-S", "-B", str(CHECKOUT_DIR / "agent/loader.py"), *words]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

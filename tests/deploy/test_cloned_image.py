@@ -51,7 +51,7 @@ def image(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "identity"), [("web", "aa"), ("web", "")])
-def test_image_of_same_cluster_keeps_its_state(image, name, identity):
+def test_vm_booted_from_image_of_same_cluster_keeps_agent_state(image, name, identity):
     before = {path.name for path in image.etc.iterdir()}
     assert image.boot(name, identity) == before
     assert not (image.root / "called").exists()

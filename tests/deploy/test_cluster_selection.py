@@ -95,7 +95,9 @@ def select_or_refuse(select, *words):
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_default_cluster_selection_depends_on_known_clusters(create_scenario, monkeypatch, name):
+def test_commands_pick_default_cluster_or_refuse_if_choice_is_unclear(
+    create_scenario, monkeypatch, name
+):
     scenario = SCENARIOS[name]
     create_scenario(scenario)
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
@@ -112,7 +114,7 @@ def test_default_cluster_selection_depends_on_known_clusters(create_scenario, mo
     )
 
 
-def test_publish_config_with_only_a_lab_suggests_lab_command(create_scenario):
+def test_publish_command_suggests_lab_command_if_only_local_cluster_exists(create_scenario):
     create_scenario(Scenario((), "up", NAMED))
     with pytest.raises(CommandError, match="In the lab, use"):
         select_cluster_for_publish(None, Path("cluster.toml"))

@@ -48,7 +48,7 @@ def test_outage_lasts_from_last_success_to_next_success():
     assert outage.last_response_at[-7:] == "01.010Z", outage
 
 
-def test_nearby_failures_merge_into_one_gap():
+def test_failed_requests_close_in_time_count_as_one_outage():
     """Every second request fails while the load balancer still includes the old node."""
     early = [(at / 10, at not in (12, 13)) for at in range(10, 60)]
     move = [(at / 10, at < 80 or at > 100 or at % 2 == 0) for at in range(60, 150)]
@@ -62,7 +62,7 @@ def test_nearby_failures_merge_into_one_gap():
     assert lost.seconds == 7.99
 
 
-def test_active_node_sequence_ignores_late_responses():
+def test_late_responses_do_not_distort_observed_order_of_active_nodes():
     answers = {
         "node1": [*make_samples((1.0, True), (1.1, True)), Sample(1.2, 2.0, True)],
         "node2": make_samples((1.5, True), (1.6, True), (2.1, True)),
@@ -79,7 +79,7 @@ def test_active_node_sequence_ignores_late_responses():
         ([(1.0, True), (1.1, False), (1.2, True)], 0),
     ],
 )
-def test_dual_active_is_counted_only_for_certain_overlap(node1, count):
+def test_two_nodes_count_as_both_active_only_if_samples_prove_overlap(node1, count):
     assert (
         count_dual_active_responses(
             {"node1": make_samples(*node1), "node2": make_samples((1.05, True))}
@@ -116,7 +116,7 @@ def test_drill_refuses_without_eligible_standby():
             choose_drill_target(refused, RELEASE, crash=crash)
 
 
-def test_report_fails_on_exceeded_limit_or_extra_failover():
+def test_drill_command_report_fails_on_long_outage_or_extra_failover():
     moment = "2026-12-20T20:45:04.100Z"
     path = [("node1", moment), ("node2", moment)]
     move = DrillMove("node1 switched off", "node2", moment, "", 19.0, [], 9.5, path)
@@ -202,7 +202,9 @@ def test_status_distinguishes_closed_from_idle_tcp_connection(probed_cluster):
 @pytest.mark.parametrize(
     ("is_lost", "clients"), [(True, "tries failed"), (False, "not measured"), (None, "nothing")]
 )
-def test_drill_reports_no_client_impact_only_with_http_responses(probed_cluster, is_lost, clients):
+def test_drill_command_claims_no_client_impact_only_if_it_saw_http_responses(
+    probed_cluster, is_lost, clients
+):
     """The cases are dropped connections, connections without responses, and HTTP responses."""
 
     def hangs_up():

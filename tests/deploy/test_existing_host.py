@@ -214,7 +214,7 @@ def test_join_reports_clock_skew_or_missing_release_before_any_change(machine, c
     assert machine.files() == EXISTING_FILES
 
 
-def test_join_tolerates_cached_date_header_and_lists_unreachable_peers(machine):
+def test_join_command_does_not_mistake_cached_http_date_for_clock_skew(machine):
     assert machine.script
     cached = {"headers": {"Age": "600"}, "clock_seconds": -600}
     machine.web.pages[SIGNATURE] = replace(machine.web.pages[SIGNATURE], **cached)

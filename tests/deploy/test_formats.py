@@ -348,13 +348,13 @@ def test_every_field_of_a_history_line_is_read():
     assert list(history.parse_history_entries(body)) == [HISTORY_LINE]
 
 
-def test_every_field_of_the_collector_summary_is_read():
+def test_every_field_of_demo_service_summary_is_parsed_from_golden_file():
     body = json.dumps(json.loads(read_recorded("status.json"))["writes"]).encode()
     assert parse_demo_writes(FetchResult(status_code=200, body=body)) == WRITES
 
 
 @pytest.mark.parametrize("name", ["endpoints.json", "nodes_info.json", "region"])
-def test_state_directory_is_written_unchanged(tmp_path, name):
+def test_azure_cluster_state_is_written_as_in_golden_files(tmp_path, name):
     write_azure_state(tmp_path)
     assert (tmp_path / name).read_bytes() == (RECORDED / "state" / name).read_bytes()
 
@@ -379,7 +379,7 @@ def test_cluster_addresses_are_read_from_a_state_directory():
 
 
 @pytest.mark.parametrize("name", LAB_FILES)
-def test_lab_state_is_written_unchanged(lab_folder, name):
+def test_local_cluster_state_is_written_as_in_golden_files(lab_folder, name):
     lab_state.save_lab(make_lab())
     lab_state.save_endpoints(make_lab())
     assert (lab_folder / name).read_bytes() == (RECORDED / "lab" / name).read_bytes()

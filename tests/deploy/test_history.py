@@ -103,7 +103,7 @@ def test_each_failover_is_listed_once_with_any_node_offline(cluster, off):
     ]
 
 
-def test_directive_is_attributed_by_reason_code_not_wording(cluster):
+def test_history_links_handover_to_operator_command_by_code_not_wording(cluster):
     histories = make_power_cut_histories()
     why = Reason("gave_up", "x", cause=Reason("other_first", "y", node="node2"))
     for history in histories.values():
@@ -120,7 +120,7 @@ def test_directive_is_attributed_by_reason_code_not_wording(cluster):
     assert found[-1]["codes"] == {"why": why.describe_code()}
 
 
-def test_history_table_shows_signer_gap_and_missing_node(cluster):
+def test_history_table_shows_who_signed_outage_length_and_missing_node(cluster):
     serve_histories(cluster, make_power_cut_histories("publish 2.1 3f2a9c01"), off="node1")
     output = cluster.run(history_command, columns=140).output
     assert "publish 2.1 3f2a9c01, signed by alice@desk" in output
@@ -148,7 +148,7 @@ def test_ongoing_outage_is_listed_last(cluster):
     assert last["nobody_seconds"] == pytest.approx(time.time() - NOW + 61, abs=10)
 
 
-def test_role_changes_without_terms_are_separated_by_time(cluster):
+def test_history_tells_failovers_apart_by_time_if_terms_are_unknown(cluster):
     two = HistoryFile("node2")
     three = HistoryFile("node3")
     for node in (two, three):
@@ -199,7 +199,7 @@ def test_unsupported_picture_extension_is_rejected(cluster, tmp_path):
     assert "use a name that ends in .svg or .png" in str(result.exception)
 
 
-def test_history_fails_when_no_node_has_one(cluster):
+def test_history_command_fails_if_no_node_has_recorded_events(cluster):
     result = cluster.run(history_command)
     assert "no node tells its history (node1: its agent notes nothing yet" in str(result.exception)
 

@@ -47,7 +47,7 @@ def test_atomic_write_does_not_replace_special_file(tmp_path, target):
     assert (tmp_path / "out").read_text() == ("a page" if "fd" in target else "")
 
 
-def test_inline_tag_may_share_name_with_setting(tmp_path):
+def test_tag_in_toml_inline_table_may_have_same_name_as_a_setting(tmp_path):
     config = tmp_path / "cluster.toml"
     config.write_text('tags = { name = "web" }\n')
     assert read_cluster_toml(config) == {"tags": ("name=web",)}
@@ -100,7 +100,7 @@ def test_huge_address_and_node_lists_are_processed_quickly():
         render_user_data("node1", many, Settings(), setup={}, **cluster)
 
 
-def test_truncated_error_keeps_start_and_remedy():
+def test_long_error_message_is_shortened_in_the_middle():
     line = truncate_line(f"cluster.toml: name = {'x' * 50_000}: use letters.")
     assert len(line) < MAX_LINE_CHARS + 10
     assert line[:20] == "cluster.toml: name ="

@@ -24,7 +24,9 @@ def busy_cluster(cluster, monkeypatch):
     ("args", "code"),
     [(["switchover", "--to", "node2"], 1), (["drain", "node1"], 1), (["patch"], 0)],
 )
-def test_command_names_job_at_once(busy_cluster, args, code):
+def test_command_that_causes_handover_warns_at_once_about_running_timer_job(
+    busy_cluster, args, code
+):
     output = busy_cluster.run_checked(*args, code=code)
     assert output.index(NOTICE) < output.index("has applied it")
     assert "The request stays in force" in output
@@ -32,5 +34,5 @@ def test_command_names_job_at_once(busy_cluster, args, code):
 
 
 @pytest.mark.parametrize("args", [["drain", "node2"], ["switchover", "--to", "node1"]])
-def test_command_that_leaves_role_in_place_does_not_name_job(busy_cluster, args):
+def test_command_that_causes_no_handover_does_not_mention_running_timer_job(busy_cluster, args):
     assert "nightly.service" not in busy_cluster.run_checked(*args)

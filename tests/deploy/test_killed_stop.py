@@ -9,7 +9,7 @@ cluster = fake_cluster.cluster
 KILLED = "redis.service was killed: raise `stop_seconds`"
 
 
-def test_switchover_reports_kill_that_it_caused_but_no_earlier_one(cluster, monkeypatch):
+def test_switchover_command_warns_only_about_units_killed_during_it(cluster, monkeypatch):
     moves_at = time.monotonic() + 3
 
     def report_kills(name):

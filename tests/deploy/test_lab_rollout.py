@@ -52,7 +52,7 @@ def test_failed_version_is_reported_once_with_next_step():
     assert "put the previous ones back" in lines[-1]
 
 
-def test_failure_of_earlier_version_does_not_end_wait():
+def test_waiting_for_rollout_continues_despite_failure_of_earlier_version():
     done = make_view(application="v3")
     assert follow_rollout([*repeat(make_failed_view("v2"), 100), done], "v3", print) is done
 

@@ -37,7 +37,7 @@ def test_expired_patch_request_is_dropped():
 )
 @pytest.mark.parametrize("minutes", [1, 40, 350])
 @pytest.mark.parametrize("window", ["Fri 08:30", ""])
-def test_patch_off_blocks_updates_until_next_window(window, minutes, extra):
+def test_cancelling_os_patching_blocks_updates_until_next_window(window, minutes, extra):
     """After `patch off`, the release allows no node to start updates before the next window."""
     opens = int(NOW) + 1800
     requested = with_settings(FIRST_RELEASE, patch_window=window)._replace(

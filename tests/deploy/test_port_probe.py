@@ -35,7 +35,7 @@ def clock(monkeypatch):
     return clock
 
 
-def test_day_of_polling_makes_fewer_than_ten_connections(port, clock):
+def test_polling_service_port_for_a_day_opens_fewer_than_ten_connections(port, clock):
     probe = port_probe.PortProbe(URL)
     for _ in range(86_400):
         clock.now += 1
@@ -64,7 +64,7 @@ def test_failing_port_is_checked_until_it_accepts(port, clock):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("clock")
-def test_watch_connects_once_while_same_node_is_active(cluster, port):
+def test_watch_command_connects_to_service_once_while_same_node_is_active(cluster, port):
     cluster.set_endpoints(load_balancer=URL)
     views = list(poll_cluster_views(load_cluster_endpoints(cluster.state), 3))
     assert [view.verdict for view in views] == ["served"] * 3
@@ -73,7 +73,7 @@ def test_watch_connects_once_while_same_node_is_active(cluster, port):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("clock")
-def test_drill_connects_once_while_same_node_is_active(cluster, port):
+def test_drill_command_connects_to_service_once_while_same_node_is_active(cluster, port):
     cluster.set_endpoints(load_balancer=URL)
     with AvailabilitySampler(load_cluster_endpoints(cluster.state)) as sampler:
         time.sleep(1)

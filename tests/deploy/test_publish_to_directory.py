@@ -15,7 +15,9 @@ from tests.support.http_server import Page
 pytestmark = pytest.mark.usefixtures("home")  # Publishing needs an SSH key.
 
 
-def test_first_release_for_legacy_nodes_can_be_corrected(tmp_path, monkeypatch, run_cli):
+def test_timing_published_for_legacy_nodes_can_be_corrected_by_republishing(
+    tmp_path, monkeypatch, run_cli
+):
     monkeypatch.chdir(tmp_path)
     site = tmp_path / "site/bootstrap"
     site.mkdir(parents=True)

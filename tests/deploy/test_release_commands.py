@@ -51,7 +51,7 @@ cluster = fake_cluster.cluster
 # ---- Publishing a change and waiting for it
 
 
-def test_order_command_publishes_waits_and_reports(cluster):
+def test_order_command_publishes_node_preference_and_waits_until_applied(cluster):
     output = cluster.run_checked("order", "node3", "node1", "node2")
     lines = output.splitlines()
     assert lines[0] == "order: node1 node2 node3 -> node3 node1 node2"
@@ -81,7 +81,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize(("words", "line"), COMMANDS.values(), ids=COMMANDS)
-def test_command_prints_its_change_and_publishes_release(words, line, cluster):
+def test_each_control_command_prints_and_publishes_its_config_change(words, line, cluster):
     output = cluster.run_checked(*words)
     assert line in output.splitlines()[0]
     assert "\npublished " not in output  # Uploaded files are not listed.
@@ -132,7 +132,7 @@ def test_patch_dry_run_is_refused_while_updates_are_pending(cluster):
     assert result.exit_code == 0, result.output
 
 
-def test_patch_off_reports_which_nodes_were_updated(cluster):
+def test_cancelling_os_patching_reports_which_nodes_were_already_updated(cluster):
     request = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
     cluster.run("patch")
     assert "node2 had not begun." in cluster.run("patch", "off").output
@@ -146,7 +146,7 @@ def test_patch_off_reports_which_nodes_were_updated(cluster):
     assert "node3 has the updates that were due." in output
 
 
-def test_undoing_commands_restores_original_release(cluster):
+def test_each_command_followed_by_its_opposite_restores_cluster_config(cluster):
     before = cluster.read_release()
     for words in (
         ["drain", "node2"],
@@ -262,7 +262,7 @@ def test_lagging_node_is_reported_with_reason(fields, reason, cluster):
     assert "node1 has applied it" in output
 
 
-def test_node_that_refuses_release_is_not_awaited(cluster, monkeypatch):
+def test_control_command_does_not_wait_for_node_that_rejects_config(cluster, monkeypatch):
     monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 2 * LONG)
     reason = "generation 2: its signature is no operator's"
     cluster.release_overrides["node2"] = {"held": 1, "effective": 1, "refused": reason}
@@ -287,7 +287,9 @@ def test_node_that_refuses_release_is_not_awaited(cluster, monkeypatch):
         (["order", *reversed(NODES)], "node1"),
     ],
 )
-def test_command_exits_1_when_role_does_not_move(words, forced_active, cluster):
+def test_control_command_exits_1_if_requested_handover_does_not_happen(
+    words, forced_active, cluster
+):
     cluster.forced_active = forced_active
     output = cluster.run_checked(*words, code=1)
     assert "All nodes that are reached have applied it, but " in output
@@ -438,7 +440,7 @@ def test_key_rotation_never_exposes_new_key(cluster):
 # ---- The publish command
 
 
-def test_publish_repairs_site_and_keeps_directives(cluster):
+def test_publish_command_repairs_published_files_and_keeps_node_order(cluster):
     cluster.run("order", "node2", "node3", "node1")
     cluster.run("failback", "never")
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
@@ -475,7 +477,7 @@ def test_publish_updates_node_addresses(cluster, tmp_path):
     assert cluster.read_release().nodes["node3"]["private_ip"] == "10.0.0.33"
 
 
-def test_first_release_must_match_timing_of_running_nodes(cluster, tmp_path):
+def test_first_cluster_config_must_keep_election_timing_of_running_nodes(cluster, tmp_path):
     """The nodes run an agent that predates releases."""
     published = cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH
     shutil.rmtree(published.parent)
@@ -505,7 +507,7 @@ def test_first_release_must_match_timing_of_running_nodes(cluster, tmp_path):
 # ---- The lab
 
 
-def test_lab_signs_with_generated_key_and_keeps_directives(tmp_path, monkeypatch):
+def test_republishing_local_cluster_config_keeps_drained_nodes_and_signers(tmp_path, monkeypatch):
     state = tmp_path / "lab"
     state.mkdir()
     monkeypatch.setattr(lab_operations, "LAB_STATE_DIR", state)
@@ -553,7 +555,7 @@ NO_FAILBACK_REASON = "maintenance until 2027-01-15T08:00:00Z and failback never"
 
 
 @pytest.mark.parametrize("fields", [{"role_stays": NO_FAILBACK_REASON}, {}], ids=["0.5.0", "0.4.0"])
-def test_status_shows_active_directives(cluster, fields):
+def test_status_command_shows_drain_switchover_and_failback_overrides(cluster, fields):
     request = {"prefer": "node3", "maintenance_until": 1_800_000_000, "failback": "never"} | fields
     cluster.extra_status = lambda name: request | {"drained": name == "node2"}
     output = cluster.sites.run_status().output

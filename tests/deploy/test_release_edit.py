@@ -99,7 +99,7 @@ def test_default_release_has_only_fields_of_0_4_0():
 
 
 @pytest.mark.parametrize("reason", NO_FAILBACK)
-def test_release_reports_why_failback_is_disabled(reason):
+def test_reason_for_disabled_failback_is_derived_from_cluster_config(reason):
     assert NO_FAILBACK[reason].find_no_failback_reason(NOW) == reason
     assert FIRST_RELEASE._replace(maintenance_until=int(NOW)).find_no_failback_reason(NOW) == ""
 
@@ -243,7 +243,7 @@ def test_address_change_keeps_node_order():
 
 
 @pytest.mark.parametrize("seconds", [0, -60, MAX_DIRECTIVE_SECONDS + 60])
-def test_past_or_distant_expiry_is_rejected(seconds):
+def test_maintenance_or_switchover_must_end_within_next_seven_days(seconds):
     validate_expiry_times(with_maintenance(FIRST_RELEASE, int(NOW) + 60), NOW)
     for release in (
         with_maintenance(FIRST_RELEASE, int(NOW) + seconds),
@@ -256,7 +256,7 @@ def test_past_or_distant_expiry_is_rejected(seconds):
 # ---- Edits
 
 
-def test_expired_directives_are_dropped():
+def test_expired_switchover_and_maintenance_are_removed_from_cluster_config():
     expired = with_maintenance(set_preferred_node(FIRST_RELEASE, "node2", int(NOW)), int(NOW))
     assert is_same_release(
         drop_expired_directives(expired._replace(cluster_key="QUJD"), NOW), FIRST_RELEASE

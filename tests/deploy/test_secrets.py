@@ -57,7 +57,7 @@ def test_secrets_appear_only_encrypted_in_the_release(app):
     assert find_leaks(SECRETS.values(), contents | {"output": output.encode()}) == []
 
 
-def test_version_changes_with_a_secret_but_not_with_their_order(app):
+def test_application_version_depends_on_content_of_secrets_not_their_order(app):
     write_secrets(app, SECRETS)
     app.publish()
     first = app.application.version
@@ -122,12 +122,12 @@ def test_secrets_are_not_published_to_older_agents(app):
     assert "the agent on node1, node2, node3 is too old" in publish_and_expect_error(app)
 
 
-def test_secrets_cannot_be_declared_as_installed(app):
+def test_publish_command_refuses_installed_option_if_there_are_secrets(app):
     write_secrets(app, SECRETS)
     assert "publish without --installed" in publish_and_expect_error(app, "--installed")
 
 
-def test_secrets_are_not_left_out_when_cluster_key_is_missing(app):
+def test_publishing_secrets_fails_if_cluster_key_is_missing(app):
     write_secrets(app, SECRETS)
     (app.cluster.state / "cluster.key").unlink()
     assert "secrets: they are encrypted with the cluster key" in publish_and_expect_error(app)

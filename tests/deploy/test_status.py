@@ -49,7 +49,7 @@ def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
     assert result.exit_code == (0 if verdict == "served" else 3)
 
 
-def test_azure_probe_address_is_hinted_when_nobody_is_served(cluster):
+def test_status_mentions_azure_probe_ip_if_load_balancer_reaches_no_node(cluster):
     hint = "168.63.129.16"  # A firewall may drop Azure's probes from this address.
     cluster.balancer.pages.clear()
     assert hint not in cluster.fetch_view()["sentence"]  # The lab's HAProxy reports its own checks.
@@ -128,7 +128,7 @@ def test_reboot_after_os_updates_is_not_reported_as_new_agent(cluster):
     assert "new agent" not in cluster.run_status().output
 
 
-def test_preferred_node_in_backoff_is_reported_and_not_awaited(cluster):
+def test_commands_do_not_wait_for_failback_to_node_that_recently_failed(cluster):
     cluster.set_status("node1", "passive", resting_seconds=600)
     cluster.set_status("node2", "active", resting_seconds=600)
     release = build_first_release(
@@ -147,7 +147,7 @@ def test_preferred_node_in_backoff_is_reported_and_not_awaited(cluster):
     )
 
 
-def test_preferred_node_with_lasting_fault_is_not_awaited(cluster: FakeNodes) -> None:
+def test_commands_do_not_wait_for_failback_to_node_with_lasting_fault(cluster: FakeNodes) -> None:
     cluster.set_status("node2", "active")
     release = build_first_release(
         Settings(), read_nodes_info(DEFAULT_NODES_FILE), b"agent", "", cluster="lab"
@@ -283,7 +283,7 @@ def test_unreachable_node_is_described_by_its_peers(cluster):
     assert reason == "status.json: answer 404; to node2: it answers"
 
 
-def test_node_with_failed_run_is_unknown_and_shows_cause(cluster):
+def test_status_command_shows_unknown_role_and_cause_if_agent_has_failed(cluster):
     cause = "/etc/bootstrap/loader.conf is wrong: look at period_seconds"
     reason = f"node2 takes no part: {cause}"
     unfit = f"{cause}: `sudo journalctl` there says why"
@@ -323,7 +323,7 @@ def test_status_shows_agent_version_and_build(cluster):
     assert [word in output for word in ("0.2.0", "1a2b3c4d", "9f8e7d6c")] == [True] * 3
 
 
-def test_vote_and_lease_times_are_reduced_by_status_age(cluster):
+def test_remaining_vote_and_lease_times_account_for_age_of_status_page(cluster):
     vote = {"candidate": "node1", "seconds": 26.1}
     cluster.set_status("node1", "active", age_seconds=10, vote=vote, lease_seconds=25.9)
     cluster.set_status(
@@ -400,7 +400,7 @@ def test_status_queries_configured_cluster_port(cluster):
     assert reasons == ["refuses connections"] * 3
 
 
-def test_status_shows_current_demo_writer(cluster):
+def test_status_command_shows_which_node_runs_demo_service(cluster):
     assert cluster.fetch_view()["writes"] is None
     cluster.set_endpoints(collector=cluster.balancer.url)
     writes = {"node": "node1", "term": 7, "since": 1e9, "age_seconds": 0.05}
@@ -414,7 +414,7 @@ def test_status_shows_current_demo_writer(cluster):
 @pytest.mark.parametrize(
     ("page", "problem"), [(Page("{}"), ""), (Page("[]"), "read"), (NOT_FOUND, "404")]
 )
-def test_demo_collector_problem_does_not_change_verdict(page, problem, cluster):
+def test_status_command_succeeds_even_if_demo_service_data_is_unavailable(page, problem, cluster):
     cluster.set_endpoints(collector=cluster.balancer.url)
     cluster.balancer.pages["/"] = page
     view = cluster.fetch_view()

@@ -59,7 +59,7 @@ def test_user_data_sets_file_permissions():
     }
 
 
-def test_user_data_has_key_in_one_file_and_names_cluster_and_signers():
+def test_user_data_contains_cluster_name_signers_and_one_copy_of_cluster_key():
     found = parse_written_files(make_user_data(name="billing"))
     assert found["/etc/bootstrap/cluster.key"]["content"] == KEY + "\n"
     assert [path for path, file in found.items() if KEY in file["content"]] == [
@@ -107,7 +107,7 @@ def render_files_for_port(cluster_port):
     return render_node_files(20, cluster_port, "http://203.0.113.10/bootstrap", ("node1",))
 
 
-def test_dedicated_cluster_port_leaves_default_apache_untouched():
+def test_custom_agent_port_leaves_system_apache_untouched():
     usual = render_files_for_port(80)
     own = render_files_for_port(8001)
     for word, instead in DEDICATED_APACHE_SUBSTITUTIONS.items():
@@ -125,7 +125,7 @@ def test_dedicated_cluster_port_leaves_default_apache_untouched():
     }
 
 
-def test_dedicated_apache_has_same_ordering_and_limits_as_default():
+def test_second_apache_instance_gets_same_drop_in_and_limits_as_system_apache():
     usual = render_files_for_port(80)
     own = render_files_for_port(8001)
     units = "/etc/systemd/system"
@@ -152,7 +152,7 @@ def test_agent_parses_settings_nodes_and_key_from_user_data(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1000, 60_000])
-def test_setup_files_are_embedded_or_download_url_is_printed(size, tmp_path, run_cli):
+def test_small_setup_files_are_embedded_in_user_data_and_large_ones_linked(size, tmp_path, run_cli):
     script = tmp_path / "setup.sh"
     more = tmp_path / "more"
     script.write_text("#!/bin/sh\n")

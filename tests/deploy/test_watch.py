@@ -71,7 +71,7 @@ def test_unresponsive_node_does_not_delay_watch(cluster, monkeypatch):
     assert [view.nodes[2].role for view in views] == ["unknown"] * 2
 
 
-def test_watch_reports_change_of_demo_writer():
+def test_watch_command_reports_when_demo_service_moves_to_another_node():
     def view(**writes):
         return ClusterView("nobody", "", None, (), None, "", (), DemoWrites(**writes))
 

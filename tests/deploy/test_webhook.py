@@ -58,7 +58,7 @@ def test_key_rotation_reencrypts_webhook_url(key):
     assert decrypt_text("no base64", key) is None
 
 
-def test_plan_hides_webhook_url_and_release_omits_unset_one():
+def test_webhook_url_is_hidden_in_plan_and_omitted_from_config_if_unset():
     result = CliRunner().invoke(plan_command, ["--json", f"--notify={WEBHOOK_URL}"])
     assert result.exit_code == 0
     assert "hooks" not in result.output

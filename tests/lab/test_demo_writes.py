@@ -33,7 +33,7 @@ CLEAN_HANDOVER = [
 ]
 
 
-def test_clean_handover_has_no_overlap_and_its_write_gap_is_measured():
+def test_clean_handover_shows_pause_in_writes_but_no_concurrent_writers():
     assert describe_overlaps(CLEAN_HANDOVER) == []
     assert measure_write_gap(CLEAN_HANDOVER, 0.5, 10.5) == 7
     assert list_active_terms(CLEAN_HANDOVER) == [("node1", 5), ("node2", 7)]
@@ -51,7 +51,7 @@ def test_clean_handover_has_no_overlap_and_its_write_gap_is_measured():
     ],
     ids=["late", "late and refused", "the same term", "a smaller term", "by its clock", "no term"],
 )
-def test_write_out_of_term_order_is_reported_as_overlap(late, message):
+def test_write_from_older_term_is_reported_as_two_active_nodes(late, message):
     assert message in "\n".join(describe_overlaps([*CLEAN_HANDOVER, late]))
 
 

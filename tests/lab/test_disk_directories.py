@@ -116,7 +116,7 @@ def read_ledger(cluster, name):
 
 
 @with_no_lab
-def test_postfix_queue_samba_users_and_redis_keys_follow_role(tmp_path):
+def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
     packages = [f"--package={name}" for name in DISK_USERS]
     options = "--ports=25", *packages
     with boot_with_setup(tmp_path, PACKAGES_SETUP, *options) as cluster:
@@ -158,7 +158,7 @@ def test_postfix_queue_samba_users_and_redis_keys_follow_role(tmp_path):
 
 
 @with_no_lab
-def test_line_added_to_running_cluster_loses_nothing_in_failed_trial_and_retry(tmp_path):
+def test_moving_directory_to_shared_disk_loses_no_data_if_canary_fails(tmp_path):
     """One directory has its data on node1's own disk, and the other is bound by BindPaths=."""
     with boot_with_setup(tmp_path, LEDGER_SETUP) as cluster:
         assert run_script(cluster, "node1", "ls /srv/active") == "archive"
@@ -184,7 +184,7 @@ def test_line_added_to_running_cluster_loses_nothing_in_failed_trial_and_retry(t
 
 
 @with_no_lab
-def test_directory_survives_shutdown_disk_failure_and_older_agent(tmp_path):
+def test_shared_directory_keeps_data_after_shutdown_disk_fault_or_downgrade(tmp_path):
     with boot_with_setup(tmp_path, LEDGER_SETUP + f"{DISK} bind /var/lib/ledger\n") as cluster:
         run_script(cluster, "node1", "echo invoice >> /var/lib/ledger/log; systemctl poweroff")
         wait_until_active(cluster, "node2")

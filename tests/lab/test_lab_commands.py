@@ -124,7 +124,7 @@ def test_lab_logs_prints_agent_log_and_lab_shell_runs_commands():
 
 @with_running_lab
 @pytest.mark.parametrize("command", [pytest.param("reboot", marks=pytest.mark.long), "poweroff"])
-def test_lab_on_waits_for_shutdown_and_boots_node_again(command):
+def test_powering_on_local_node_waits_for_its_shutdown_and_boots_it_again(command):
     slow = ("systemd-run", "--quiet", "--property=ExecStop=/bin/sleep 2", "sleep", "infinity")
     run_lab("shell", "node3", *slow)
     run_lab("shell", "node3", "touch", "/run/before")
@@ -171,7 +171,7 @@ def test_lab_cut_blocks_only_the_given_pair_in_one_or_both_directions():
 
 
 @with_running_lab
-def test_request_to_peer_public_address_comes_from_public_address(cluster):
+def test_node_calling_public_ip_of_peer_is_seen_with_its_own_public_ip(cluster):
     run_lab("shell", "node1", *CURL, "http://198.51.100.5/hairpin")
     access_log = (cluster.get_root("node2") / "var/log/apache2/access.log").read_text()
     callers = [line.split()[0] for line in access_log.splitlines() if "/hairpin" in line]

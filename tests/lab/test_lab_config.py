@@ -63,7 +63,7 @@ def test_running_lab_keeps_its_ports_but_accepts_new_application_version(lab_dir
         resolve_lab_config(demo=True)
 
 
-def test_demo_lab_keeps_demo_and_refuses_setup_files(lab_dir):
+def test_local_cluster_remembers_demo_mode_and_refuses_setup_files_with_it(lab_dir):
     run_lab = resolve_lab_config(demo=True, lived_in=True)
     assert "with the demonstration, lived in" in str(run_lab)
     state.save_lab(run_lab)
@@ -133,7 +133,7 @@ def test_firewall_opens_cluster_port_only_to_peers_probe_and_operator():
     ]
 
 
-def test_equivalent_port_spelling_matches_running_lab():
+def test_port_with_or_without_tcp_prefix_gives_same_local_cluster_config():
     run_lab = resolve_lab_config(nodes=5, ports=("tcp/443",))
     state.save_lab(run_lab)
     state.save_endpoints(run_lab)

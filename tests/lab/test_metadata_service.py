@@ -82,7 +82,7 @@ def test_load_balancer_metadata_lists_inbound_rule_per_port(frontend, address):
     ]
 
 
-def test_instance_metadata_has_only_strings_and_maximum_size_user_data(port):
+def test_fake_imds_returns_only_string_values_and_64_kib_of_user_data(port):
     def iter_leaves(document):
         inner = document.values() if isinstance(document, dict) else document
         for value in inner:
@@ -174,7 +174,7 @@ def test_scheduled_event_is_listed_with_notice_period_until_withdrawn(port, even
     assert fetch_events(port) == {"DocumentIncarnation": 3, "Events": []}
 
 
-def test_approved_event_starts_and_clears_not_before(port, events_file):
+def test_approved_scheduled_event_starts_and_loses_its_earliest_start_time(port, events_file):
     event = events.announce_event(events_file, "node1", "Freeze", 900)
     assert approve(port, event["EventId"]) == 200
     document = fetch_events(port)["Events"][0]
@@ -269,7 +269,7 @@ def test_only_first_scheduled_events_response_is_delayed(events_file):
     ("kind", "seconds", "message"),
     [("Party", 1, "'Party': use one of Freeze, "), ("Freeze", -1, "not before -1 s: use 0 to ")],
 )
-def test_announce_refuses_unknown_event_type_and_negative_notice(
+def test_fake_scheduled_event_needs_known_type_and_non_negative_lead_time(
     events_file, kind, seconds, message
 ):
     with pytest.raises(CommandError, match=message):

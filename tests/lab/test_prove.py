@@ -65,7 +65,7 @@ def runner(booting_operator):
         assert verdict(check_runner, DELETION_CHECK) == VERDICT_EXPECTED
 
 
-def test_prove_reports_expected_results_when_azure_behaves_correctly(booting_operator):
+def test_prove_command_finds_no_deviation_when_azure_behaves_correctly(booting_operator):
     process, output = booting_operator.start("prove", "--yes", "--page", "page.html")
     process.join(PROVE_TIMEOUT_SECONDS)
     assert process.exitcode == 1, output.read_text()
@@ -154,7 +154,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_prove_check_fails_when_its_azure_fault_is_injected(runner, booting_operator, fault):
+def test_prove_command_detects_each_injected_azure_fault(runner, booting_operator, fault):
     assert wait_until_served(runner.cluster, "node1").verdict == "served"
     keywords, inject = FAULTS[fault]
     with inject(booting_operator.azure):

@@ -144,7 +144,7 @@ def test_round_trip_option_adds_latency_or_reports_missing_kernel_support():
 
 @with_no_lab
 @pytest.mark.long
-def test_status_recommends_look_seconds_when_latency_is_too_high():
+def test_status_recommends_longer_election_interval_when_latency_is_high():
     run_lab("up")
     measure_wait(lambda: "is active" in read_status_output(), 120)
     assert "apart" not in read_status_output()

@@ -87,7 +87,7 @@ class SecretRollout(Rollout):
 
 @pytest.mark.long
 @with_no_lab
-def test_secrets_arrive_at_first_boot_roll_out_survive_key_rotation_and_never_leak(tmp_path):
+def test_secrets_reach_all_nodes_without_leaking_across_updates_and_rotation(tmp_path):
     rollout = SecretRollout(tmp_path)
     cluster = rollout.cluster
     first = rollout.publish_password("right", *FAST_LAB)

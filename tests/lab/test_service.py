@@ -97,7 +97,7 @@ PACKAGES = {
 
 @with_no_lab
 @pytest.mark.parametrize("suite", list_test_suites())
-def test_agent_classifies_real_units_after_random_stops_and_crashes(suite):
+def test_agent_tells_stopped_from_crashed_units_in_random_scenarios(suite):
     """These seeds have found bugs. tests/lab/experiments/unit_events.py runs any others."""
     machine = unit_events.Machine(suite)
     for seed in (8, 150, 234, 295):
@@ -134,7 +134,7 @@ def test_packaged_service_runs_only_on_active_node_despite_restarts(tmp_path, pa
 
 @pytest.mark.long
 @with_old_nodes((OLDEST, "808af81b"))
-def test_manual_stop_survives_agent_upgrade(cluster):
+def test_manually_stopped_service_stays_stopped_after_agent_upgrade(cluster):
     for name in ("node2", "node3"):
         run_cli("drain", name)
     cluster.shell("node1", "systemctl", "stop", DEMO_UNIT_NAME)

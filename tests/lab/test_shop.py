@@ -14,7 +14,7 @@ from tests.lab.support.marks import with_no_lab
 
 @pytest.mark.long
 @with_no_lab
-def test_shop_version_that_answers_502_fails_its_trial(tmp_path, monkeypatch, capsys):
+def test_new_version_of_example_app_is_rejected_if_it_answers_502(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(applications.copy_example("shop", tmp_path))
     arguments = applications.read_lab_arguments("shop")
     with boot_lock():

@@ -45,7 +45,7 @@ def wait_until_active(cluster, name):
 
 @pytest.mark.long
 @with_no_lab
-def test_new_version_keeps_enabled_units_drops_others_and_fails_for_forgotten_one(tmp_path):
+def test_update_disables_removed_units_and_fails_if_new_unit_is_not_enabled(tmp_path):
     rollout = Rollout(tmp_path)
     cluster = rollout.cluster
     unit = UNIT.format(also="")
@@ -76,7 +76,7 @@ def test_new_version_keeps_enabled_units_drops_others_and_fails_for_forgotten_on
 
 @pytest.mark.long
 @with_no_lab
-def test_unit_killed_by_switchover_is_reported_everywhere(tmp_path):
+def test_unit_killed_for_stopping_too_slowly_is_shown_in_status_and_history(tmp_path):
     rollout = Rollout(tmp_path)
     cluster = rollout.cluster
     unit = UNIT.format(also="")

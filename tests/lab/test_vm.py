@@ -49,7 +49,7 @@ def test_kernel_modules_are_ordered_after_their_dependencies(tmp_path):
     assert all(content.startswith(b"\x7fELF") for content in needed.values())
 
 
-def test_running_lab_keeps_its_vms_and_refuses_others(tmp_path, monkeypatch):
+def test_running_local_cluster_refuses_change_of_which_nodes_are_vms(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
     write_lab_state(
         tmp_path, period_seconds=20, look_seconds=2, pause_seconds=5, machines=["node1"]
@@ -108,7 +108,7 @@ def test_vm_node_can_be_cut_off_and_keeps_files_across_power_cycle(cluster):
 
 @pytest.mark.lab
 @vm_lab
-def test_vm_clocks_stop_during_pause_but_not_during_freeze(cluster):
+def test_guest_clocks_stop_during_hypervisor_pause_but_not_process_freeze(cluster):
     boot, wall = measure_clock_lag(cluster)
     cluster.pause("node1", 3)
     paused_boot, paused_wall = measure_clock_lag(cluster)
@@ -139,7 +139,7 @@ def test_short_vm_pause_never_makes_two_nodes_active(cluster):
 
 @pytest.mark.lab
 @vm_lab
-def test_clock_step_after_pause_removes_probe_immediately(cluster):
+def test_clock_step_after_vm_pause_fences_old_active_node_immediately(cluster):
     seen = measure_pause(cluster, 4.2, 8, "0")
     assert seen.still_active < 0.2
     assert seen.overlap == 0

@@ -62,7 +62,7 @@ def test_service_recovers_after_database_outage(rough, how, away_seconds, most_s
     assert measure_recovery(simulation, 600) < most_seconds
 
 
-def test_occasional_service_crashes_recover_without_restart_setting():
+def test_cluster_recovers_from_service_crashes_without_systemd_auto_restart():
     """The crashes are far apart, and nobody resets the failed units."""
     simulation = start_cluster()
     for _ in range(4):
@@ -80,7 +80,7 @@ def test_crash_looping_service_fails_over_despite_systemd_restarts():
     assert list_serving_nodes(simulation) == ["node2"]
 
 
-def test_node_refusing_probe_hands_over_to_node_in_backoff():
+def test_node_failing_health_probe_hands_over_even_to_recently_failed_node():
     simulation = start_cluster(DEFAULT_PACE)
     simulation.refuse_probe(simulation.order, 60)
     simulation.run_for(59)
@@ -139,7 +139,7 @@ def test_healthy_unit_keeps_serving_while_another_unit_fails(names):
     assert not simulation.nodes[active].part_failed
 
 
-def test_unit_stuck_starting_everywhere_stops_causing_failovers():
+def test_failovers_cease_if_a_unit_hangs_at_startup_on_all_nodes():
     simulation = start_cluster()
     (active,) = list_serving_nodes(simulation)
     simulation.set_service_fault(simulation.order, "a part hangs")
@@ -158,7 +158,7 @@ def test_start_timeout_grows_until_slow_service_starts(start_seconds):
     assert measure_recovery(simulation, 1000) < 5 * start_seconds
 
 
-def test_probe_refused_on_all_nodes_causes_few_failovers():
+def test_health_probe_failing_on_all_nodes_causes_few_failovers():
     simulation = start_cluster(DEFAULT_PACE)
     simulation.refuse_probe(simulation.order)
     simulation.run_for(HOUR)
@@ -166,7 +166,7 @@ def test_probe_refused_on_all_nodes_causes_few_failovers():
 
 
 @seeds(1, 10)
-def test_role_reaches_only_node_with_working_service(seed):
+def test_active_role_ends_up_on_the_one_node_whose_service_works(seed):
     simulation = start_cluster(seed=seed)
     simulation.set_service_fault(simulation.order, "ends")
     simulation.run_for(simulation.random.uniform(0, HOUR / 3))
@@ -188,7 +188,7 @@ def break_and_repair_service(agent, seed):
 
 
 @pytest.mark.parametrize("rule", AVAILABILITY)
-def test_liveness_check_detects_mutated_availability_rule(rule):
+def test_liveness_check_catches_each_injected_availability_bug(rule):
     broken = load_agent(AVAILABILITY[rule])
     for seed in range(1, 4):
         try:

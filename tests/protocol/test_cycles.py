@@ -53,14 +53,14 @@ def stayed_active(simulation):
 
 
 @seeds(1, 50)
-def test_active_node_keeps_role_across_runs_on_busy_vms(seed):
+def test_active_node_stays_active_across_agent_loops_on_busy_vms(seed):
     simulation, _ = start_mid_run(seed, nodes=3 if seed % 2 else 5, start_up_seconds=(0.15, 0.6))
     simulation.run_for(20 * PERIOD)
     assert stayed_active(simulation)
 
 
 @pytest.mark.parametrize("goes_on", [True, False], ids=["long-lived process", "process per run"])
-def test_slow_python_start_causes_failover_only_with_process_per_run(monkeypatch, goes_on):
+def test_slow_python_startup_causes_no_failover_if_agent_is_long_lived(monkeypatch, goes_on):
     simulation, node = start_mid_run(1)
     node.degradation = Degradation(late_periods=(0.15, 0.25))
     if not goes_on:
@@ -71,7 +71,7 @@ def test_slow_python_start_causes_failover_only_with_process_per_run(monkeypatch
 
 @AFFECTED_NODES
 @pytest.mark.parametrize("where", ["exit", "start-up"])
-def test_agent_crash_between_runs_causes_no_failover(where, names):
+def test_agent_crash_at_start_or_end_of_its_loop_causes_no_failover(where, names):
     for seed in SEEDS:
         simulation, _ = start_mid_run(seed)
         for name in names:
@@ -100,7 +100,7 @@ def delay_next_run(seconds, seed, agent=AGENT):
     return simulation
 
 
-def test_late_run_keeps_active_role_until_lease_expires():
+def test_delayed_agent_loop_causes_failover_only_if_lease_expires():
     for seed in SEEDS:
         assert stayed_active(delay_next_run(0.8, seed))
         assert delay_next_run(LATEST, seed).losses == []
@@ -151,7 +151,7 @@ def test_agent_killed_mid_cycle_restarts_without_failover(kind, names):
     assert stayed_active(simulation)
 
 
-def test_killed_agent_without_restart_causes_failover_and_failback():
+def test_killed_agent_causes_failover_and_failback_once_timer_restarts_it():
     for seed in SEEDS:
         simulation, node = start_mid_run(seed)
         simulation.kill_agent("node1", restarted=False)
@@ -208,7 +208,7 @@ def test_graceful_stop_hands_over_in_next_cycle(calm):
 
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (60, 60)])
 @pytest.mark.parametrize("late", [0.02, 0.3, 1.5])
-def test_graceful_stop_at_period_boundary_hands_over_quickly(pace, late):
+def test_graceful_stop_between_two_agent_loops_hands_over_quickly(pace, late):
     """`shutdown -r 02:00` stops a run that may not have renewed its lease yet."""
     conditions = replace(
         ONE_CYCLE_PER_RUN, period_seconds=pace[0], look_seconds=pace[1], pause_seconds=5
@@ -224,7 +224,7 @@ def test_graceful_stop_at_period_boundary_hands_over_quickly(pace, late):
 
 @pytest.mark.parametrize("pause", [0, 5])
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (10, 5)])
-def test_documented_clock_skew_never_interrupts_probe(pace, pause):
+def test_clock_skew_within_documented_limit_never_interrupts_active_node(pace, pause):
     """Apache's limit is truncated to whole seconds."""
     conditions = replace(
         ONE_CYCLE_PER_RUN, period_seconds=pace[0], look_seconds=pace[1], pause_seconds=pause
@@ -328,7 +328,7 @@ def test_failover_after_crash_stays_within_documented_time(pace, crashes):
 # The simulator's shortcuts
 
 
-def test_simulation_gives_same_result_with_marker_objects_and_signed_pages():
+def test_simulation_gives_same_result_with_or_without_serializing_heartbeats():
     conditions = conditions_of(4, (2, 2))
     handed, written = (
         simulate(4, conditions=replace(conditions, pages=pages)) for pages in (False, True)

@@ -137,7 +137,7 @@ def test_full_disk_causes_failover_without_flapping(calm):
 
 
 @FAILING_EFFECTS
-def test_one_failed_write_per_node_does_not_delay_first_election(kind):
+def test_one_failed_file_write_on_each_node_does_not_delay_first_election(kind):
     simulation = Simulation(ONE_CYCLE_PER_RUN, 1, AGENT)
     failed = set()
 
@@ -157,7 +157,7 @@ def test_one_failed_write_per_node_does_not_delay_first_election(kind):
 
 
 @pytest.mark.parametrize("period", [2, 20])
-def test_simultaneous_agent_crash_causes_outage_of_at_most_two_periods(period):
+def test_crash_of_all_agents_causes_outage_of_at_most_two_agent_loops(period):
     """All nodes crash as with a bad agent update, and each failed run removes its probe.
 
     The crash repeats, to check that the backoff from earlier crashes does not delay recovery.
@@ -267,7 +267,7 @@ def test_write_failure_longer_than_lease_causes_failover(kind):
 
 
 @pytest.mark.parametrize("share", [0.1, 0.3])
-def test_replayed_markers_do_not_disturb_election_or_failover(share):
+def test_replayed_heartbeats_do_not_disturb_election_or_failover(share):
     """The replayed markers are of any age, including those of earlier boots."""
     simulation = Simulation(replace(ONE_CYCLE_PER_RUN, replayed_share=1e-9), 1, AGENT)
     for name in ("node1", "node3", "node2", "node1"):
@@ -315,7 +315,7 @@ def replay_markers_of_dead_node(agent, seed):
     return simulation.active()
 
 
-def test_replayed_markers_of_dead_node_do_not_block_failover():
+def test_replayed_heartbeats_of_dead_node_do_not_block_failover():
     """An agent that accepts markers without a fresh acknowledgement is blocked."""
     credulous = load_agent(BELIEVES_OLD_MARKERS)
     assert {*(replay_markers_of_dead_node(AGENT, seed)[0] for seed in range(1, 4))} == {"node2"}
@@ -348,14 +348,14 @@ def reboot_voters_with_shorter_period(kept_seconds):
     simulation.run_for(2 * PERIOD)
 
 
-def test_vote_holdoff_covers_promise_made_before_period_was_shortened():
+def test_rebooted_node_honors_earlier_vote_even_if_timing_was_shortened():
     reboot_voters_with_shorter_period(TIMING.promise_seconds)
     with pytest.raises(TwoActive):
         reboot_voters_with_shorter_period(0.0)
 
 
 @pytest.mark.parametrize(("bound_seconds", "noted"), [(4.0, "4.5"), (24.0, "27")])
-def test_shorter_promise_duration_is_saved_only_after_longer_vote_expires(
+def test_shorter_vote_duration_is_saved_only_after_current_vote_expires(
     tmp_path, bound_seconds, noted
 ):
     paths = AGENT.Paths(str(tmp_path))
@@ -395,7 +395,7 @@ def start_with_pause_settings(pauses, cycle_seconds=2):
         pytest.param((10, 10, 0, 5, 0), 2, marks=LONG),
     ],
 )
-def test_node_yields_when_voter_promises_are_too_short_for_its_lease(pauses, cycle_seconds):
+def test_node_stays_passive_if_votes_of_peers_expire_before_its_lease(pauses, cycle_seconds):
     simulation = start_with_pause_settings(pauses, cycle_seconds)
     losses = len(simulation.losses)
     assert simulation.measure_longest_outage(100) == 0
@@ -428,7 +428,7 @@ def test_cluster_with_mixed_cycle_intervals_survives_node_loss(pace, gone):
     assert simulation.measure_longest_outage(400) == 0
 
 
-def test_preferred_node_becomes_active_once_voters_share_its_settings():
+def test_preferred_node_becomes_active_once_peers_use_same_timing_settings():
     simulation = start_with_pause_settings((5, 0, 0))
     for name in ("node2", "node3"):
         timing = AGENT.derive_timing(PERIOD, 2, 5)

@@ -96,7 +96,7 @@ def test_node_unfit_since_boot_never_becomes_active(count, active, calm):
 
 
 @BOTH_PACES
-def test_stop_when_unfit_setting_leaves_no_active_node_if_all_are_unfit(calm):
+def test_no_node_is_active_if_all_are_unhealthy_and_configured_to_stop(calm):
     simulation = start_cluster(calm)
     for name, context in simulation.contexts.items():
         simulation.contexts[name] = context.with_local_status(stop_when_unfit=True)
@@ -129,7 +129,7 @@ def test_node_with_azure_event_serves_when_no_other_node_can(gone, other, calm):
 
 
 @BOTH_PACES
-def test_hub_of_star_network_stays_active_despite_azure_event(calm):
+def test_only_node_with_quorum_stays_active_despite_azure_maintenance_event(calm):
     """All other nodes see only the hub, so none of them has a majority."""
     simulation = start_cluster(replace(calm, nodes=5))
     for a, b in itertools.combinations(simulation.order[1:], 2):

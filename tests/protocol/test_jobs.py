@@ -46,7 +46,7 @@ def measure_seconds_until_move(simulation, limit_seconds):
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("move", MOVES)
 @seeds(1, 5)
-def test_failure_ends_wait_for_job(move, failure, seed):
+def test_failure_of_active_node_causes_failover_despite_running_timer_job(move, failure, seed):
     """The simulator's liveness check runs throughout, and raises after too long an outage."""
     simulation = start_cluster(seed)
     simulation.repeat_job("node1", 3000)
@@ -60,14 +60,14 @@ def test_failure_ends_wait_for_job(move, failure, seed):
 
 
 @pytest.mark.parametrize("move", MOVES)
-def test_move_waits_only_for_current_run_of_repeating_job(move):
+def test_handover_waits_only_for_current_run_of_repeating_timer_job(move):
     simulation = start_cluster()
     simulation.repeat_job("node1", 100)
     MOVES[move](simulation)
     assert measure_seconds_until_move(simulation, 300) == pytest.approx(100, abs=6)
 
 
-def test_jobs_run_as_usual_while_no_successor_is_fit():
+def test_timer_jobs_keep_running_on_drained_node_if_no_peer_can_take_over():
     simulation = start_cluster()
     simulation.unfit.update(node2="its disk is full", node3="its disk is full")
     simulation.run_for(10)
@@ -79,7 +79,7 @@ def test_jobs_run_as_usual_while_no_successor_is_fit():
     assert simulation.now - node.job_started_at == pytest.approx(10, abs=1)
 
 
-def test_timer_resumes_after_move_is_cancelled():
+def test_paused_job_timer_resumes_after_handover_is_cancelled():
     simulation = start_cluster()
     node = simulation.nodes["node1"]
     simulation.repeat_job("node1", 1000)
@@ -92,7 +92,7 @@ def test_timer_resumes_after_move_is_cancelled():
     assert simulation.active() == ["node1"]
 
 
-def test_brief_loss_of_successors_does_not_restart_wait():
+def test_wait_for_timer_job_is_not_reset_if_peers_are_briefly_unhealthy():
     simulation = start_cluster()
     node = simulation.nodes["node1"]
     simulation.repeat_job("node1", 1000)

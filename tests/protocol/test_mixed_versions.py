@@ -177,7 +177,7 @@ def roll_back_voter(seed, **how):
     simulation.run_for(20)
 
 
-def test_separate_state_files_per_agent_version_would_allow_two_active_nodes():
+def test_agent_rollback_avoids_split_brain_only_with_shared_state_file():
     roll_back_voter(1)
     with pytest.raises(TwoActive):
         for seed in range(1, 20):
@@ -207,6 +207,6 @@ def test_old_agents_parse_releases_and_markers_with_application_fields(commit):
         assert get(get(old, "parse_marker")(receiver, "node2", known), "sender") == "node2"
 
 
-def test_make_record_rejects_missing_field():
+def test_building_record_for_older_agent_fails_if_a_field_is_missing():
     with pytest.raises(LookupError, match="needs candidate, epoch"):
         make_record(get(load_released_agent(COMMIT_0_5), "Term"), {"number": 1})

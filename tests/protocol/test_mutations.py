@@ -15,7 +15,7 @@ pytestmark = pytest.mark.quick
 SOURCE = "def f(a):\n    return g(a,\n  a + 1)  # Comment.\n\ndef h(a):\n    return a + 1"
 
 
-def test_every_mutation_applies_to_the_agent():
+def test_every_injected_bug_still_matches_agent_source_code():
     entries = []
     for name, value in vars(mutations).items():
         if name.isupper():
@@ -28,11 +28,11 @@ def test_every_mutation_applies_to_the_agent():
         assert (ast.dump(before) == ast.dump(after)) == (mutation is mutations.CONTROL), mutation
 
 
-def test_control_mutation_loads_separate_agent_copy():
+def test_no_op_bug_injection_loads_separate_copy_of_agent():
     assert load_agent(mutations.CONTROL).ElectionState is not load_agent().ElectionState
 
 
-def test_mutation_ignores_formatting_and_changes_only_its_scope():
+def test_bug_injection_ignores_formatting_and_changes_only_named_function():
     changed = Mutation("f", "a+1", "0", name="example").apply(ast.parse(SOURCE).body)
     assert [ast.unparse(node.body[0]) for node in changed] == ["return g(a, 0)", "return a + 1"]
 
@@ -41,7 +41,7 @@ def test_mutation_ignores_formatting_and_changes_only_its_scope():
     ("scope", "original", "message"),
     [("f", "a", "2 times"), ("f", "a + 2", "0 times"), ("g", "a", "g is defined 0 times")],
 )
-def test_mutation_must_match_exactly_once(scope, original, message):
+def test_bug_injection_fails_unless_its_pattern_matches_exactly_once(scope, original, message):
     with pytest.raises(MutationError, match=message):
         Mutation(scope, original, "0", name="example").apply(ast.parse(SOURCE).body)
 

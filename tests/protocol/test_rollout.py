@@ -155,7 +155,7 @@ def test_rollout_waits_while_service_is_manually_stopped(seed, make_rollout_clus
 
 
 @seeds(1, 10)
-def test_first_published_version_is_tried_on_one_node_when_old_version_is_unknown(
+def test_first_published_application_version_is_tried_on_one_canary_only(
     seed, make_rollout_cluster
 ):
     simulation = make_rollout_cluster(seed, first=None)

@@ -186,7 +186,7 @@ def test_upgraded_agent_does_not_retry_failed_version(upgraded):
     assert step == ("failed", "node3")
 
 
-def test_application_trial_keeps_its_canary_across_agent_upgrade(upgraded):
+def test_application_rollout_keeps_same_canary_node_across_agent_upgrade(upgraded):
     upgraded.publish_all(2, "two")
     while upgraded.active() != ["node3"]:
         upgraded.run_for(2)

@@ -216,7 +216,9 @@ def test_stuck_setup_delays_os_updates_by_about_an_hour(make_rollout_cluster):
     assert is_fully_patched(simulation, since), simulation.log
 
 
-def test_version_failing_after_trial_does_not_reach_last_node(make_rollout_cluster, monkeypatch):
+def test_rollout_halts_if_new_version_fails_after_passing_canary_phase(
+    make_rollout_cluster, monkeypatch
+):
     monkeypatch.setitem(services.ENDS_AFTER_SECONDS, "ends late", (110, 120))
     simulation = make_rollout_cluster(1, restart_seconds=None)
     simulation.version_faults["bad"] = "ends late"
@@ -227,7 +229,7 @@ def test_version_failing_after_trial_does_not_reach_last_node(make_rollout_clust
     assert simulation.installed_version(active) == "one"
 
 
-def test_agent_update_during_application_trial_completes_both(make_rollout_cluster):
+def test_agent_update_and_application_rollout_both_finish_if_they_overlap(make_rollout_cluster):
     simulation = make_rollout_cluster(1)
     simulation.publish_all(2, "two")
     run_until_active(simulation, "node2")
@@ -315,7 +317,7 @@ def test_unrelated_node_problem_does_not_block_good_version(kind, make_rollout_c
     assert simulation.active() == ["node2" if kind is CheckNeedsService else "node1"]
 
 
-def test_already_running_version_is_proven_without_trial(make_rollout_cluster):
+def test_version_that_already_runs_is_accepted_without_canary_phase(make_rollout_cluster):
     simulation = make_rollout_cluster(1, first=None)
     simulation.fail_service("node1")  # `Restart=always` brings it back.
     simulation.run_for(200)

@@ -281,12 +281,12 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("last", "situation", "expected"), ROWS)
-def test_coordinator_chooses_expected_rollout_step(last, situation, expected):
+def test_next_rollout_step_matches_table_of_test_cases(last, situation, expected):
     assert describe_next_step(last, situation) == expected
 
 
 @pytest.mark.parametrize("rule", ROLLOUT_STEPS)
-def test_rollout_table_detects_mutated_rule(rule):
+def test_rollout_test_cases_catch_each_injected_bug(rule):
     broken = load_agent(ROLLOUT_STEPS[rule])
     assert any(
         describe_next_step(last, situation, broken) != expected
@@ -294,7 +294,7 @@ def test_rollout_table_detects_mutated_rule(rule):
     )
 
 
-def test_unmutated_agent_copy_matches_rollout_table():
+def test_agent_without_injected_bug_passes_all_rollout_test_cases():
     control = load_agent(CONTROL)
     for last, situation, expected in ROWS:
         assert describe_next_step(last, situation, control) == expected

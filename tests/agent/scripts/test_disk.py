@@ -131,7 +131,7 @@ def explore_interleavings(shared, terms):
         (DiskModel((3, 4, 0), 1), (5, 6, 7)),
     ],
 )
-def test_newest_term_wins_reservation_in_every_interleaving(shared, terms):
+def test_newest_term_gets_shared_disk_reservation_in_every_race(shared, terms):
     found = list(explore_interleavings(shared, terms))
     assert found
     for after, results in found:
@@ -301,7 +301,9 @@ def test_disk_script_and_agent_use_same_paths():
 
 
 @pytest.mark.parametrize("has_errors", [False, True])
-def test_check_flag_exists_only_during_full_fsck(image, monkeypatch, fake_program, has_errors):
+def test_fsck_in_progress_flag_exists_only_during_full_fsck(
+    image, monkeypatch, fake_program, has_errors
+):
     disk.create_filesystem(str(image))
     monkeypatch.setattr(disk, "DISK_CHECK_FLAG_PATH", image.parent / "checks")
     announced = image.parent / "announced"
@@ -332,12 +334,14 @@ def test_disk_watch_raises_on_hang_or_write_error(monkeypatch, fake_program, rea
         disk.watch_disk()
 
 
-def test_readable_disk_passes_direct_read_without_dd(image, fake_program):
+def test_disk_read_check_succeeds_without_running_dd(image, fake_program):
     fake_program("dd", "exit 1")
     device.check_disk_readable(str(image), 10)
 
 
-def test_flush_flag_is_set_while_large_sync_is_pending(tmp_path, monkeypatch, fake_program):
+def test_sync_in_progress_flag_is_set_while_much_data_is_unwritten(
+    tmp_path, monkeypatch, fake_program
+):
     monkeypatch.setattr(disk, "DISK_FLUSH_FLAG_PATH", tmp_path / "saves")
     fake_program("sync", f"ls {tmp_path}/saves >> {tmp_path}/seen; exit 0")
     seen = []
@@ -476,7 +480,7 @@ def test_disk_with_data_is_never_reformatted_and_repair_hint_works(saved_images,
 @pytest.mark.parametrize(
     ("words", "stay"), [(" is making a file system on this disk\n", 0), ("/", 1)]
 )
-def test_in_use_tag_erases_legacy_format_tag_but_not_similar_data(image, words, stay):
+def test_marking_disk_as_used_erases_old_format_label_but_not_similar_data(image, words, stay):
     format_image(image)
     place = image.stat().st_size - (1 << 20)
     words = f"azure-active-passive-cluster{words}"
@@ -529,7 +533,7 @@ def test_uid_mismatch_between_nodes_prints_warning(mounted, capsys):
     assert "belong to number 4242" in capsys.readouterr().out
 
 
-def test_disk_watch_continues_when_user_lookup_hangs(mounted, monkeypatch, fake_program):
+def test_disk_monitor_keeps_running_when_passwd_lookup_hangs(mounted, monkeypatch, fake_program):
     request = []
     waiting = []
     is_over = threading.Event()
@@ -571,7 +575,7 @@ def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd
     assert device.read_disk_file("data/PG_VERSION") == "16\n"
 
 
-def test_passive_node_lists_bound_directories_without_mounting_disk(image, monkeypatch):
+def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image, monkeypatch):
     monkeypatch.setattr(device, "wait_for_device", lambda: str(image))
     assert directories.list_stored_directories() == set()
     disk.create_filesystem(str(image))

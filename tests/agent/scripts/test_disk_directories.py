@@ -142,7 +142,7 @@ def move_role(old, new):
     new.disk("take")
 
 
-def test_new_directory_is_filled_once_with_owners_and_follows_role(nodes):
+def test_new_shared_directory_keeps_data_and_owner_after_failover(nodes):
     node1, node2 = nodes
     for node in nodes:
         node.disk(f"bind {DATA}")
@@ -157,7 +157,7 @@ def test_new_directory_is_filled_once_with_owners_and_follows_role(nodes):
     assert node1.shell("ls -A /srv/active") == ""
 
 
-def test_fill_killed_at_each_step_is_complete_or_absent(nodes):
+def test_seeding_shared_directory_is_atomic_if_killed_at_any_step(nodes):
     node1, node2 = nodes
     for node in nodes:
         node.disk(f"bind {DATA}")
@@ -194,7 +194,7 @@ def test_half_copied_directory_is_discarded(nodes, ending):
         "mkdir /var/lib/lab-disk/shop",
     ],
 )
-def test_fill_is_refused_if_service_may_have_run(nodes, evidence):
+def test_shared_directory_is_not_seeded_if_service_may_have_run_before(nodes, evidence):
     node = nodes[0]
     node.disk(f"bind {DATA}")
     assert node.disk("check") == ""
@@ -204,7 +204,7 @@ def test_fill_is_refused_if_service_may_have_run(nodes, evidence):
     assert node.shell("find /srv/active -name table") == ""
 
 
-def test_copy_after_failed_trial_serves_nodes_with_and_without_the_line(running):
+def test_data_copied_to_shared_disk_is_also_mounted_on_unconfigured_nodes(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
     node1.disk("leave")
@@ -220,7 +220,7 @@ def test_copy_after_failed_trial_serves_nodes_with_and_without_the_line(running)
     assert node1.read() == "more orders"
 
 
-def test_copy_killed_at_each_step_keeps_data_and_can_be_finished(running):
+def test_copy_to_shared_disk_can_be_finished_after_kill_at_any_step(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
     node1.shell("echo active > /run/unit-state")
@@ -255,7 +255,7 @@ def test_data_on_disk_is_never_overwritten(running):
     assert node1.read() == "more orders"
 
 
-def test_copy_is_refused_on_passive_node_and_while_directory_is_used(running):
+def test_copy_to_shared_disk_is_refused_on_passive_node_or_if_in_use(running):
     node1, node2 = running
     assert "on the active node" in node2.disk(f"copy {DATA}", code=2)
     with node1.start_user(DATA) as user:
@@ -267,7 +267,7 @@ def test_copy_is_refused_on_passive_node_and_while_directory_is_used(running):
     assert node1.shell(f"ls -A {STORE}") == ""
 
 
-def test_adopted_directory_stays_where_bind_paths_expects_it(running):
+def test_adopt_command_keeps_data_at_its_existing_path_on_shared_disk(running):
     node1, node2 = running
     node1.shell("mkdir /srv/active/shop")
     assert "is empty" in node1.disk(f"adopt {DATA} /srv/active/shop", code=2)
@@ -284,7 +284,7 @@ def test_adopted_directory_stays_where_bind_paths_expects_it(running):
     assert "move it back" in node1.disk("take", code=2)
 
 
-def test_allow_fill_lets_new_package_be_filled_once(running):
+def test_allow_fill_command_lets_another_node_seed_shared_directory_once(running):
     node1, node2 = running
     assert "has files on this node" in node1.disk(f"allow-fill {DATA}", code=2)
     node1.shell(f"rm -r {DATA}")
@@ -296,7 +296,7 @@ def test_allow_fill_lets_new_package_be_filled_once(running):
     assert node1.read() == "package of node2"
 
 
-def test_unbind_lets_node_start_without_directory_that_never_reached_disk(running):
+def test_unbind_command_lets_node_take_over_without_uncopied_directory(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
     node2.disk(f"unbind {DATA}")
@@ -304,7 +304,7 @@ def test_unbind_lets_node_start_without_directory_that_never_reached_disk(runnin
     assert node2.shell("find /etc/bootstrap /etc/systemd -name '*directories*'") == ""
 
 
-def test_busy_bind_fails_leave_syncs_and_keeps_disk_mounted(running):
+def test_shared_disk_is_synced_and_stays_mounted_if_directory_is_busy(running):
     node1, _ = running
     node1.disk(f"copy {DATA}")
     node1.fake_program("sync", 'echo "$@" >> /run/synced')
@@ -318,7 +318,7 @@ def test_busy_bind_fails_leave_syncs_and_keeps_disk_mounted(running):
     assert node1.shell("grep -c /var/lib/shop /proc/self/mountinfo", code=1) == "0"
 
 
-def test_directory_stays_mounted_while_service_survives_kill(running):
+def test_shared_directory_stays_mounted_if_service_cannot_be_killed(running):
     node1, _ = running
     node1.disk(f"copy {DATA}")
     cgroup = "/sys/fs/cgroup/active.slice"
@@ -327,7 +327,7 @@ def test_directory_stays_mounted_while_service_survives_kill(running):
     assert node1.shell(f"mountpoint -q {DATA}; cat {cgroup}/cgroup.kill") == "1"
 
 
-def test_leave_keeps_local_file_system_below_bind(running):
+def test_releasing_shared_disk_keeps_local_mount_under_bind_mount(running):
     node1, _ = running
     node1.shell(f"mount -t tmpfs none {DATA}")
     node1.write("partition")
@@ -338,7 +338,7 @@ def test_leave_keeps_local_file_system_below_bind(running):
     assert node1.read() == "partition"
 
 
-def test_passive_node_without_the_line_keeps_directory_under_older_agent(running):
+def test_unconfigured_node_mounts_shared_directory_after_agent_downgrade(running):
     node1, node2 = running
     node1.disk(f"copy {DATA}")
     node1.disk("leave")
@@ -369,7 +369,7 @@ def test_passive_node_warns_about_different_user_and_group_ids(running):
     assert "files of the group drop belong to number 546, but drop is 547" in warnings
 
 
-def test_bind_refuses_unsuitable_directories(nodes):
+def test_bind_command_refuses_invalid_reserved_or_overlapping_paths(nodes):
     node = nodes[0]
     node.shell(f"ln -s shop /var/lib/link; mkdir {DATA}/logs")
     node.disk(f"bind {DATA}/")
@@ -393,7 +393,7 @@ def test_bind_refuses_unsuitable_directories(nodes):
 
 
 @pytest.mark.parametrize("path", ["/var/lib/mysql", "/opt/my-app/c++/.data_1"])
-def test_names_round_trip_and_match_systemd_mount_unit(path):
+def test_directory_path_escaping_is_reversible_and_matches_systemd(path):
     assert decode_directory_name(encode_directory_name(Path(path))) == Path(path)
     unit = subprocess.check_output(["systemd-escape", "--path", "--suffix=mount", path], text=True)
     assert f"\nAfter={unit}" in render_drop_in([Path(path)])

@@ -110,14 +110,14 @@ def test_no_drop_ins_without_managed_units(node):
         "one:two.swap",
     ],
 )
-def test_enabled_unit_gets_start_guard(node, unit, how):
+def test_enabled_service_unit_is_restricted_to_active_node(node, unit, how):
     node.enable(unit, how)
     for _ in range(2):
         assert node.run_generator() == build_expected_drop_ins(unit)
 
 
 @pytest.mark.parametrize("kind", ["timer", "path", "socket"])
-def test_service_triggered_by_timer_path_or_socket_gets_start_guard(node, kind):
+def test_service_of_timer_path_or_socket_is_restricted_to_active_node(node, kind):
     node.enable(f"in.sftp.{kind}")
     assert node.run_generator() == build_expected_drop_ins(
         f"in.sftp.{kind}", "in.sftp.service", "in.sftp@.service"
@@ -213,7 +213,7 @@ def test_killed_exec_stop_is_rerun_before_next_start(node, tmp_path):
         ),
     ],
 )
-def test_cleanup_runs_effective_exec_stop(node, drop_ins, expected):
+def test_cleanup_of_killed_unit_uses_exec_stop_as_overridden_by_drop_ins(node, drop_ins, expected):
     node.enable("my-tunnel.service")
     (node.units / "my-tunnel.service").write_text(f"{WRITER}RemainAfterExit=1\nExecStop=/bin/old\n")
     (node.units / "alias.service").symlink_to("my-tunnel.service")
@@ -234,7 +234,7 @@ def test_cleanup_runs_effective_exec_stop(node, drop_ins, expected):
         ("writer.path", "[Path]\nPathExists=/mnt/new", "paths.target"),
     ],
 )
-def test_early_unit_joins_cluster_with_disk_without_ordering_cycle(node, unit, settings, wanted_by):
+def test_early_boot_unit_causes_no_ordering_cycle_with_shared_disk(node, unit, settings, wanted_by):
     (node.units / "writer.service").write_text(WRITER)
     (node.units / unit).write_text(f"[Unit]\nPartOf=active.target\n{settings}\n")
     (node.units / "boot.target").write_text(f"[Unit]\nWants={unit} {wanted_by} local-fs.target\n")
@@ -254,7 +254,7 @@ def test_timer_job_has_no_start_limit(node):
     assert START_LIMIT not in node.run_generator().values()
 
 
-def test_recorded_units_get_start_guard_and_auxiliary_units_no_limit(node):
+def test_units_listed_by_agent_are_restricted_to_active_node(node):
     node.enable("a.service")
     lines = (
         "a.service\nquadlet.service\n",
@@ -272,7 +272,7 @@ def test_recorded_units_get_start_guard_and_auxiliary_units_no_limit(node):
     )
 
 
-def test_cluster_infrastructure_units_get_no_start_guard(node):
+def test_units_that_cluster_needs_are_not_restricted_to_active_node(node):
     node.enable("apache2.service")
     node.enable("shop.service")
     node.record.write_text("chrony.service shop.service\n")

@@ -120,7 +120,7 @@ def test_foreign_file_is_not_overwritten_and_no_secret_is_installed(node, kind):
     assert node.read_secrets() == FIRST
 
 
-def test_identical_copy_made_by_hand_is_adopted_and_made_private(node):
+def test_identical_existing_secret_file_is_accepted_and_made_private(node):
     node.credstore.mkdir()
     (node.credstore / "tls.key").write_bytes(FIRST["tls.key"])
     node.boot(FIRST)
@@ -137,7 +137,7 @@ def test_secrets_of_newer_release_are_not_installed_with_older_version(node):
     assert node.read_secrets() == FIRST
 
 
-def test_retry_keeps_installed_secrets_after_release_has_moved_on(node):
+def test_repeated_setup_keeps_installed_secrets_despite_newer_config(node):
     node.select_version(FIRST)
     node.run_setup()
     (node.etc / "setup.done").unlink()
@@ -147,7 +147,7 @@ def test_retry_keeps_installed_secrets_after_release_has_moved_on(node):
     assert node.read_secrets() == FIRST
 
 
-def test_unknown_key_reports_remedy_until_node_has_that_key(node):
+def test_setup_explains_fix_if_node_lacks_key_to_decrypt_secrets(node):
     new_key = os.urandom(32).hex()
     node.operator_key.write_text(f"{new_key}\n")
     node.boot(FIRST)

@@ -191,7 +191,7 @@ CASES = {
     find_test_cgroup() is None, reason="needs root, control groups (v2) and systemd"
 )
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_lease_expiry_removes_probe_and_kills_service(tmp_path, case):
+def test_lease_expiry_removes_health_probe_page_and_kills_service(tmp_path, case):
     if case.meanwhile == FREEZE and not Path("/dev/loop-control").exists():
         pytest.skip("needs loop devices")
     joined = next(iter(case.units))
@@ -289,7 +289,7 @@ def lease(tmp_path):
     return Lease(tmp_path)
 
 
-def test_keeper_removes_probe_when_renewed_lease_expires(lease):
+def test_fencing_process_removes_health_probe_page_when_lease_expires(lease):
     lease.expire_in(3)  # A busy machine needs this long to start the keeper.
     keeper = lease.start_keeper()
     lease.wait_for_keeper()
@@ -303,7 +303,7 @@ def test_keeper_removes_probe_when_renewed_lease_expires(lease):
     assert (lease.root / "lease_until").read_text() == "0\n"
 
 
-def test_keeper_of_old_term_ignores_lease_of_new_term(lease):
+def test_fencing_process_of_old_term_ignores_lease_of_new_term(lease):
     lease.expire_in(3)
     keeper = lease.start_keeper()
     lease.wait_for_keeper()
@@ -320,7 +320,7 @@ echo '10 writer.service' > starts
 @pytest.mark.parametrize(
     "until", ["before the keeper lists units", "while the keeper waits for systemd"]
 )
-def test_keeper_spares_new_term_that_starts_during_fencing(lease, until):
+def test_fencing_process_does_not_kill_service_of_newly_started_term(lease, until):
     """Another stop was faster than the keeper, so the old term's units are already down."""
     (lease.root / "active.slice").mkdir()
     systemctl = lease.root / "systemctl"
@@ -350,7 +350,7 @@ def test_malformed_lease_counts_as_expired(lease, text):
     assert not lease.probe.exists()
 
 
-def test_keeper_exits_with_failure_on_sigterm(lease):
+def test_fencing_process_exits_with_failure_on_sigterm(lease):
     lease.expire_in(60)
     keeper = lease.start_keeper()
     lease.wait_for_keeper()
@@ -369,7 +369,7 @@ KEEPER_EXITS = {  # The keeper's result, the term of the current lease, and whet
 
 
 @pytest.mark.parametrize(("result", "term", "stays"), KEEPER_EXITS.values(), ids=KEEPER_EXITS)
-def test_cleanup_after_killed_keeper_fences_only_its_own_term(lease, result, term, stays):
+def test_cleanup_after_killed_fencing_process_fences_only_its_own_term(lease, result, term, stays):
     lease.expire_in(60, term)
     (lease.root / "lease_until").write_text("later\n")
     assert lease.start_keeper(SERVICE_RESULT=result).wait() == 0
@@ -377,7 +377,7 @@ def test_cleanup_after_killed_keeper_fences_only_its_own_term(lease, result, ter
     assert (lease.root / "lease_until").read_text() == ("later\n" if stays else "0\n")
 
 
-def test_keeper_kills_service_when_fork_fails():
+def test_fencing_process_kills_service_even_if_fork_fails():
     """The shell exits when it cannot fork, for example when memory runs out."""
     with tempfile.TemporaryDirectory() as folder:
         lease = Lease(Path(folder))

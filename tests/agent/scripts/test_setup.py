@@ -326,7 +326,7 @@ def test_obsolete_units_are_removed_only_after_successful_setup(node):
     assert not (node.etc / "setup.before").exists()
 
 
-def test_unit_that_moved_into_archive_stays_enabled_until_it_is_dropped(node):
+def test_unit_shipped_in_tar_file_stays_enabled_until_update_omits_it(node):
     node.install_version(make_version("web.service", "worker.service"))
     script = f"#!/bin/sh\nfor u in web worker; do ln -s ../$u.service ../../{WANTS}; done\n"
     node.install_version({"setup.sh": script.encode(), "units.tar": b"\n"})
@@ -336,7 +336,7 @@ def test_unit_that_moved_into_archive_stays_enabled_until_it_is_dropped(node):
     assert node.enabled_units == ["web.service"]
 
 
-def test_renamed_unit_is_dropped_and_returns_with_old_version(node):
+def test_unit_renamed_by_update_is_disabled_and_enabled_again_on_rollback(node):
     node.install_version(make_version("worker.service"))
     node.install_version(make_version("mail-worker.service"))
     assert node.enabled_units == ["mail-worker.service"]
@@ -346,7 +346,7 @@ def test_renamed_unit_is_dropped_and_returns_with_old_version(node):
     assert node.dropped_units == ["mail-worker.service"]
 
 
-def test_units_stay_guarded_while_setup_script_runs(node):
+def test_units_stay_restricted_to_active_node_while_setup_script_runs(node):
     node.install_version(make_version("web.service"))
     text = "cd ../../systemd/system.control; ls active.target.wants; cat web.service.d/*\n"
     lines = node.install_version(make_version(text=text)).splitlines()
@@ -354,7 +354,7 @@ def test_units_stay_guarded_while_setup_script_runs(node):
     assert not (node.etc.parent / "systemd/system.control/active.target.wants").exists()
 
 
-def test_units_of_operator_package_and_cluster_stay_enabled(node):
+def test_update_does_not_disable_units_that_application_does_not_own(node):
     package_link = "var/lib/systemd/deb-systemd-helper-enabled/active.target.wants/deb.service"
     for name in (package_link, "etc/systemd/system/apache2.service.d/bootstrap.conf"):
         (node.root / name).parent.mkdir(parents=True)
@@ -370,7 +370,7 @@ def test_units_of_operator_package_and_cluster_stay_enabled(node):
     assert node.dropped_units == []
 
 
-def test_only_links_under_units_of_service_are_dropped(node):
+def test_update_removes_obsolete_wants_links_only_from_application_units(node):
     text = """cd ../../systemd/system
 for unit in web ssh; do
     mkdir $unit.service.wants
@@ -384,7 +384,7 @@ done
     assert node.dropped_units == ["web-log.service"]
 
 
-def test_units_of_interrupted_attempt_are_dropped_by_next_version(node):
+def test_next_update_disables_units_left_by_interrupted_setup_script(node):
     node.install_version(make_version("old.service", "web.service"))
     node.switch_version(make_version("new.service", text="kill -KILL 0\n"))
     assert node.run_setup().code == -signal.SIGKILL
@@ -405,7 +405,9 @@ def test_units_of_interrupted_attempt_are_dropped_by_next_version(node):
         ("./enable-units", ("worker.service",)),
     ],
 )
-def test_units_that_older_agent_set_up_are_dropped(node, commands, shipped, went_back):
+def test_update_disables_obsolete_units_installed_under_older_agent(
+    node, commands, shipped, went_back
+):
     """Agents up to 0.8.0 leave the script's files in setup.run, but no record of its links."""
     node.install_version(make_version(**dict.fromkeys(shipped)))
     if went_back:

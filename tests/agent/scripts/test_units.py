@@ -80,7 +80,7 @@ def test_loader_service_exposure_score_is_at_most_3():
     assert result.returncode == 0, result.stdout.splitlines()[-1]
 
 
-def test_period_dependent_values_appear_once_in_units():
+def test_each_templated_timing_value_appears_once_in_unit_files():
     """Each value must be unique, because it is replaced as text for other periods."""
     units = "".join((SYSTEMD / name).read_text() for name in UNITS)
     for output, derived in build_period_substitutions(Settings.period_seconds).items():
@@ -129,7 +129,7 @@ def compute_longest_cycle_seconds(times):
 
 
 @pytest.mark.parametrize(("period", "cycle"), TIMINGS)
-def test_longest_cycle_fits_interval_and_watchdog(period, cycle):
+def test_slowest_election_round_ends_before_next_round_and_watchdog(period, cycle):
     times = loader.derive_timing(period, cycle, 0)
     assert compute_longest_cycle_seconds(times) < cycle
     silent_seconds = cycle + compute_longest_cycle_seconds(times) - times.max_last_cycle_seconds
@@ -137,7 +137,7 @@ def test_longest_cycle_fits_interval_and_watchdog(period, cycle):
 
 
 @pytest.mark.parametrize("period", PERIODS)
-def test_failed_agent_restarts_and_start_limit_resets_each_period(period):
+def test_systemd_restarts_failed_agent_with_short_start_limit_interval(period):
     service = read_unit("loader.service")["Service"]
     output = read_numeric_settings("loader.service", period)
     assert service["Restart"] == "on-failure"
@@ -198,7 +198,7 @@ def test_health_service_timeout_covers_many_slow_checks(checks, health_seconds):
     assert longest_seconds < int(microseconds) / 1e6
 
 
-def test_handover_sets_leaving_flag_before_agent_stops():
+def test_systemd_requests_handover_before_it_stops_agent():
     """Units stop in the opposite order of their start."""
     run = read_unit("loader.service")["Unit"]
     handover = read_unit("handover.service")
@@ -220,7 +220,9 @@ def test_handover_sets_leaving_flag_before_agent_stops():
         (False, "serving", True, False),
     ],
 )
-def test_planned_stop_waits_for_active_or_candidate_agent(tmp_path, leaving, role, asks, waits):
+def test_systemctl_stop_waits_for_agent_if_node_is_active_or_candidate(
+    tmp_path, leaving, role, asks, waits
+):
     state = loader.create_initial_state("epoch", 0, loader.derive_timing(20, 2, 5))
     (tmp_path / "state.json").write_text(
         json.dumps(loader.to_json(state) | {"role": role, "asks": asks})
@@ -262,7 +264,7 @@ def test_units_and_agent_agree_on_dedicated_apache_paths(tmp_path):
     assert "apache2@bootstrap.service" in found["loader.service"]["Unit"]["After"].split()
 
 
-def test_stop_unit_has_no_condition_or_start_limit():
+def test_unit_that_stops_service_has_no_condition_or_start_limit():
     ends = read_unit("fence-clock.service")["Service"]["ExecStart"]
     assert ends == f"/bin/systemctl start --no-block {loader.STOP_UNIT}"
     assert "Condition" not in (SYSTEMD / loader.STOP_UNIT).read_text()
@@ -310,7 +312,7 @@ def test_needrestart_skips_cluster_units_but_not_apache():
     assert restarted.split() == names[len(ours) :]
 
 
-def test_bootup_is_ordered_before_apache_and_agent():
+def test_boot_cleanup_unit_is_ordered_before_apache_and_agent():
     lines = re.findall("^Before=(.*)$", (SYSTEMD / "bootup.service").read_text(), re.MULTILINE)
     assert {"apache2.service", "loader.timer", "loader.service"} <= {*" ".join(lines).split()}
 
