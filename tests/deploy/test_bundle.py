@@ -82,7 +82,7 @@ def test_unbundled_agent_prints_version_and_help_but_refuses_to_run():
         return result.returncode, result.stdout + result.stderr
 
     assert run_loader("--version") == (0, f"{__version__}\n")
-    assert run_loader("--help")[1].startswith("The cluster's agent")
+    assert run_loader("--help")[1].startswith("The cluster agent")
     code, output = run_loader()
     assert code == 2
     assert "lab up" in output

@@ -78,6 +78,7 @@ def test_installed_units_match_repository():
     found = render_files_for_port(80)
     named = {path.name: path.name for path in (CHECKOUT_DIR / "systemd").iterdir()}
     named = {name: unit for name, unit in named.items() if name not in PORT_GUARD_UNITS}
+    del named["apache2-dedicated.conf"]  # It applies only to the cluster's own Apache instance.
     named |= {f"{unit}.conf": f"{unit}.service.d/bootstrap.conf" for unit in DROP_INS}
     for name, unit in named.items():
         assert found[f"/etc/systemd/system/{unit}"] == (CHECKOUT_DIR / "systemd" / name).read_text()
@@ -130,7 +131,8 @@ def test_second_apache_instance_gets_same_drop_in_and_limits_as_system_apache():
     own = render_files_for_port(8001)
     units = "/etc/systemd/system"
     dropin = own[f"{units}/apache2@bootstrap.service.d/bootstrap.conf"]
-    assert dropin == usual[f"{units}/apache2.service.d/bootstrap.conf"]
+    additions = (CHECKOUT_DIR / "systemd/apache2-dedicated.conf").read_text()
+    assert dropin == usual[f"{units}/apache2.service.d/bootstrap.conf"] + additions
     assert "\nBefore=apache2@bootstrap.service " in own[f"{units}/bootup.service"]
     limit = usual["/etc/apache2/conf-available/bootstrap.conf"]
     assert own["/etc/apache2-bootstrap/bootstrap.conf"] == limit
