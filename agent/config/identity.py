@@ -158,6 +158,7 @@ def resolve_identity(
         # Wait as long as possible, but leave a moment to take part in the election afterwards.
         election_reserve_seconds = 5 * timeout_seconds
         timeout_seconds = until_seconds - time.monotonic() - election_reserve_seconds
+    # A machine outside Azure has no metadata service. The node list identifies it instead.
     identity = find_non_azure_identity(paths) or fetcher.result(timeout_seconds)
     if not isinstance(identity, Identity):
         logging.warning("Instance metadata service: %s", identity or "no answer yet")

@@ -31,21 +31,25 @@ def read_setup_checksums(paths: Paths, version: str) -> str:
     # This file names the version whose secrets are installed.
     secrets_version = read_optional_text(paths.config_dir / "secrets.version")
     if not (paths.config_dir / "setup.done").exists():
-        # An installation is under way. It will install the secrets of the version in this file.
+        # setup.sh is not done. It will install the secrets of the version in `setup.version`.
         secrets_version = read_optional_text(paths.config_dir / "setup.version") or secrets_version
         if not secrets_version:
             return checksums  # A first boot installs the secrets of the newest release.
-    # Both files hold only the hash with which the name of a version ends.
+    # A version's name ends with a hash, and the two `.version` files hold only that hash.
     if secrets_version and version.endswith(secrets_version.strip()):
         return checksums
     return ""
 
 
 def has_outdated_secrets(paths: Paths) -> bool:
-    """Return whether the installed application lacks its secrets, as an older agent leaves it."""
+    """Return whether the application needs secrets that are missing or from another version.
+
+    An older agent installs an application without its secrets. `setup.version` names the version of
+    the application's files, and `secrets.version` that of the installed secrets.
+    """
     if not has_secrets(read_optional_text(paths.setup_checksums) or ""):
         return False
     secrets_version = read_optional_text(paths.config_dir / "secrets.version")
     setup_version = read_optional_text(paths.config_dir / "setup.version")
-    # The files of a first-boot document have no version.
+    # Files that cloud-init installed at first boot have no `setup.version` to compare with.
     return secrets_version is None or setup_version not in (None, secrets_version)

@@ -208,7 +208,8 @@ def find_release_error(release: Release) -> str | None:
     preferred = {release.preferred.node} if release.preferred else set()
     # A release without an application is checked with a valid placeholder.
     application = release.application or Application("0" * 8, "")
-    # Each error message maps to the condition that a valid release meets.
+    # Each error message maps to the condition that a valid release meets. In the messages, "it" is
+    # the release, and "is none" means "is not valid".
     rules = {
         "it asks something of a node that it does not have": drained | preferred <= nodes,
         "all nodes are drained: leave one out": drained < nodes or not nodes,
@@ -253,6 +254,7 @@ def parse_release(data: bytes, source: str = "release.json") -> Release:
     if problem:
         raise ConfigError(f"{source}: {problem}.")
     validate_nodes(release.nodes, source, release.settings.peer_address)
+    # This call only validates: it raises `ConfigError` if the timing settings are invalid.
     derive_timing(*release.settings.base_timing)
     return release
 

@@ -140,6 +140,8 @@ def build_agent_settings(texts: Mapping[str, str]) -> AgentSettings:
         except ValueError:
             raise ConfigError(f"{name} = {texts[name]}: not a number.") from None
 
+    # The agent works in periods, and starts an election cycle every `look_seconds`. These two and
+    # the longest tolerated VM pause are parsed first, because the timing is derived from them.
     period = parse_number("period_seconds", AgentSettings.timing.period_seconds)
     cycle = parse_number("look_seconds", choose_default_cycle_seconds(period))
     timing = derive_timing(

@@ -85,9 +85,9 @@ def compute_grant_validity_seconds(
     lease_seconds = compute_lease_seconds(
         promise_seconds, max(timing.pause_seconds, paused_seconds)
     )
-    # A time daemon may slow (slew) the clock that enforces the lease. The safety margin covers that
-    # only for this node's own lease length. A voter with other settings may grant a longer lease,
-    # so the slew is deducted from the excess.
+    # A time daemon may slow (slew) the clock that enforces the lease. The node allows for that by
+    # stopping `fence_margin_seconds` early, but that margin is sized for `timing.lease_seconds`. If
+    # a voter grants a longer lease, deduct the slew of the extra time here.
     return lease_seconds - MAX_CLOCK_SLEW * max(0.0, lease_seconds - timing.lease_seconds)
 
 
@@ -147,7 +147,8 @@ def derive_timing(
     # A promise covers the time until the next cycle, some slack, and a VM pause.
     promise_seconds = look_seconds + max(2.5, 0.35 * look_seconds) + pause_seconds
     kill_seconds = SERVICE_KILL_SECONDS if stop_seconds else 0.0
-    # The promise grows by the kill time, so that the usable part of the lease stays the same.
+    # A node that loses its lease gets `kill_seconds` to kill the service. The promise grows by that
+    # time, so that the usable part of the lease stays the same.
     promise_seconds += kill_seconds / (1 - MAX_CLOCK_SLEW)
     lease_seconds = compute_lease_seconds(promise_seconds, pause_seconds)
     margin_seconds = max(0.2, 0.05 * look_seconds) + MAX_CLOCK_SLEW * lease_seconds + kill_seconds
@@ -189,12 +190,13 @@ def compute_max_failover_seconds(timing: Timing) -> float:
     `look_seconds`, and the agent runs its cycles in batches called periods.
     """
     # A round is one request to every peer. The voters read the crashed node's last request within
-    # one round, and then may not vote for another node for `promise_seconds`.
+    # one round, and then may not vote for another node for `promise_seconds`. They are free to vote
+    # again `freed_seconds` after the crash.
     round_seconds = timing.request_timeout_seconds + timing.poll_interval_seconds
     freed_seconds = timing.promise_seconds + round_seconds
-    # The election takes two rounds if a request is lost. The last cycle of a period is cut short to
-    # leave time for housekeeping. If two rounds don't fit into it, the election waits for the next
-    # cycle.
+    # The election takes two rounds if a request is lost. At worst, the voters become free in a
+    # period's last cycle, which is shorter than the others. If two rounds no longer fit into that
+    # cycle, the election waits for the next one.
     cycle_offset_seconds = freed_seconds % timing.look_seconds
     if cycle_offset_seconds + 2 * round_seconds > timing.max_last_cycle_seconds:
         freed_seconds += timing.look_seconds - cycle_offset_seconds

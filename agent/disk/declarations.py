@@ -100,7 +100,10 @@ def validate_directory(directory: Path, others: Iterable[Path]) -> None:
 
 
 def read_declared_directories() -> set[Path]:
-    """Return the directories without which the service must not start on this node."""
+    """Return the directories that this node must mount from the shared disk for the service.
+
+    The command `disk.py bind` declares each one as a line in a drop-in of the disk's systemd unit.
+    """
     try:
         lines = DROP_IN_PATH.read_text(encoding="utf-8").splitlines()
     except FileNotFoundError:
@@ -110,10 +113,10 @@ def read_declared_directories() -> set[Path]:
 
 
 def render_drop_in(directories: Iterable[Path]) -> str:
-    """Return the text of the drop-in that declares these directories."""
+    """Return a drop-in for the shared disk's unit that lists the directories to mount from it."""
     declarations = ""
     for directory in sorted(directories):
-        # This escapes the path as `systemd-escape --path` does.
+        # systemd names a mount unit after its path, escaped as by `systemd-escape --path`.
         mount_unit = encode_directory_name(directory).replace("%2d", r"\x2d").replace("+", r"\x2b")
         # Without this order, a shutdown would unmount the directory while the service still runs.
         declarations += f"{DECLARATION_KEY}{directory}\nAfter={mount_unit}.mount\n"

@@ -66,6 +66,8 @@ def is_service_new() -> bool:
 
 def find_fill_refusal(directory: Path) -> str | None:
     """Return why this node's own directory must not be copied to the disk, or None if it may."""
+    # The copy is safe if the service has never run. An operator can also permit it with the command
+    # `allow-fill`, which leaves a permit file on the shared disk.
     if get_permit_path(directory).name in list_disk_directory(STORE_NAME) or is_service_new():
         return None
     return (
@@ -113,6 +115,8 @@ def require_absent_from_disk(directory: Path) -> None:
     """Raise `RefusalError` if the directory is already on the shared disk."""
     if not os.path.lexists(get_stored_path(directory)):
         return
+    # The data is on the disk, so only the advice differs. If the directory is also mounted from
+    # there, the operator has nothing left to do but start the service.
     if directory not in list_disk_binds():
         raise RefusalError(describe_unmounted_directory(directory))
     raise RefusalError(
@@ -169,8 +173,8 @@ def copy_to_disk(directory: Path) -> None:
                 mount_directory(directory)
         finally:
             shutil.rmtree(STAGING_DIR, ignore_errors=True)
-        # The command `allow-fill` may have left a file that permits this copy. It is valid only
-        # once.
+        # The command `allow-fill` permits one automatic copy by leaving a file, which
+        # `find_fill_refusal` checks. This copy uses that permit up.
         get_permit_path(directory).unlink(missing_ok=True)
         sync_store()
 
@@ -243,6 +247,8 @@ def validate_request(directory: Path) -> None:
         raise RefusalError(
             "This node does not use a shared disk. Set `disk_gib` in cluster.toml (docs/disk.md)"
         )
+    # The directory must not overlap with one that this node expects on the disk (declared), or with
+    # one that is already there (stored).
     others = read_declared_directories()
     if os.path.ismount(MOUNT_POINT):
         others |= list_stored_directories()
@@ -250,9 +256,10 @@ def validate_request(directory: Path) -> None:
 
 
 def declare_directory(directory: Path) -> None:
-    """Make the service depend on having the directory from the disk (the command `bind`)."""
+    """Record that the service needs a directory mounted from the shared disk (`disk.py bind`)."""
     validate_request(directory)
     require_local_directory(directory)
+    # Only the active node has the shared disk mounted.
     if os.path.ismount(MOUNT_POINT) and directory not in list_disk_binds():
         raise RefusalError(
             f"This node is active, so {directory} may hold the service's data. Stop the service"
@@ -262,7 +269,10 @@ def declare_directory(directory: Path) -> None:
 
 
 def undeclare_directory(directory: Path) -> None:
-    """Let the service start without a directory that is not on the disk (the command `unbind`)."""
+    """Stop requiring that a directory is mounted from the shared disk (`disk.py unbind`).
+
+    The service then uses this node's own directory again.
+    """
     if directory in list_stored_directories():
         raise RefusalError(
             f"{directory} is on the shared disk, so this node's copy is stale. First take the"
@@ -284,6 +294,8 @@ def adopt_directory(directory: Path, source: Path) -> None:
     validate_request(directory)
     require_mounted_disk()
     source = source.resolve()
+    # The store is the disk's folder for the cluster's own copies of directories. The source must be
+    # outside the store, and gets a symlink in it.
     is_on_disk = Path(MOUNT_POINT) in source.parents and not source.is_relative_to(STORE_DIR)
     if not is_on_disk or not source.is_dir():
         raise RefusalError(f"{source} cannot be adopted. Name a directory inside {MOUNT_POINT}")
@@ -318,6 +330,7 @@ def allow_fill(directory: Path) -> None:
     validate_request(directory)
     require_mounted_disk()
     require_absent_from_disk(directory)
+    # The permit is for software that is not installed yet. Existing data needs `copy` instead.
     if directory.is_dir() and any(directory.iterdir()):
         raise RefusalError(
             f"{directory} has files on this node, which may be the service's data. Stop the"

@@ -154,7 +154,11 @@ def flush_disks_forever() -> None:
 
 
 def watch_disk() -> None:
-    """Monitor the disk until it hangs or refuses this node's writes, then raise `DiskError`."""
+    """Monitor the disk until it hangs or refuses this node's writes, then raise `DiskError`.
+
+    It also records the names of the files' owners on the disk, so that other nodes can check that
+    their user IDs match.
+    """
     device = None if is_lab_container() else wait_for_device()
     owner_names: OwnerNames = {}
     # User lookups may hang, so they run in a thread. That thread must not read the disk,
@@ -164,7 +168,7 @@ def watch_disk() -> None:
     )
     lookup.start()
     while True:
-        # This fails if the disk refused the write of the previous `touch`.
+        # `touch` returns before its write reaches the disk, so a refused write fails the next one.
         run_disk_command("touch", MOUNT_POINT, timeout_seconds=MOUNTED_DISK_TIMEOUT_SECONDS)
         if device:
             check_disk_readable(device, MOUNTED_DISK_TIMEOUT_SECONDS)
@@ -199,9 +203,13 @@ def release_disk() -> None:
 
 
 def acquire_disk(term: int) -> None:
-    """Mount the shared disk and its bound directories for an election term."""
+    """Mount the shared disk, and bind-mount the service's directories from it.
+
+    The disk is reserved under `term`, the number of the election that this node has won.
+    """
     release_disk()  # The previous stop may have been killed before it unmounted.
     if is_lab_container():
+        # A local test cluster has no real disk. A shared directory stands in for it.
         Path(MOUNT_POINT).mkdir(parents=True, exist_ok=True)
         run_disk_command("mount", "--bind", LAB_DISK_DIR, MOUNT_POINT)
     else:
@@ -236,11 +244,13 @@ def list_disk_warnings() -> list[str]:
     """Return what could keep the service from using the shared disk on this node."""
     warnings = list(describe_owner_mismatches(read_file_owners()))
     stored = list_stored_directories()
+    # These directories are expected on the disk but are not there. Warn if they can't be copied.
     for directory in sorted(read_declared_directories() - stored):
         if refusal := find_fill_refusal(directory):
             warnings.append(refusal)
     if not stored:
         return warnings
+    # The disk's systemd unit is active only on the active node.
     unit_state = read_disk_unit_state()
     binds = list_disk_binds()
     if read_disk_unit_state() != unit_state:  # The role is changing, and so are the mounts.

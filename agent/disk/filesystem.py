@@ -152,7 +152,11 @@ def find_formatting_tag_offset(fd: int) -> int:
 def was_formatting_interrupted(
     fd: int, superblocks: dict[int, Ext4Superblock], signatures: set[str]
 ) -> bool:
-    """Return whether the disk holds nothing but a file system that the cluster began to create."""
+    """Return whether the disk holds nothing but a file system that the cluster began to create.
+
+    Before mkfs runs, the cluster writes a tag and the new file system's UUID near the end of the
+    disk. An unfinished file system has that UUID, has no label, and was never mounted.
+    """
     tag_offset = find_formatting_tag_offset(fd)
     tag = os.pread(fd, len(FORMATTING_TAG), tag_offset)
     new_uuid = os.pread(fd, UUID_BYTES, tag_offset + len(FORMATTING_TAG))
@@ -217,9 +221,10 @@ def write_in_use_tag(device: str) -> None:
     """Tag the disk as holding cluster data, so that it is recognized even if it is relabeled."""
     with Path(device).open("r+b", buffering=0) as file:
         fd = file.fileno()
+        # ext4 leaves the first 1024 bytes of the disk unused.
         os.pwrite(fd, IN_USE_TAG, 0)
         tag_offset = find_formatting_tag_offset(fd)
-        # Formatting left a "not finished" tag near the end of the disk. Erase that tag, because
+        # Formatting left a "not finished" tag near the end of the disk. Overwrite that tag, because
         # agent 0.4.0 would format the disk again on seeing it. The file system may have reused the
         # block for a file, so write only if the block still begins with the tag.
         old_tag = os.pread(fd, MAX_TAG_BYTES, tag_offset)

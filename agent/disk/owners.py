@@ -70,7 +70,11 @@ def walk_breadth_first(root: Path) -> Iterator[os.stat_result]:
 
 
 def find_owner_ids() -> set[tuple[OwnerKind, int]]:
-    """Return the users of the disk's top-level files, and the owners in its bound directories."""
+    """Return the user and group IDs that own the service's files on the shared disk, except root.
+
+    Only a sample is read: the users of the top-level files, and the users and groups of the first
+    files in each directory that the cluster keeps on the disk.
+    """
     owner_ids = {(USERS, path.lstat().st_uid) for path in Path(MOUNT_POINT).iterdir()}
     for directory in list_stored_directories():
         files = walk_breadth_first(get_stored_path(directory))

@@ -88,13 +88,14 @@ class ApacheCheckFeature(Feature):
     """
 
     def start_run(self) -> None:
-        """Load the Apache problem that the previous run confirmed, if any."""
+        """Prepare this period's Apache checks, and load the problem that the last period saved."""
         self.base_url = format_node_url(
             self.executor.identity.private_ip, self.settings.cluster_port
         )
         self.checker: BackgroundWorker[str] = self.background.create_worker()
         self.state_path = self.paths.runtime_dir / "unserved"  # The next run reads this file.
         self.confirmed_problem = read_optional_text(self.state_path) or ""
+        # Whether Apache refuses the load balancer's probe once the lease has expired.
         self.probe_expires: bool | None = None  # This is None until Apache has answered.
         self.last_check_failed = bool(self.confirmed_problem)
         # The role phase at the last check, or None if another check is due.
@@ -104,13 +105,15 @@ class ApacheCheckFeature(Feature):
         """Start a check of Apache if one is due, and add any confirmed problem to the status.
 
         The pages that Apache must serve depend on the node's role, so a change of role makes a
-        check due. A node whose pages are not served is reported as unreachable for clients.
+        check due. Two failed checks in a row confirm a problem. A node whose pages are not served
+        is reported as unreachable for clients.
         """
         if self.executor.role != self.checked_role and not self.checker.is_pending:
             self.checked_role = self.executor.role
             self.checker.submit(self.check_pages_and_index)
         if self.confirmed_problem == LEASE_IGNORED_REASON.message:
-            # Clients are still served, so the node only ranks lower.
+            # Apache would answer the load balancer's probe even after this node's lease had
+            # expired. Clients are still served, so the node only ranks lower.
             return local._replace(avoid_reason=local.avoid_reason or LEASE_IGNORED_REASON)
         if local.unreachable_reason or not self.confirmed_problem:
             return local
@@ -134,6 +137,7 @@ class ApacheCheckFeature(Feature):
             self.last_check_failed = bool(result)
             try_write_atomic(self.state_path, self.confirmed_problem)
         if result:  # After a problem or a failed request, the next cycle checks again.
+            # `before_cycle` starts a check whenever this differs from the node's role.
             self.checked_role = None
         self.warning = LEASE_IGNORED_REASON.message if self.probe_expires is False else ""
         return {"probe_expires": self.probe_expires}
@@ -157,7 +161,10 @@ class ApacheCheckFeature(Feature):
             return Reason(None, f"its Apache: {error}")
 
     def check_pages_and_index(self, session: requests.Session) -> str:
-        """Return the result of `check_pages`, and write an index page if the site has none."""
+        """Return the first problem with how Apache serves the agent's pages, or "" if it has none.
+
+        This also writes an index page if the site has none.
+        """
         problem = self.check_pages(session)
         # Agents of version 0.3.0 ignore peers that have no index page.
         timeout = self.settings.timing.request_timeout_seconds
@@ -171,8 +178,8 @@ class ApacheCheckFeature(Feature):
         """Request the agent's pages from Apache, and describe the first problem, or return "".
 
         The pages are `status.json`, one marker (the heartbeat page for a peer) and the load
-        balancer's probe, as far as they exist. Each must be served at least as new as the file on
-        disk, which exposes a cache. Raises `RequestError` if Apache does not answer.
+        balancer's probe, as far as they exist. A response that is older than the file on disk is a
+        problem, because it comes from a cache. Raises `RequestError` if Apache does not answer.
         """
         paths = self.paths
         timing = self.settings.timing

@@ -120,6 +120,7 @@ class ApplicationState(NamedTuple):
             return ApplicationStage.FIRST_VERSION
         if self.proven_version == self.version:
             return ApplicationStage.PROVEN
+        # `ANNOUNCED` means that the node knows of the new version, but still has the old one.
         return ApplicationStage.ANNOUNCED if self.proven_version else ApplicationStage.IN_PROGRESS
 
     @property
@@ -174,7 +175,8 @@ def init_application_state(
     has_files = checksums == installed_checksums
     proven_version = previous.proven_version or None
     if not proven_version and not previous.version and not has_files:
-        # The node has never tracked a version and lacks these files, so it keeps whatever it ran.
+        # The node tracks no version, and its files differ from the new ones. Assume that it has an
+        # older application that works.
         proven_version = UNKNOWN_VERSION
     # The new files have replaced whatever served here, but have not served themselves. For example,
     # a recreated VM starts with the newest files.
@@ -348,6 +350,7 @@ class ApplicationUpdateFeature(Feature):
         """
         # setup.sh has failed with this version's files, and setup.service retries by itself.
         is_retrying = self.has_files and (self.paths.config_dir / "setup.failed").exists()
+        # `own_step_state` is the step's state if the step names this node, and otherwise None.
         is_own_turn = (
             self.own_step_state in SETUP_STEP_STATES or self.step.state == RolloutState.NOT_STARTED
         )
@@ -382,7 +385,8 @@ class ApplicationUpdateFeature(Feature):
             application_error="",
             rollout_step=state.rollout_step,
         )
-        # The new version's file list is not decrypted yet, so there is no progress to report.
+        # The new version's manifest (its list of files) is not decrypted yet, so there is no
+        # progress to report.
         if state.version != release.application.version:
             return local
         # The active node may ask for the same version again, and numbers these attempts. Report
@@ -435,13 +439,14 @@ class ApplicationUpdateFeature(Feature):
         """Return why the wanted version has failed or can't be installed on this node, or ""."""
         if self.state.stage == ApplicationStage.FAILED:
             return self.state.failure_reason
+        # A setup failure counts only if setup.sh was given this version's files.
         problem = find_setup_problem(self.paths) if self.has_files else None
         if problem:
             # An installation that is merely unfinished is no error.
             return problem.message if problem.code == "setup_failed" else ""
         if self.state.stage == ApplicationStage.IN_PROGRESS:
             # The version may have brought a unit file without enabling it, so that it would never
-            # run.
+            # run. `checksums` lists the version's files in the format of `sha256sum`.
             for line in self.state.checksums.splitlines():
                 name = line[SETUP_FILE_NAME_COLUMN:]
                 if name and is_unit_missing_enablement(self.paths, name):
@@ -449,7 +454,11 @@ class ApplicationUpdateFeature(Feature):
         return ""
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Advance the rollout, and return the application's entries for status.json."""
+        """Advance the rollout, and return the application's entries for status.json.
+
+        `application` is the version that has served successfully on this node. If the release names
+        another version, `application_due` describes the progress towards it.
+        """
         self.last_result = result
         release = self.executor.release
         if not (release and release.application):
@@ -457,6 +466,7 @@ class ApplicationUpdateFeature(Feature):
         application = release.application
         with contextlib.suppress(OSError):  # The next cycle tries again.
             self.load_version_manifest(application, timeout_seconds=0)
+            # The state adopts a new version only once its list of files has been decrypted.
             if self.state.version == application.version:
                 self.advance_rollout(result, release, application)
         progress: Reason | str = ""
@@ -546,9 +556,10 @@ class ApplicationUpdateFeature(Feature):
         self.save_state(self.apply_step(state))
 
     def reject_forgotten_units(self, state: ApplicationState) -> ApplicationState:
-        """Return the state marked as failed if nothing has started a unit of the version on trial.
+        """Return the state marked as failed if the new version has a unit that nothing starts.
 
-        The units are checked once per run, in the background. A later cycle picks up a late result.
+        The units are checked once per period, in the background. A later cycle picks up a late
+        result.
         """
         if state.stage != ApplicationStage.IN_PROGRESS or not state.serving_since:
             return state
@@ -556,6 +567,7 @@ class ApplicationUpdateFeature(Feature):
             self.has_scanned_units = True
             self.unit_scanner.submit(lambda _: find_forgotten_units(self.paths))
         units = self.unit_scanner.result(self.settings.timing.optional_wait_seconds)
+        # The result is a tuple only if the check has finished without an error.
         if isinstance(units, tuple) and units:
             reason = f"{units[0]} is not enabled, and nothing else starts it"
             return state._replace(failure_reason=reason, failed_unit=units[0])
@@ -571,9 +583,9 @@ class ApplicationUpdateFeature(Feature):
         if step.version != state.version:
             return state
         is_own_step = step.node == self.executor.context.node_name
-        # Each try of a version has an attempt number. This node is to try a version that it has
-        # already installed, so it joins the attempt here. An empty `proven_version` means "on
-        # trial".
+        # Each try of a version has an attempt number. The step asks this node to try a version that
+        # is already installed. Record the step's number, so that this node's result counts. An
+        # empty `proven_version` means that the installed version has not passed a trial.
         if step.state == RolloutState.ON_TRIAL and is_own_step and not state.is_current_attempt:
             return state._replace(
                 started_attempt=step.attempt, proven_version="", failure_reason="", failed_unit=""
@@ -672,11 +684,11 @@ class ApplicationUpdateFeature(Feature):
     def describe_progress(self, application: Application, result: CycleResult) -> Reason:
         """Return a status message about this node's progress with a new application version.
 
-        `step` is the active node's latest decision in the rollout. It names the node whose turn it
-        is to install or try the version.
+        The message depends on the rollout's latest step, in which the active node names the node
+        that installs or tries the version next.
         """
         version = application.version
-        # Ignore a step from an earlier publication of the same version, which may have failed.
+        # An operator can publish a failed version again. Ignore a step from before that.
         step = self.step if self.step.publication == application.publication else RolloutStep()
         if application == self.undecryptable_application:
             message = f"the list of files of {version} failed to be decrypted"

@@ -60,8 +60,9 @@ def find_health_failure(paths: Paths, settings: AgentSettings) -> Reason | None:
         return Reason("health_checks_silent", message)
     if unhealthy_flag != "1":
         return None
-    # The failure reads "NAME failed (REASON)". Old versions of health.sh wrote "NAME says: OUTPUT"
-    # instead. The output must not be published, so that form becomes "NAME failed".
+    # The failure reads "NAME failed (REASON)" and is used as it is. Old versions of health.sh wrote
+    # "NAME says: OUTPUT". The output must not be published, so for that form `summary` is NAME and
+    # `suffix` is " failed".
     summary, separator, _ = failure.partition(" says: ")
     suffix = " failed" if separator else ""
     check_name = summary.partition(" failed (")[0]
@@ -81,7 +82,8 @@ class HealthCheckFeature(Feature):
         """Run all health checks once, and return the failure, or None. Raises `RequestError`."""
         with tempfile.TemporaryDirectory() as folder:
             health = Path(folder, "health")
-            # Starting from a high failure count makes a single failure decisive.
+            # The fields are the time, the counts of failures and successes, and the unhealthy flag.
+            # Starting from 999 failures makes a single failure decisive.
             health.write_text("0 999 0 0\n\n", encoding="ascii")
             # These paths must match the literal text of health.sh.
             script = EMBEDDED_FILES["health.sh"].replace("/run/bootstrap/health", str(health))

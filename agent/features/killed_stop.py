@@ -98,7 +98,11 @@ class KilledStopFeature(Feature):
         return local._replace(killed_stop=self.find_recent_report(KILLED_STOP_NOTIFICATION_SECONDS))
 
     def after_cycle(self, _result: CycleResult) -> Mapping[str, Any]:
-        """Record the units that a finished stop has killed, and warn about them for a day."""
+        """Record the units that a finished stop has killed, and warn about them for a day.
+
+        stop.sh kills the service's units that do not shut down in time, and lists them in a file.
+        Usually it kills none, so the file is missing.
+        """
         if not self.paths.stopping_flag.exists():
             with contextlib.suppress(OSError):  # Normally, stop.sh has left no list.
                 self.collect_report()

@@ -129,8 +129,8 @@ def build_notification_messages(
     A topic identifies a condition, such as "outage". An empty message means that the condition
     applies but must not be sent yet.
 
-    Any node reports an outage, and the units that it has killed. Only the serving node reports the
-    rest, to avoid duplicates.
+    Any node reports an outage, and units that it had to kill because they did not stop in time.
+    Only the serving node reports the rest, to avoid duplicates.
     """
     markers = result.view.markers
     messages = {}
@@ -165,7 +165,8 @@ def compute_notification_delay(
         reachable = [name for name in context.order if name == context.node_name or name in markers]
         position = reachable.index(context.node_name)
         return ALERT_DELAY_SECONDS + 2 * context.timing.period_seconds * position
-    # If the service has failed on all peers, it may be about to fail here too.
+    # `node_outage` says why a peer could not serve. If no peer could, this node may be about to
+    # fail too, so even the message that it is active waits.
     all_peers_failed = bool(markers) and all(marker.node_outage for marker in markers.values())
     if topic == NO_REDUNDANCY_TOPIC or all_peers_failed:
         return ALERT_DELAY_SECONDS
@@ -215,7 +216,7 @@ def update_notification_state(
 
     serving = [name for name, marker in markers.items() if marker.is_active and marker.is_serving]
     # "term N" is the topic that announces this node's takeover. That message names the previous
-    # active node, so `last_active_node` must not change before the message is sent.
+    # active node, so this node becomes `last_active_node` only once the message has been sent.
     if f"term {result.state.term}" in notified:
         serving.append(context.node_name)
     unsent = {topic: text for topic, text in messages.items() if text and topic not in notified}
@@ -243,9 +244,10 @@ def schedule_notification_retry(
         failed_messages=state.pending_messages,
         failure_count=state.failure_count + 1,
         retry_at=time.time() + delay_seconds,
-        # A topic is a condition to report, such as "node1 is active". Mark the reported topics as
-        # unsent. The rejected message may become obsolete, and only a successful delivery shows
-        # that the webhook works again. An outage alert is not repeated.
+        # A topic is a condition to report, such as "node1 is active". The webhook counts as failing
+        # until a delivery succeeds, but the rejected topic may end before the retry. Mark the
+        # delivered topics as unsent, so that the retry still has something to send. An outage alert
+        # is not repeated.
         notified_topics=[topic for topic in state.notified_topics if topic == OUTAGE_TOPIC],
     )
 

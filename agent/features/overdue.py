@@ -188,9 +188,12 @@ class OverdueTasksFeature(Feature):
         return {"overdue": self.messages}
 
     def finish_run(self) -> bool:
-        """Check which recurring tasks are failing, save that for the next run, and return True.
+        """Save which recurring tasks, such as the check for new releases, are failing.
 
-        The copy in the runtime directory is written every run, and the one on disk once an hour.
+        This runs at the end of each period. It always returns True, because a failing task is no
+        reason to roll back an agent update.
+
+        The copy in the runtime directory is written every period, and the one on disk once an hour.
         """
         names = [name for name, task in RECURRING_TASKS.items() if task.is_failing(self.executor)]
         failing = update_task_failures(self.failures, names, time.time())

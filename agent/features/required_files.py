@@ -75,6 +75,7 @@ def list_required_files(paths: Paths) -> tuple[list[RequiredFile], list[str]]:
 
 def describe_missing_files(paths: Paths, files: list[RequiredFile], mount_points: list[str]) -> str:
     """Return a message about the files that this node lacks, or "" if it has all of them."""
+    # Skip places such as the shared disk and /run, where files may exist only on the active node.
     unchecked = [Path(paths.root, name[1:]) for name in (*UNCHECKED_DIRECTORIES, *mount_points)]
     messages = []
     for unit, locations in dict.fromkeys(files):
@@ -99,7 +100,7 @@ class RequiredFilesFeature(Feature):
         self.has_checked = False
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
-        """Start the check after the run's first cycle."""
+        """Check once per period that the files which the service's units need are on this node."""
         if self.has_checked:
             return {}
         self.has_checked = True

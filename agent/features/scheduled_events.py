@@ -87,9 +87,10 @@ class ScheduledEventsFeature(Feature):
         self.fetcher: BackgroundWorker[list[ScheduledEvent]] = self.background.create_worker()
         # This worker tells Azure that it may start an event early.
         self.approver: BackgroundWorker[None] = self.background.create_worker()
+        # A node that was active in this period does not approve its event after a handover yet.
         self.was_active = self.executor.role != RolePhase.PASSIVE
         self.events: list[ScheduledEvent] = []
-        # This file passes the announced event types on to the next run.
+        # This file passes the announced event types on to the next period.
         self.state_path = self.paths.runtime_dir / "announced.json"
         self.event_types = ""
         # `run_deadline` is 0 for `loader.py check`, which must not change anything.
@@ -121,7 +122,7 @@ class ScheduledEventsFeature(Feature):
         self.collect_events(0)
         if local.avoid_reason or not self.event_types:
             return local
-        # The code is one of `URGENT_AVOID_CODES`, so the handover waits for no running job.
+        # "azure_event" is in `URGENT_AVOID_CODES`, so the handover does not wait for running jobs.
         reason = Reason(
             "azure_event", f"Azure announces {self.event_types}", event=self.event_types
         )
@@ -144,16 +145,16 @@ class ScheduledEventsFeature(Feature):
         ]
         successors = [name for name in serving if name not in affected]
         more_preferred = context.order[: context.order.index(context.node_name)]
-        # Two kinds of peers will stay up. Healthy peers have no event of their own. More preferred
-        # peers may have one, but they wait for this node. A peer that has just booted may not vote
-        # yet (holdoff).
+        # Count the peers that will stay up. A healthy peer has no event, because an event would
+        # lower its rank. More preferred peers may have one, but they wait for this node. A peer
+        # that has just booted may not vote yet (holdoff).
         remaining_voters = [
             name
             for name in {*healthy, *more_preferred}
             if name in markers and not markers[name].in_vote_holdoff
         ]
-        # `was_active` stays true for the rest of the agent's period (20 s by default). That gives
-        # the load balancer time to notice the new active node.
+        # `was_active` is the role at the start of this period (20 s by default). Waiting for the
+        # next period gives the load balancer time to notice the new active node.
         has_handed_over = (
             successors and not self.was_active and len(remaining_voters) >= context.majority
         )

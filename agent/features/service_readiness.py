@@ -29,7 +29,8 @@ def find_setup_problem(paths: Paths) -> Reason | None:
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
     if reason.startswith(SECRETS_FAILURE_PREFIX):
         return Reason("setup_failed", reason, file=SECRET_NAMES_FILE)
-    # The reason is published, and old versions of setup.sh wrote program output to this file.
+    # Old versions of setup.sh wrote program output to this file, and that may contain secrets. The
+    # reason is published, so accept only the known format.
     failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
     if not failure:
         return Reason("setup_unfinished", "it has not succeeded yet")
@@ -101,8 +102,8 @@ class ServiceReadinessFeature(Feature):
         The reload runs generator.sh. That script gives each listed unit a guard, which keeps the
         unit from starting on a passive node.
         """
-        # generator.sh finds the units enabled in active.target by their symlinks, so they are left
-        # out. The line of such a unit is just its name.
+        # A line is "UNIT PARENT", or just "UNIT" for a unit that is enabled in active.target. Leave
+        # out the latter if it has a symlink there, because generator.sh finds those itself.
         linked = linked_units(self.paths)
         lines = [unit.to_line() for unit in units]
         text = "".join(f"{line}\n" for line in lines if line not in linked)
@@ -132,8 +133,8 @@ class ServiceReadinessFeature(Feature):
             # Every unit is stopped on a passive node, so the list can only shrink there.
             names = [name for name in names if name in saved_names]
         if context.preferred_node == context.node_name and str(switchover_until) != saved_until:
-            # A new switchover to this node asks for the service to run here, so forget earlier
-            # stops.
+            # A new switchover to this node asks for the service to run here, so drop the units that
+            # were saved before it. A unit that was stopped just now stays in the list.
             names = [name for name in names if name not in saved_names]
         if names != saved_names:
             text = " ".join([str(switchover_until), *names]) if names else ""

@@ -52,7 +52,10 @@ def read_disk_binds(paths: Paths, unit_name: str) -> set[str]:
 
 
 def describe_ineffective_binds(paths: Paths, unit_names: Iterable[str]) -> Iterator[str]:
-    """Yield a warning for each `BindPaths=` on a unit that only starts the actual server.
+    """Yield a warning for each `BindPaths=` that fails to put a directory on the shared disk.
+
+    The setting applies only to the unit that has it. On a wrapper such as Debian's
+    postgresql.service, it does not reach the server that the wrapper starts.
 
     Raises `OSError` if systemd does not answer.
     """
@@ -112,8 +115,8 @@ class SharedDiskFeature(Feature):
         """Start a background check of the shared disk if one is due, and return True.
 
         The check is due once a minute. While the disk has a warning, it is due on every call, so
-        that a repair shows quickly. True tells the caller that this feature has no objection to
-        keeping a newly updated agent.
+        that a repair shows quickly. The result is always True, because False would count against a
+        newly updated agent.
         """
         # An outdated disk.py may not have that command.
         if not self.has_disk or self.executor.outdated_files:
@@ -145,8 +148,7 @@ class SharedDiskFeature(Feature):
                 command = [*self.disk_program, "check"]
                 _, output = run_command(command, timeout_seconds=DISK_CHECK_TIMEOUT_SECONDS)
                 problems += output.splitlines()
-            # `BindPaths=` has no effect on a unit that only starts the actual server, so report
-            # those.
+            # Report `BindPaths=` settings that fail to put the server's data on the shared disk.
             problems += describe_ineffective_binds(self.paths, known_units(self.paths))
         except (RequestError, OSError) as error:
             problems.append(f"The shared disk could not be checked: {error}")

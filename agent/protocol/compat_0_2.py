@@ -30,7 +30,7 @@ def build_legacy_marker_fields(
 
 
 def upgrade_legacy_marker_fields(fields: Mapping[str, Any], priority: int) -> dict[str, Any]:
-    """Return a peer's heartbeat fields, adding the rank and candidacy that an old agent omits.
+    """Return a peer's heartbeat fields, adding the keys `rank` and `asks` if its agent is old.
 
     The rank is derived from what such an agent does send: whether it is unfit, and for how many
     election cycles it has seen a majority. `priority` is the peer's index in the operator's order.
@@ -43,4 +43,5 @@ def upgrade_legacy_marker_fields(fields: Mapping[str, Any], priority: int) -> di
         tier = Tier.UNFIT_ACTIVE if is_active else Tier.UNFIT
     else:
         tier = Tier.NORMAL if is_ready else Tier.LAST_RESORT
+    # `asks` is the newer name for `candidate`. The 0 stands for the peer's last active term.
     return {**fields, "asks": fields["candidate"], "rank": [tier.value, 0, priority]}

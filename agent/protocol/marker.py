@@ -133,6 +133,7 @@ def format_marker(context: ClusterContext, marker: Marker, extra_fields: Mapping
     for each cluster key, so that during a key rotation a peer can verify it with either key.
     """
     fields = to_json(marker)
+    # Peers compare this hash of the node names, to be sure that they count the same majority.
     fields |= {**extra_fields, "members": compute_members_digest(context)}
     votes = f" and votes for {marker.vote.candidate}" if marker.vote else " and votes for nobody"
     page = (
@@ -140,6 +141,7 @@ def format_marker(context: ClusterContext, marker: Marker, extra_fields: Mapping
         f"<p>{marker.sender} sees {marker.receiver}{votes}.</p>\n"
     )
     for key in context.keys:
+        # This tells the peer which key has signed this copy.
         fields["cluster"] = compute_key_id(key)
         text = json.dumps(fields | {"mac": _compute_mac(key, _encode_canonical_json(fields))})
         page += f"{MARKER_OPEN_TAG}{text}{MARKER_CLOSE_TAG}\n"

@@ -294,8 +294,8 @@ def load_state(paths: Paths, timing: Timing) -> ElectionState:
         if state.boot_id == boot_id:
             highest_voted_term = max(state.highest_voted_term, load_highest_voted_term(paths))
             return replace(state, highest_voted_term=highest_voted_term)
-    # The holdoff counts from when `bootup` ran. If that time is unknown, the state and its
-    # promises were lost without a reboot, so the holdoff counts from now.
+    # The command `bootup` records the time of the boot, and saving a state deletes that record.
+    # Without the record, this node may have voted since the boot, so the holdoff counts from now.
     now = read_raw_clock()
     booted_at = read_json(paths.boot_timestamp)
     since_seconds = booted_at if type(booted_at) is float and booted_at < now else now

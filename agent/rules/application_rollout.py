@@ -91,9 +91,9 @@ class RolloutContext(NamedTuple):
         """
         last = self.last_step
         term = self.cycle_result.state.term
-        # A switchover is an operator's request to make a given node active. The step stores its
-        # expiry time, so that a later switchover can be recognized as a request to retry a failed
-        # version.
+        # A switchover is an operator's request to make a given node active. The step records which
+        # switchover is in effect, identified by the time at which it ends. A later switchover is a
+        # request to retry a failed version.
         switchover = self.release.preferred
         new_attempt = new_attempt or not self.is_target_unchanged
         if (last.state, last.node, last.reason) == (state, node, reason) and not new_attempt:
@@ -150,6 +150,7 @@ def choose_canary(rollout: RolloutContext) -> RolloutStep:
     markers = rollout.cycle_result.view.markers
     if version in {local.proven_version, *(marker.proven_version for marker in markers.values())}:
         return choose_next_rollout_node(rollout)
+    # A last step without a version means that this node knows of no earlier rollout.
     if not last.version:
         # This active node got the version at its first boot, and has never had another one.
         if local.proven_version is None and local.installed_version == version:
@@ -189,7 +190,7 @@ def advance_waiting_step(rollout: RolloutContext) -> RolloutStep:
 
     A step is the active node's decision on how the rollout goes on. `last.node` is the node that
     has begun to install the new version, or "" if none has. While that node is unreachable, no
-    other node gets the version, because the version may be what broke the node.
+    other node gets the version. If the node stays away too long, the version counts as failed.
     """
     last = rollout.last_step
     context = rollout.cycle_result.context
@@ -228,8 +229,8 @@ def iter_rollout_blockers(rollout: RolloutContext, node: str) -> Iterator[str]:
         yield "no other node is there that could try it"
     if rollout.release.is_in_maintenance(result.view.observation.wall_seconds):
         yield "the maintenance ends first"
-    # If the release also has a new agent, all peers must run that agent first. This active node may
-    # keep its old agent, because it may be unable to hand over until the application works.
+    # If the release also has a new agent, all peers must run that agent first. The active node is
+    # exempt: it updates only after a handover, which may need the new application to work.
     needs_new_agent = (
         local.pending_update is not None and local.pending_update.kind == UpdateKind.AGENT
     )
@@ -261,7 +262,6 @@ def advance_setup_step(rollout: RolloutContext) -> RolloutStep:
     marker = rollout.cycle_result.view.markers.get(node)
     # A failover has made the canary active. An active node does not install, so choose again.
     if node == context.node_name:
-        # The canary had to become active before it could begin, so the choice is made again.
         return choose_canary(rollout)
     if node in context.drained:
         return rollout.make_step(RolloutState.FAILED, node, ROLLOUT_NODE_DRAINED)
@@ -360,11 +360,12 @@ def advance_undecided_trial(rollout: RolloutContext) -> RolloutStep:
     # A running job, such as a backup, delays the handover. The step's reason names that job.
     jobs = () if is_local else rollout.cycle_result.view.observation.service.running_jobs
     delay_reason = f"{jobs[0]} ends first" if jobs else ""
-    # Time is counted separately for each reason, so publish a changed reason first. The reason
-    # `ROLLOUT_ROLE_LOST` must stay, because a second loss of the role fails the test.
+    # `blocked_seconds` is the time spent on `last.reason`, so publish a new reason before checking
+    # the timeout. The reason `ROLLOUT_ROLE_LOST` must stay, because a second loss of the role fails
+    # the test.
     if last.reason not in (ROLLOUT_ROLE_LOST, delay_reason):
         return rollout.make_step(last.state, node, delay_reason)
-    # The test gets as long as an installation. The handover gets as long as an unreachable node.
+    # Limit the time for the test on this node, or for the handover to the testing node.
     timeout_seconds = ROLLOUT_SETUP_TIMEOUT_SECONDS if is_local else ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     if jobs:
         timeout_seconds += MAX_JOB_WAIT_SECONDS

@@ -120,8 +120,8 @@ def process_poll_responses(
             marker = parse_marker(context, name, response)
         except ConfigError as error:
             markers.pop(name, None)
-            # The peer is up but shows no vote for this node. That is tolerated once, because
-            # after a VM pause the peer may not have noticed this node again yet.
+            # The peer answered without a valid marker. Its earlier vote is dropped only the second
+            # time, because after a VM pause the peer may not have noticed this node again yet.
             if name in marker_errors:
                 grants.pop(name, None)
             marker_errors[name] = str(error)
@@ -129,6 +129,7 @@ def process_poll_responses(
             acked_ms.setdefault(name, {})
         else:
             markers[name] = marker
+            # Request times are comparable only within one boot, which the incarnation ID names.
             acked_ms[name] = {marker.incarnation_id: marker.request_ms}
             marker_errors.pop(name, None)
     state = record_vm_pauses(context, replace(state, acked_ms=acked_ms, grants=grants), observation)
@@ -242,7 +243,8 @@ def begin_cycle(
         # for another node meanwhile, so the interruption counts as a failure.
         state = record_failure(state, fault, now)
     if state.has_role:
-        # Publish a worse rank at once. An older peer may read it only once every period.
+        # If the rank has become worse (higher), publish it at once. A peer with an old agent may
+        # read it only once per period.
         rank, _ = compute_rank(context, state, view)
         state = replace(state, rank=max(state.rank, rank))
     state = replace(state, request_ms=int(now * 1000), cycle_started_at=now, cycle_finished=False)
@@ -356,7 +358,8 @@ def run_cycle(
         decision = decide_role(context, state, view)
         view = view._replace(had_quorum=view.had_quorum or decision.has_quorum)
         reason = explain_role(context, view, decision)
-        # No vote may be relinquished while the probe exists, so a failure discards the decision.
+        # If the probe file can't be removed, this node still gets traffic. It must not free its
+        # voters to elect another node, so the decision is discarded.
         if decision.should_demote and not (yield from try_demote(decision.demotion_reason)):
             return CycleResult(
                 replace(state, cycle_finished=False), context, view, PROBE_NOT_REMOVED_REASON
@@ -367,7 +370,8 @@ def run_cycle(
             if fault.message not in reason.message:
                 reason = Reason(None, f"{reason}; {fault}")
             if not state.has_role and decision.serve_until is not None:
-                # The promotion failed, so this node lets others try for the rest of the cycle.
+                # The decision was to serve, but the promotion failed, so this node lets others try
+                # for the rest of the cycle.
                 context = context.with_local_status(unfit_reason=fault)
         if observation.now_seconds >= deadline or (decision.is_settled and not fault):
             break

@@ -69,6 +69,7 @@ def update_job_wait(
         or has_timed_out
         or is_handover_urgent(context, service)
     ):
+        # The handover is urgent. If the wait has not begun yet, do not begin it.
         if state.job_wait is None:
             return None
         # The handover cannot wait any longer. A closed wait accepts no further jobs.
@@ -76,6 +77,7 @@ def update_job_wait(
     elif service.state != ServiceState.UNKNOWN:
         wait = update_awaited_jobs(wait, service)
 
+    # `needed_at` is the last time at which only jobs delayed the handover.
     if has_successor and wait.jobs:
         return wait._replace(needed_at=now)
     # Keep the timers paused for a little longer, so that no job starts just before the handover.

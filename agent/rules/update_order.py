@@ -84,12 +84,14 @@ def find_nodes_updating_first(
         # OS patches wait for any peer that is in mid-update, but not for an idle, drained one.
         if is_os_patch and (is_updating or is_drained):
             return is_updating
+        # `target` is the new agent's build ID, or the time at which the OS patches became due.
         if pending.kind == UpdateKind.AGENT:
             has_update = marker.build == pending.target
         else:
             has_update = marker.patch_level >= int(pending.target)
         # Passive nodes go first, the least preferred one before the others. The active node goes
-        # last. `nodes_from_here` are this node and the less preferred ones.
+        # last. `is_active` is about this node. `nodes_from_here` are this node and the less
+        # preferred ones.
         goes_first = is_active or (name in nodes_from_here and not marker.is_active)
         # Wait for a peer that goes first until it has the update and works with it.
         return not (has_update and marker.is_proven) and goes_first
@@ -106,7 +108,7 @@ def find_nodes_updating_first(
 
 
 def describe_update_blocker(context: ClusterContext, markers: Markers, *, is_active: bool) -> str:
-    """Return the name of the node that holds up this node's update, or "" if none does.
+    """Describe the node that holds up this node's agent or OS update, or return "" if none does.
 
     Nodes update one at a time, so several may be ahead of this one. The result is the node whose
     turn it is. `markers` has the heartbeat of each reachable peer.

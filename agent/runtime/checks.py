@@ -140,8 +140,9 @@ def check_node(
 def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> str | None:
     """Return why this node is not in contact with a majority of the nodes, or None if it is.
 
-    A peer counts if its marker, the signed heartbeat page that it publishes for this node, is valid
-    and echoes a recent heartbeat of ours. The 1 that is added is this node itself.
+    The command `check` calls this outside the running agent. A peer counts if its marker, the
+    signed heartbeat page that it publishes for this node, is valid and echoes a recent heartbeat of
+    ours. The 1 that is added is this node itself.
     """
     view = result.view
     if len(view.markers) + 1 >= executor.context.majority:
@@ -169,6 +170,8 @@ def diagnose_unenabled_units(paths: Paths) -> list[str]:
     triggered = {f"{name.rpartition('.')[0]}.service" for name in enabled}
     declared = {name for name, _ in scan_units_part_of(paths, [ACTIVE_TARGET])}
     messages = []
+    # Skip units that the application no longer enables (dropped), and units that the cluster itself
+    # needs on every node, which have its drop-in.
     for name in sorted(declared - enabled - triggered - list_dropped_units(paths)):
         is_template = "@." in name  # Only a template's instances are enabled.
         if not is_template and not has_cluster_drop_in(paths, name):

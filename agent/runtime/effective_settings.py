@@ -14,8 +14,9 @@ from agent.util.paths import Paths
 def load_effective_settings(paths: Paths, release: Release | None) -> AgentSettings:
     """Return the settings from loader.conf, overridden by the release's cluster-wide settings.
 
-    The release is the signed configuration that the operator publishes. The timing is derived
-    again, because votes must last longer on a node that has a service to stop.
+    The release is the signed configuration that the operator publishes. The timing is derived again
+    if the node has a service: its voters must wait long enough for the service to be killed before
+    they elect another node.
 
     Raises `ConfigError` if loader.conf is invalid.
     """

@@ -137,6 +137,7 @@ class EffectExecutor:
         if self.paths.installed_flag.exists():
             self.outdated_files = find_outdated_files(self.paths, self.settings, release)
             self.edited_file_warning = find_edited_file_warning(self.paths)
+        # This says why the release's agent must not be installed here, such as an earlier rollback.
         self.build_rejection = find_build_rejection(self.paths, release.build)
         is_patching = read_patch_progress(self.paths).is_in_progress
         is_proven = not (self.context.local.on_trial or self.outdated_files or is_patching)
@@ -360,8 +361,10 @@ class EffectExecutor:
         write_atomic(self.paths.state, json.dumps(to_json(state)))
         self.term = state.term
         self.role = state.role
-        # The state holds the end of the wait after a boot. If the state is ever lost, that wait
-        # must start afresh instead of counting from the boot.
+        # A node with a new state does not vote for a while, counted from the boot time in this
+        # file. Delete the file, so that if this state is ever lost, the wait counts from that
+        # moment. If the state is ever lost, that wait must start afresh instead of counting from
+        # the boot.
         self.paths.boot_timestamp.unlink(missing_ok=True)
 
     def advertise(self, markers: OutgoingMarkers) -> None:
@@ -437,9 +440,11 @@ class EffectExecutor:
         """Write the lease's deadlines for Apache and for the keeper process that enforces them.
 
         The keeper is a separate process that demotes this node at `fence_at`, even if the agent
-        hangs. It is started here if necessary. The load balancer's probe page is staged under
-        another name if it does not exist yet. The keeper removes the staged page too, so that it
-        cannot be published late.
+        hangs. It is started here if necessary. Apache refuses the load balancer's probe from
+        `probe_expires_at`.
+
+        A missing probe page is written under a temporary name, and `create_probe` renames it. The
+        keeper deletes the temporary file too, so a rename after the lease has ended fails.
         """
         write_lease_deadlines(self.paths, self.term, fence_at, self.context.timing.kill_seconds)
         ensure_keeper(self.paths, self.term)
@@ -478,7 +483,8 @@ def create_executor(
 ) -> tuple[EffectExecutor, ElectionState]:
     """Load the node's configuration, and return an executor and the saved election state.
 
-    Raises `ConfigError` if the configuration is invalid or does not list this node.
+    The executor carries out what the election rules decide. Raises `ConfigError` if the
+    configuration is invalid or does not list this node.
     """
     nodes = release.nodes if release else read_nodes(paths)
     logging.info("List of nodes in cluster: %s", list(nodes))
@@ -488,8 +494,9 @@ def create_executor(
             f"{paths.nodes_info}: {identity.name!r}, this node, is not in it: add it."
         )
     logging.info("There are total: %d nodes in the cluster", len(nodes))
-    # `stop_seconds` is 0 if the node had no service when the settings were loaded. The votes are
-    # then too short to stop a service safely, so any new units are ignored until the next period.
+    # `stop_seconds` is 0 if the node had no service when the settings were loaded. The election
+    # timing then leaves no time to kill a service before another node takes over. So ignore new
+    # units until the settings are loaded again, in the next period.
     service_units = known_units(paths) if settings.timing.stop_seconds else ()
     # An update is on trial for as long as the files for its rollback exist.
     on_trial = bool(read_optional_text(paths.legacy_trial)) or paths.rollback_list.exists()

@@ -143,9 +143,10 @@ class HistoryRecorder:
     ) -> Iterator[str]:
         """Yield a history line for each time that a node became active or stopped being active.
 
-        `current` and `previous` are snapshots of who is active, and in which term (election). This
-        node's own changes come first, with the exact times at which it created or removed the load
-        balancer's probe file. `previous` is updated after each change.
+        `current` says who is active now, and in which term (election). It is compared with
+        `previous`, the snapshot from the last call. This node's own changes come first, with the
+        exact times at which it created or removed the load balancer's probe file. `previous` is
+        updated after each change.
 
         `_report_term_end` yields a line only if `previous` has an active node.
         """
@@ -221,9 +222,8 @@ class HistoryRecorder:
         fence_at = compute_lease_expiry(result.context, last_state) - fence_margin_seconds
         # Convert the end of the lease from the raw monotonic clock to the wall clock.
         fence_timestamp = fence_at + (last_state.wall_offset_seconds or 0.0)
-        # The lease had expired if its end is before this cycle. It had also expired if the agent
-        # has a cause but did not remove the probe itself, because the fencing process had already
-        # done so.
+        # The node was fenced if its lease ended before this cycle. It was also fenced if the agent
+        # had a reason to step down (`cause`), but found the probe file already removed.
         was_fenced = fence_at <= result.state.cycle_started_at or (cause and not removed_at)
         # The computed time is usable only if the saved state is from the term that ended, and if
         # the time is in the past. Neither is certain after a reboot or a clock step.

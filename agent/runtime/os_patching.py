@@ -140,6 +140,7 @@ def apply_patch_progress(
     last finished round also serves as the node's patch level, which peers compare to see who is
     done.
     """
+    # `progress` may describe a dry run. `last_install` is the latest round that was not one.
     last_install = progress.last_install
     drained = context.node_name in release.drained
     is_waiting = progress.step == PatchStep.WAITING
@@ -180,7 +181,7 @@ def sync_patch_window_flag(paths: Paths, release: Release) -> None:
 def is_healthy_after_patching(
     release: Release, result: CycleResult, unfit_reason: Reason | None
 ) -> bool:
-    """Return whether the node has run enough good cycles, with no fault that OS updates explain.
+    """Return whether the node works after its OS updates, apart from faults with other causes.
 
     A good election cycle is one that saw a majority and had no error. `unfit_reason` says why this
     node could not serve, or is None.
@@ -192,7 +193,8 @@ def is_healthy_after_patching(
     # An application version that has not served yet, or has failed, is not the updates' fault.
     if release.application and not result.context.local.proven_version:
         return True
-    # A health check that queries the service fails on every passive node, updated or not.
+    # A health check that queries the service fails on every passive node, updated or not. So ignore
+    # a fault that a passive peer also reports, in its `node_outage`.
     passive_peers = [marker for marker in result.view.markers.values() if not marker.is_active]
     return any(unfit_reason == peer.node_outage for peer in passive_peers)
 
@@ -221,14 +223,14 @@ def advance_patching(
     # runs.
     due_at = release.find_patch_due_time(wall_seconds)
     is_install_due = bool(release.find_patch_install_time(wall_seconds))
-    # An operator's request to install stays valid, whatever this node's clock says.
+    # An operator asked for this round. It is not called off, whatever this node's clock says.
     was_requested = progress.due_at == release.patch_requested_at and not release.patch_list_only
     is_before_install = progress.step in (PatchStep.LISTING, PatchStep.WAITING)
     is_listing = progress.step in (PatchStep.LISTING, PatchStep.LISTING_ONLY)
 
     if progress.is_on_trial and is_healthy_after_patching(release, result, unfit_reason):
-        # The node has rebooted and works, so this round is complete. During the reboot, the detail
-        # begins with the old boot ID, which is no longer needed.
+        # The node has rebooted and works, so this round is complete. `detail` begins with the boot
+        # ID from before the reboot, which is no longer needed.
         _boot_id, _, detail = progress.detail.partition(" ")
         save_patch_progress(paths, PatchProgress(progress.due_at, PatchStep.DONE, detail))
     elif (
@@ -280,9 +282,11 @@ def describe_patch_status(paths: Paths, result: CycleResult) -> Reason | None:
     context = result.context
     markers = result.view.markers
     drained = context.node_name in context.drained
+    # `progress` may describe a dry run. `last_install` is the latest round that was not one.
     failure = progress.last_install.describe_failure(drained=drained)
     if failure:
-        # The time ran out before this node's turn came, perhaps because a peer is down.
+        # The round has failed while still waiting, so its time ran out before this node's turn
+        # came, perhaps because a peer is down.
         if progress.step == PatchStep.WAITING:
             missing_peers = [name for name in context.peers if name not in markers]
             failure += f": {format_patch_retry_hint(missing_peers)}"

@@ -85,9 +85,9 @@ class SelfUpdater:
     def recover_with_new_release(self) -> None:
         """After the agent has failed, install a newly published agent in case it has the fix.
 
-        `initial_release` is the release that was already stored before this failure. Its agent is
-        not installed here. It goes through the normal update, in which nodes take turns, and skip
-        an agent that has failed on a peer.
+        This function ignores `initial_release`, which was stored before the failure. That release
+        goes through the normal update, in which nodes take turns and skip an agent that has failed
+        on a peer.
         """
         self.wait_for_release()
         release = load_current_release(self.paths)
@@ -112,9 +112,9 @@ class SelfUpdater:
         if not self.trial_id:
             return
         with contextlib.suppress(OSError):
-            # `first_request` is the check for a new release. Without peers or that check, the
-            # period proves nothing. The network may be at fault, so the rollback is postponed for a
-            # limited time.
+            # A good agent must reach a majority and finish its check for a new release
+            # (`first_request`), or it could never be updated again. If it did not, the network may
+            # be at fault, so the rollback is postponed for a limited time.
             if not saw_majority or self.first_request.is_pending:
                 extend_trial(self.trial_id, self.paths)
             elif features_proven:

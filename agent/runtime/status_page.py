@@ -60,7 +60,7 @@ def build_release_status(
     release = executor.release
     last_check = read_json(executor.paths.last_release_check) or {}
     refused = parse_reason(last_check.get("refused"))
-    # `codes` is the machine-readable form of `refused`, so the two are always replaced together.
+    # `codes` is the machine-readable form of `refused`.
     codes = last_check.get("codes", {})
     runs_release = release and release.build == context.local.build and context.local.is_proven
     if release and not (refused or runs_release):
@@ -70,6 +70,7 @@ def build_release_status(
             message = f"generation {release.generation}: {blocker}"
             refused = Reason("release_refused", message, generation=str(release.generation))
         codes = collect_reason_fields({"refused": refused})
+    # Maintenance suspends agent updates, so no update counts as pending meanwhile.
     in_maintenance = release and release.is_in_maintenance(wall_seconds)
     is_update_pending = release and not (runs_release or in_maintenance)
     generation = context.generation

@@ -66,6 +66,8 @@ def find_verification_error(release: Any, data: bytes, signature: bytes, namespa
     cluster = Path("cluster").read_text(encoding="utf-8").strip()
     if release["cluster"] != cluster:
         return f"a release of {release['cluster']}, and this is a node of {cluster}"
+    # Two clusters may have the same name. A comment in `allowed_signers` holds this cluster's
+    # unique ID. If the file has no ID, only the name is checked.
     identity = re.findall(" cluster=[0-9a-f]+", Path("allowed_signers").read_text(encoding="utf-8"))
     if identity and identity[0] not in release["allowed_signers"]:
         return f"a release of another cluster that was named {cluster}, too"

@@ -163,7 +163,8 @@ def store_secrets(secrets: dict[str, bytes]) -> None:
 
 def install_secrets() -> None:
     """Install the secrets of the version being set up, and delete those of earlier versions."""
-    # `setup.sha256` lists the version's files. Without a list of secret names, it has no secrets.
+    # `setup.sha256` lists the version's files. If the list of secret names is not among them, the
+    # version has no secrets. Delete all earlier secrets, and then the record of their names.
     if WANTED_NAMES_FILE.name not in read_words(Path("setup.sha256")):
         store_secrets({})
         OWNED_NAMES_FILE.unlink()

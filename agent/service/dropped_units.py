@@ -18,11 +18,14 @@ def list_dropped_units(paths: Paths) -> set[str]:
 
 
 def find_retired_units(units: Units) -> set[str]:
-    """Return the managed units that are down, and that only a dropped unit ties to the service.
+    """Return the stopped units that are left over from an earlier version of the application.
 
-    A dropped unit is not retired while another unit of the service pulls it in or triggers it.
+    setup.sh marks a unit as dropped, with a drop-in, when the application no longer enables it. The
+    result has these units, and the units that belong to the service only through them.
     """
     unused = {name for name, unit in units.items() if f"/{DROPPED_DROP_IN}" in unit["DropInPaths"]}
+    # Keep a dropped unit that the rest of the service still pulls in or triggers. That unit may
+    # need other dropped units, so repeat until nothing changes.
     while unused:
         in_use = find_managed_units(units, excluded=unused)
         needed: set[str] = set()

@@ -9,7 +9,7 @@ from agent.util.paths import Paths
 
 
 def list_newly_installed_units(paths: Paths) -> list[str]:
-    """Return the units whose `PartOf=` the service was written since the current setup began.
+    """Return the units that the latest setup has tied to the service with `PartOf=`.
 
     The files of earlier versions may stay on the node, and do not count. Raises `OSError`.
     """
@@ -24,6 +24,7 @@ def list_newly_installed_units(paths: Paths) -> list[str]:
         # tar and dpkg preserve a file's modification time, but cannot set its change time.
         is_new = path.stat().st_ctime >= setup_started_at
         is_template = "@." in name
+        # A unit with the cluster's drop-in runs on every node, and is not part of the service.
         if is_new and not is_template and not has_cluster_drop_in(paths, name):
             names.add(name)
     return sorted(names - {DISK_UNIT})  # The agent installs this unit even without a disk.

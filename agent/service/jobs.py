@@ -30,8 +30,9 @@ def find_jobs(units: Units, managed: Collection[str], primary: Collection[str]) 
     insiders = {ACTIVE_TARGET, *managed}
     # The agent starts a managed unit on promotion if, for example, multi-user.target wants it.
     wanted_outside = [name for name in managed if units[name].related("WantedBy") - insiders]
+    # These units run without any timer, so they and the units that they pull in are not jobs.
     roots = {*primary, *on_demand, *(set(wanted_outside) - set(triggered))}
-    # Many timers list their own service in `Requires=`, which does not make it less of a job.
+    # Do not follow the dependencies of timers, because many list their own job in `Requires=`.
     permanent = find_pulled_in_units(roots, units, within=set(managed), skipping=TRIGGER_SUFFIXES)
     candidates = set(managed) - permanent
     return {

@@ -19,7 +19,7 @@ unescaped, so a command extends to the fields that systemctl appends after the a
 
 
 def parse_show_output(output: str) -> list[dict[str, str]]:
-    """Return the properties of each unit in the output of `systemctl show`, for any input.
+    """Return the properties of each unit in the output of `systemctl show`.
 
     A property that occurs several times, such as `ExecStart`, has its values joined by line breaks.
     Lines that are not properties are ignored.
@@ -28,6 +28,7 @@ def parse_show_output(output: str) -> list[dict[str, str]]:
     position = 0
     while position < len(output) and (entry := SHOW_ENTRY_PATTERN.match(output, position)):
         position = entry.end() + 1
+        # A command such as `ExecStart=` may span several lines, so it has its own groups.
         key = entry["command_key"] or entry["key"]
         if key:
             value = entry["command"] or entry["value"]

@@ -51,8 +51,9 @@ def find_outdated_files(
 ) -> FileContents:
     """Return the files that need to change, each with its new text, or "" to delete it.
 
-    This includes loader.conf if the release has different timing or service settings. It is safe
-    for nodes to differ in these for a while, because each vote states how long it binds.
+    This includes loader.conf if the release has different timing or service settings. Nodes get new
+    timing one after another. That is safe, because each node tells its peers how long its own votes
+    last.
     """
     current_settings = timing_settings(settings.timing) | vars(settings)
     release_settings = values_by_key(release.settings) if release else {}
@@ -122,7 +123,7 @@ def install_rollback_files(paths: Paths, changed: FileContents) -> None:
     apply_file_changes(rollback_files)
     run_logged_command("systemctl", "daemon-reload")
     run_logged_command("systemctl", "--root=/", "enable", "undo.timer")
-    # From here on, the timer cleans up after a power cut.
+    # From here on, the timer rolls back an installation that a power cut has interrupted.
     run_logged_command("systemctl", "restart", "undo.timer")
     # The test rolls back a single unchanged file. undo.sh deletes the list when it succeeds.
     save_rollback_snapshot(paths, [paths.installed_flag], "undo.timer", "")
@@ -199,7 +200,8 @@ def try_begin_file_trial(
     are the units that the change will restart.
 
     Raises `BusyError` if the node is active or runs the service. A conflicting file or an Apache
-    error raises it the first time, and returns False after that.
+    error also raises `BusyError`, so that the caller logs it. If the same problem was reported last
+    time, the result is False instead.
     """
     if load_state(paths, settings.timing).has_role or paths.probe.exists():
         raise BusyError("no other files now: this node is active")
@@ -273,12 +275,12 @@ def install_node_files(paths: Paths, settings: AgentSettings, release: Release |
     units = []
     if not is_installed or any("apache2" in str(path) for path in changed):
         units.append(apache)
-    # The cluster's timers and other non-service units that start at boot are always restarted, so
-    # that any new settings take effect.
+    # Restarting the cluster's timers and other non-service boot units starts them on a first
+    # installation, and makes them use their new files after an update.
     units += [name for name in list_boot_units(settings) if not name.endswith(".service")]
     if any("chrony" in str(path) for path in changed):
         units.append(CHRONY_UNIT_GLOB)
-    # An update checks for conflicting files here, and reports each conflict only once.
+    # An update checks for conflicting files, and backs up the old files for a rollback.
     if is_installed and not try_begin_file_trial(paths, settings, changed, units):
         return []
     # A first installation has skipped that check. It fails if an operator's file is in the way.
@@ -286,6 +288,7 @@ def install_node_files(paths: Paths, settings: AgentSettings, release: Release |
         raise ConfigError(conflict)
     if old_units := list_obsolete_boot_units(changed):
         run_logged_command("systemctl", "disable", "--now", *old_units)
+    # Record the files as the cluster's first, so that an interrupted installation can be repeated.
     update_manifest(paths, changed)
     apply_file_changes(changed)
     run_logged_command("systemctl", "daemon-reload")
@@ -342,5 +345,6 @@ def start_installer(paths: Paths) -> None:
         "--description=Cluster agent: bring the files of a release",
     ]
     run_systemd_command("systemd-run", *options, *command)
-    # Otherwise this process would begin its next run before the installer asked for the lock.
+    # The installer needs the lock that this agent holds. The flag makes the agent exit after this
+    # period, even if the installer has not asked for the lock by then.
     paths.lock_wanted_flag.touch()

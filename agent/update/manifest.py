@@ -148,7 +148,10 @@ def get_backup_path(path: Path) -> Path:
 
 
 def find_edited_file_warning(paths: Paths) -> str | None:
-    """Return a warning if an update has replaced a file that the operator edited, or None."""
+    """Return a warning if an update has replaced a file that the operator edited, or None.
+
+    An update saves a backup only of a file that was edited, so any backup causes the warning.
+    """
     backups = [path for path in map(get_backup_path, read_owned_files(paths)) if path.exists()]
     return (
         f"{backups[0]} has what somebody wrote into that file: {EDITED_FILE_HINT}"

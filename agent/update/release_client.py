@@ -239,7 +239,8 @@ class ReleaseClient(NamedTuple):
             # No release is stored yet, so only the file can say whom to trust.
             return signers
         # If all of the file's keys are in cloud-init's user data, it may be the file from first
-        # boot, restored by cloud-init. Those keys may have been revoked since, so it is ignored.
+        # boot, restored by cloud-init. Those keys may have been revoked since, so the file is
+        # ignored. A missing file also takes this branch.
         user_data = read_optional_text(self.paths.user_data) or ""
         if all(key in user_data for key in re.findall("AAAA[A-Za-z0-9+/]+", signers)):
             return current.allowed_signers
@@ -273,7 +274,7 @@ class ReleaseClient(NamedTuple):
         return chain
 
     def fetch_checked_agent(self, release: Release) -> bytes:
-        """Return a release's loader.py from disk, or else download it and run its self-check."""
+        """Return a release's agent (loader.py) from disk, or download it and run its self-check."""
         expected = release.agent_file
         paths = self.paths
         for path in (paths.agent_file, *paths.releases_dir.glob("*/loader.py")):
@@ -282,7 +283,7 @@ class ReleaseClient(NamedTuple):
         source = self.download(f"releases/{expected.sha256}/loader.py", expected.size)
         if len(source) != expected.size or hashlib.sha256(source).hexdigest() != expected.sha256:
             raise ConfigError("its loader.py is another one than it names, by size or SHA-256.")
-        # The self-check must end just before the agent's work for this period does.
+        # The self-check must end before `run_deadline`, when the agent's current run ends.
         timeout_seconds = min(
             COMMAND_TIMEOUT_SECONDS, max(0.0, self.run_deadline - 0.1 - time.monotonic())
         )
@@ -399,6 +400,7 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
     """
     last_check = read_last_release_check(paths)
     etag, digest = last_check.get("agent") or ("", "")
+    # A digest without an ETag means that an earlier download got no ETag from the site.
     if digest and not etag:  # Without ETags, every run would download the whole file.
         return
     headers = {"If-None-Match": etag} if etag else {}
@@ -416,7 +418,7 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
     is_unsigned = current and etag and digest != current.agent_file.sha256
     result = last_check | {
         "agent": [etag, digest],
-        # status.json shows this text. The key means that the uploaded file is being ignored.
+        # status.json shows this text.
         "ignored": UNSIGNED_AGENT_WARNING if is_unsigned else "",
     }
     if result != last_check:
@@ -448,7 +450,8 @@ def fetch_new_release(
     """
     last = read_last_release_check(paths)
     now = time.time()
-    # `known` is the ETag of the last response. A test of agent updates matches this line by text.
+    # The saved ETag expires, in case the response that carried it did not come from the web site. A
+    # test of agent updates matches this line by text.
     known = last.get("etag", "") if 0 <= now - last["at"] < RELEASE_REFETCH_SECONDS else ""
     with log_release_errors():
         response = request_with_proxy_fallback(

@@ -59,7 +59,8 @@ def fail_trial_on_file_conflict(paths: Paths, files: Mapping[Path, str]) -> None
 def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, build: str) -> None:
     """Back up files so that undo.sh can restore them and restart the given units.
 
-    The list of files is written last, because undo.sh acts as soon as it exists.
+    `build` identifies the agent that is on trial. The list of files is written last, because
+    undo.sh acts as soon as it exists.
     """
     shutil.rmtree(paths.rollback_dir, ignore_errors=True)
     names = [str(path) for path in files]
@@ -70,8 +71,8 @@ def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, buil
     paths.rollback_dir.mkdir(parents=True, exist_ok=True)
     write_atomic(paths.rollback_dir / "restart", units)
     write_atomic(paths.rollback_dir / "build", build)
-    # This identifies the process that makes the update, so that rollback.sh does not blame the
-    # update if that process fails.
+    # rollback.sh starts a rollback when the agent keeps crashing. This ID lets it ignore a crash of
+    # the current process, which still runs the code from before the update.
     write_atomic(paths.rollback_dir / "brought_by", os.environ.get("INVOCATION_ID", "") + "\n")
     os.sync()
     write_atomic(paths.rollback_list, "".join(f"{name}\n" for name in names), sync=True)
@@ -84,8 +85,11 @@ def replace_agent(release: Release, paths: Paths) -> None:
     """
     code = (paths.releases_dir / str(release.generation) / "loader.py").read_bytes()
     save_rollback_snapshot(paths, [paths.agent_file], "undo.timer", f"{release.build}\n")
-    try_systemctl("restart", "undo.timer")  # If this fails, three crashes still roll back.
+    # undo.timer restores the backup unless the new agent works in time. systemd also starts that
+    # rollback after three crashes in a row.
+    try_systemctl("restart", "undo.timer")
     write_atomic(paths.agent_file, code, sync=True)
+    # The flag says that the new agent is completely in place.
     paths.rollback_ready_flag.touch()
     logging.warning("File loader.py is replaced by that of release %d.", release.generation)
 
@@ -153,6 +157,7 @@ def record_good_trial_run(trial: str, last_good_trial: str | None, paths: Paths)
         # This is the first good run. The next one reads the file as `last_good_trial`.
         write_atomic(paths.trial_good_run, trial)
         return
+    # Agents up to 0.5.0 tracked a trial in other files. If one of them began this trial, clean up.
     if paths.legacy_trial.exists():
         update_manifest(paths, {})  # This records the files that older releases installed.
         for name in reversed(TRIAL_FILES_UNTIL_0_5_0.split()):

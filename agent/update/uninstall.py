@@ -41,6 +41,8 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
         raise ConfigError("this machine was made for its cluster: delete the machine instead")
     # systemd is queried directly, because the records of a stopped agent may be stale.
     managed = refresh_service_status(paths, (ACTIVE_TARGET,)).managed_units or ()
+    # Refuse while any unit is still tied to `active.target`. Units that the application no longer
+    # enables (dropped) do not count.
     joined = {unit.name for unit in managed if unit.pulled_in_by in (None, ACTIVE_TARGET)}
     if remaining := joined - list_dropped_units(paths):
         raise ConfigError(

@@ -230,16 +230,18 @@ class _JsonDecoder(NamedTuple):
         return self.decode_scalar(origin, items, key)
 
     def decode_record(self, record_class: Any, values: dict[str, Any]) -> Any:
-        """Build a record from a JSON object."""
+        """Build a record (a dataclass or named tuple) from a JSON object."""
         members = json_fields(record_class)
         arguments = {}
         for key, member in members.items():
             if key == UNKNOWN_KEYS:
+                # This field collects all keys that no other field claims, such as a newer agent's.
                 unknown = {name: item for name, item in values.items() if name not in members}
                 arguments[member.attribute] = unknown
             elif key not in values and member.default is not dataclasses.MISSING:
                 continue
             elif member.conversion:
+                # This field is stored as a string, and has its own function to parse it.
                 text = self.decode(str, values[key], key)
                 arguments[member.attribute] = member.conversion.decode(text)
             else:

@@ -29,7 +29,8 @@ class Paths:
         directory = "var/www/bootstrap" if self.has_dedicated_apache else "var/www/html"
         self.document_root = Path(self.root, directory)
         self.history_page = self.document_root / "history.jsonl"  # This is a copy of `history`.
-        # When the lease expires, the keeper removes both the probe and the staged probe.
+        # The load balancer requests the probe, which exists only on the active node. It is written
+        # as the staged probe first, and then renamed. Both are removed when the lease expires.
         self.probe = self.document_root / "probe.html"
         self.staged_probe = self.document_root / ".probe.html"
         self.status = self.document_root / "status.json"
@@ -80,6 +81,7 @@ class Paths:
         """
         self.state = self.runtime_dir / "state.json"
         self.boot_timestamp = self.runtime_dir / "booted"
+        # This holds how long a vote binds this node, so that it can wait that long after a reboot.
         self.promise_duration = self.config_dir / "promise_seconds"
         self.highest_voted_term = self.config_dir / "term"
         self.lease_until = self.runtime_dir / "lease_until"  # Apache reads the lease's end here.
