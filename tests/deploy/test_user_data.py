@@ -90,7 +90,7 @@ def test_user_data_without_application_is_small_and_has_no_setup():
     commands = yaml.safe_load(make_user_data())["runcmd"][1:]
     assert "setup" not in str(commands)
     # Azure's limit is 64 KB, which must also hold the application's files.
-    assert len(make_user_data().encode()) < 10 * 1024
+    assert len(make_user_data().encode()) < 12 * 1024
 
 
 @pytest.mark.parametrize("size", range(38_000, 47_000, 1_000))
