@@ -60,19 +60,23 @@ class SharedSettings:
     start_seconds: int = define_setting(
         60, "How long your service may take to start.", range(1, 3601)
     )
-    stop_seconds: int = define_setting(10, "How long it may take to stop as planned.", range(1, 61))
+    stop_seconds: int = define_setting(
+        10, "How long your service may take to stop in a planned move.", range(1, 61)
+    )
     wait_for_stop: bool = define_setting(
-        default=True, help_text="Of earlier versions: has no effect."
+        default=True, help_text="Ignored. Earlier versions used this setting."
     )
     health_seconds: int = define_setting(5, "How long a health check may take.", range(1, 61))
     unhealthy_after: int = define_setting(
-        3, "Failed rounds of checks until unhealthy.", range(1, 101)
+        3, "Failed rounds of health checks after which a node is unhealthy.", range(1, 101)
     )
     healthy_after: int = define_setting(
-        2, "Good rounds until a node is healthy again.", range(1, 101)
+        2, "Passed rounds of health checks after which a node is healthy again.", range(1, 101)
     )
     unhealthy: str = define_setting(
-        "stay", "What an unhealthy active node does if no other could serve.", ("stay", "stop")
+        "stay",
+        "What an unhealthy active node does if no other node can take over.",
+        ("stay", "stop"),
     )
 
 

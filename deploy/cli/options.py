@@ -104,6 +104,6 @@ def duration_option(default: str) -> Callable[[CommandFunction], CommandFunction
 key_option = click.option(
     "--key",
     default="",
-    help="SSH key file for signing releases.  [signing_key in cluster.toml, the lab's own key, or"
-    " the first key in ~/.ssh]",
+    help="SSH key file that signs releases. The default is signing_key in cluster.toml, or else"
+    " the first key in ~/.ssh. The local lab has its own key.",
 )
