@@ -343,3 +343,19 @@ def allow_fill(directory: Path) -> None:
     # The `bind` line is the call of `disk.py bind` in the application's setup script. The package
     # is the one that creates the directory's first content, such as mysql-server.
     print(f"The next active node that has the `bind` line fills {directory} from its package.")
+
+
+def revoke_stale_fill_permits() -> None:
+    """Withdraw `allow-fill` for each directory in which the active node has local files by now.
+
+    That happens if the package was published without its `bind` line. Filling the disk from
+    another node's copy would then hide the data that the service has written on this node.
+    """
+    if not os.path.ismount(MOUNT_POINT):
+        return
+    declared = read_declared_directories()
+    for permit in STORE_DIR.glob(f"{FILL_PERMIT_PREFIX}*"):
+        directory = decode_directory_name(permit.name.removeprefix(FILL_PERMIT_PREFIX))
+        if directory not in declared and directory.is_dir() and any(directory.iterdir()):
+            permit.unlink(missing_ok=True)
+            sync_store()

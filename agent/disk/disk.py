@@ -45,6 +45,7 @@ from agent.disk.directories import (
     find_fill_refusal,
     list_stored_directories,
     mount_directories,
+    revoke_stale_fill_permits,
     undeclare_directory,
 )
 from agent.disk.filesystem import (
@@ -285,6 +286,7 @@ def refresh_node() -> None:
     """
     try:
         update_declarations(added=list_stored_directories())
+        revoke_stale_fill_permits()
         warnings = list_disk_warnings()
     except (DiskError, RefusalError, OSError) as error:
         warnings = [f"The shared disk could not be checked: {error}"]

@@ -296,6 +296,20 @@ def test_allow_fill_command_lets_another_node_seed_shared_directory_once(running
     assert node1.read() == "package of node2"
 
 
+def test_fill_permission_is_revoked_once_active_node_has_local_data(running):
+    """The operator has published the package, but has forgotten its `bind` line."""
+    node1, node2 = running
+    node1.shell(f"rm -r {DATA}")
+    node1.disk(f"allow-fill {DATA}")
+    node1.disk("refresh")
+    assert node1.shell(f"ls -A {STORE}") == ".fill-var-lib-shop"
+    node1.shell(f"mkdir {DATA} && echo invoices > {DATA}/table")
+    node1.disk("refresh")
+    node2.disk(f"bind {DATA}")
+    node1.disk("leave")
+    assert "may be stale" in node2.disk("take", code=2)
+
+
 def test_unbind_command_lets_node_take_over_without_uncopied_directory(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
