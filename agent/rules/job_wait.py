@@ -77,8 +77,9 @@ def update_job_wait(
     elif service.state != ServiceState.UNKNOWN:
         wait = update_awaited_jobs(wait, service)
 
-    # `needed_at` is the last time at which only jobs delayed the handover.
-    if has_successor and wait.jobs:
+    # `needed_at` is the last time at which the handover had to wait, for jobs or for their data to
+    # reach the shared disk. A job that started in between would begin a new wait.
+    if has_successor and (wait.jobs or context.local.has_unflushed_data):
         return wait._replace(needed_at=now)
     # Keep the timers paused for a little longer, so that no job starts just before the handover.
     return wait if now - wait.needed_at < JOB_WAIT_GRACE_SECONDS else None

@@ -92,6 +92,21 @@ def test_paused_job_timer_resumes_after_handover_is_cancelled():
     assert simulation.active() == ["node1"]
 
 
+def test_timer_jobs_stay_paused_while_handover_waits_for_disk_flush():
+    simulation = start_cluster()
+    node = simulation.nodes["node1"]
+    context = simulation.contexts["node1"]
+    simulation.contexts["node1"] = context.with_local_status(has_unflushed_data=True)
+    simulation.repeat_job("node1", 20)
+    MOVES["drain"](simulation)
+    simulation.run_for(10)
+    started_at = node.state.job_wait.started_at
+    simulation.run_for(100)
+    assert simulation.active() == ["node1"]
+    assert node.job_timer_paused
+    assert node.state.job_wait.started_at == started_at
+
+
 def test_wait_for_timer_job_is_not_reset_if_peers_are_briefly_unhealthy():
     simulation = start_cluster()
     node = simulation.nodes["node1"]
