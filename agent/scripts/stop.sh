@@ -118,16 +118,22 @@ has_time_left() {
     [ "$remaining_cs" -gt 0 ]
 }
 
-# Add the cgroups that still have processes to `overran`. This must not delay their kill, so it starts no process.
-record_populated_cgroups() {
+# Kill the cgroups, and add those that still had processes to `overran`. Nothing may delay the kill, so this function
+# starts no process, and writes the file afterwards: without free memory, a write can block.
+kill_and_record_cgroups() {
+    populated_names=
     limit=lease
     if [ "$kill_at_cs" = "$stop_deadline_cs" ]; then
         limit=stop_seconds
     fi
     for cgroup in $cgroups; do
         if read -r _ is_populated < "/sys/fs/cgroup/$cgroup/cgroup.events" && [ "$is_populated" = 1 ]; then
-            echo "${cgroup##*/} $limit" >> overran
+            populated_names="$populated_names ${cgroup##*/}"
         fi
+    done
+    kill_cgroups
+    for populated_name in $populated_names; do
+        echo "$populated_name $limit" >> overran
     done
 }
 
@@ -184,8 +190,7 @@ stop_deadline_cs=$((now_cs + stop_seconds * 100 - kill_delay_cs))
 # This loop runs in the background, because step 4 can be slow on a busy machine.
 while [ -e stops ]; do
     if ! has_time_left; then
-        record_populated_cgroups
-        kill_cgroups
+        kill_and_record_cgroups
         remaining_cs=20 # Kill again soon, because systemd may still start a process.
     fi
     # Wake up at least twice a second: the agent may change the lease, or another run may finish the stop.
