@@ -169,11 +169,21 @@ mark_as_dropped() {
         '[Unit]' PartOf=active.target ConditionPathExists=/run/bootstrap/starts > "$aside_dir/$1.d/$dropped_drop_in"
 }
 
+# Usage: is_tied_to_role LINK
+# Succeed if the link's unit runs only on the active node. A unit that the service merely shares with the rest of the
+# system, such as Docker, runs on every node. The agent does not list such a unit in `service`.
+is_tied_to_role() {
+    case $1 in active.target.*) return 0 ;; esac
+    cut -d ' ' -f 1 service 2> /dev/null | grep -qxF -- "${1#*/}"
+}
+
 # Move the links that earlier setup scripts have created to $aside_dir.
 set_enabled_links_aside() {
     while read -r link; do
         if [ -L "$unit_dir/$link" ]; then
-            mark_as_dropped "${link#*/}" || return
+            if is_tied_to_role "$link"; then
+                mark_as_dropped "${link#*/}" || return
+            fi
             mkdir -p "$aside_dir/${link%/*}" || return
             mv -fT "$unit_dir/$link" "$aside_dir/$link" || return
         fi

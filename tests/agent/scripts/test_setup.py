@@ -378,10 +378,22 @@ for unit in web ssh; do
 done
 """
     node.install_version(make_version("web.service", text=text))
+    (node.etc / "service").write_text("web-log.service web.service\n")  # The agent's record.
     node.install_version(make_version("web.service"))
     links = node.etc.parent.glob("systemd/system/*.service.wants/*")
     assert [link.name for link in links] == ["ssh-log.service"]
     assert node.dropped_units == ["web-log.service"]
+
+
+def test_update_does_not_restrict_shared_dependency_to_active_node(node):
+    text = """cd ../../systemd/system
+mkdir web.service.wants
+ln -s ../docker.service web.service.wants
+"""
+    node.install_version(make_version("web.service", text=text))
+    node.install_version(make_version("web.service"))
+    assert not list(node.etc.parent.glob("systemd/system/web.service.wants/*"))
+    assert node.dropped_units == []
 
 
 def test_next_update_disables_units_left_by_interrupted_setup_script(node):
