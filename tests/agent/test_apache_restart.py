@@ -27,7 +27,7 @@ def test_passive_node_warns_until_apache_configuration_is_repaired(world):
     assert not run_until_warning_changes(world, status["warning"])["warning"]
 
 
-def test_log_and_cache_directories_are_added_only_for_second_apache_instance():
+def test_only_dedicated_apache_gets_its_own_log_and_cache_directories():
     drop_in = "/etc/systemd/system/{}.service.d/bootstrap.conf"
     dedicated = render_node_files(20, 8001, "", ())[drop_in.format("apache2@bootstrap")]
     service_section = dedicated.rpartition("\n[Service]\n")[2]

@@ -51,7 +51,7 @@ def list_setup_starts(world):
     ]
 
 
-def test_selected_node_sets_up_new_version_and_reports_progress(world):
+def test_node_reports_progress_of_application_update(world):
     assert run_and_read_progress(world) == (None, "")  # No release has an application.
     adopt_application(world, NEW)
     for _ in range(3):
@@ -71,7 +71,7 @@ def test_selected_node_sets_up_new_version_and_reports_progress(world):
     assert run_and_read_progress(world) == ("", "tries 2 0b0b0b0b once it gets the role")
 
 
-def test_votes_last_longer_as_soon_as_an_application_is_published(world):
+def test_publishing_an_application_extends_vote_duration(world):
     """Otherwise the node with the new version could never become active for its trial."""
     with_service = loader.derive_timing(*world.timing[:3], stop_seconds=10).promise_seconds
     run_and_read_progress(world)
@@ -89,7 +89,7 @@ def test_votes_last_longer_as_soon_as_an_application_is_published(world):
         ("store.service", ""),  # That unit starts it.
     ],
 )
-def test_unit_not_enabled_by_setup_is_reported_as_application_error(world, wanted_by, error):
+def test_application_error_is_reported_if_installer_leaves_unit_disabled(world, wanted_by, error):
     files = f"{NEW}\n{hashlib.sha256(b'').hexdigest()}  web.service"
     adopt_application(world, files)
     while not list_setup_starts(world):
@@ -107,7 +107,7 @@ def test_unit_not_enabled_by_setup_is_reported_as_application_error(world, wante
     assert world.read_marker_for("node1").application_error == ""
 
 
-def test_kill_during_update_keeps_old_version_or_resumes_setup(world):
+def test_application_update_resumes_after_agent_is_killed(world):
     etc = world.paths.config_dir
     adopt_application(world, NEW)
     run_and_read_progress(world)
@@ -136,7 +136,7 @@ def test_kill_during_update_keeps_old_version_or_resumes_setup(world):
     assert 5 < step < 19
 
 
-def test_new_version_waits_for_running_setup_to_finish(world):
+def test_application_update_waits_for_running_installer(world):
     adopt_application(world, NEW)
     (world.paths.config_dir / "setup.tries").touch()  # setup.sh is running apt for the old version.
     for _ in range(4):
@@ -149,7 +149,7 @@ def test_new_version_waits_for_running_setup_to_finish(world):
     assert len(list_setup_starts(world)) == 1
 
 
-def test_manually_installed_version_is_recorded_without_setup(world):
+def test_manually_installed_application_is_not_reinstalled(world):
     adopt_application(world, NEW, installed=True)
     run_and_read_progress(world)
     assert run_and_read_progress(world) == ("2 0b0b0b0b", "")
@@ -167,7 +167,7 @@ def test_agent_reports_application_manifest_that_it_cannot_decrypt(world, tmp_pa
     assert "failed to be decrypted" in run_and_read_progress(world)[1]
 
 
-def test_node_is_ineligible_in_agent_loop_that_installs_its_first_service(open_node):
+def test_node_is_ineligible_right_after_its_first_service_is_installed(open_node):
     """The run has a service's timing, but would become active without starting the unit."""
     world = open_node(me="node3", period=20, cycle_seconds=2)
     world.set_peer_active("node1")

@@ -24,7 +24,7 @@ def fake_configtest(world, code):
     write_program(world.bin_dir / "apache2ctl", script)
 
 
-def test_check_reports_invalid_setting_without_demoting_node(node):
+def test_check_command_reports_invalid_setting(node):
     node.write_settings(health_seconds="soon")
     result = node.run("check")
     assert result.code == 2
@@ -34,7 +34,7 @@ def test_check_reports_invalid_setting_without_demoting_node(node):
     )
 
 
-def test_check_reports_stopped_agent_and_wrong_cluster_key(node):
+def test_check_command_diagnoses_why_node_has_no_quorum(node):
     for peer in node.peers:
         node.set_peer_active(peer, acked_ms={})
     assert "its agent has not looked lately: `journalctl" in node.run("check").errors
@@ -65,7 +65,7 @@ ExecStartPost={ path=/usr/bin/docker ; argv[]=/usr/bin/docker run --restart POLI
 
 @pytest.mark.parametrize("unit", [COMPOSED, RUN], ids=["compose", "run"])
 @pytest.mark.parametrize(("policy", "code"), [("always", 2), ("unless-stopped", 2), ("no", 0)])
-def test_check_reports_docker_restart_policy(node, unit, policy, code):
+def test_check_command_reports_unsafe_docker_restart_policy(node, unit, policy, code):
     node.join_unit("shop.service")
     (node.bin_dir / "systemctl").write_text(
         f"#!/bin/sh\ncat << 'END'\nId=db.service\n\n{unit.replace('POLICY', policy)}\nEND\n"
@@ -80,7 +80,7 @@ def test_check_reports_docker_restart_policy(node, unit, policy, code):
     assert (message in result.errors) == bool(code)
 
 
-def test_check_passes_on_healthy_node_and_reports_modified_files(node):
+def test_check_command_fails_once_an_installed_file_is_modified(node):
     node.adopt_release(node.make_release())
     node.install_all_files()
     before = node.snapshot_files()
@@ -97,7 +97,7 @@ def test_check_passes_on_healthy_node_and_reports_modified_files(node):
     assert result.errors.endswith(f"will be replaced: {node.paths.agent_unit}\n")
 
 
-def test_check_command_fails_if_unit_stops_but_does_not_start_with_active_role(node):
+def test_check_command_fails_if_unit_has_part_of_but_no_wanted_by(node):
     """After `systemctl edit`, the unit's own target still starts it on every node."""
     edited = node.paths.agent_unit.parent / "billing.service.d/override.conf"
     edited.parent.mkdir(parents=True)
@@ -109,13 +109,13 @@ def test_check_command_fails_if_unit_stops_but_does_not_start_with_active_role(n
     assert "billing" not in node.run("check").errors
 
 
-def test_check_command_lists_units_tied_to_active_node_by_dependency(node):
+def test_check_command_lists_dependencies_that_run_only_on_active_node(node):
     node.paths.managed_units.write_text("shop.service\nworker.service shop.service\n")
     message = "worker.service runs on the active node alone, because of shop.service."
     assert message in node.run("check").journal.splitlines()
 
 
-def test_check_command_fails_if_agents_apache_is_tied_to_active_role(node):
+def test_check_command_fails_if_apache_would_run_only_on_active_node(node):
     drop_in = node.paths.agent_unit.parent / "apache2.service.d/bootstrap.conf"
     drop_in.parent.mkdir()
     drop_in.write_text("[Unit]\n")
@@ -130,7 +130,7 @@ def test_check_command_fails_if_agents_apache_is_tied_to_active_role(node):
     assert result.errors == f"loader.py: {reason}\n"
 
 
-def test_check_reports_all_problems_at_once(node):
+def test_check_command_reports_all_problems_at_once(node):
     write_program(node.paths.config_dir / "health.d/disk", "echo hunter2\nexit 3")
     node.join_unit("writer.service", "failed")
     fake_configtest(node, 1)
@@ -160,7 +160,7 @@ def test_check_reports_all_problems_at_once(node):
     assert "hunter2" not in result.errors + result.journal
 
 
-def test_check_ignores_blank_lines_in_list_of_units(node):
+def test_check_command_ignores_blank_lines_in_file_of_unit_names(node):
     node.join_unit("shop.service", "active")
     node.paths.managed_units.write_text("\n  \nworker.service shop.service\n\n")
     assert loader.known_units(node.paths) == ("shop.service", "worker.service")

@@ -26,7 +26,7 @@ def test_dry_run_prints_vote_and_changes_no_files(world, role):
     )
 
 
-def test_dry_run_without_metadata_fails_unless_identity_is_cached(world):
+def test_dry_run_needs_instance_metadata_unless_vm_identity_is_cached(world):
     world.serve_metadata(INSTANCE, Page("", 500))
     before = world.snapshot_files()
     result = world.run("--dry-run")
@@ -69,7 +69,7 @@ def test_running_boot_cleanup_manually_keeps_election_state(world):
     assert not world.paths.boot_timestamp.exists()
 
 
-def test_leave_hands_over_role_and_exits_once_peer_is_active(world):
+def test_leave_command_hands_over_active_role(world):
     world.start_as_active()
 
     def page(_):
@@ -97,7 +97,7 @@ def test_leave_command_returns_immediately_on_passive_node(node2):
     assert result.seconds < 0.5
 
 
-def test_concurrent_run_is_refused_and_keeps_state(world):
+def test_second_agent_process_refuses_to_run(world):
     world.start_as_active()
     with loader.acquire_agent_lock(world.paths, 0):
         before = world.paths.state.read_text()

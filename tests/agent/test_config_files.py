@@ -19,9 +19,7 @@ DIVISORS = "use a divisor of 60 between 2 and 60."
 @pytest.mark.parametrize(
     ("period", "cycle_seconds"), [(2, 2), (3, 3), (4, 2), (5, 5), (15, 3), (20, 2), (60, 2)]
 )
-def test_default_election_interval_divides_agent_loop_and_is_at_least_2s(
-    tmp_path, period, cycle_seconds
-):
+def test_default_election_interval_is_derived_from_timer_interval(tmp_path, period, cycle_seconds):
     path = tmp_path / "loader.conf"
     path.write_text(f"[loader]\nperiod_seconds = {period}\npause_seconds = 0\n")
     assert loader.read_agent_settings(path).timing == loader.derive_timing(period, cycle_seconds, 0)
@@ -116,7 +114,7 @@ def test_all_valid_timings_satisfy_protocol_inequalities():
         assert [rule for rule, holds in kept.items() if not holds] == [], settings
 
 
-def test_votes_last_longer_only_if_a_service_is_configured(tmp_path):
+def test_configuring_a_service_extends_vote_duration(tmp_path):
     paths = loader.Paths(str(tmp_path))
     paths.loader_conf.parent.mkdir(parents=True)
     paths.loader_conf.write_text("[loader]\nstop_seconds = 5\n")
@@ -285,7 +283,7 @@ CAUSES = {
 
 
 @pytest.mark.parametrize(("file", "content", "reason"), CAUSES.values(), ids=CAUSES)
-def test_status_names_invalid_file_and_setting_but_not_value(world, file, content, reason):
+def test_status_page_does_not_leak_value_of_invalid_setting(world, file, content, reason):
     find_input_file(world, file).write_text(content)
     assert world.run().code == 2
     status = world.read_status()
@@ -296,7 +294,7 @@ def test_status_names_invalid_file_and_setting_but_not_value(world, file, conten
     assert "hunter2" not in json.dumps(status)
 
 
-def test_failing_agent_keeps_time_of_last_election_round_in_status(world):
+def test_agent_failure_does_not_refresh_status_timestamp(world):
     world.paths.loader_conf.write_text("[agent]\n")
     assert world.run().code == 2
     status = world.read_status()  # Without a cached identity, the host name is used.
@@ -315,7 +313,7 @@ def test_failing_agent_keeps_time_of_last_election_round_in_status(world):
     assert status.keys() == before.keys()
 
 
-def test_status_names_exception_type_but_not_its_message(world):
+def test_status_page_does_not_leak_exception_message(world):
     world.run()
     crash = "def record_vm_pauses(*_, **__):\n    raise KeyError('hunter2')"
     agent = insert_after_definition(world.localize_agent(SOURCE), "record_vm_pauses", crash)

@@ -61,7 +61,7 @@ def run_in_cycle(world, number, step):
 # ---- Timing
 
 
-def test_run_cycles_every_two_seconds_until_end_of_period(world):
+def test_agent_polls_peers_every_two_seconds(world):
     cycles = record_cycles(world)
     result = world.run()
     assert result.code == 0
@@ -87,12 +87,12 @@ REMAINING_SECONDS = {
 @pytest.mark.parametrize(
     ("cycle_seconds", "phase", "left"), REMAINING_SECONDS.values(), ids=REMAINING_SECONDS
 )
-def test_agent_loop_deadline_falls_before_start_of_next_loop(cycle_seconds, phase, left):
+def test_agent_loop_ends_before_next_one_is_due(cycle_seconds, phase, left):
     times = loader.derive_timing(PERIOD, cycle_seconds, 0)
     assert loader.compute_remaining_run_seconds(times, 1_800_000_000 + phase) == pytest.approx(left)
 
 
-def test_agent_loop_that_starts_late_polls_at_once_and_ends_on_time(world):
+def test_agent_loop_ends_on_time_despite_late_start(world):
     world.advance_to_phase(15.2)
     world.start_as_active()
     cycles = record_cycles(world)
@@ -110,7 +110,7 @@ def count_traces(log):
     return sum("All reachable nodes (including local node)" in line for line in log)
 
 
-def test_uneventful_cycles_refresh_status_but_log_nothing(passive):
+def test_uneventful_election_rounds_are_not_logged(passive):
     passive.run()
     metrics = passive.paths.metrics
 
@@ -129,7 +129,7 @@ def test_uneventful_cycles_refresh_status_but_log_nothing(passive):
     assert result.errors == ""
 
 
-def test_lost_peer_is_logged_in_same_cycle(passive):
+def test_loss_of_peer_is_logged_immediately(passive):
     cycles = record_cycles(passive, lambda: count_traces(passive.read_log()), peer="node1")
     honest = passive.cloud.site(passive.hosts["node3"]).pages["/node2.html"]
 
@@ -149,7 +149,7 @@ def without_marker(honest, polls):
 
 
 @pytest.mark.parametrize(("status", "ends"), [(NOT_FOUND, False), (Page(), True)])
-def test_missing_heartbeats_demote_node_unless_peer_web_roots_were_wiped(world, status, ends):
+def test_active_node_tolerates_briefly_wiped_web_roots_on_peers(world, status, ends):
     """A web site deployment may delete the pages on all nodes at once."""
     for peer in world.peers:
         honest = world.cloud.site(world.hosts[peer]).pages["/node1.html"]
@@ -158,7 +158,7 @@ def test_missing_heartbeats_demote_node_unless_peer_web_roots_were_wiped(world, 
     assert world.run().has_logged("Removing") == ends
 
 
-def test_demotion_during_run_is_logged_immediately(world):
+def test_demotion_is_logged_immediately(world):
     change = "WARNING - Role changed from active to passive"
     cycles = record_cycles(world, lambda: any(change in line for line in world.read_log()))
     for peer in world.peers:
@@ -183,7 +183,7 @@ def node(open_node):
     return node
 
 
-def test_busy_systemd_delays_promotion_but_does_not_demote(node):
+def test_slow_systemd_does_not_demote_active_node(node):
     node.systemd.stay_busy(PERIOD)
     node.run()
     assert not node.is_active
@@ -210,7 +210,7 @@ def test_candidate_keeps_requesting_votes_while_systemd_is_slow(node):
     assert node.read_state()["released"] == 0
 
 
-def test_candidate_queries_systemd_once_per_cycle_but_polls_peers_often(node):
+def test_candidate_queries_systemd_only_once_per_election_round(node):
     polls = []
     for peer in node.peers:
         node.serve_marker(peer, lambda _, peer=peer: Page(node.sign_marker(node.make_marker(peer))))
@@ -263,7 +263,7 @@ def test_timed_out_service_start_is_retried_in_next_agent_loop(node):
     assert len(node.systemd.keepers) == 1
 
 
-def test_stop_cancels_pending_service_start(node):
+def test_stopping_service_cancels_its_pending_start(node):
     settings = loader.load_effective_settings(node.paths, None)
     executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
     node.systemd.verbs_to_drop = ["start"]
@@ -289,7 +289,7 @@ def test_service_counts_as_stopped_if_node_is_demoted_before_it_starts(node):
     assert executor.service.status.state == "stopped"
 
 
-def test_misconfigured_unit_is_logged_once_even_if_node_has_no_service(open_node):
+def test_misconfigured_unit_is_logged_only_once(open_node):
     node = open_node(period=PERIOD, cycle_seconds=CYCLE)
     apache = "apache2.service"
     drop_in = node.paths.agent_unit.parent / f"{apache}.d/bootstrap.conf"
@@ -330,7 +330,7 @@ def test_closed_connection_is_reopened_without_losing_peer(passive):
     assert count_traces(result.log) == 1  # node3 never counted as unreachable.
 
 
-def test_later_cycles_open_no_new_connections_threads_or_processes(passive):
+def test_repeated_polling_opens_no_new_connections_threads_or_processes(passive):
     def list_threads_and_children():
         tasks = Path(f"/proc/{passive.pid}/task")
         children = (tasks / tasks.parent.name / "children").read_text()
@@ -351,7 +351,7 @@ def test_later_cycles_open_no_new_connections_threads_or_processes(passive):
 # ---- Signals and handover
 
 
-def test_agent_exits_promptly_on_sigterm_without_counting_a_failure(passive):
+def test_agent_exits_promptly_on_sigterm(passive):
     run_in_cycle(passive, 1, lambda: os.kill(passive.pid, signal.SIGTERM))
     result = passive.run()
     assert result.code == (-signal.SIGTERM)
@@ -363,7 +363,7 @@ def test_agent_exits_promptly_on_sigterm_without_counting_a_failure(passive):
     assert passive.read_state()["failures"] == 0
 
 
-def test_running_agent_hands_over_and_exits_when_shutdown_is_requested(world):
+def test_agent_gives_up_active_role_on_shutdown(world):
     cycles = record_cycles(
         world, lambda: (world.is_active, len(cycles) == 2 and world.paths.leaving_flag.touch())
     )
@@ -408,7 +408,7 @@ def measure_memory_kb(world):
     )
 
 
-def test_cluster_of_101_nodes_stays_within_cycle_time_and_40_mb(open_node):
+def test_agent_stays_within_time_and_memory_limits_with_101_nodes(open_node):
     world = open_node(nodes=101, period=10, cycle_seconds=CYCLE)
     for peer in world.peers[70:]:
         world.serve_marker(peer, SILENT)
@@ -457,7 +457,7 @@ def test_single_error_from_local_apache_does_not_lower_election_priority(world):
     assert len(asked) == 2  # The check stops after one success.
 
 
-def test_peer_answering_403_is_polled_only_three_times_per_agent_loop(passive):
+def test_agent_limits_polling_of_peer_that_answers_403(passive):
     passive.serve_marker("node3", Page("", 403))
     passive.run()
     assert len(passive.cloud.site(passive.hosts["node3"]).asked_for("/node2.html")) == 3

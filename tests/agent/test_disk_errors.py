@@ -26,7 +26,7 @@ def run_in_mount_namespace(world, prepare):
     return world.run(prepare=[partial(enter_mount_namespace, script, published)])
 
 
-def test_full_disk_does_not_extend_lease_and_is_reported(world):
+def test_lease_is_not_extended_when_disk_is_full(world):
     world.start_as_active()
     end = loader.time.time() + world.timing.lease_seconds
     result = run_in_mount_namespace(world, 'full "$html"')
@@ -59,7 +59,7 @@ def test_vote_is_not_published_if_term_cannot_be_saved(node2):
     assert node2.read_marker_for("node1").vote.term == 1000
 
 
-def test_node_stays_active_if_it_cannot_write_log_or_list_of_service_units(world):
+def test_node_stays_active_if_nonessential_files_are_unwritable(world):
     world.join_unit("writer.service")
     world.systemd.properties = {"mailer.service": {"PartOf": "writer.service"}}
     world.systemd.properties["writer.service"] = {"ConsistsOf": "mailer.service"}

@@ -36,7 +36,7 @@ def evaluate(web, worker):
 
 
 @pytest.mark.parametrize("worker", [{}, {"ActiveState": "failed"}, {"Requires": "web.service"}])
-def test_unit_removed_by_update_is_still_fenced_but_not_started(worker):
+def test_agent_does_not_start_unit_removed_by_update(worker):
     status = evaluate({}, worker)
     assert {"queue.service", "worker.service"} <= {unit.name for unit in status.managed_units}
     assert (status.extra_start_units, status.warnings, status.failed_units) == ((), (), ())
@@ -87,9 +87,7 @@ def test_installed_unit_that_nothing_starts_is_reported_as_not_enabled(find_forg
         {"owner": "ssh.service"},
     ],
 )
-def test_running_triggered_or_unrelated_unit_is_not_reported_as_disabled(
-    find_forgotten, properties
-):
+def test_unit_that_needs_no_enabling_is_not_reported_as_disabled(find_forgotten, properties):
     assert find_forgotten(**properties) == ()
 
 
@@ -99,7 +97,7 @@ def test_unit_file_of_earlier_version_is_not_reported_as_disabled(world, find_fo
     assert find_forgotten() == ()
 
 
-def test_built_in_and_optional_package_units_are_not_reported_as_disabled(world, find_forgotten):
+def test_units_not_shipped_by_application_are_not_reported_as_disabled(world, find_forgotten):
     world.paths.agent_unit.with_name(loader.DISK_UNIT).write_text(f"[Unit]\nPartOf={TARGET}\n")
     optional = Path(world.paths.root, "lib/systemd/system/web-tcp.socket")
     optional.parent.mkdir(parents=True, exist_ok=True)

@@ -24,7 +24,7 @@ class Away(Feature):
 '''
 
 
-def test_agent_runs_with_all_features_removed_and_new_one_added(world, tmp_path):
+def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_path):
     for directory in ("agent", "systemd"):
         shutil.copytree(CHECKOUT_DIR / directory, tmp_path / directory)
     program = tmp_path / "agent/loader.py"

@@ -190,7 +190,7 @@ def test_election_state_is_parsed_from_golden_file(paths):
     assert loader.load_state(paths, examples.SETTINGS.timing) == examples.STATE
 
 
-def test_state_file_gains_one_key_while_handover_waits_for_timer_jobs(machine, paths):
+def test_state_file_records_that_handover_is_waiting_for_jobs(machine, paths):
     wait = loader.JobWait(started_at=1.5, needed_at=2.5, jobs=("backup.service",), is_closed=True)
     state = dataclasses.replace(examples.STATE, job_wait=wait)
     machine.save_state(state)
@@ -222,9 +222,7 @@ def test_election_state_with_default_values_matches_golden_file(machine, paths):
         (dataclasses.replace(examples.STATE, is_candidate=False), False),
     ],
 )
-def test_grep_in_agent_unit_recognizes_passive_non_candidate_in_state_file(
-    machine, paths, state, is_idle
-):
+def test_grep_in_unit_file_recognizes_idle_node_from_state_file(machine, paths, state, is_idle):
     unit = (CHECKOUT / "systemd/loader.service").read_text()
     pattern = re.search(r'grep -q "([^"]+)" state\.json', unit)[1]
     machine.save_state(state)
@@ -395,13 +393,13 @@ def busy_machine(machine, paths, monkeypatch):
     return machine
 
 
-def test_status_and_metrics_of_an_active_node_are_written(busy_machine, paths):
+def test_status_and_metrics_of_active_node_match_golden_files(busy_machine, paths):
     report_cycle(busy_machine, examples.STATE, {"node2": examples.MARKER})
     assert_recorded("status-active.json", read_status(paths))
     assert_recorded("metrics", paths.metrics.read_bytes())
 
 
-def test_status_of_a_passive_node_is_written(machine, paths):
+def test_status_of_passive_node_matches_golden_file(machine, paths):
     report_cycle(machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
     assert_recorded("status-passive.json", read_status(paths))
 
@@ -414,7 +412,7 @@ def test_status_and_metrics_match_golden_files_after_agent_failure(paths):
     assert_recorded("metrics-failed", paths.metrics.read_bytes())
 
 
-def test_history_of_a_failover_is_written(busy_machine, paths):
+def test_failover_history_matches_golden_file(busy_machine, paths):
     report_cycle(busy_machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
     # The wall clock is set, a release arrives, and node1 takes over from the silent node2.
     busy_machine.context = busy_machine.context._replace(generation=18)
@@ -426,7 +424,7 @@ def test_history_of_a_failover_is_written(busy_machine, paths):
     assert_recorded("history.jsonl", paths.history_page.read_bytes())
 
 
-def test_history_entry_is_written_and_read():
+def test_history_entry_matches_golden_file():
     line = loader.format_history_line("check", examples.WALL_SECONDS, examples.HISTORY_ENTRY)
     assert_recorded("history-entry.jsonl", line.encode())
     assert loader.parse_last_history_context(line) == examples.HISTORY_ENTRY
@@ -453,12 +451,12 @@ class FakeServer(requests.adapters.HTTPAdapter):
         return self.build_response(request, response)
 
 
-def test_scheduled_events_are_read():
+def test_azure_scheduled_events_are_parsed_from_golden_file():
     server = FakeServer(read_recording("scheduled-events.json"))
     assert loader.fetch_scheduled_events(server.session) == [examples.SCHEDULED_EVENT]
 
 
-def test_approval_of_an_event_is_sent_and_remembered(paths):
+def test_approval_of_azure_scheduled_event_matches_golden_files(paths):
     server = FakeServer(b"")
     for _ in range(2):
         loader.approve_scheduled_events(
@@ -540,7 +538,7 @@ def test_golden_file_examples_set_every_field_of_their_record(record):
     assert list(find_unset_fields(record)) == []
 
 
-def test_golden_file_coverage_check_finds_unset_fields_in_nested_records():
+def test_unset_fields_are_detected_in_nested_example_records():
     state = dataclasses.replace(
         examples.STATE, pauses={}, highest_voted_term=examples.TERM._replace(number=0)
     )

@@ -46,7 +46,7 @@ def node(tmp_path):
     return Node(tmp_path)
 
 
-def test_node_is_unhealthy_after_three_failures_and_healthy_after_two_passes(node):
+def test_health_state_changes_only_after_several_consecutive_results(node):
     node.write_check("disk", "exit 3")
     assert node.run_rounds(2) == ""
     node.write_check("disk", "exit 0")
@@ -77,7 +77,7 @@ def test_agent_and_health_script_parse_same_thresholds(node, text):
     assert node.run_rounds() == ""
 
 
-def test_checks_run_in_name_order_until_first_failure(node):
+def test_health_checks_run_in_name_order_until_first_failure(node):
     node.paths.loader_conf.write_text("[loader]\nunhealthy_after = 1\n")
     node.write_check("30-last", "touch last")
     node.write_check("20-fails", "echo no")
@@ -89,7 +89,7 @@ def test_checks_run_in_name_order_until_first_failure(node):
     assert not (node.paths.config_dir / "last").exists()
 
 
-def test_hidden_and_backup_files_are_not_run_as_checks(node):
+def test_hidden_and_backup_files_are_not_run_as_health_checks(node):
     node.paths.loader_conf.write_text("[loader]\nunhealthy_after = 1\n")
     for name in (".disk", "disk~", "disk.bak", "disk.dpkg-old", "disk.swp"):
         node.write_check(name, "exit 1")
@@ -98,14 +98,14 @@ def test_hidden_and_backup_files_are_not_run_as_checks(node):
     assert node.run_rounds() == ""
 
 
-def test_hanging_check_is_killed_and_fails(node):
+def test_hanging_health_check_times_out(node):
     node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
     node.write_check("hangs", "trap '' TERM; echo waits; while :; do read -r _ < /dev/zero; done")
     assert node.run_rounds() == "its health check hangs failed (no end in 1 s)"
     assert (node.paths.runtime_dir / "health.said").read_text() == "waits\n"
 
 
-def test_check_output_is_sanitized_and_readable_only_by_root(node):
+def test_health_check_output_is_readable_only_by_root(node):
     node.paths.loader_conf.write_text("[loader]\nunhealthy_after = 1\n")
     node.write_check(
         "talks", r"printf 'token=\033[31m\0b\n\n'; head -c 100000 /dev/zero; echo; exit 1"
@@ -118,7 +118,7 @@ def test_check_output_is_sanitized_and_readable_only_by_root(node):
 
 
 @pytest.mark.parametrize("command", ["yes", "tr '\\0' x < /dev/zero"])
-def test_check_with_endless_output_uses_bounded_memory(node, command):
+def test_health_check_with_endless_output_uses_bounded_memory(node, command):
     node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
     node.write_check("talks", f"exec {command}")
     node.script.write_text(f"ulimit -v 50000\n{node.script.read_text()}")
@@ -126,7 +126,7 @@ def test_check_with_endless_output_uses_bounded_memory(node, command):
     assert len((node.paths.runtime_dir / "health.said").read_text()) <= 1000
 
 
-def test_script_output_in_legacy_health_file_is_left_out_of_failure_message(node):
+def test_failure_message_omits_script_output_stored_by_older_agent(node):
     node.write_check("disk", "exit 1")
     node.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk says: token=secret\n")
     assert (
@@ -145,7 +145,7 @@ def test_full_disk_keeps_previous_health_result(node):
     assert node.paths.health.read_text() == before
 
 
-def test_missing_or_stale_health_result_fails_only_if_checks_exist(node):
+def test_node_with_health_checks_is_unhealthy_without_recent_result(node):
     settings = loader.AgentSettings()
     assert loader.find_health_failure(node.paths, settings) is None
     node.write_check("disk", "exit 0")
@@ -173,7 +173,7 @@ def world(world):
     return world
 
 
-def test_non_executable_check_warns_without_demoting_node(world):
+def test_non_executable_health_check_only_causes_warning(world):
     checks = world.paths.config_dir / "health.d"
     (checks / "disk").write_text("#!/bin/sh\nexit 1\n")
     (checks / "disk").chmod(0o644)

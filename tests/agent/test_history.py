@@ -44,7 +44,7 @@ def test_promotion_is_recorded_once_with_term_and_quorum(world):
     assert (world.paths.history.stat(), world.paths.history_page.stat()) == before
 
 
-def test_drain_is_recorded_with_command_and_signer(world):
+def test_history_records_who_drained_a_node(world):
     world.adopt_release(world.make_release())
     world.run()
     world.adopt_release(world.make_release(drained=["node1"]))
@@ -60,7 +60,7 @@ def test_drain_is_recorded_with_command_and_signer(world):
     assert asked["signed_by"] == "operator 1"
 
 
-def test_fencing_is_recorded_at_lease_end_time(world):
+def test_history_entry_for_fencing_carries_time_of_lease_expiry(world):
     world.run()
     world.advance_clock(20)
     loader.demote_node(world.paths)  # The keeper does this.
@@ -74,7 +74,7 @@ def test_fencing_is_recorded_at_lease_end_time(world):
     assert again["term"] > fence["term"]
 
 
-def test_role_loss_after_power_failure_is_marked_as_recorded_late(world):
+def test_history_marks_entry_as_late_if_written_after_power_failure(world):
     world.run()
     for path in (world.paths.state, world.paths.probe):
         path.unlink()
@@ -133,14 +133,14 @@ def test_history_is_trimmed_without_losing_recent_role_changes(world):
 
 
 @pytest.mark.parametrize("content", [b"\xff\n", b"[]\n", b'{"at": 1}\n', b"half a li"])
-def test_corrupt_history_file_does_not_stop_run(world, content):
+def test_agent_tolerates_corrupt_history_file(world, content):
     world.paths.history.parent.mkdir(parents=True, exist_ok=True)
     world.paths.history.write_bytes(content)
     assert world.run().code == 0
     assert world.is_active
 
 
-def test_promotion_and_demotion_in_one_cycle_are_both_recorded(world):
+def test_history_records_every_role_change_within_one_election_round(world):
     world.run()
     state = loader.load_state(world.paths, world.timing)
     context = loader.parse_last_history_context(world.paths.history.read_text())

@@ -47,7 +47,7 @@ def test_booting_node_becomes_active_despite_slow_metadata(open_node, cycle_seco
     assert 10 < result.seconds < 20
 
 
-def test_node_identifies_itself_despite_name_case_and_no_load_balancer_data(world):
+def test_node_identifies_itself_from_imperfect_instance_metadata(world):
     page = world.cloud.site(world.metadata_host).pages[INSTANCE]
     world.serve_metadata(INSTANCE, replace(page, body=page.body.replace("node1", "Node1")))
     world.serve_metadata(LOAD_BALANCER, SILENT)

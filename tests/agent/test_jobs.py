@@ -38,11 +38,11 @@ def test_becoming_active_does_not_start_any_unit_of_a_timer_job():
     assert (status.running_jobs, status.warnings) == ((), ())
 
 
-def test_timer_job_is_kept_from_starting_as_a_dependency_of_its_timer():
+def test_starting_a_timer_does_not_start_the_job_it_requires():
     assert evaluate(timer={"Requires": JOB}).eager_job_units == (STEP, JOB)
 
 
-def test_queued_start_of_held_back_job_is_cancelled_before_it_is_released(world, monkeypatch):
+def test_queued_start_of_blocked_job_is_cancelled_before_unblocking(world, monkeypatch):
     controller = loader.ServiceController(world.paths, (TIMER,), None, None)
     controller.status = evaluate(timer={"Requires": JOB}, job={"Job": "12"})
     controller.inhibit_units([JOB])
@@ -56,7 +56,7 @@ def test_queued_start_of_held_back_job_is_cancelled_before_it_is_released(world,
     assert not held_job.exists()
 
 
-def test_failed_job_is_only_warning_even_if_its_timer_requires_it():
+def test_failed_timer_job_only_causes_warning():
     status = evaluate(timer={"Requires": JOB}, job={"ActiveState": "failed"})
     assert status.failed_units == ()
     assert status.warnings == (f"{JOB} has failed",)
@@ -77,7 +77,7 @@ def test_timer_job_counts_as_running_while_any_of_its_units_runs(part, how):
     assert evaluate(**{part: WORKING[how]}).running_jobs == (JOB,)
 
 
-def test_exited_step_with_remain_after_exit_does_not_keep_timer_job_running():
+def test_exited_remain_after_exit_unit_does_not_count_as_running_job():
     step = {"ActiveState": "active", "SubState": "exited", "RemainAfterExit": "yes"}
     assert evaluate(step=step).running_jobs == ()
 
@@ -99,7 +99,7 @@ def test_handover_does_not_pause_timer_if_running_job_is_bound_to_it():
     assert evaluate(timer={"BoundBy": JOB}, job={"BindsTo": TIMER}).armed_triggers == ()
 
 
-def test_stop_is_blamed_on_crashed_dependency_even_if_others_stopped_cleanly():
+def test_service_stop_is_attributed_to_its_crashed_dependency():
     """Twenty dependencies make it unlikely that the order of a set hides the fault."""
 
     def make_unit(name, state, **properties):

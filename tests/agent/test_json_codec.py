@@ -49,13 +49,13 @@ def test_records_round_trip_with_their_declared_keys():
     assert decoded.shapes["a"].color is Color.RED
 
 
-def test_missing_keys_use_defaults_or_are_reported_by_key():
+def test_missing_json_key_is_an_error_unless_field_has_default():
     assert from_json(Drawing, {"other": 1}) == Drawing()
     with pytest.raises(KeyError, match="title"):
         from_json(Shape, {"name": "line"})
 
 
-def test_sparse_output_omits_defaults_and_sorts_keys():
+def test_sparse_json_output_omits_default_values():
     shape = Shape("line", corners=(Point(0, 2),))
     assert json.dumps(to_json(shape, sparse=True)) == '{"points": [[0, 2]], "title": "line"}'
 
@@ -76,7 +76,7 @@ def test_two_fields_cannot_share_a_key():
         to_json(Twice(1, 2))
 
 
-def test_a_union_with_str_accepts_unknown_enum_values():
+def test_field_typed_enum_or_str_accepts_unknown_value():
     assert from_json(Color | str, "red") is Color.RED
     assert from_json(Color | str, "blue") == "blue"
     assert from_json(Color | None, None) is None

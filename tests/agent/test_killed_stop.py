@@ -31,7 +31,7 @@ def report_kill(node):
     )
 
 
-def test_killed_unit_is_in_status_for_a_day_and_in_history_once(node):
+def test_status_warns_about_killed_unit_for_one_day(node):
     message = report_kill(node)
     run_periods(node, 2)
     status = node.read_status()
@@ -53,7 +53,7 @@ def test_killed_unit_is_reported_only_after_whole_service_has_stopped(node):
 
 
 @pytest.mark.slow
-def test_webhook_is_notified_once_whenever_slow_stopping_unit_is_killed(node):
+def test_webhook_is_notified_once_per_killed_unit(node):
     configure_webhook(node)
     expected = []
     for _ in range(2):
@@ -73,7 +73,7 @@ def test_webhook_is_notified_once_whenever_slow_stopping_unit_is_killed(node):
         ),
     ],
 )
-def test_message_names_each_unit_with_limit_that_it_exceeded(text, parts):
+def test_warning_names_stop_timeout_that_each_killed_unit_exceeded(text, parts):
     message = loader.parse_killed_stop(text, 0, 10).message
     assert [part for part in parts if part not in message] == []
 

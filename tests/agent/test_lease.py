@@ -72,7 +72,7 @@ def test_node_gives_up_election_if_fencing_process_cannot_start(
     assert state["failures"] == 1
 
 
-def test_losing_fencing_process_or_health_probe_page_forces_new_term(world):
+def test_death_of_fencing_process_forces_new_election_term(world):
     world.run()
     first = world.read_status()["term"]
     world.systemd.kill_keeper()

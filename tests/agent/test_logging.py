@@ -49,7 +49,7 @@ def test_log_has_documented_lines_in_order_with_timestamps(open_node, me, peer, 
     assert all(map(line_prefix.match, node.paths.logfile.read_text().splitlines()))
 
 
-def test_journal_logs_only_changes_and_warns_on_role_change(world, monkeypatch):
+def test_agent_logs_to_journal_only_when_its_state_changes(world, monkeypatch):
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")
     assert [world.run().journal for _ in range(2)] == [f"<4>active: {ACTIVE_REASON}", ""]
     world.paths.last_logged_role.write_text(

@@ -62,7 +62,7 @@ PUBLIC_ADDRESSES = {
 
 @responses.activate
 @pytest.mark.parametrize(("response", "address"), PUBLIC_ADDRESSES.values(), ids=PUBLIC_ADDRESSES)
-def test_load_balancer_metadata_failure_only_leaves_public_ip_unknown(response, address):
+def test_vm_identity_is_fetched_even_if_load_balancer_metadata_fails(response, address):
     responses.get(INSTANCE_URL, json=INSTANCE)
     responses.get(BALANCER_URL, **response)
     found = loader.fetch_identity(loader.create_session())

@@ -64,7 +64,7 @@ def test_future_job_is_not_reported_as_missed(world):
 
 
 @pytest.mark.parametrize(("state", "seconds"), [("waiting", HOUR), ("running", -60)])
-def test_active_node_publishes_due_time_of_waiting_or_running_job(world, state, seconds):
+def test_active_node_tells_peers_when_timer_job_is_due(world, state, seconds):
     at = int(loader.time.time()) + seconds
     set_timer_due(world, at, state)
     world.run()
@@ -125,7 +125,7 @@ def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     assert world.read_marker_for("node2").job_due_times == {TIMER: 1_800_000_000}
 
 
-def test_paused_job_timer_resumes_if_no_peer_wants_to_take_over_anymore(world):
+def test_paused_job_timer_resumes_if_handover_is_cancelled(world):
     begin_wait_for_job(world)
     world.set_peer_voting("node2")
     started_at = loader.time.time()

@@ -20,7 +20,7 @@ from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_
 pytestmark = pytest.mark.slow
 
 
-def test_changed_webhook_url_is_told_at_once_which_node_is_active(world):
+def test_new_webhook_is_told_which_node_is_active(world):
     configure_webhook(world)
     run_periods(world, 2)
     configure_webhook(world, address="/secret#new")  # A new URL for the same endpoint.
@@ -28,7 +28,7 @@ def test_changed_webhook_url_is_told_at_once_which_node_is_active(world):
     assert list_messages(world) == ["lab: node1 is active."] * 2
 
 
-def test_failover_message_names_previous_node_and_lost_redundancy(open_node):
+def test_failover_notification_names_previously_active_node(open_node):
     node = open_node(me="node2")
     node.set_peer_active("node1")
     configure_webhook(node)
@@ -59,7 +59,7 @@ def test_unreachable_node_is_reported_after_alert_delay(world):
     assert list_messages(world)[1:] == [f"lab: {weak}"]
 
 
-def test_webhook_that_rejected_message_is_retried_with_current_state(world):
+def test_rejected_notification_is_retried_with_current_state(world):
     configure_webhook(world)
     run_periods(world, 2)
     world.cloud.site(WEBHOOK_HOST).pages["/secret"] = NOT_FOUND  # The webhook was revoked.
@@ -108,7 +108,7 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
     assert list_messages(node) == [f"lab: Nobody is active: {reason}."] * (not alerted)
 
 
-def test_hanging_webhook_delays_no_run_and_gets_message_once_it_answers(world):
+def test_notification_is_resent_after_hanging_webhook_recovers(world):
     configure_webhook(world, SILENT)
     run_periods(world, 3)
     assert world.is_active
@@ -133,7 +133,7 @@ def test_webhook_request_times_out_if_server_or_proxy_never_answers(scheme, is_p
             loader.post_to_webhook(session, f"{scheme}://{address}/secret", "{}", 0.2)
 
 
-def test_post_succeeds_if_webhook_hangs_after_accepting():
+def test_notification_counts_as_sent_if_webhook_hangs_after_accepting_it():
     with open_web_servers() as web:
         site = web.site(WEBHOOK_HOST)
         site.pages["/secret"] = Page("ok", pause_seconds=LONG)
@@ -141,7 +141,7 @@ def test_post_succeeds_if_webhook_hangs_after_accepting():
     assert len(site.asked) == 1
 
 
-def test_webhook_errors_cause_few_duplicate_messages(world):
+def test_webhook_errors_cause_few_duplicate_notifications(world):
     answers = cycle([Page("done", 302), Page("done", 502)])
     configure_webhook(world, lambda _: next(answers))
     copies = [run_periods(world) or len(list_messages(world)) for _ in range(24)]
@@ -207,5 +207,5 @@ def test_discord_message_is_truncated_to_its_limit():
         ("https://ntfy.sh/alerts", ""),
     ],
 )
-def test_only_discord_is_asked_to_confirm_message(address, suffix):
+def test_only_discord_webhook_url_gets_confirmation_parameter(address, suffix):
     assert loader.add_confirmation_parameter(address) == address + suffix

@@ -103,7 +103,7 @@ def render_status_output(world):
 
 
 @pytest.mark.parametrize("name", loader.RECURRING_TASKS)
-def test_long_failing_task_is_reported_until_the_task_is_disabled(world, name):
+def test_recurring_task_that_fails_for_days_is_reported_as_overdue(world, name):
     stop, hint, disable = FAILURES[name]
     stop(world)
     run_periods(world, 2)
@@ -130,7 +130,7 @@ def test_new_cluster_has_no_overdue_tasks(world):
     assert not (world.paths.runtime_dir / "news.json").exists()
 
 
-def test_updates_are_not_overdue_before_first_patch_window_ends(world):
+def test_os_updates_are_not_overdue_before_first_maintenance_window_ends(world):
     set_patch_window(world)
     run_periods(world, 2)
     for seconds, is_reported in ((7 * DAY + loader.PATCH_WINDOW_SECONDS, False), (8 * DAY, True)):
@@ -148,7 +148,7 @@ def test_downtime_and_clock_steps_do_not_make_tasks_overdue(world, name):
         assert not any(world.read_status()["overdue"].values()), days
 
 
-def test_active_node_sends_one_message_for_overdue_tasks_of_peers(world):
+def test_active_node_notifies_webhook_once_about_overdue_tasks_of_peers(world):
     configure_webhook(world)
     run_periods(world, 2)
     for peer in world.peers:
@@ -177,7 +177,7 @@ def test_failure_duration_of_recurring_task_excludes_node_downtime(last, now, si
     assert loader.update_task_failures(loader.TaskFailures(*last), [], now) == (now, {})
 
 
-def test_failures_of_recurring_tasks_are_saved_hourly_and_survive_reboot(world):
+def test_recorded_failures_of_recurring_tasks_survive_reboot(world):
     break_release_site(world)
     run_periods(world, 2)
     saved = world.paths.overdue_state.read_text()
@@ -195,7 +195,7 @@ def test_failures_of_recurring_tasks_are_saved_hourly_and_survive_reboot(world):
 
 
 @pytest.mark.parametrize("codename", ["jammy", "noble", "resolute", "bookworm", "trixie"])
-def test_each_supported_system_has_end_of_support(world, codename):
+def test_every_supported_os_version_has_end_of_life_date(world, codename):
     (world.root / "etc/os-release").write_text(f"VERSION_CODENAME={codename}\n")
     world.advance_clock(1_950_000_000 - loader.time.time())  # This is in October 2031.
     assert loader.is_os_unsupported(SimpleNamespace(paths=world.paths))

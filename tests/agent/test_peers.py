@@ -47,7 +47,7 @@ def find_log_lines(world, result, peer, text):
     return [line for line in result.log if world.nodes[peer]["public_ip"] in line and text in line]
 
 
-def test_misbehaving_peers_are_ignored_and_logged_without_delaying_run(open_node):
+def test_agent_ignores_misbehaving_peers(open_node):
     def break_peer(world, peer, case):
         world.serve_marker(peer, BAD_PEERS[case][0])
 
@@ -61,7 +61,7 @@ def test_misbehaving_peers_are_ignored_and_logged_without_delaying_run(open_node
             assert "/node1.html" in world.cloud.site(world.hosts[peer]).cut_off
 
 
-def test_losing_quorum_demotes_node_without_backoff(world):
+def test_losing_quorum_demotes_active_node(world):
     world.start_as_active()
     world.take_offline(*world.peers, page=SILENT)
     runs = [world.run() for _ in range(2)]
@@ -96,7 +96,7 @@ def test_node_resuming_after_lease_expiry_demotes_itself_before_polling(world):
     assert "rests for" in world.read_status()["reason"]
 
 
-def test_heartbeat_is_published_for_flaky_peer_but_not_for_offline_peer(world):
+def test_agent_stops_publishing_heartbeat_only_for_peer_that_stays_offline(world):
     world.start_as_active()
     honest = world.cloud.site(world.hosts["node3"]).pages["/node1.html"]
     missing = iter([True] * 2)
@@ -235,7 +235,7 @@ def test_heartbeats_are_compatible_with_oldest_agent_version(world):
     assert all(f'"{name}": ' in published for name in first)
 
 
-def test_peer_with_stale_marker_counts_as_unreachable(world):
+def test_peer_with_stale_heartbeat_counts_as_unreachable(world):
     world.run()
     world.serve_marker("node3", Page(world.sign_marker(world.make_marker("node3"))))
     world.run()
@@ -247,7 +247,7 @@ def test_peer_with_stale_marker_counts_as_unreachable(world):
     assert result.has_logged("heard nothing new")
 
 
-def test_heartbeat_page_is_human_readable_and_omits_cluster_key(world):
+def test_heartbeat_page_is_human_readable(world):
     world.run()
     page = (world.paths.document_root / "node2.html").read_text()
     assert page.startswith("<!doctype html><title>node1 sees node2</title>\n")

@@ -13,7 +13,7 @@ from tests.agent.support.world import insert_after_definition
 FAILED = Reason("service_failed", "its service failed: a.service", unit="a.service", disk="")
 
 
-def test_status_reason_keeps_its_code_when_text_is_appended():
+def test_appending_text_to_status_message_keeps_its_reason_code():
     assert str(FAILED) == "its service failed: a.service"
     assert loader.to_json([FAILED]) == ["its service failed: a.service"]
     longer = FAILED.with_suffix("; the next try is in 5 s")
@@ -22,7 +22,7 @@ def test_status_reason_keeps_its_code_when_text_is_appended():
     assert longer.describe_code() == FAILED.describe_code() == expected
 
 
-def test_status_reason_reports_its_own_code_and_that_of_its_cause():
+def test_status_includes_reason_code_of_underlying_cause():
     larger = Reason("gave_up", f"node1 gave the role up: {FAILED}", cause=FAILED)
     assert larger.describe_code() == {"code": "gave_up", "cause": FAILED.describe_code()}
     stored = loader.parse_reason(loader.to_json(larger))
@@ -62,7 +62,7 @@ def fail_health_check(world):
         (fail_health_check, "`sudo cat /run/bootstrap/health.said`"),
     ],
 )
-def test_hints_depend_on_reason_codes_not_on_messages(world, cause_fault, hint):
+def test_troubleshooting_hints_do_not_depend_on_wording_of_status(world, cause_fault, hint):
     cause_fault(world)
     agent = insert_after_definition(world.localize_agent(loader.SOURCE), "Reason", REWORD_REASONS)
     world.paths.agent_file.write_text(agent)

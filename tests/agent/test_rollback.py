@@ -47,9 +47,7 @@ def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_pa
     ] * 2
 
 
-def test_agent_still_recognizes_its_own_files_after_config_backup_is_restored(
-    tmp_path, monkeypatch
-):
+def test_agent_can_update_its_files_after_config_backup_is_restored(tmp_path, monkeypatch):
     paths = loader.Paths(str(tmp_path))
     unit = "systemd/new.service"
     paths.config_dir.mkdir(parents=True)

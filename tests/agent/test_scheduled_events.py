@@ -46,7 +46,7 @@ def assert_handed_over(world, result, kind):
 # ---- Handover and approval
 
 
-def test_scheduled_event_causes_handover_then_single_approval(world):
+def test_azure_maintenance_event_is_approved_after_handover(world):
     world.announce_events("Freeze")
     assert_handed_over(world, world.run(), "Freeze")
     assert world.list_approved_events() == []  # The load balancer has to notice first.
@@ -63,7 +63,7 @@ def test_scheduled_event_causes_handover_then_single_approval(world):
     assert world.is_active
 
 
-def test_azure_event_already_in_progress_causes_handover_and_is_not_approved(world):
+def test_azure_event_already_in_progress_is_not_approved(world):
     kinds = ("Preempt", "Reboot", "Redeploy", "Terminate")
     world.announce_events(*kinds, EventStatus="Started", NotBefore="")
     assert_handed_over(world, world.run(), ", ".join(kinds))
@@ -72,7 +72,7 @@ def test_azure_event_already_in_progress_causes_handover_and_is_not_approved(wor
 
 
 @pytest.mark.parametrize("response", [Page("", 500), SILENT])
-def test_failed_approval_is_resent_in_next_run(world, response):
+def test_failed_approval_of_azure_event_is_retried(world, response):
     world.start_as_passive()
     world.set_peer_active("node2")
     world.announce_events("Freeze")
@@ -86,7 +86,7 @@ def test_failed_approval_is_resent_in_next_run(world, response):
 
 
 @pytest.mark.parametrize("azures_names", [["node1", "Node2"], ["web_1", "Web_2"]])
-def test_event_that_also_affects_active_peer_is_approved_after_it_hands_over(world, azures_names):
+def test_azure_event_is_not_approved_while_it_affects_active_peer(world, azures_names):
     """Azure's VM names may differ from the node names, and come in any letter case."""
     for node, machine in zip(("node1", "node2"), azures_names, strict=True):
         if machine.lower() != node:
@@ -129,7 +129,7 @@ def test_less_preferred_node_approves_reboot_without_waiting_for_peer(open_node)
     assert world.list_approved_events() == ["the Reboot"]
 
 
-def test_node_stays_active_and_approves_if_no_peer_can_take_over(world):
+def test_active_node_approves_azure_event_if_no_peer_can_take_over(world):
     for peer in world.peers:
         world.set_peer_voting(peer, rank=EVENT_PENDING_RANK)
     world.announce_events("Freeze")
@@ -152,7 +152,7 @@ IRRELEVANT_RESPONSES = {
 
 
 @pytest.mark.parametrize("arrange", IRRELEVANT_RESPONSES.values(), ids=IRRELEVANT_RESPONSES)
-def test_unrelated_events_and_metadata_errors_do_not_demote_or_delay(world, arrange):
+def test_irrelevant_azure_events_and_metadata_errors_do_not_demote_node(world, arrange):
     arrange(world)
     result = world.run()
     assert result.code == 0
@@ -201,7 +201,7 @@ def test_slow_scheduled_events_response_is_used_without_asking_again(
     assert contents == [None, None, {"StartRequests": [{"EventId": "the Freeze"}]}]
 
 
-def test_default_timing_hands_over_within_30_second_preempt_notice():
+def test_default_timing_allows_handover_within_spot_eviction_notice():
     """The notice must cover one fetch per run, two cycles and the load balancer's probe."""
     times = loader.AgentSettings().timing
     probe_seconds = 5

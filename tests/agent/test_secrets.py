@@ -27,7 +27,7 @@ def config_dir(world):
     return world.paths.config_dir
 
 
-def test_setup_runs_for_new_version_even_if_only_secrets_changed(world, config_dir):
+def test_application_is_reinstalled_if_only_its_secrets_changed(world, config_dir):
     assert list_setup_starts(world)
     assert (config_dir / "setup.version").read_text() == "0b0b0b0b\n"
     assert run_and_read_progress(world) == ("", "sets 2 0b0b0b0b up")
@@ -36,7 +36,7 @@ def test_setup_runs_for_new_version_even_if_only_secrets_changed(world, config_d
     assert run_and_read_progress(world) == ("", "tries 2 0b0b0b0b once it gets the role")
 
 
-def test_setup_is_repeated_if_it_did_not_install_the_new_secrets(world, config_dir):
+def test_application_install_is_repeated_if_new_secrets_are_missing(world, config_dir):
     """The setup.sh of an older release ignores secrets."""
     (config_dir / "setup.done").touch()
     assert run_and_read_progress(world) == ("", "sets 2 0b0b0b0b up")

@@ -122,7 +122,7 @@ STOPS_AT_IMPORT = {
 
 
 @pytest.mark.parametrize(("line", "reason"), STOPS_AT_IMPORT.values(), ids=STOPS_AT_IMPORT)
-def test_agent_that_fails_at_import_is_refused(world, line, reason, monkeypatch):
+def test_agent_update_that_fails_at_import_is_refused(world, line, reason, monkeypatch):
     if "no end" in reason:
         # This version honours the timeout.
         monkeypatch.setattr(loader, "run_command", REAL_RUN_COMMAND)
@@ -136,7 +136,7 @@ def test_agent_that_fails_at_import_is_refused(world, line, reason, monkeypatch)
     assert not world.paths.staged_agent.exists()
 
 
-def test_self_check_uses_no_network_and_changes_no_files(world):
+def test_self_check_option_has_no_side_effects(world):
     before = world.snapshot_files()
     result = world.run("--self-check")
     assert result.code == 0
@@ -183,7 +183,7 @@ def test_agent_is_rolled_back_after_crash_but_not_after_config_error(world, code
     assert world.read_status()["release"]["proven"]
 
 
-def test_update_fails_until_conflicting_foreign_file_is_renamed(world):
+def test_agent_update_refuses_to_overwrite_unrelated_file(world):
     theirs = world.paths.config_dir / "patch.sh"
     before = world.paths.agent_file.read_text()
     theirs.write_text("theirs")
@@ -249,7 +249,7 @@ def test_agent_update_rolled_back_during_network_outage_is_retried(world):
     run_until_installed(world, newer)
 
 
-def test_crashing_agent_still_installs_fixed_release(world):
+def test_crashing_agent_can_still_update_itself_to_fixed_version(world):
     fixed_agent = world.localize_agent(SOURCE)
     world.paths.agent_file.write_text(make_crashing_agent(world))
     world.publish(world.make_release(fixed_agent))
@@ -285,7 +285,7 @@ def test_files_installed_by_legacy_agent_are_added_to_manifest(world):
 # ---- Update order
 
 
-def test_agent_update_waits_for_its_turn_and_for_instance_metadata(node2):
+def test_agent_update_waits_until_previous_node_has_updated(node2):
     before = node2.paths.agent_file.read_text()
     newer = before + "# newer\n"
     node2.publish(node2.make_release(newer))
@@ -327,7 +327,7 @@ def test_power_loss_during_update_leaves_working_agent(world):
     assert run_like_systemd(world) == 0
 
 
-def test_full_disk_keeps_current_release_and_agent(world):
+def test_full_disk_during_update_leaves_current_agent_intact(world):
     before = world.paths.agent_file.read_text()
     world.publish(world.make_release(before + "# newer\n"))
     is_full = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (5000, 5000))

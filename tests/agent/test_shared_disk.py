@@ -20,23 +20,21 @@ from tests.agent.support.fake_systemd import write_program
     ],
     ids=["service runs", "service is starting", "only the disk"],
 )
-def test_passive_node_records_on_disk_that_service_was_started_on_peer(
-    world, units, is_serving, is_recorded
-):
+def test_passive_node_records_that_service_has_run_on_peer(world, units, is_serving, is_recorded):
     world.set_peer_active("node2", enabled_units=units, is_serving=is_serving)
     world.take_offline("node3")
     world.run()
     assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists() == is_recorded
 
 
-def test_active_node_records_on_disk_that_service_was_started(world):
+def test_active_node_records_that_service_has_run(world):
     world.join_unit("shop.service")
     world.run()
     assert world.is_active
     assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists()
 
 
-def test_disk_warnings_are_refreshed_and_shown_by_status_and_check(world, monkeypatch):
+def test_shared_disk_warnings_are_shown_to_operator(world, monkeypatch):
     refreshes = []
     run_unit = world.systemd._run_transient_unit
 
@@ -64,9 +62,7 @@ def test_disk_warnings_are_refreshed_and_shown_by_status_and_check(world, monkey
 
 
 @pytest.mark.parametrize("server_has_bind", [False, True])
-def test_warning_is_given_if_bind_paths_setting_misses_the_real_daemon_unit(
-    monkeypatch, server_has_bind
-):
+def test_agent_warns_if_bind_paths_is_set_only_on_wrapper_unit(monkeypatch, server_has_bind):
     wrapper = {"Type": "oneshot", "RemainAfterExit": "yes", "Wants": "postfix@-.service"}
     units = {"postfix.service": Unit(wrapper), "postfix@-.service": Unit({"Type": "forking"})}
     binds = "-/srv/active/postfix:/var/spool/postfix:rbind /opt/keys:/etc/keys:rbind\n"

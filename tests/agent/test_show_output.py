@@ -64,6 +64,6 @@ def test_unparsable_systemctl_output_gives_unknown_state_and_warning(world, monk
         ([("/bin/sleep", "5"), ("/opt/migrate", "")], False),
     ],
 )
-def test_unit_counts_as_placeholder_only_if_its_sole_command_is_sleep(commands, is_wrapper):
+def test_unit_that_only_runs_sleep_is_recognized_as_wrapper(commands, is_wrapper):
     value = "\n".join(format_command(arguments, path) for path, arguments in commands)
     assert loader.Unit({"ExecStart": value}).is_wrapper == is_wrapper

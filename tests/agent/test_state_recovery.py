@@ -34,7 +34,7 @@ def test_longest_vote_duration_is_assumed_if_saved_value_is_corrupt(world, conte
     assert loader.load_promise_duration(world.paths) > 70
 
 
-def test_term_is_saved_before_node_becomes_active_and_survives_reboot(world):
+def test_election_term_survives_reboot(world):
     world.run()
     (term, *candidate) = json.loads(world.paths.highest_voted_term.read_text())
     probe = world.paths.probe.stat()
@@ -82,7 +82,7 @@ INVALID_STATES = {
 
 
 @pytest.mark.parametrize("change", INVALID_STATES.values(), ids=INVALID_STATES)
-def test_invalid_state_file_is_discarded_and_vote_withheld(world, change):
+def test_node_delays_voting_if_its_state_file_is_invalid(world, change):
     world.start_as_active()
     world.paths.state.write_text(change(world.paths.state.read_text()))
     state = loader.load_state(world.paths, world.timing)

@@ -52,7 +52,7 @@ def is_listening(port):
     return True
 
 
-def test_only_changed_files_need_upload_and_blobs_are_served_uncached(site):
+def test_only_changed_files_need_upload_to_blob_storage(site):
     account = BlobSite(site, "the web site")
     assert account.list_checksums() == {}  # The container does not exist yet.
     assert account.read("bootstrap/loader.py", 100) is None

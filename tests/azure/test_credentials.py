@@ -53,7 +53,7 @@ def collect_sent_tokens(operator):
     }
 
 
-def test_az_is_called_once_per_token_scope(operator):
+def test_azure_cli_is_called_once_per_token_scope(operator):
     install_az(operator, SIGN_IN.format(token=TOKEN))
     run_up(operator)
     calls = (operator.folder / "az-calls").read_text().splitlines()
@@ -73,7 +73,7 @@ def test_az_login_takes_precedence_over_managed_identity(operator):
 
 
 @pytest.mark.parametrize("selected", ["", "dev", "AzureCliCredential"])
-def test_managed_identity_is_used_and_named_without_az_login(operator, selected):
+def test_managed_identity_is_used_if_azure_cli_is_not_logged_in(operator, selected):
     """This holds whatever AZURE_TOKEN_CREDENTIALS selects."""
     operator.environment["AZURE_TOKEN_CREDENTIALS"] = selected
     enable_managed_identity(operator)
@@ -107,7 +107,7 @@ def test_expired_az_session_suggests_login_command_from_az_error(operator):
     assert hint == f"Run `az logout`, then `{login}`, and try again."
 
 
-def test_hanging_az_times_out_with_an_error(operator, monkeypatch):
+def test_hanging_azure_cli_times_out_with_an_error(operator, monkeypatch):
     """The SDK's default of ten seconds is often too short (Azure/azure-cli issue 29329)."""
     assert credentials.AZ_TIMEOUT_SECONDS == 60
     install_az(operator, "exec sleep 60")
@@ -123,7 +123,7 @@ def test_hanging_az_times_out_with_an_error(operator, monkeypatch):
     assert time.monotonic() - started_at < 20
 
 
-def test_plan_shows_signed_in_identity(operator):
+def test_azure_plan_command_shows_signed_in_identity(operator):
     credential = credentials.CachingCredential(iter(()))
     credential.tokens[("a",)] = AccessToken(make_user_token("me@example.org"), 4102444800)
     credential.source = credentials.CredentialSource("`az login`", credential)
@@ -137,7 +137,7 @@ def test_wrong_tenant_error_names_tenant_to_sign_in_to(operator):
     assert f"Run `az login --tenant {OTHER_TENANT}`" in operator.run("plan").expect_error()
 
 
-def test_sign_in_without_mfa_is_warned_about_before_confirmation(operator):
+def test_azure_plan_command_warns_if_sign_in_lacks_mfa(operator):
     """Azure requires MFA only for changes, and not of service principals."""
     assert "multi-factor" not in operator.run("plan").output
     install_az(operator, SCRIPT.replace("URL", operator.azure.url))

@@ -49,7 +49,7 @@ DIFFERENCES = [
 
 
 @pytest.mark.parametrize(("key", "actual", "planned", "line"), DIFFERENCES)
-def test_resource_difference_is_described_and_corrected(key, actual, planned, line):
+def test_azure_resource_drift_is_corrected(key, actual, planned, line):
     text = json.dumps(build_creation_body(key))
     assert planned in text
     found = json.loads(text.replace(planned, actual, 1))

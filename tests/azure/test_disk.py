@@ -8,7 +8,7 @@ def get_disk_luns(operator, node):
     return {one["name"]: one["lun"] for one in profile["dataDisks"]}
 
 
-def test_shared_disk_is_attached_to_all_nodes_and_deleted_only_on_request(operator):
+def test_shared_disk_is_deleted_only_on_explicit_request(operator):
     operator.write_settings(disk_gib=64)
     operator.azure.operation_seconds = 0.3  # Azure refuses concurrent attachments.
     operator.run("up", "--yes").expect_success()

@@ -15,7 +15,7 @@ from tests.azure.support.scenarios import (
 )
 
 
-def test_down_of_empty_group_registers_no_providers(operator):
+def test_deleting_empty_resource_group_registers_no_resource_providers(operator):
     add_group(operator, tags={"made-by": "azure-active-passive-cluster"})
     unregister_providers(operator).run("down", "--yes").expect_success()
     assert [request.method for request in list_mutations(operator.azure)] == ["DELETE"]
@@ -28,7 +28,7 @@ def write_partial_files(operator):
         (operator.state / f".{name}.4711").write_text("half of it")
 
 
-def test_up_and_down_commands_remove_temp_files_but_keep_user_files(
+def test_temp_file_cleanup_keeps_user_files_in_state_directory(
     operator,
 ):
     write_partial_files(operator)
@@ -53,7 +53,7 @@ def test_up_and_down_commands_remove_temp_files_but_keep_user_files(
     assert {*operator.state.iterdir()} - {operator.state / ".lock"} == {*notes}
 
 
-def test_down_requires_typing_the_group_name(operator):
+def test_deleting_cluster_requires_typing_resource_group_name(operator):
     create_cluster(operator)
     output = operator.run("down", typed="yes\n").expect_error()
     assert "nothing was deleted, because you did not type the resource group's name" in output
@@ -63,14 +63,14 @@ def test_down_requires_typing_the_group_name(operator):
     assert operator.azure.groups == {}
 
 
-def test_down_refuses_group_not_created_by_up(operator):
+def test_azure_down_command_refuses_resource_group_it_does_not_own(operator):
     add_nonempty_foreign_group(operator)
     output = operator.run("down", "--yes").expect_error()
     assert f"nothing was deleted, because resource group {NAME} was not created by" in output
     assert list_mutations(operator.azure) == []
 
 
-def test_down_deletes_resources_that_azure_added_automatically(operator):
+def test_deleting_cluster_also_deletes_resources_added_by_azure(operator):
     create_cluster(operator)
     assert len(list_disks(operator)) == 3
     add_extension(operator)
@@ -104,7 +104,9 @@ def build_tagged_attachment(operator):
         ("Microsoft.Compute/snapshots", "node1_snapshot", build_tagged_attachment),
     ],
 )
-def test_down_refuses_group_containing_foreign_resource(operator, kind, name, more):
+def test_cluster_is_not_deleted_if_resource_group_has_unrelated_resource(
+    operator, kind, name, more
+):
     create_cluster(operator)
     add_resource(operator, kind, name, **more(operator))
     output = operator.run("down", "--yes").expect_error()
@@ -114,7 +116,7 @@ def test_down_refuses_group_containing_foreign_resource(operator, kind, name, mo
 
 
 @pytest.mark.parametrize("tagged", [False, True])
-def test_down_aborts_when_resource_is_added_during_prompt(operator, *, tagged):
+def test_deletion_aborts_if_resource_is_added_during_confirmation_prompt(operator, *, tagged):
     create_cluster(operator)
     address = operator.azure.get_resource("publicIPAddresses", "node1PublicIp")
     tags = {"tags": address["tags"]} if tagged else {}
@@ -130,7 +132,7 @@ def test_down_aborts_when_resource_is_added_during_prompt(operator, *, tagged):
     assert list_mutations(operator.azure) == []
 
 
-def test_down_keeps_cluster_key_when_group_is_missing(operator):
+def test_azure_down_command_keeps_cluster_key_if_resource_group_is_missing(operator):
     create_cluster(operator)
     operator.azure.groups.clear()  # As if the wrong subscription were selected.
     assert "nothing to delete" in operator.run("down", "--yes").expect_success()

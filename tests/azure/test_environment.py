@@ -16,7 +16,7 @@ for words in json.loads(sys.argv[1]):
 """
 
 
-def test_up_publish_and_down_work_on_windows(operator):
+def test_azure_commands_work_on_windows(operator):
     up, down = (operator.build_arguments(command, "--yes") for command in ("up", "down"))
     commands = json.dumps([up, ["publish", "--cluster", str(operator.state)], down])
     operator.environment |= WINDOWS | {"PACKAGES": SDK}

@@ -211,7 +211,7 @@ def test_following_hint_resolves_preflight_error(newcomer, message):
     assert message in error
 
 
-def test_following_hint_creates_second_cluster_with_new_immutable_settings(newcomer):
+def test_error_hint_leads_to_second_cluster_if_immutable_setting_changes(newcomer):
     follow_hints_until_created(newcomer, *change_immutable_settings(newcomer), alternative=1)
     assert newcomer.azure.get_resource("virtualMachines", "node5")["location"] == "norwayeast"
     assert newcomer.azure.get_resource("virtualMachines", "node1")["location"] == "swedencentral"
@@ -233,7 +233,7 @@ def test_user_without_azure_cli_or_mfa_can_create_cluster_by_following_hints(new
     assert "insufficient_claims" in no_second_factor
 
 
-def test_hints_guide_free_trial_user_to_a_cluster(newcomer):
+def test_free_trial_user_can_create_cluster_by_following_error_hints(newcomer):
     newcomer.azure.offer = "FreeTrial_2014-09-01"
     newcomer.azure.limits |= {"cores": 4, "PublicIPAddresses": 3}
     newcomer.azure.allowed_regions = ("norwayeast", "francecentral")

@@ -163,7 +163,9 @@ INVALID_BODIES = [
 
 
 @pytest.mark.parametrize(("key", "corrupt", "error_code"), INVALID_BODIES)
-def test_fake_rejects_invalid_body_with_azure_error_code(standing, key, corrupt, error_code):
+def test_fake_azure_rejects_invalid_request_body_with_error_code(
+    standing, key, corrupt, error_code
+):
     resource = get_planned_resource(key)
     resource_id = SCOPE.format_resource_id(resource.kind, resource.name)
     body = build_creation_body(key)
@@ -176,7 +178,7 @@ def test_fake_rejects_invalid_body_with_azure_error_code(standing, key, corrupt,
     assert get_error_code(send_request(standing, "PUT", resource_id, body)) == error_code
 
 
-def test_fake_limits_load_balancer_to_299_rules(standing):
+def test_fake_azure_limits_load_balancer_to_299_rules(standing):
     resource_id = SCOPE.format_resource_id("load balancer", "loadBalancer")
     body = build_creation_body(BALANCER)
     for number in range(1000, 1299):
@@ -200,7 +202,7 @@ def make_internal(body, **values):
     return body
 
 
-def test_fake_allows_ha_ports_only_as_sole_rule_of_internal_standard_balancer(standing):
+def test_fake_azure_rejects_invalid_ha_ports_rules(standing):
     resource_id = SCOPE.format_resource_id("load balancer", "another")
 
     def build_balancer(**values):
@@ -232,7 +234,7 @@ def test_fake_allows_ha_ports_only_as_sole_rule_of_internal_standard_balancer(st
     del standing.azure.resources[resource_id.lower()]
 
 
-def test_fake_rejects_bad_api_version_name_scope_and_credentials(operator):
+def test_fake_azure_rejects_invalid_requests(operator):
     create_cluster(operator)
     path = SCOPE.format_resource_id("network", "network")
     body = build_creation_body(NETWORK)
@@ -257,7 +259,7 @@ def test_fake_rejects_bad_api_version_name_scope_and_credentials(operator):
     assert get_error_code(response) == "AuthenticationFailed"
 
 
-def test_fake_vm_custom_data_is_hidden_and_immutable(operator):
+def test_fake_azure_refuses_to_change_custom_data_of_vm(operator):
     create_cluster(operator)
     resource_id = SCOPE.format_resource_id("virtual machine", "node1")
     found = send_request(operator, "GET", resource_id).json()

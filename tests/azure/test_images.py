@@ -29,7 +29,7 @@ def add_gallery_image(operator):
 
 
 @pytest.mark.parametrize("image", [LEVEL_1, f"{HARDENED}/versions/1.0.0"])
-def test_up_requires_accepted_image_terms_before_creating_anything(operator, image):
+def test_deployment_is_refused_until_vm_image_terms_are_accepted(operator, image):
     add_gallery_image(operator)
     operator.write_settings(image=image)
     refused = operator.run("up", "--yes")

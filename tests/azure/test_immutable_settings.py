@@ -47,7 +47,7 @@ def old_cluster(operator, request):
     return operator
 
 
-def test_up_command_does_not_change_resources_created_by_earlier_version(old_cluster):
+def test_redeployment_leaves_resources_created_by_older_version_unchanged(old_cluster):
     before = take_snapshot(old_cluster)["resources"]
     assert deploy_template(old_cluster, generate_template(old_cluster)).status_code == 201
     old_cluster.azure.log.records.clear()

@@ -29,7 +29,7 @@ def test_vms_have_no_identity_by_default(operator):
     assert [vm.get("identity") for vm in list_vms(create_cluster(operator))] == [None] * 3
 
 
-def test_new_vms_are_created_with_the_identity(operator):
+def test_new_vms_get_configured_managed_identity(operator):
     configure_identity(operator)
     operator.run("up", "--yes").expect_success()
     assert_all_vms_have_identity(operator)
@@ -38,14 +38,14 @@ def test_new_vms_are_created_with_the_identity(operator):
     assert operator.run("plan").code == 0
 
 
-def test_template_creates_vms_with_the_identity(operator):
+def test_arm_template_assigns_managed_identity_to_vms(operator):
     configure_identity(operator)
     response = deploy_template(operator, generate_template(operator))
     assert response.status_code == 201, response.text
     assert_all_vms_have_identity(operator)
 
 
-def test_existing_vms_get_the_identity_and_keep_their_other_ones(operator):
+def test_adding_managed_identity_to_vm_keeps_its_other_identities(operator):
     """The documented role and permission for this one identity are enough."""
     configure_identity(create_cluster(operator))
     operator.azure.allowed = tuple(read_documented_role("Actions"))
@@ -69,7 +69,7 @@ def test_existing_vms_get_the_identity_and_keep_their_other_ones(operator):
     assert operator.run("plan").code == 0
 
 
-def test_vm_update_keeps_managed_identity_that_config_no_longer_mentions(operator):
+def test_vm_keeps_managed_identity_after_setting_is_removed(operator):
     configure_identity(create_cluster(operator))
     run_up(operator)
     operator.write_settings(disk_gib=64)
@@ -78,7 +78,7 @@ def test_vm_update_keeps_managed_identity_that_config_no_longer_mentions(operato
 
 
 @pytest.mark.parametrize("kind", ["busy", "cut after"])
-def test_assigning_the_identity_survives_transient_error(operator, kind):
+def test_managed_identity_is_assigned_despite_transient_azure_error(operator, kind):
     configure_identity(create_cluster(operator))
     fault = Fault(lambda request: request.method == "PATCH", kind)
     operator.azure.faults.append(fault)
@@ -87,13 +87,13 @@ def test_assigning_the_identity_survives_transient_error(operator, kind):
     assert_all_vms_have_identity(operator)
 
 
-def test_tag_policy_that_denies_the_identity_update_suggests_exemption(operator):
+def test_error_suggests_exemption_if_policy_blocks_assigning_managed_identity(operator):
     configure_identity(create_cluster(operator))
     operator.azure.policies = [deny("owner", VM, ("tags[Owner]", "Exists", "false"))]
     assert "`az policy exemption create" in operator.run("up", "--yes").expect_error()
 
 
-def test_value_that_is_no_identity_id_is_rejected(operator):
+def test_malformed_managed_identity_id_is_rejected(operator):
     output = operator.run("up", "--yes", "--managed-identity", "shop").expect_error()
     assert "managed_identity = shop: use the resource ID of a user-assigned" in output
     assert list_mutations(operator.azure) == []

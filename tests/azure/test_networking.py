@@ -25,7 +25,7 @@ def get_load_balancer(operator):
 # ---------------------------------------------------------------- ports
 
 
-def test_up_closes_removed_ports_and_keeps_foreign_rules(operator):
+def test_redeployment_closes_ports_removed_from_settings(operator):
     operator.write_settings(ports=["443", "udp/5060"])
     run_up(operator)
     assert operator.run("plan").code == 0  # Azure drops the TCP reset flag of UDP rules.
@@ -46,7 +46,7 @@ def test_up_closes_removed_ports_and_keeps_foreign_rules(operator):
     assert operator.run("plan").code == 0
 
 
-def test_cluster_port_is_used_by_probe_and_nodes(operator):
+def test_load_balancer_probe_uses_configured_agent_port(operator):
     operator.write_settings(cluster_port=8080)
     run_up(operator)
     (probe,) = get_load_balancer(operator)["probes"]
@@ -84,7 +84,7 @@ def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operat
     assert operator.azure.resources == {}
 
 
-def test_up_keeps_address_range_and_subnet_added_to_cluster_network(operator):
+def test_redeployment_keeps_subnet_added_by_user(operator):
     operator.write_settings(frontend="internal")
     run_up(operator)
     network = operator.azure.get_resource("virtualNetworks", "network")["properties"]
@@ -105,7 +105,7 @@ def test_up_keeps_address_range_and_subnet_added_to_cluster_network(operator):
 # ---------------------------------------------------------------- an existing network
 
 
-def test_nodes_in_existing_subnet_get_free_addresses_and_keep_static_ones(operator):
+def test_nodes_get_free_ip_addresses_in_existing_subnet(operator):
     add_existing_network(operator)
     operator.write_settings(subnet=SUBNET, frontend="internal")
     run_up(operator)
@@ -135,7 +135,7 @@ def test_nodes_in_existing_subnet_get_free_addresses_and_keep_static_ones(operat
 
 
 @pytest.mark.parametrize("frontend", ["public", "internal"])
-def test_existing_network_is_unchanged_and_recreated_node_keeps_its_address(operator, frontend):
+def test_deployment_does_not_modify_existing_virtual_network(operator, frontend):
     add_existing_network(operator)
     before = operator.azure.snapshot()
     operator.write_settings(subnet=SUBNET, frontend=frontend)
@@ -155,7 +155,7 @@ def test_existing_network_is_unchanged_and_recreated_node_keeps_its_address(oper
         ("subnets/join/action", "LinkedAuthorizationFailed: The client has permission to perform"),
     ],
 )
-def test_up_names_missing_permission_on_existing_network(operator, missing, message):
+def test_error_names_missing_permission_on_existing_virtual_network(operator, missing, message):
     add_existing_network(operator)
     others = ("Microsoft.Compute/*", "Microsoft.Storage/*", "Microsoft.Resources/*")
     kinds = ("locations", "loadBalancers", "networkInterfaces", "publicIPAddresses")
@@ -172,7 +172,7 @@ def test_up_names_missing_permission_on_existing_network(operator, missing, mess
 
 
 @pytest.mark.parametrize(("frontend", "free"), [("public", 3), ("internal", 4)])
-def test_up_refuses_subnet_with_too_few_free_addresses(operator, frontend, free):
+def test_subnet_with_too_few_free_addresses_is_rejected(operator, frontend, free):
     add_existing_network(operator)
     operator.write_settings(subnet=SUBNET, frontend=frontend)
     # Leave one address fewer than the cluster needs.
@@ -188,7 +188,7 @@ def test_up_refuses_subnet_with_too_few_free_addresses(operator, frontend, free)
 
 
 @pytest.mark.parametrize("closed", [{"frontend": "internal"}, {"cluster_port": 8080}])
-def test_firewalled_nodes_behind_nat_gateway_must_use_private_peer_addresses(operator, closed):
+def test_firewalled_nodes_behind_nat_gateway_must_communicate_over_private_ips(operator, closed):
     """Traffic to a public address comes from the gateway's address, which no node allows."""
     add_existing_network(operator)
     (web,) = operator.azure.get_resource("virtualNetworks", "hub")["properties"]["subnets"]

@@ -44,7 +44,7 @@ def assert_cluster_created(operator, outcome):
 # ---------------------------------------------------------------- roles
 
 
-def test_owner_is_granted_blob_role_after_confirming(newcomer):
+def test_subscription_owner_is_granted_blob_storage_role_after_confirming(newcomer):
     newcomer.azure.allowed_data_actions = ()
     newcomer.azure.role_seconds = 3
     outcome = run_azure(newcomer, "up", typed="y\ny\n")
@@ -54,7 +54,7 @@ def test_owner_is_granted_blob_role_after_confirming(newcomer):
     assert run_azure(newcomer, "plan").code == 0
 
 
-def test_contributor_with_blob_role_is_not_prompted_for_it(newcomer):
+def test_user_is_not_offered_blob_storage_role_they_already_have(newcomer):
     newcomer.azure.denied = ("Microsoft.Authorization/*/write",)
     outcome = run_azure(newcomer, "up")
     assert_cluster_created(newcomer, outcome)
@@ -70,7 +70,7 @@ def test_contributor_with_blob_role_is_not_prompted_for_it(newcomer):
         ([], "y\ny\n", ("Microsoft.Authorization/*/write",)),
     ],
 )
-def test_up_names_missing_blob_role_when_it_is_not_granted(newcomer, options, typed, denied):
+def test_deployment_error_names_missing_blob_storage_role(newcomer, options, typed, denied):
     newcomer.azure.allowed_data_actions = ()
     newcomer.azure.denied = denied
     output = run_azure(newcomer, "up", *options, typed=typed).expect_error()
@@ -83,7 +83,7 @@ def test_up_names_missing_blob_role_when_it_is_not_granted(newcomer, options, ty
 # ---------------------------------------------------------------- sizes, cores and addresses
 
 
-def test_up_suggests_quota_increase_when_no_size_fits(newcomer):
+def test_error_suggests_quota_increase_if_no_vm_size_fits_quota(newcomer):
     newcomer.azure.limits["cores"] = 2
     refused = run_azure(newcomer, "plan")
     assert refused.code == 3, refused.output  # Quotas are unknown until a provider is registered.
@@ -92,7 +92,7 @@ def test_up_suggests_quota_increase_when_no_size_fits(newcomer):
 
 
 @pytest.mark.parametrize("code", ["AllocationFailed", "SkuNotAvailable"])
-def test_zone_without_capacity_suggests_other_size_for_that_vm_only(newcomer, code):
+def test_only_vm_in_zone_without_capacity_gets_another_size(newcomer, code):
     """Azure reports the shortage at once or later. A failed VM that is running keeps its size."""
     if code == "AllocationFailed":
         newcomer.azure.exhausted_zones = {("Standard_B2als_v2", "2")}
@@ -109,7 +109,7 @@ def test_zone_without_capacity_suggests_other_size_for_that_vm_only(newcomer, co
     assert sizes == ["Standard_B2als_v2", "Standard_D2s_v5", "Standard_B2als_v2"]
 
 
-def test_unavailable_size_suggests_smaller_size_only_as_last_resort(newcomer):
+def test_smaller_vm_size_is_suggested_only_as_last_resort(newcomer):
     refused = run_azure(newcomer, "up", "--size", "Standard_M8ms")
     assert f"--size {SMALLEST_SIZE}`" in refused.output  # No available size is as large.
     newcomer.azure.restricted_sizes += ("Standard_B2als_v2",)
@@ -118,13 +118,13 @@ def test_unavailable_size_suggests_smaller_size_only_as_last_resort(newcomer):
     assert "--size Standard_D2s_v5`" in refused.output
 
 
-def test_unavailable_witness_size_suggests_other_witness_size(newcomer):
+def test_error_suggests_alternative_if_vm_size_of_tiebreaker_node_is_unavailable(newcomer):
     refused = run_azure(newcomer, "up", "--witness-size", "Standard_B1ms")
     assert f"--witness-size {SMALLEST_SIZE}`" in refused.output
     assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
 
 
-def test_prove_command_suggests_usable_retry_when_quota_is_too_low(operator):
+def test_prove_command_suggests_workaround_if_cpu_quota_is_too_low(operator):
     """`prove` must reach the load balancer from outside, so an internal one is not suggested."""
     operator.azure.limits["cores"] = 4
     refused = operator.run("prove")
@@ -139,7 +139,7 @@ def test_prove_command_suggests_usable_retry_when_quota_is_too_low(operator):
 
 
 @pytest.mark.parametrize("allowed", [(), ("norwayeast", "francecentral")])
-def test_disallowed_region_is_reported_once_and_an_allowed_one_is_suggested(newcomer, allowed):
+def test_error_for_disallowed_region_suggests_an_allowed_region(newcomer, allowed):
     newcomer.azure.allowed_regions = allowed
     refused = run_azure(newcomer, "up", "--region", "westeurope")
     assert refused.output.count("was disallowed by Azure") == 1

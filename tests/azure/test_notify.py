@@ -6,7 +6,7 @@ from deploy.release.publish import load_cached_release
 from deploy.release.signing import decrypt_text
 
 
-def test_up_publishes_webhook_url_only_in_encrypted_form(standing):
+def test_webhook_url_is_uploaded_only_in_encrypted_form(standing):
     hook = "https://hooks.example.com/secret"
     standing.write_settings(notify=hook)
     outcome = standing.run("up", "--yes")

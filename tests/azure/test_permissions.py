@@ -23,7 +23,7 @@ DATA_ROLE_HINT = (
 )
 
 
-def test_up_without_blob_role_names_it_and_creates_no_vm(operator):
+def test_deployment_creates_no_vm_if_user_lacks_blob_storage_role(operator):
     operator.azure.allowed_data_actions = ()  # The Owner role has no data actions.
     output = operator.run("up", "--yes").expect_error()
     assert "active-passive: release: AuthorizationPermissionMismatch: This request is not" in output
@@ -57,7 +57,7 @@ def test_firewall_change_is_applied_even_if_blob_storage_is_unreadable(operator)
     assert ssh["sourceAddressPrefix"] == "192.0.2.0/24"
 
 
-def test_publish_without_blob_role_names_the_role(operator):
+def test_publish_command_error_names_missing_blob_storage_role(operator):
     create_cluster(operator)
     operator.azure.allowed_data_actions = ()
     output = operator.deploy("publish").expect_error()

@@ -63,7 +63,7 @@ def test_cluster_without_public_node_addresses_uses_nat_gateway(operator):
     assert_down_removes_everything(operator)
 
 
-def test_up_requires_existing_subnet_when_policy_forbids_all_public_addresses(operator):
+def test_existing_subnet_is_required_if_policy_forbids_public_ips(operator):
     operator.azure.forbidden = "public addresses"
     operator.write_settings(**PRIVATE_SETTINGS)
     refused = operator.run("up", "--yes").expect_error()
@@ -76,7 +76,7 @@ def test_up_requires_existing_subnet_when_policy_forbids_all_public_addresses(op
     assert_down_removes_everything(operator)
 
 
-def test_private_storage_account_requires_up_from_inside_the_network(operator):
+def test_private_storage_account_requires_deploying_from_inside_its_network(operator):
     operator.azure.storage_closed = True
     add_existing_network(operator)
     operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)

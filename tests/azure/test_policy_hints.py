@@ -178,7 +178,7 @@ def test_tag_hint_suggests_one_allowed_value_and_lists_the_alternatives(newcomer
 
 
 @pytest.mark.parametrize("field", ["tags['Environment']", "tags.Environment"])
-def test_tag_policy_is_understood_in_every_spelling(newcomer, field):
+def test_required_tag_is_recognized_in_every_azure_policy_syntax(newcomer, field):
     newcomer.azure.policies = [deny("stage", "", (field, "Exists", "false"), covers_groups=True)]
     (hint,) = follow_hints(newcomer)
     assert "--tags Environment=VALUE`" in hint
@@ -206,7 +206,7 @@ def test_tag_policy_that_denies_updating_a_vm_suggests_exemption(running):
     assert EXEMPTION in hint
 
 
-def test_hint_refers_to_policy_owner_if_resource_group_is_denied(newcomer):
+def test_error_suggests_asking_policy_owner_if_resource_group_creation_is_denied(newcomer):
     """A group that does not exist cannot be the scope of an exemption."""
     newcomer.azure.policies = [deny("costs", GROUP, ("tags[CostCenter]", "NotLike", "CC-*"))]
     (hint,) = follow_hints(newcomer)
@@ -283,7 +283,7 @@ def test_one_hint_covers_all_policies_that_deny_a_request(newcomer):
     assert "--tags Owner=VALUE --region norwayeast`" in hint
 
 
-def test_shared_disk_without_vms_is_not_deleted_to_satisfy_a_policy(newcomer):
+def test_policy_error_does_not_suggest_deleting_shared_disk(newcomer):
     """The disk holds the service's data, even if the settings no longer mention it."""
     follow_hints(newcomer, "--disk-gib", "64")
     for name in ("node1", "node2", "node3"):

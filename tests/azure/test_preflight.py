@@ -258,7 +258,7 @@ REFUSALS = [
 
 
 @pytest.mark.parametrize("row", REFUSALS, ids=lambda row: row[1])
-def test_up_refuses_invalid_setup_before_changing_anything(operator, row):
+def test_deployment_changes_nothing_if_preflight_check_fails(operator, row):
     prepare, message, *options = row
     prepare(operator)
     operator.azure.log.records.clear()
@@ -277,7 +277,7 @@ def test_unknown_region_is_reported_with_azure_error(operator):
     assert output.endswith(" --region swedencentral`.\n")
 
 
-def test_adopting_empty_group_keeps_its_tags(operator):
+def test_existing_resource_group_keeps_its_tags_when_reused(operator):
     add_group(operator)
     run_up(operator, "--adopt")
     assert operator.azure.groups[NAME]["tags"]["team"] == "payroll"
@@ -287,7 +287,7 @@ def test_adopting_empty_group_keeps_its_tags(operator):
 
 
 @pytest.mark.parametrize("with_group", [False, True])
-def test_plan_registers_no_providers_in_new_subscription(operator, *, with_group):
+def test_azure_plan_command_registers_no_resource_providers(operator, *, with_group):
     if with_group:
         add_group(operator)
     outcome = unregister_providers(operator).run("plan", "--adopt")
@@ -308,7 +308,9 @@ def test_plan_registers_no_providers_in_new_subscription(operator, *, with_group
         ({"nodes": 11}, "needs 22 more cores, but the subscription's quota allows only 20 more"),
     ],
 )
-def test_up_checks_sizes_and_quota_right_after_registering_providers(operator, changed, message):
+def test_deployment_checks_vm_sizes_and_quota_after_registering_resource_providers(
+    operator, changed, message
+):
     operator.write_settings(**changed)
     output = unregister_providers(operator).run("up", "--yes").expect_error()
     assert "active-passive: sizes and limits: swedencentral: " in output
@@ -320,7 +322,7 @@ def test_up_checks_sizes_and_quota_right_after_registering_providers(operator, c
     assert operator.azure.groups == {}
 
 
-def test_exact_quota_suffices_and_existing_resources_are_not_counted_twice(operator):
+def test_deployment_succeeds_with_exactly_enough_quota(operator):
     operator.azure.limits |= {"cores": 6, "standardBasv2Family": 6, "PublicIPAddresses": 4}
     operator.azure.limits["StaticPublicIPAddresses"] = -1  # Unlimited.
     run_up(operator)

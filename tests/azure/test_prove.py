@@ -59,7 +59,7 @@ def test_prove_command_detects_slow_first_upload_to_new_storage_account(
     assert verdict(runner, find_row("first file")) == VERDICT_DIFFERENT
 
 
-def test_prove_skips_checks_when_cluster_creation_fails(runner, operator):
+def test_prove_command_skips_cluster_checks_if_cluster_creation_fails(runner, operator):
     secret = f"Jane Doe may not do this in {SUBSCRIPTION}."
     fault = Fault(match_put("virtualMachines"), "fails", times=9, code="AllocationFailed")
     fault.message = secret
@@ -71,20 +71,20 @@ def test_prove_skips_checks_when_cluster_creation_fails(runner, operator):
     assert operator.azure.groups == {}
 
 
-def test_restart_check_fails_when_no_node_is_active(runner):
+def test_prove_command_fails_vm_restart_check_if_no_node_is_active(runner):
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
     assert verdict(runner, find_row("restarted at Azure")) == VERDICT_DIFFERENT
     assert runner.results[-1].observed == "nobody was active before"
 
 
-def test_deletion_check_fails_when_azure_keeps_the_group(runner, operator):
+def test_prove_command_detects_failed_deletion_of_resource_group(runner, operator):
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
     operator.azure.faults.append(Fault(is_delete, "fails", code="ScopeLocked", message="Locked."))
     assert verdict(runner, DELETION_CHECK) == VERDICT_DIFFERENT
     assert not runner.is_deleted
 
 
-def test_failover_check_of_nodes_passes_even_if_load_balancer_is_slow():
+def test_prove_command_does_not_blame_nodes_for_slow_load_balancer():
     path = [("node1", ""), ("node2", "")]
     move = DrillMove("node1 switched off", "node2", "", "", 60.0, [], 9.5, path)
     metadata = {
@@ -213,9 +213,7 @@ FAULTS = [
 ]
 
 
-def test_each_check_of_prove_command_detects_its_injected_fault(
-    runner, operator, web_nodes, has_verdict
-):
+def test_prove_command_detects_each_injected_fault(runner, operator, web_nodes, has_verdict):
     azure = operator.azure
     cluster = runner.cluster
     cluster.persistent_responders = ["node1"] * 3
@@ -239,7 +237,7 @@ def fail_over_to_node2(web):
     web.serve("node2")
 
 
-def test_prove_command_detects_unexpected_cluster_reaction_to_vm_operations(
+def test_prove_command_detects_wrong_cluster_behavior_after_vm_change(
     runner, azures_address, web_nodes, has_verdict, monkeypatch
 ):
     """Each request first has its normal effect on the nodes, and then a wrong one."""
@@ -276,7 +274,7 @@ def parse_cleanup_command(output):
     ("number", "kind"),
     [(1, "kill"), (1, "kill after"), *((number, "kill after") for number in (9, 17, 25))],
 )
-def test_printed_cleanup_command_deletes_everything_after_sigkill(operator, number, kind):
+def test_resources_of_killed_prove_command_can_be_deleted_as_instructed(operator, number, kind):
     operator.azure.operation_seconds = 0.1
     operator.azure.faults.append(Fault(NthMatch(number), kind))
     killed = operator.run("prove", "--yes")
@@ -318,7 +316,7 @@ def test_prove_command_prints_cleanup_instructions_after_network_loss(
     assert azure.snapshot()["groups"] == {}
 
 
-def test_prove_prints_cleanup_command_when_deletion_fails(operator):
+def test_prove_command_prints_cleanup_instructions_if_deletion_fails(operator):
     operator.azure.faults += [
         Fault(match_put("virtualMachines"), "fails", times=9),
         Fault(is_delete, "fails", code="ScopeLocked", message="Locked."),

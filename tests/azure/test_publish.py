@@ -6,7 +6,7 @@ from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import create_cluster, list_mutations
 
 
-def test_publish_uploads_only_changed_files(operator):
+def test_publish_command_uploads_only_changed_files(operator):
     create_cluster(operator)
     files = operator.azure.web_files
     expected = dict(files)
@@ -22,5 +22,5 @@ def test_publish_uploads_only_changed_files(operator):
     assert len(list_mutations(operator.azure)) == 1
 
 
-def test_publish_without_known_cluster_is_refused(operator):
+def test_publish_command_fails_if_no_cluster_is_known(operator):
     assert "this computer knows no cluster" in operator.deploy("publish").expect_error()

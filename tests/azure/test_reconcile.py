@@ -40,7 +40,7 @@ def test_recreated_node_of_legacy_cluster_gets_same_config_as_peers(
     assert first == second
 
 
-def test_plan_changes_nothing_and_signals_differences_by_exit_code(operator):
+def test_azure_plan_command_signals_pending_changes_by_exit_code(operator):
     assert operator.run("plan").code == 3
     assert list_mutations(operator.azure) == []
     assert not operator.state.exists()
@@ -50,7 +50,7 @@ def test_plan_changes_nothing_and_signals_differences_by_exit_code(operator):
     assert operator.run("plan", "--nodes", "2").code == 2
 
 
-def test_declining_up_prompt_creates_nothing(operator):
+def test_declined_deployment_creates_nothing(operator):
     outcome = operator.run("up", typed="n\n")
     assert outcome.code == 130
     assert "create    virtual machine node3" in outcome.output
@@ -74,7 +74,7 @@ FOREIGN_RULE = {
 }
 
 
-def test_up_applies_confirmed_plan_despite_unrelated_changes_during_prompt(operator):
+def test_deployment_proceeds_despite_unrelated_change_during_confirmation_prompt(operator):
     """Someone adds a firewall rule, and the operator's address changes, as behind a NAT pool."""
     create_cluster(operator)
     operator.azure.own_address = b"198.51.100.7"
@@ -92,7 +92,7 @@ def test_up_applies_confirmed_plan_despite_unrelated_changes_during_prompt(opera
     assert "AllowTheirs" in rules
 
 
-def test_up_aborts_when_plan_changes_during_prompt(operator):
+def test_deployment_aborts_if_vm_disappears_during_confirmation_prompt(operator):
     create_cluster(operator)
     operator.write_settings(ssh_from="192.0.2.0/24")
     outcome = operator.run_with_delayed_answer(
@@ -102,7 +102,7 @@ def test_up_aborts_when_plan_changes_during_prompt(operator):
     assert list_mutations(operator.azure) == []
 
 
-def test_changing_source_ranges_keeps_foreign_firewall_rules(operator):
+def test_changing_allowed_ip_ranges_keeps_firewall_rules_added_by_user(operator):
     create_cluster(operator)
     firewall = operator.azure.get_resource("networkSecurityGroups", "node2-nsg")["properties"]
     firewall["securityRules"].append(FOREIGN_RULE)
@@ -128,7 +128,7 @@ def test_changing_source_ranges_keeps_foreign_firewall_rules(operator):
     assert operator.run("plan").code == 0
 
 
-def test_operator_address_is_merged_with_overlapping_ssh_ranges(operator):
+def test_overlapping_ip_ranges_are_merged_in_ssh_firewall_rule(operator):
     """Azure refuses overlapping ranges in one rule."""
     lookup_url = f"{operator.azure.url}/my-address"
     for given, key, sent in (
@@ -145,7 +145,7 @@ def test_operator_address_is_merged_with_overlapping_ssh_ranges(operator):
         assert operator.run("plan").code == 0
 
 
-def test_up_reverts_manual_changes_to_resources(operator):
+def test_redeployment_reverts_manual_changes_to_azure_resources(operator):
     """test_diff.py covers more kinds of differences."""
     create_cluster(operator)
     before = take_snapshot(operator)
@@ -160,7 +160,7 @@ def test_up_reverts_manual_changes_to_resources(operator):
     assert take_snapshot(operator) == before
 
 
-def test_up_reports_but_does_not_resize_existing_vm(operator):
+def test_redeployment_does_not_resize_existing_vm(operator):
     create_cluster(operator)
     operator.write_settings(size="Standard_D2s_v5")
     output = operator.run("up").expect_success()
@@ -172,7 +172,7 @@ def test_up_reports_but_does_not_resize_existing_vm(operator):
     assert list_mutations(operator.azure) == []
 
 
-def test_up_enables_terminate_notification_on_existing_vm(operator):
+def test_redeployment_enables_terminate_notification_on_existing_vm(operator):
     run_up(operator)
     add_extension(operator)
     before = take_snapshot(operator)
@@ -188,7 +188,7 @@ def test_up_enables_terminate_notification_on_existing_vm(operator):
     assert "scheduledEventsProfile" not in operator.run("plan").output
 
 
-def test_up_replaces_outdated_published_agent(operator):
+def test_redeployment_replaces_outdated_agent_in_blob_storage(operator):
     create_cluster(operator)
     operator.azure.web_files["bootstrap/loader.py"] = b"an older agent"
     plan = operator.run("plan")
@@ -198,7 +198,7 @@ def test_up_replaces_outdated_published_agent(operator):
     assert operator.azure.web_files["bootstrap/loader.py"] == build_agent()
 
 
-def test_up_restores_deleted_state_files(operator):
+def test_redeployment_restores_deleted_local_state_files(operator):
     create_cluster(operator)
     before = (operator.state / "endpoints.json").read_text()
     for name in ("endpoints.json", "nodes_info.json"):

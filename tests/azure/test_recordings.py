@@ -83,7 +83,7 @@ def flatten_recorded_keys(groups):
 
 
 @pytest.mark.parametrize("key", RESOURCE_KEYS)
-def test_fake_put_matches_recorded_status_state_and_headers(standing, key):
+def test_fake_azure_answers_put_requests_like_real_azure(standing, key):
     operator = standing
     before = operator.azure.resources.pop(get_resource_path(key).lower())
     default = FACTS["puts of network resources"]
@@ -133,7 +133,7 @@ def test_fake_resource_group_and_blob_service_have_same_fields_as_real_azure(sta
     assert set(iter_key_paths(blobs)) - more == flatten_recorded_keys(FACTS["blob service"]["keys"])
 
 
-def test_fake_vm_deletion_matches_recorded_status_and_headers(standing):
+def test_fake_azure_answers_vm_deletion_like_real_azure(standing):
     response = send_request(standing, "DELETE", get_resource_path(VM))
     recorded = FACTS["resources"]["virtual machine"]["delete"]
     assert {"status": response.status_code, "headers": list_recorded_headers(response)} == recorded
@@ -161,7 +161,7 @@ def start_operation(operator, provider):
 
 
 @pytest.mark.parametrize("provider", sorted({fact["of"] for fact in FACTS["polls"]}))
-def test_fake_operation_polling_matches_recordings(standing, provider):
+def test_fake_azure_answers_operation_polling_like_real_azure(standing, provider):
     standing.azure.operation_seconds = 3600
     url = start_operation(standing, provider)
     for fact in (fact for fact in FACTS["polls"] if fact["of"] == provider):
@@ -235,7 +235,7 @@ def test_every_recorded_error_has_a_test_case():
 
 
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_fake_error_response_matches_recording(standing, situation):
+def test_fake_azure_returns_same_errors_as_real_azure(standing, situation):
     response = SITUATIONS[situation](standing)
     error = response.json()["error"]
     assert {
@@ -247,7 +247,7 @@ def test_fake_error_response_matches_recording(standing, situation):
     assert error["message"]
 
 
-def test_fake_resource_group_put_and_delete_match_recordings(operator):
+def test_fake_azure_creates_and_deletes_resource_groups_like_real_azure(operator):
     body = {"location": "westeurope"}
     puts = [send_request(operator, "PUT", GROUP, body) for _ in range(2)]
     actual = [

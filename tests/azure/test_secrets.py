@@ -30,7 +30,7 @@ def decrypt_published_secrets(operator):
 
 @pytest.mark.parametrize("by_template", [False, True], ids=["azure up", "template"])
 @pytest.mark.parametrize("setup", [SMALL_SETUP, LARGE_SETUP], ids=["small setup", "large setup"])
-def test_secrets_reach_azure_only_encrypted_in_the_release(operator, setup, by_template):
+def test_secrets_are_sent_to_azure_only_in_encrypted_form(operator, setup, by_template):
     write_application(operator, setup, SECRETS)
     template = generate_template(operator)
     if by_template:
@@ -52,7 +52,7 @@ def test_secrets_reach_azure_only_encrypted_in_the_release(operator, setup, by_t
     assert find_leaks(SECRETS.values(), contents) == []
 
 
-def test_empty_secret_stops_up_before_anything_is_created(operator):
+def test_empty_secret_file_is_rejected_before_deployment(operator):
     write_application(operator, SMALL_SETUP, {"db-password": b""})
     assert "db-password: the file is empty" in operator.run("up", "--yes").expect_error()
     assert not list_mutations(operator.azure)

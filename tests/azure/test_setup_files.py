@@ -10,7 +10,7 @@ from tests.azure.support.scenarios import write_file
 SCRIPT = b"#!/bin/sh\nset -e\ncp app.bin /usr/local/bin/app\n"
 
 
-def test_small_setup_files_go_into_custom_data_and_are_not_published(operator):
+def test_small_application_files_are_embedded_in_vm_custom_data(operator):
     binary = bytes(range(256))
     script = write_file(operator, "setup.sh", SCRIPT)
     app = write_file(operator, "app.bin", binary)
@@ -29,7 +29,7 @@ def test_small_setup_files_go_into_custom_data_and_are_not_published(operator):
     assert operator.run("plan").code == 0
 
 
-def test_large_setup_files_are_published_and_listed_by_hash_in_custom_data(
+def test_large_application_files_are_uploaded_to_blob_storage(
     operator,
 ):
     setup = {"setup.sh": SCRIPT, "app.bin": bytes(range(256)) * 400}

@@ -17,7 +17,7 @@ def test_configured_tags_are_set_on_all_resources(operator):
     assert operator.azure.groups == {}
 
 
-def test_adding_a_tag_skips_vms_and_keeps_tags_set_by_others(operator):
+def test_adding_a_tag_keeps_existing_tags_of_resource_group(operator):
     create_cluster(operator)
     operator.azure.groups[NAME]["tags"]["team"] = "payroll"
     before = dict(operator.azure.groups[NAME]["tags"])

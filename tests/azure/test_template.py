@@ -71,7 +71,7 @@ def get_cluster_identity(template):
     return template["variables"]["firstBoot"].partition(" cluster=")[2][:16]
 
 
-def test_recreated_cluster_gets_new_identity(operator):
+def test_recreated_cluster_gets_new_cluster_id(operator):
     first = generate_template(operator)
     run_up(operator)
     assert operator.run("down", "--yes", "--disk").code == 0

@@ -23,7 +23,7 @@ from tests.azure.support.helpers import (
 )
 
 
-def test_up_creates_all_planned_resources(operator):
+def test_deployment_creates_all_expected_azure_resources(operator):
     operator.run("up", "--yes").expect_success()
     azure = operator.azure
     assert Counter(body["type"].split("/")[1] for body in azure.resources.values()) == {
@@ -61,7 +61,7 @@ def test_up_creates_all_planned_resources(operator):
     )
 
 
-def test_up_writes_state_files_and_publishes_agent(operator):
+def test_deployment_saves_cluster_key_and_addresses_locally(operator):
     run_up(operator)
     key_file = operator.state / "cluster.key"
     assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
@@ -113,7 +113,7 @@ def test_public_files_do_not_contain_subscription_id(operator):
             assert SUBSCRIPTION.encode() not in data, name
 
 
-def test_vm_custom_data_equals_rendered_user_data(operator):
+def test_vm_custom_data_is_the_generated_cloud_init_config(operator):
     settings = {
         "period_seconds": 10,
         "look_seconds": 5,
@@ -136,7 +136,7 @@ def test_vm_custom_data_equals_rendered_user_data(operator):
     )
 
 
-def test_up_sends_no_redundant_requests(operator):
+def test_deployment_sends_no_redundant_azure_requests(operator):
     assert operator.run("up", "--yes").code == 0
     answered = Counter(
         (
@@ -192,14 +192,14 @@ def get_resource_type(path):
     return path.split("/")[-2]
 
 
-def test_up_creates_resources_of_same_type_in_parallel(operator):
+def test_deployment_creates_resources_of_same_type_in_parallel(operator):
     gate = ParallelismGate(operator.azure)
     operator.run("up", "--yes").expect_success()
     assert gate.timed_out == set()
     assert EXPECTED_COUNTS.items() <= gate.started.items()
 
 
-def test_up_recreates_deleted_vm_with_same_name_address_and_zone(operator):
+def test_redeployment_recreates_deleted_vm_identically(operator):
     create_cluster(operator)
     before = take_snapshot(operator)
     operator.azure.remove_vm("node2")

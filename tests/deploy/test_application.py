@@ -90,7 +90,7 @@ class Application:
         }
 
 
-def test_publish_encrypts_application_files_with_cluster_key(app):
+def test_published_application_files_are_encrypted(app):
     output = app.publish()
     version = app.application.version
     assert f"application: none -> {version}\n" in output
@@ -105,7 +105,7 @@ def test_publish_encrypts_application_files_with_cluster_key(app):
     assert not [data for data in public if PASSWORD.encode() in data]
 
 
-def test_drain_preserves_unknown_release_fields(app):
+def test_drain_command_preserves_unknown_fields_in_cluster_config(app):
     """An outdated copy of the command must not drop fields that a newer copy wrote."""
     app.publish()
     app.cluster.run("switchover", "--to", "node3")
@@ -157,7 +157,7 @@ def test_application_version_depends_only_on_file_contents(app):
     assert app.application == first
 
 
-def test_key_rotation_reencrypts_files_and_keeps_version(app, tmp_path):
+def test_key_rotation_reencrypts_application_files(app, tmp_path):
     app.publish()
     before = app.decrypt_published_files()
     version = app.application.version
@@ -187,7 +187,7 @@ def test_invalid_setting_is_rejected_before_publishing(app, line):
     assert app.cluster.read_release().generation == 1
 
 
-def test_publishing_no_setup_files_removes_application_from_cluster_config(app):
+def test_publishing_without_application_files_removes_the_application(app):
     app.write_files({"setup.sh": SCRIPT}, "start_seconds = 90", 'unhealthy = "stop"')
     app.publish()
     assert app.cluster.read_release().settings.start_seconds == 90
@@ -203,7 +203,7 @@ def test_publishing_no_setup_files_removes_application_from_cluster_config(app):
 # ---- Waiting for the rollout
 
 
-def test_publish_reports_rollout_progress_per_node(app):
+def test_publish_command_shows_rollout_progress_per_node(app):
     app.due["node3"] = ["sets it up"] * 3 + ["tries it for 99 s", "tries it for 98 s", ""]
     output = app.publish()
     version = app.application.version
@@ -217,7 +217,7 @@ def test_publish_reports_rollout_progress_per_node(app):
     assert f" s  node1: has {version}\n" in output
 
 
-def test_failed_version_exits_1_and_is_retried_on_republish(app):
+def test_failed_rollout_can_be_retried_by_publishing_again(app):
     app.publish()
     version = app.application.version
     app.write_files({"setup.sh": SCRIPT, "VERSION": "Retry failed payments"})
@@ -236,7 +236,7 @@ def test_failed_version_exits_1_and_is_retried_on_republish(app):
         assert app.application == named._replace(publication=number)
 
 
-def test_publish_exits_1_when_new_version_causes_outage(app, monkeypatch):
+def test_publish_command_fails_if_new_version_causes_outage(app, monkeypatch):
     monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 2.0)
     polls = []
     serve_normally = app.cluster.serve_active_status
@@ -256,7 +256,7 @@ def test_publish_exits_1_when_new_version_causes_outage(app, monkeypatch):
     assert "clients: node1 is active, but the load balancer serves nobody" in output
 
 
-def test_publish_exits_1_when_agent_update_fails(app):
+def test_publish_command_fails_if_agent_update_fails(app):
     reason = "generation 2: it failed on this node: publish another one"
     app.due["node1"] = ["waits with it: all nodes get the new agent first"]
     app.cluster.release_overrides["node3"] = {"refused": reason}
@@ -264,7 +264,7 @@ def test_publish_exits_1_when_agent_update_fails(app):
     assert f" s  node3: its new agent comes first, and {reason}\n" in output
 
 
-def test_application_is_published_only_after_old_agents_upgrade(app):
+def test_application_is_not_published_until_old_agents_are_upgraded(app):
     old = {"node2": {"version": "0.5.0"}}
     app.cluster.extra_status = lambda name: old.get(name) or app.get_node_status(name)
     output = app.publish(code=1)
@@ -276,7 +276,7 @@ def test_application_is_published_only_after_old_agents_upgrade(app):
     assert app.application
 
 
-def test_publish_command_updates_only_settings_if_an_agent_is_too_old(app):
+def test_settings_are_published_even_if_agent_is_too_old_for_application(app):
     app.publish()
     before = app.application
     files = app.read_published_files()
@@ -301,7 +301,7 @@ def test_application_stays_marked_as_preinstalled_until_its_files_change(app):
     assert "use it with --config" in str(refused.exception)
 
 
-def test_publish_command_only_reports_local_edits_without_config_option(app, monkeypatch):
+def test_local_config_edits_are_not_published_without_config_option(app, monkeypatch):
     app.write_files({"setup.sh": SCRIPT}, 'name = "lab"', "stop_seconds = 20")
     monkeypatch.chdir(app.folder)
     result = app.cluster.run("publish")
@@ -330,7 +330,7 @@ def test_status_shows_application_version_and_failure_per_node(app):
     assert nodes[2]["application_due"] == "its new application failed"
 
 
-def test_ctrl_c_during_publish_leaves_release_published(app):
+def test_ctrl_c_while_waiting_for_rollout_does_not_cancel_it(app):
     presses = [signal.SIGINT]
 
     def extra_status(name):
@@ -347,7 +347,7 @@ def test_ctrl_c_during_publish_leaves_release_published(app):
         signal.signal(signal.SIGINT, ignored)
 
 
-def test_publish_reencrypts_files_after_manual_key_replacement(app):
+def test_publish_command_reencrypts_application_after_manual_key_change(app):
     """The key was replaced manually after a leak, as docs/security.md describes."""
     app.publish()
     (app.cluster.state / "cluster.key").write_text("7a" * 32 + "\n")

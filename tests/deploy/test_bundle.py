@@ -68,14 +68,14 @@ def test_bundle_has_no_duplicate_or_undefined_names(source, modules):
     assert result.stdout == "All checks passed!\n", result.stderr
 
 
-def test_agent_command_prints_same_source_regardless_of_hash_seed():
+def test_agent_bundle_does_not_depend_on_python_hash_seed():
     seed = {"PYTHONHASHSEED": "1"}  # The bundle must not depend on the order of sets.
     assert (
         run_command(sys.executable, "-m", "deploy", "agent", folder=CHECKOUT_DIR, **seed) == SOURCE
     )
 
 
-def test_unbundled_agent_prints_version_and_help_but_refuses_to_run():
+def test_agent_refuses_to_run_directly_from_source_tree():
     def run_loader(*words):
         command = [sys.executable, "-I", "-S", "-B", str(CHECKOUT_DIR / "agent/loader.py"), *words]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -100,7 +100,7 @@ FILES_WITH_PROBE_PATH = (
 
 
 @pytest.mark.parametrize("file", FILES_WITH_PROBE_PATH)
-def test_probe_path_is_consistent_across_files(file):
+def test_health_probe_url_path_is_the_same_in_all_source_files(file):
     path = Probe.path
     assert path.strip("/") in (CHECKOUT_DIR / file).read_text(), (
         f"{file} has another path than {path}"

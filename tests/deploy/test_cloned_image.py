@@ -58,7 +58,7 @@ def test_vm_booted_from_image_of_same_cluster_keeps_agent_state(image, name, ide
 
 
 @pytest.mark.parametrize(("name", "identity"), [("web", "bb"), ("web2", ""), ("we", "aa")])
-def test_state_of_other_cluster_is_moved_aside_despite_interruption(image, name, identity):
+def test_vm_cloned_from_other_cluster_archives_old_agent_state(image, name, identity):
     assert {"leaving", "term"} < image.boot(name, identity, is_interrupted=True)
     assert image.boot(name, identity) == {*KEPT, "before"}
     aside = {path.name for path in (image.etc / "before").iterdir()}
@@ -66,7 +66,7 @@ def test_state_of_other_cluster_is_moved_aside_despite_interruption(image, name,
     assert [*(image.root / "run/bootstrap").iterdir()] == []
 
 
-def test_secrets_of_other_cluster_are_deleted(image):
+def test_vm_cloned_from_other_cluster_deletes_old_secrets(image):
     credstore = image.root / "etc/credstore"
     credstore.mkdir()
     for name in ("db-password", "foreign"):

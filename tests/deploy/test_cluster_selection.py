@@ -95,9 +95,7 @@ def select_or_refuse(select, *words):
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_commands_pick_default_cluster_or_refuse_if_choice_is_unclear(
-    create_scenario, monkeypatch, name
-):
+def test_commands_select_default_cluster_only_if_unambiguous(create_scenario, monkeypatch, name):
     scenario = SCENARIOS[name]
     create_scenario(scenario)
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
@@ -114,7 +112,7 @@ def test_commands_pick_default_cluster_or_refuse_if_choice_is_unclear(
     )
 
 
-def test_publish_command_suggests_lab_command_if_only_local_cluster_exists(create_scenario):
+def test_publish_command_suggests_alternative_if_only_local_cluster_exists(create_scenario):
     create_scenario(Scenario((), "up", NAMED))
     with pytest.raises(CommandError, match="In the lab, use"):
         select_cluster_for_publish(None, Path("cluster.toml"))
@@ -156,7 +154,7 @@ def test_cluster_option_accepts_name_or_directory(create_scenario, tmp_path):
     assert resolve_cluster("lab") == tmp_path / "run/lab"
 
 
-def test_cluster_named_lab_is_ambiguous_while_lab_is_up(create_scenario):
+def test_cluster_name_that_clashes_with_running_local_cluster_is_rejected(create_scenario):
     create_scenario(Scenario(("lab",), "up"))
     with pytest.raises(CommandError, match="--cluster lab: use "):
         resolve_cluster("lab")

@@ -104,7 +104,7 @@ def make_view(**roles):
     )
 
 
-def test_drill_refuses_without_eligible_standby():
+def test_failover_drill_is_refused_without_eligible_standby_node():
     whole = make_view(node1="active", node2="passive", node3="passive")
     one_away = make_view(node1="active", node2="unknown", node3="passive")
     assert choose_drill_target(whole, RELEASE, crash=True) == "node2"
@@ -116,7 +116,7 @@ def test_drill_refuses_without_eligible_standby():
             choose_drill_target(refused, RELEASE, crash=crash)
 
 
-def test_drill_command_report_fails_on_long_outage_or_extra_failover():
+def test_failover_drill_fails_if_outage_is_too_long():
     moment = "2026-12-20T20:45:04.100Z"
     path = [("node1", moment), ("node2", moment)]
     move = DrillMove("node1 switched off", "node2", moment, "", 19.0, [], 9.5, path)
@@ -179,7 +179,7 @@ def open_tcp_balancer(hangs_up):
             sent.append(connection.recv(100))
 
 
-def test_status_distinguishes_closed_from_idle_tcp_connection(probed_cluster):
+def test_status_command_fails_if_service_port_closes_connection_at_once(probed_cluster):
     def get_status():
         status = probed_cluster.sites.run_status()
         return status.exit_code, " ".join(status.output.split())
@@ -202,7 +202,7 @@ def test_status_distinguishes_closed_from_idle_tcp_connection(probed_cluster):
 @pytest.mark.parametrize(
     ("is_lost", "clients"), [(True, "tries failed"), (False, "not measured"), (None, "nothing")]
 )
-def test_drill_command_claims_no_client_impact_only_if_it_saw_http_responses(
+def test_failover_drill_reports_zero_downtime_only_if_measured_over_http(
     probed_cluster, is_lost, clients
 ):
     """The cases are dropped connections, connections without responses, and HTTP responses."""
@@ -222,7 +222,7 @@ def test_drill_command_claims_no_client_impact_only_if_it_saw_http_responses(
 
 
 @pytest.mark.parametrize("failback", ["auto", "never"])
-def test_drill_switches_over_and_back(probed_cluster, failback):
+def test_failover_drill_switches_to_standby_node_and_back(probed_cluster, failback):
     assert probed_cluster.run("failback", failback).exit_code == 0
     result = probed_cluster.run("drill", "--json", "--page=drill.html")
     assert result.exit_code == 0, result.output
@@ -232,7 +232,7 @@ def test_drill_switches_over_and_back(probed_cluster, failback):
     assert "As promised" in (probed_cluster.state.parent / "drill.html").read_text()
 
 
-def test_crash_drill_fails_back_only_after_node_returns(probed_cluster, monkeypatch):
+def test_failover_drill_waits_for_crashed_node_before_failing_back(probed_cluster, monkeypatch):
     assert probed_cluster.run("failback", "never").exit_code == 0
     probed_cluster.forced_active = "node2"
     pages = probed_cluster.sites.nodes["node1"].pages
@@ -261,7 +261,7 @@ def test_crash_drill_fails_back_only_after_node_returns(probed_cluster, monkeypa
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted_drill_restores_cluster(probed_cluster, number):
+def test_interrupted_failover_drill_restores_original_active_node(probed_cluster, number):
     def stop():
         while probed_cluster.find_active_node() == "node1":
             ended.wait(0.01)

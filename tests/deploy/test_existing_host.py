@@ -152,7 +152,7 @@ def machine(tmp_path, monkeypatch):
         yield Host(tmp_path / "root", cloud, make_ssh_key(tmp_path / "key", "me"))
 
 
-def test_join_upgrade_and_remove_preserve_existing_files(machine):
+def test_installing_and_removing_agent_preserves_existing_files_on_host(machine):
     machine.write_files(EXISTING_FILES)
     joined = machine.join()
     assert joined.returncode == 0, joined
@@ -174,7 +174,7 @@ def test_join_upgrade_and_remove_preserve_existing_files(machine):
     assert "apt-mark auto apache2 ssl-cert && apt-get autoremove" in removal.stdout
 
 
-def test_remove_deletes_directories_that_only_the_cluster_used(machine):
+def test_uninstalling_agent_deletes_its_config_directory(machine):
     assert machine.join().returncode == 0
     (machine.root / "etc/bootstrap/health.d").mkdir()  # systemd creates this for health.path.
     removal = machine.loader("remove")
@@ -186,7 +186,7 @@ def test_remove_deletes_directories_that_only_the_cluster_used(machine):
 @pytest.mark.parametrize(
     "name", ["etc/systemd/system/health.service", "etc/bootstrap/term", "var/www/bootstrap/metrics"]
 )
-def test_join_refuses_conflicting_file_and_changes_nothing(machine, name):
+def test_agent_installer_refuses_to_overwrite_existing_file(machine, name):
     machine.write_files(EXISTING_FILES | {name: "theirs"})
     refused = machine.join()
     assert refused.returncode == 2
@@ -204,7 +204,7 @@ SIGNATURE = "/bootstrap/release.json.sig"
         ({"status": 404}, f"{SIGNATURE}: HTTP Error 404: Not Found: does your web server serve"),
     ],
 )
-def test_join_reports_clock_skew_or_missing_release_before_any_change(machine, changes, message):
+def test_agent_installer_changes_nothing_if_preflight_check_fails(machine, changes, message):
     machine.write_files(EXISTING_FILES)
     assert machine.script
     machine.web.pages[SIGNATURE] = replace(machine.web.pages[SIGNATURE], **changes)
@@ -214,7 +214,7 @@ def test_join_reports_clock_skew_or_missing_release_before_any_change(machine, c
     assert machine.files() == EXISTING_FILES
 
 
-def test_join_command_does_not_mistake_cached_http_date_for_clock_skew(machine):
+def test_agent_installer_does_not_mistake_cached_http_date_for_clock_skew(machine):
     assert machine.script
     cached = {"headers": {"Age": "600"}, "clock_seconds": -600}
     machine.web.pages[SIGNATURE] = replace(machine.web.pages[SIGNATURE], **cached)
@@ -223,7 +223,7 @@ def test_join_command_does_not_mistake_cached_http_date_for_clock_skew(machine):
     assert "port 8001 is closed at 127.0.1.5, 127.0.1.6: " in joined.stdout
 
 
-def test_interrupted_join_can_be_rerun(machine):
+def test_failed_agent_installation_can_be_retried(machine):
     machine.write_files(EXISTING_FILES)
     apt = machine.programs / "apt-get"
     working_script = apt.read_text()

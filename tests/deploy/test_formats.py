@@ -323,15 +323,15 @@ def test_drill_json_output_is_unchanged():
     assert format_json(DRILL_REPORT.as_json()) == read_recorded("drill.json")
 
 
-def test_plan_json_output_is_unchanged():
+def test_json_output_of_plan_command_is_unchanged():
     assert format_json(PLAN.to_json()) == read_recorded("plan.json")
 
 
-def test_release_result_json_output_is_unchanged():
+def test_json_output_of_config_change_is_unchanged():
     assert format_json(make_release_result()) == read_recorded("release_result.json")
 
 
-def test_prove_json_output_is_unchanged():
+def test_json_output_of_prove_command_is_unchanged():
     recorded = json.loads(read_recorded("prove.json"))["checks"]
     assert format_json(to_json([PROVE_ROW])) == format_json(recorded)
 
@@ -348,7 +348,7 @@ def test_every_field_of_a_history_line_is_read():
     assert list(history.parse_history_entries(body)) == [HISTORY_LINE]
 
 
-def test_every_field_of_demo_service_summary_is_parsed_from_golden_file():
+def test_every_field_of_example_service_summary_is_parsed():
     body = json.dumps(json.loads(read_recorded("status.json"))["writes"]).encode()
     assert parse_demo_writes(FetchResult(status_code=200, body=body)) == WRITES
 
@@ -385,7 +385,7 @@ def test_local_cluster_state_is_written_as_in_golden_files(lab_folder, name):
     assert (lab_folder / name).read_bytes() == (RECORDED / "lab" / name).read_bytes()
 
 
-def test_every_field_of_the_lab_state_is_read(lab_folder):
+def test_every_field_of_local_cluster_state_file_is_read(lab_folder):
     (lab_folder / "setup").mkdir()
     for name in LAB_FILES:
         (lab_folder / name).write_bytes((RECORDED / "lab" / name).read_bytes())

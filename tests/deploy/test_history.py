@@ -85,7 +85,7 @@ def fetch_role_changes(cluster, *options):
 
 
 @pytest.mark.parametrize("off", ["", "node1", "node2", "node3"])
-def test_each_failover_is_listed_once_with_any_node_offline(cluster, off):
+def test_history_lists_each_failover_once_even_if_a_node_is_offline(cluster, off):
     serve_histories(cluster, make_power_cut_histories(), off=off)
     found = fetch_role_changes(cluster)
     assert [(move["before"], move["after"]) for move in found] == [
@@ -103,7 +103,7 @@ def test_each_failover_is_listed_once_with_any_node_offline(cluster, off):
     ]
 
 
-def test_history_links_handover_to_operator_command_by_code_not_wording(cluster):
+def test_history_shows_which_operator_command_caused_a_handover(cluster):
     histories = make_power_cut_histories()
     why = Reason("gave_up", "x", cause=Reason("other_first", "y", node="node2"))
     for history in histories.values():
@@ -120,7 +120,7 @@ def test_history_links_handover_to_operator_command_by_code_not_wording(cluster)
     assert found[-1]["codes"] == {"why": why.describe_code()}
 
 
-def test_history_table_shows_who_signed_outage_length_and_missing_node(cluster):
+def test_history_table_shows_outage_duration(cluster):
     serve_histories(cluster, make_power_cut_histories("publish 2.1 3f2a9c01"), off="node1")
     output = cluster.run(history_command, columns=140).output
     assert "publish 2.1 3f2a9c01, signed by alice@desk" in output
@@ -128,7 +128,7 @@ def test_history_table_shows_who_signed_outage_length_and_missing_node(cluster):
     assert "node1: its agent notes nothing yet" in output
 
 
-def test_since_option_filters_role_changes(cluster):
+def test_since_option_hides_older_failovers(cluster):
     serve_histories(cluster, make_power_cut_histories())
     assert len(fetch_role_changes(cluster, "--since", "30m")) == 1
     assert "No role change" in cluster.run(history_command, "--since", "1s").output
@@ -148,7 +148,7 @@ def test_ongoing_outage_is_listed_last(cluster):
     assert last["nobody_seconds"] == pytest.approx(time.time() - NOW + 61, abs=10)
 
 
-def test_history_tells_failovers_apart_by_time_if_terms_are_unknown(cluster):
+def test_history_lists_failovers_even_without_election_term_numbers(cluster):
     two = HistoryFile("node2")
     three = HistoryFile("node3")
     for node in (two, three):
@@ -174,7 +174,7 @@ def test_unreadable_history_of_one_node_is_ignored(cluster, body):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "begins"), [("past.svg", b"<?xml"), ("past.PNG", b"\x89PNG")])
-def test_picture_format_follows_file_extension(cluster, tmp_path, name, begins):
+def test_chart_image_format_follows_file_extension(cluster, tmp_path, name, begins):
     pytest.importorskip("matplotlib")
     serve_histories(cluster, make_power_cut_histories())
     fetch_role_changes(cluster, "--picture", str(tmp_path / name))
@@ -185,7 +185,7 @@ def test_picture_format_follows_file_extension(cluster, tmp_path, name, begins):
         assert [word for word in words if f">{word}</text>" not in picture.decode()] == []
 
 
-def test_picture_without_matplotlib_prints_install_hint(cluster, tmp_path, monkeypatch):
+def test_chart_export_suggests_installing_matplotlib_if_missing(cluster, tmp_path, monkeypatch):
     serve_histories(cluster, make_power_cut_histories())
     monkeypatch.delitem(sys.modules, "deploy.display.history_plot", raising=False)
     monkeypatch.setitem(sys.modules, "matplotlib", None)
@@ -193,7 +193,7 @@ def test_picture_without_matplotlib_prints_install_hint(cluster, tmp_path, monke
     assert re.fullmatch(r"matplotlib\S* is not installed: .*\[picture\].*", str(result.exception))
 
 
-def test_unsupported_picture_extension_is_rejected(cluster, tmp_path):
+def test_unsupported_chart_file_extension_is_rejected(cluster, tmp_path):
     serve_histories(cluster, make_power_cut_histories())
     result = cluster.run(history_command, "--picture", str(tmp_path / "past.gif"))
     assert "use a name that ends in .svg or .png" in str(result.exception)
@@ -204,7 +204,7 @@ def test_history_command_fails_if_no_node_has_recorded_events(cluster):
     assert "no node tells its history (node1: its agent notes nothing yet" in str(result.exception)
 
 
-def test_history_names_killed_units(cluster):
+def test_history_shows_which_systemd_unit_was_killed(cluster):
     histories = make_power_cut_histories()
     reason = loader.Reason("stop_killed", "redis.service was killed", unit="redis.service")
     histories["node1"].append(990, "killed", reason=reason)

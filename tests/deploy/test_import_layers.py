@@ -85,7 +85,7 @@ def test_there_are_no_import_cycles():
     assert set(order) == SOURCES.keys()
 
 
-def test_vote_rules_import_only_safety_state():
+def test_voting_rules_do_not_import_full_election_state():
     """This lets the type checker keep ranking fields out of the vote rules."""
     assert "agent.protocol.state.SafetyState" in find_imports(SOURCES["agent.rules.votes"])
     assert "agent.protocol.state.ElectionState" not in find_imports(SOURCES["agent.rules.votes"])
@@ -131,7 +131,7 @@ def test_election_rules_import_no_io_modules(name):
 # ---- Defaults and start-up time
 
 
-def test_command_and_agent_have_same_default_settings(tmp_path):
+def test_cli_and_agent_have_same_default_settings(tmp_path):
     period = Settings.period_seconds
     look = Settings.look_seconds
     pause = Settings.pause_seconds

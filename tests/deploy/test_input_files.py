@@ -47,7 +47,7 @@ def test_atomic_write_does_not_replace_special_file(tmp_path, target):
     assert (tmp_path / "out").read_text() == ("a page" if "fd" in target else "")
 
 
-def test_tag_in_toml_inline_table_may_have_same_name_as_a_setting(tmp_path):
+def test_azure_tag_may_have_same_name_as_a_setting(tmp_path):
     config = tmp_path / "cluster.toml"
     config.write_text('tags = { name = "web" }\n')
     assert read_cluster_toml(config) == {"tags": ("name=web",)}
@@ -70,7 +70,7 @@ def test_setup_script_with_crlf_or_bom_is_rejected(tmp_path, content, reason):
         read_setup_files([str(script)])
 
 
-def test_ssh_certificate_and_world_readable_key_are_rejected(tmp_path):
+def test_unusable_ssh_signing_key_is_rejected(tmp_path):
     key = make_ssh_key(tmp_path / "id", "me")
     certificate = tmp_path / "id-cert.pub"
     certificate.write_text("ssh-ed25519-cert-v01@openssh.com AAAA me\n")

@@ -24,9 +24,7 @@ def busy_cluster(cluster, monkeypatch):
     ("args", "code"),
     [(["switchover", "--to", "node2"], 1), (["drain", "node1"], 1), (["patch"], 0)],
 )
-def test_command_that_causes_handover_warns_at_once_about_running_timer_job(
-    busy_cluster, args, code
-):
+def test_handover_commands_warn_about_running_scheduled_job(busy_cluster, args, code):
     output = busy_cluster.run_checked(*args, code=code)
     assert output.index(NOTICE) < output.index("has applied it")
     assert "The request stays in force" in output

@@ -32,7 +32,7 @@ def make_failed_view(version):
     return make_view(application="v1", application_due=message, codes=codes)
 
 
-def test_progress_is_printed_once_per_change():
+def test_rollout_progress_is_printed_once_per_change():
     views = [make_view(application_due=f"tries v2, {seconds} s left") for seconds in (9, 8)]
     lines = []
     follow_rollout([*views, make_view(application="v2")], "v2", lines.append)
@@ -42,7 +42,7 @@ def test_progress_is_printed_once_per_change():
     ]
 
 
-def test_failed_version_is_reported_once_with_next_step():
+def test_rollout_failure_is_reported_with_troubleshooting_hint():
     lines = []
     view = follow_rollout(repeat(make_failed_view("v2"), 100), "v2", lines.append)
     lines += describe_rollout_failure(view, "v2")
@@ -52,12 +52,12 @@ def test_failed_version_is_reported_once_with_next_step():
     assert "put the previous ones back" in lines[-1]
 
 
-def test_waiting_for_rollout_continues_despite_failure_of_earlier_version():
+def test_earlier_failed_version_does_not_abort_wait_for_current_rollout():
     done = make_view(application="v3")
     assert follow_rollout([*repeat(make_failed_view("v2"), 100), done], "v3", print) is done
 
 
-def test_failing_first_setup_is_shown_and_ends_wait():
+def test_waiting_for_rollout_ends_if_application_install_script_fails():
     codes = {"setup": {"code": "setup_failed"}}
     failing = make_view("nobody", setup="setup.sh failed (exit code 7)", codes=codes)
     lines = []

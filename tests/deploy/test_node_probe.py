@@ -28,14 +28,14 @@ def node(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("case", RESERVATIONS)
-def test_disk_reservation_of_another_node_is_recognized_using_saved_term(node, case):
+def test_disk_reservation_held_by_another_node_is_detected(node, case):
     key, last_vote, is_foreign = RESERVATIONS[case]
     if last_vote:
         (node / "term").write_text(json.dumps([*last_vote, "epoch"]))
     assert node_probe.is_foreign_reservation(key) == is_foreign
 
 
-def test_start_delay_of_agent_loop_is_measured_at_its_first_election_round(node):
+def test_agent_start_delay_is_measured_once_per_timer_interval(node):
     counts = {}
     (node / "status.json").write_text('{"period_seconds": 20}')
     for began in (1007.0, 1020.4, 1022.0, 1040.3):  # The first run started at boot.

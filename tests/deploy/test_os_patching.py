@@ -13,7 +13,7 @@ from deploy.status.history import RoleChange
 from tests.deploy.support.releases import FIRST_RELEASE, NOW, with_settings
 
 
-def test_patch_fields_appear_in_release_only_when_set():
+def test_cluster_config_omits_os_patching_fields_by_default():
     release = json.loads(serialize_release(FIRST_RELEASE))
     assert not [name for name in (*release, *release["settings"]) if "patch" in name]
     requested = with_settings(FIRST_RELEASE, patch_window="Sun 02:00")._replace(
@@ -26,7 +26,7 @@ def test_patch_fields_appear_in_release_only_when_set():
     ]
 
 
-def test_expired_patch_request_is_dropped():
+def test_expired_os_patching_request_is_removed_from_cluster_config():
     requested = FIRST_RELEASE._replace(patch_requested_at=int(NOW), patch_list_only=True)
     assert drop_expired_directives(requested, NOW + 3600).patch_requested_at == NOW
     assert drop_expired_directives(requested, NOW + 6 * 3600) == FIRST_RELEASE
@@ -58,7 +58,7 @@ def test_cancelling_os_patching_blocks_updates_until_next_window(window, minutes
     )
 
 
-def test_history_sums_outage_caused_by_os_updates():
+def test_history_shows_total_downtime_caused_by_os_updates():
     def make_role_change(before, after, reason, nobody_seconds):
         codes = collect_reason_fields({"why": reason})
         return RoleChange(NOW, before, after, str(reason), "", "", nobody_seconds, 0.0, codes)

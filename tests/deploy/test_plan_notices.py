@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from deploy.cli.plan import plan_command
 
 
-def test_plan_warns_of_needrestart_unless_patch_window_is_set():
+def test_plan_command_warns_about_needrestart_unless_os_patching_is_scheduled():
     assert "needrestart" in CliRunner().invoke(plan_command, []).output
     result = CliRunner().invoke(plan_command, ["--patch-window=Sun 02:00"])
     assert result.exit_code == 0

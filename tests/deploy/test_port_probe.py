@@ -44,14 +44,14 @@ def test_polling_service_port_for_a_day_opens_fewer_than_ten_connections(port, c
 
 
 @pytest.mark.usefixtures("clock")
-def test_port_is_checked_at_once_after_failover(port):
+def test_service_port_is_probed_immediately_after_failover(port):
     probe = port_probe.PortProbe(URL)
     assert probe.check("node1").is_success
     port.result = FetchResult(error="refuses connections")
     assert not probe.check("node2").is_success
 
 
-def test_failing_port_is_checked_until_it_accepts(port, clock):
+def test_closed_service_port_is_probed_until_it_accepts_connections(port, clock):
     probe = port_probe.PortProbe(URL)
     port.result = FetchResult(error="refuses connections")
     for _ in range(20):

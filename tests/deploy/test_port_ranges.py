@@ -9,12 +9,12 @@ from deploy.cluster.ports import Port, parse_forwarded_ports
 from deploy.cluster.settings import Settings
 
 
-def test_range_expands_to_each_port_including_both_ends():
+def test_port_range_includes_both_ends():
     ports = parse_forwarded_ports(Settings(ports=("21", "30000-30002", "udp/7-8", "tcp/9-9")))
     assert list(map(str, ports)) == ["21", "30000", "30001", "30002", "udp/7", "udp/8", "9"]
 
 
-def test_range_may_use_all_rules_of_load_balancer():
+def test_range_of_299_ports_is_accepted():
     assert parse_forwarded_ports(Settings(ports=("1001-1299",)))[-1] == Port("Tcp", 1299)
 
 
@@ -31,12 +31,12 @@ def test_range_may_use_all_rules_of_load_balancer():
         (("8000-8002",), "cluster_port = 8001"),
     ],
 )
-def test_invalid_range_is_rejected(ports, message):
+def test_invalid_port_range_is_rejected(ports, message):
     with pytest.raises(CommandError, match=message):
         parse_forwarded_ports(Settings(ports=ports, cluster_port=8001))
 
 
-def test_plan_shows_range_in_one_row():
+def test_plan_command_shows_port_range_in_one_table_row():
     options = ["--ports=21", "--ports=30000-30100", "--ports=udp/7-8"]
     output = " ".join(CliRunner().invoke(plan_command, options).output.split())
     assert "forwards 21, 30000-30100, udp/7-8;" in output

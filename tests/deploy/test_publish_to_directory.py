@@ -15,9 +15,7 @@ from tests.support.http_server import Page
 pytestmark = pytest.mark.usefixtures("home")  # Publishing needs an SSH key.
 
 
-def test_timing_published_for_legacy_nodes_can_be_corrected_by_republishing(
-    tmp_path, monkeypatch, run_cli
-):
+def test_republishing_can_correct_election_timing_for_legacy_nodes(tmp_path, monkeypatch, run_cli):
     monkeypatch.chdir(tmp_path)
     site = tmp_path / "site/bootstrap"
     site.mkdir(parents=True)
@@ -41,7 +39,7 @@ def test_timing_published_for_legacy_nodes_can_be_corrected_by_republishing(
     assert release.settings[:2] == (15, 3)
 
 
-def test_publish_works_without_hard_links_or_chmod(run_cli, tmp_path, monkeypatch):
+def test_publishing_works_on_filesystem_without_hard_links_or_chmod(run_cli, tmp_path, monkeypatch):
     """blobfuse supports neither."""
 
     def refuse(*_, **__):
@@ -59,7 +57,7 @@ def test_publish_works_without_hard_links_or_chmod(run_cli, tmp_path, monkeypatc
     assert (tmp_path / "cluster.toml").read_text() == settings
 
 
-def test_agent_accepts_published_release(tmp_path, monkeypatch, run_cli):
+def test_agent_accepts_cluster_config_published_to_directory(tmp_path, monkeypatch, run_cli):
     assert run_cli("publish", "--to", str(tmp_path))[0] == 0
     site = tmp_path / "bootstrap"
     with open_world(tmp_path / "node", monkeypatch, period=20, cycle_seconds=2) as world:

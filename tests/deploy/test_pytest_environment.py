@@ -24,7 +24,7 @@ exec "$@" <&-
 """
 
 
-def test_environment_is_normalized_when_pytest_starts_from_odd_shell():
+def test_pytest_resets_unusual_signal_umask_and_locale_settings():
     inner = f"{Path(__file__)}::test_subprocesses_get_default_signals_umask_and_locale"
     pytest_alone = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", inner)
     run_command("sh", "-c", ODD_SHELL, "sh", *pytest_alone, folder=CHECKOUT)
@@ -44,7 +44,7 @@ def test_subprocesses_get_default_signals_umask_and_locale():
     assert Path.home().is_absolute()
 
 
-def test_tests_run_as_root_cannot_see_host_run_directory(tmp_path):
+def test_pytest_is_isolated_from_runtime_files_of_host(tmp_path):
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("only who may mount something has a lab")
     with TemporaryDirectory(dir="/run") as place:

@@ -43,7 +43,9 @@ def dns_cluster(cluster, monkeypatch):
         ([], "unserved", "DNS knows no address of it"),
     ],
 )
-def test_status_checks_that_dns_name_points_to_active_node(dns_cluster, addresses, verdict, words):
+def test_status_command_checks_that_dns_name_points_to_active_node(
+    dns_cluster, addresses, verdict, words
+):
     sites, known = dns_cluster
     known[:] = addresses
     view = sites.fetch_view()
@@ -54,7 +56,7 @@ def test_status_checks_that_dns_name_points_to_active_node(dns_cluster, addresse
     assert "load balancer" not in view["sentence"]
 
 
-def test_drill_samples_availability_through_dns_name(dns_cluster, monkeypatch):
+def test_failover_drill_measures_availability_through_dns_name(dns_cluster, monkeypatch):
     sites, addresses = dns_cluster
     monkeypatch.setattr(availability_sampler, "REQUEST_TIMEOUT_SECONDS", 10)
     endpoints = load_cluster_endpoints(sites.state)

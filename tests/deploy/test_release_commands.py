@@ -51,7 +51,7 @@ cluster = fake_cluster.cluster
 # ---- Publishing a change and waiting for it
 
 
-def test_order_command_publishes_node_preference_and_waits_until_applied(cluster):
+def test_order_command_changes_failover_priority_of_nodes(cluster):
     output = cluster.run_checked("order", "node3", "node1", "node2")
     lines = output.splitlines()
     assert lines[0] == "order: node1 node2 node3 -> node3 node1 node2"
@@ -81,7 +81,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize(("words", "line"), COMMANDS.values(), ids=COMMANDS)
-def test_each_control_command_prints_and_publishes_its_config_change(words, line, cluster):
+def test_admin_commands_print_the_config_change_they_make(words, line, cluster):
     output = cluster.run_checked(*words)
     assert line in output.splitlines()[0]
     assert "\npublished " not in output  # Uploaded files are not listed.
@@ -100,7 +100,7 @@ def offer_updates(cluster):
         site.pages["/updates"] = page
 
 
-def test_patch_dry_run_lists_updates_per_node(cluster):
+def test_dry_run_of_os_patching_lists_updates_per_node(cluster):
     offer_updates(cluster)
     for _ in range(2):
         output = cluster.run_checked("patch", "--dry-run")
@@ -110,7 +110,7 @@ def test_patch_dry_run_lists_updates_per_node(cluster):
     assert "updates are under way" in str(refused.exception)
 
 
-def test_patch_dry_run_is_refused_while_updates_are_pending(cluster):
+def test_dry_run_of_os_patching_is_refused_while_patching_is_in_progress(cluster):
     offer_updates(cluster)
     began = int(time.time()) - 60
     request = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
@@ -146,7 +146,7 @@ def test_cancelling_os_patching_reports_which_nodes_were_already_updated(cluster
     assert "node3 has the updates that were due." in output
 
 
-def test_each_command_followed_by_its_opposite_restores_cluster_config(cluster):
+def test_admin_commands_can_be_undone(cluster):
     before = cluster.read_release()
     for words in (
         ["drain", "node2"],
@@ -173,7 +173,7 @@ def test_maintenance_duration_counts_from_now(cluster):
         cluster.run("maintenance", "off")
 
 
-def test_maintenance_expiry_uses_node_clocks(cluster):
+def test_maintenance_end_time_is_based_on_node_clocks_not_local_clock(cluster):
     """The operator's computer is seven hours behind."""
     hours = 7 * 3600
     for site in cluster.sites.nodes.values():
@@ -205,7 +205,7 @@ def test_json_option_prints_only_json_to_stdout(cluster):
     assert output["active"] == "node2"
 
 
-def test_pending_agent_update_is_reported_but_not_awaited(cluster):
+def test_config_change_does_not_wait_for_pending_agent_update(cluster):
     cluster.release_overrides["node2"] = {"runs": "0123456789ab", "proven": False}
     output = cluster.run_checked("failback", "never")
     build = cluster.read_release().files["loader.py"].sha256[:12]
@@ -232,7 +232,7 @@ def short_timeout(monkeypatch):
     monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 2.0)
 
 
-def test_unreachable_nodes_fail_command_only_if_all_are_down(cluster):
+def test_config_change_succeeds_unless_all_nodes_are_unreachable(cluster):
     cluster.sites.nodes["node3"].pages.clear()
     output = cluster.run_checked("failback", "never")
     assert "node3 is not reached (status.json: answer 404): it takes it when it returns." in output
@@ -262,7 +262,7 @@ def test_lagging_node_is_reported_with_reason(fields, reason, cluster):
     assert "node1 has applied it" in output
 
 
-def test_control_command_does_not_wait_for_node_that_rejects_config(cluster, monkeypatch):
+def test_admin_command_does_not_wait_for_node_that_rejects_config(cluster, monkeypatch):
     monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 2 * LONG)
     reason = "generation 2: its signature is no operator's"
     cluster.release_overrides["node2"] = {"held": 1, "effective": 1, "refused": reason}
@@ -287,9 +287,7 @@ def test_control_command_does_not_wait_for_node_that_rejects_config(cluster, mon
         (["order", *reversed(NODES)], "node1"),
     ],
 )
-def test_control_command_exits_1_if_requested_handover_does_not_happen(
-    words, forced_active, cluster
-):
+def test_admin_command_fails_if_requested_handover_does_not_happen(words, forced_active, cluster):
     cluster.forced_active = forced_active
     output = cluster.run_checked(*words, code=1)
     assert "All nodes that are reached have applied it, but " in output
@@ -307,7 +305,7 @@ SWITCHOVER_CASES = [
 
 @pytest.mark.usefixtures("short_timeout")
 @pytest.mark.parametrize(("fields", "words", "line"), SWITCHOVER_CASES)
-def test_switchover_considers_fitness_of_target(cluster, fields, words, line):
+def test_switchover_command_takes_health_of_target_node_into_account(cluster, fields, words, line):
     cluster.extra_status = lambda name: fields if name == "node2" else {}
     assert line in cluster.run("switchover", *words).output
 
@@ -395,7 +393,7 @@ def test_draining_last_node_is_refused(cluster):
     assert "all nodes are drained: nobody could be active; leave one out" in str(result.exception)
 
 
-def test_drain_without_first_release_suggests_publish(cluster):
+def test_drain_command_fails_if_no_cluster_config_is_published(cluster):
     (cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH).unlink()
     (cluster.state / "release.json").unlink()
     result = cluster.run("drain", "node2")
@@ -405,7 +403,7 @@ def test_drain_without_first_release_suggests_publish(cluster):
 # ---- Keys
 
 
-def test_only_added_operators_can_sign(cluster, tmp_path):
+def test_only_authorized_keys_can_sign_cluster_config(cluster, tmp_path):
     other_key = make_operators_key(tmp_path / "her", "her@work")
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
     before = site.list_checksums()
@@ -440,7 +438,7 @@ def test_key_rotation_never_exposes_new_key(cluster):
 # ---- The publish command
 
 
-def test_publish_command_repairs_published_files_and_keeps_node_order(cluster):
+def test_publish_command_repairs_damaged_published_files(cluster):
     cluster.run("order", "node2", "node3", "node1")
     cluster.run("failback", "never")
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
@@ -468,7 +466,7 @@ def test_publishing_older_agent_prints_downgrade_warning(cluster, monkeypatch):
     assert cluster.run("publish").stderr.endswith(f"{UPDATE_TOOL_HINT}\n")
 
 
-def test_publish_updates_node_addresses(cluster, tmp_path):
+def test_publish_command_updates_node_ip_addresses(cluster, tmp_path):
     nodes = json.loads((cluster.state / "nodes_info.json").read_text())
     nodes["node3"]["private_ip"] = "10.0.0.33"
     (tmp_path / "nodes.json").write_text(json.dumps(nodes))
@@ -477,7 +475,7 @@ def test_publish_updates_node_addresses(cluster, tmp_path):
     assert cluster.read_release().nodes["node3"]["private_ip"] == "10.0.0.33"
 
 
-def test_first_cluster_config_must_keep_election_timing_of_running_nodes(cluster, tmp_path):
+def test_migration_of_legacy_cluster_refuses_different_election_timing(cluster, tmp_path):
     """The nodes run an agent that predates releases."""
     published = cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH
     shutil.rmtree(published.parent)
@@ -507,7 +505,7 @@ def test_first_cluster_config_must_keep_election_timing_of_running_nodes(cluster
 # ---- The lab
 
 
-def test_republishing_local_cluster_config_keeps_drained_nodes_and_signers(tmp_path, monkeypatch):
+def test_republishing_config_of_local_cluster_keeps_nodes_drained(tmp_path, monkeypatch):
     state = tmp_path / "lab"
     state.mkdir()
     monkeypatch.setattr(lab_operations, "LAB_STATE_DIR", state)
@@ -537,7 +535,7 @@ def test_republishing_local_cluster_config_keeps_drained_nodes_and_signers(tmp_p
 # ---- Releases in status and watch
 
 
-def test_status_shows_current_release_and_lagging_nodes(cluster):
+def test_status_command_shows_nodes_with_outdated_cluster_config(cluster):
     cluster.run("drain", "node2")
     assert "Release 2." in cluster.sites.run_status().output
     reason = "generation 3: its signature is no operator's"
@@ -555,7 +553,7 @@ NO_FAILBACK_REASON = "maintenance until 2027-01-15T08:00:00Z and failback never"
 
 
 @pytest.mark.parametrize("fields", [{"role_stays": NO_FAILBACK_REASON}, {}], ids=["0.5.0", "0.4.0"])
-def test_status_command_shows_drain_switchover_and_failback_overrides(cluster, fields):
+def test_status_command_shows_manual_failover_overrides(cluster, fields):
     request = {"prefer": "node3", "maintenance_until": 1_800_000_000, "failback": "never"} | fields
     cluster.extra_status = lambda name: request | {"drained": name == "node2"}
     output = cluster.sites.run_status().output
@@ -567,7 +565,7 @@ def test_status_command_shows_drain_switchover_and_failback_overrides(cluster, f
         assert line in output
 
 
-def test_status_hints_at_health_check_failing_on_all_passive_nodes(cluster):
+def test_status_command_warns_if_health_check_fails_on_all_passive_nodes(cluster):
     for name in NODES:
         unfit = "" if name == "node2" else "its health check web.sh failed (exit code 7)"
         role = "passive" if unfit else "active"
@@ -577,7 +575,7 @@ def test_status_hints_at_health_check_failing_on_all_passive_nodes(cluster):
     assert "node1: its clock is slow." in output
 
 
-def test_watch_reports_applied_and_refused_releases(cluster):
+def test_watch_command_shows_which_nodes_applied_new_cluster_config(cluster):
     before = cluster_view.fetch_cluster_view(fetch.load_cluster_endpoints(cluster.state))
     cluster.release_overrides["node3"] = {
         "held": 1,

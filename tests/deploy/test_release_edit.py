@@ -65,7 +65,7 @@ def with_signers(*keys):
 # ---- Serialization
 
 
-def test_default_release_has_only_fields_of_0_4_0():
+def test_default_cluster_config_is_compatible_with_version_0_4_0():
     """Version 0.4.0 rejects additional fields, and its releases must remain readable."""
     fields = {
         "allowed_signers",
@@ -99,12 +99,12 @@ def test_default_release_has_only_fields_of_0_4_0():
 
 
 @pytest.mark.parametrize("reason", NO_FAILBACK)
-def test_reason_for_disabled_failback_is_derived_from_cluster_config(reason):
+def test_cluster_config_reports_why_failback_is_disabled(reason):
     assert NO_FAILBACK[reason].find_no_failback_reason(NOW) == reason
     assert FIRST_RELEASE._replace(maintenance_until=int(NOW)).find_no_failback_reason(NOW) == ""
 
 
-def test_serialization_sorts_keys_but_keeps_node_order():
+def test_serialized_cluster_config_keeps_failover_priority_of_nodes():
     text = serialize_release(set_node_order(FIRST_RELEASE, ("node3", "node1", "node2")))
     release = json.loads(text)
     assert list(release["nodes"]) == ["node3", "node1", "node2"]
@@ -112,7 +112,7 @@ def test_serialization_sorts_keys_but_keeps_node_order():
     assert list(release["settings"]) == sorted(release["settings"])
 
 
-def test_release_omits_subscription_id():
+def test_cluster_config_omits_subscription_id():
     assert all(entry["network_interface_id"].startswith("/subscr") for entry in NODES.values())
     assert b"/subscriptions/" not in serialize_release(FIRST_RELEASE)
 
@@ -132,7 +132,7 @@ for number in INVALID_DURATIONS:
 
 
 @pytest.mark.parametrize("data", MALFORMED_RELEASES.values(), ids=MALFORMED_RELEASES)
-def test_malformed_release_is_rejected(data):
+def test_malformed_cluster_config_is_rejected(data):
     with pytest.raises(CommandError, match="here: no release that this checkout reads"):
         deserialize_release(data, "here")
 
@@ -202,7 +202,7 @@ INVALID_RELEASES = [
 
 
 @pytest.mark.parametrize(("release", "message"), INVALID_RELEASES)
-def test_invalid_release_is_rejected_with_specific_message(release, message):
+def test_invalid_cluster_config_is_rejected_with_specific_message(release, message):
     validate_and_serialize_release(FIRST_RELEASE)
     with pytest.raises(CommandError) as refused:
         validate_and_serialize_release(release)
@@ -229,7 +229,7 @@ def test_changing_cluster_name_or_size_is_rejected(release, message):
     assert message in str(refused.value)
 
 
-def test_address_change_keeps_node_order():
+def test_changing_node_ip_address_keeps_failover_priority():
     before = set_agent_and_addresses(
         set_node_order(FIRST_RELEASE, ("node3", "node1", "node2")), NODES, 0
     )
@@ -267,7 +267,7 @@ def test_expired_switchover_and_maintenance_are_removed_from_cluster_config():
     assert is_same_release(drop_expired_directives(lasting, NOW), lasting)
 
 
-def test_draining_preferred_node_clears_preference():
+def test_draining_a_node_cancels_switchover_to_that_node():
     before = set_preferred_node(FIRST_RELEASE, "node2", int(NOW))
     assert drain_node(before, "node2").preferred is None
     assert drain_node(before, "node3").preferred == before.preferred
@@ -282,7 +282,7 @@ def test_switchover_is_refused_in_maintenance_or_to_drained_node():
 
 
 @pytest.mark.parametrize("names", ["node1 node2", "node1 node2 node2", "node1 node2 node3 node9"])
-def test_node_order_must_list_each_node_once(names):
+def test_failover_priority_list_must_contain_each_node_once(names):
     with pytest.raises(CommandError, match="name each node once, the most preferred first"):
         set_node_order(FIRST_RELEASE, tuple(names.split()))
 

@@ -48,7 +48,7 @@ def publish_and_expect_error(app, *options):
     return str(result.exception)
 
 
-def test_secrets_appear_only_encrypted_in_the_release(app):
+def test_secrets_are_published_only_in_encrypted_form(app):
     write_secrets(app, SECRETS)
     output = app.publish() + app.cluster.run("status", "--json").output
     assert decrypt_published_secrets(app) == SECRETS
@@ -71,7 +71,7 @@ def test_application_version_depends_on_content_of_secrets_not_their_order(app):
     assert app.application.version == first
 
 
-def test_empty_list_of_secrets_equals_no_setting(app):
+def test_empty_secrets_setting_does_not_change_cluster_config(app):
     app.write_files(SETUP)
     app.publish()
     write_secrets(app, {})
@@ -79,7 +79,7 @@ def test_empty_list_of_secrets_equals_no_setting(app):
     assert b'"secrets"' not in (app.cluster.state / "site/bootstrap/release.json").read_bytes()
 
 
-def test_key_rotation_without_secret_files_encrypts_secrets_with_new_key(app):
+def test_key_rotation_reencrypts_secrets_without_needing_original_files(app):
     write_secrets(app, SECRETS)
     app.publish()
     before = app.application
@@ -91,7 +91,7 @@ def test_key_rotation_without_secret_files_encrypts_secrets_with_new_key(app):
     assert decrypt_published_secrets(app) == SECRETS
 
 
-def test_largest_allowed_secret_fits_into_a_release(app):
+def test_secret_of_maximum_size_can_be_published(app):
     secrets = {"a": b"\xff" * (MAX_SECRETS_BYTES - 1)}
     write_secrets(app, secrets)
     app.publish()
@@ -122,7 +122,7 @@ def test_secrets_are_not_published_to_older_agents(app):
     assert "the agent on node1, node2, node3 is too old" in publish_and_expect_error(app)
 
 
-def test_publish_command_refuses_installed_option_if_there_are_secrets(app):
+def test_secrets_are_rejected_for_preinstalled_application(app):
     write_secrets(app, SECRETS)
     assert "publish without --installed" in publish_and_expect_error(app, "--installed")
 

@@ -8,7 +8,7 @@ from tests.support.packaging import run_command
 from tests.support.ssh_keys import make_ssh_key
 
 
-def test_default_login_key_is_first_one_azure_supports(tmp_path, monkeypatch):
+def test_default_ssh_key_selection_skips_types_unsupported_by_azure(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     for kind in ("ecdsa", "rsa"):
         make_ssh_key(tmp_path / ".ssh" / f"id_{kind}", "me", kind=kind)

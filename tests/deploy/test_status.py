@@ -91,7 +91,7 @@ NODE_PROBLEMS = [
 
 
 @pytest.mark.parametrize(("fields", "line"), NODE_PROBLEMS)
-def test_status_shows_node_problem_with_command_to_run(cluster, fields, line):
+def test_status_command_shows_node_problem_with_suggested_command(cluster, fields, line):
     cluster.set_status("node2", "passive", **fields)
     assert line in cluster.run_status().output
 
@@ -120,7 +120,7 @@ def test_status_warns_about_clock_skew(cluster):
     assert output.count("its clock") == 1
 
 
-def test_reboot_after_os_updates_is_not_reported_as_new_agent(cluster):
+def test_reboot_after_os_updates_is_not_reported_as_agent_upgrade(cluster):
     release = {"held": 1, "effective": 1, "waits_for": [], "proven": False}
     cluster.set_status("node2", "passive", release=release)
     assert "new agent" in cluster.run_status().output
@@ -236,7 +236,7 @@ def test_invalid_or_stale_status_makes_node_unknown(pages, words, cluster):
     assert result.exit_code == 3
 
 
-def test_staleness_limit_depends_on_cycle_length(cluster):
+def test_node_status_goes_stale_sooner_with_shorter_election_interval(cluster):
     cluster.set_status("node1", "active", age_seconds=20, period_seconds=20)
     cluster.set_status("node2", "passive", age_seconds=3, **TIMING)
     cluster.set_status("node3", "passive", age_seconds=20, **TIMING)
@@ -323,7 +323,7 @@ def test_status_shows_agent_version_and_build(cluster):
     assert [word in output for word in ("0.2.0", "1a2b3c4d", "9f8e7d6c")] == [True] * 3
 
 
-def test_remaining_vote_and_lease_times_account_for_age_of_status_page(cluster):
+def test_displayed_lease_time_accounts_for_age_of_node_status(cluster):
     vote = {"candidate": "node1", "seconds": 26.1}
     cluster.set_status("node1", "active", age_seconds=10, vote=vote, lease_seconds=25.9)
     cluster.set_status(
@@ -338,7 +338,7 @@ def test_remaining_vote_and_lease_times_account_for_age_of_status_page(cluster):
     assert 3 <= third["holding_seconds"] <= 7
 
 
-def test_status_shows_failover_time_term_and_disk_usage(cluster):
+def test_status_command_shows_election_term_of_active_node(cluster):
     cluster.set_status("node1", "active", term=1_811_793_600, disk_used_percent=41)
     cluster.set_status("node2", "passive", term=1_811_793_500, worst_case_failover_seconds=29.5)
     output = cluster.run_status().output
@@ -400,7 +400,7 @@ def test_status_queries_configured_cluster_port(cluster):
     assert reasons == ["refuses connections"] * 3
 
 
-def test_status_command_shows_which_node_runs_demo_service(cluster):
+def test_status_command_shows_which_node_runs_example_service(cluster):
     assert cluster.fetch_view()["writes"] is None
     cluster.set_endpoints(collector=cluster.balancer.url)
     writes = {"node": "node1", "term": 7, "since": 1e9, "age_seconds": 0.05}
@@ -414,7 +414,7 @@ def test_status_command_shows_which_node_runs_demo_service(cluster):
 @pytest.mark.parametrize(
     ("page", "problem"), [(Page("{}"), ""), (Page("[]"), "read"), (NOT_FOUND, "404")]
 )
-def test_status_command_succeeds_even_if_demo_service_data_is_unavailable(page, problem, cluster):
+def test_status_command_succeeds_if_example_service_data_is_unavailable(page, problem, cluster):
     cluster.set_endpoints(collector=cluster.balancer.url)
     cluster.balancer.pages["/"] = page
     view = cluster.fetch_view()

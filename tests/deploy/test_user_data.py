@@ -59,7 +59,7 @@ def test_user_data_sets_file_permissions():
     }
 
 
-def test_user_data_contains_cluster_name_signers_and_one_copy_of_cluster_key():
+def test_cloud_init_config_contains_cluster_key_exactly_once():
     found = parse_written_files(make_user_data(name="billing"))
     assert found["/etc/bootstrap/cluster.key"]["content"] == KEY + "\n"
     assert [path for path, file in found.items() if KEY in file["content"]] == [
@@ -84,7 +84,7 @@ def test_installed_units_match_repository():
         assert found[f"/etc/systemd/system/{unit}"] == (CHECKOUT_DIR / "systemd" / name).read_text()
 
 
-def test_user_data_without_application_is_small_and_has_no_setup():
+def test_cloud_init_config_without_application_is_under_12_kib():
     assert [path for path in parse_written_files(make_user_data()) if "setup" in path] == []
     # The first command leaves an image's cluster.
     commands = yaml.safe_load(make_user_data())["runcmd"][1:]
@@ -154,7 +154,7 @@ def test_agent_parses_settings_nodes_and_key_from_user_data(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1000, 60_000])
-def test_small_setup_files_are_embedded_in_user_data_and_large_ones_linked(size, tmp_path, run_cli):
+def test_application_files_are_embedded_in_cloud_init_config_only_if_small(size, tmp_path, run_cli):
     script = tmp_path / "setup.sh"
     more = tmp_path / "more"
     script.write_text("#!/bin/sh\n")
@@ -171,7 +171,7 @@ def test_small_setup_files_are_embedded_in_user_data_and_large_ones_linked(size,
     assert ("/etc/bootstrap/setup/more" in found) == (where not in output) == (size == 1000)
 
 
-def test_units_are_rendered_with_configured_period():
+def test_systemd_timer_uses_configured_interval():
     found = render_node_files(2.0, 80, "", ())
     assert "\nOnCalendar=*:*:0/2 UTC\n" in found["/etc/systemd/system/loader.timer"]
     service = found["/etc/systemd/system/loader.service"]
@@ -189,7 +189,7 @@ OTHER_SETTINGS = 'name = "web"\nperiod_seconds = 60\npeer_address = "private"'
 
 
 @pytest.mark.parametrize("settings", ["", OTHER_SETTINGS])
-def test_user_data_matches_release_published_to_directory(
+def test_cloud_init_config_matches_published_cluster_config(
     settings, run_cli, home, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
@@ -208,7 +208,7 @@ def test_user_data_matches_release_published_to_directory(
     assert find_signature_error(data, signature, made["/etc/bootstrap/allowed_signers"]) == ""
 
 
-def test_user_data_takes_key_and_timing_from_state_dir(run_cli, tmp_path, monkeypatch):
+def test_all_nodes_get_same_cluster_key_in_cloud_init_config(run_cli, tmp_path, monkeypatch):
     """If a node's timing differed from the release's, two nodes could be active."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     keys = []
@@ -270,7 +270,7 @@ def test_invalid_argument_exits_2_with_one_line_error(expect_error, words, messa
 # ---- The lab's copy
 
 
-def test_lab_user_data_is_overwritten_with_private_mode(tmp_path):
+def test_overwritten_cloud_init_file_is_readable_only_by_owner(tmp_path):
     document = tmp_path / "user-data"
     document.write_text("of a lab before")
     document.chmod(0o644)

@@ -38,7 +38,7 @@ def hand_over_to_node2(cluster):
     cluster.balancer.pages["/status.json"] = serve_in_turn(*served)
 
 
-def test_piped_watch_prints_one_line_per_change(cluster):
+def test_watch_command_prints_one_line_per_change_when_piped(cluster):
     hand_over_to_node2(cluster)
     result = cluster.run(watch_command, "--seconds", "4")
     assert [line.split(" ", 2)[2] for line in result.output.splitlines()] == [
@@ -53,7 +53,7 @@ def test_piped_watch_prints_one_line_per_change(cluster):
     assert result.exit_code == 0
 
 
-def test_watch_on_terminal_lists_changes_below_table(cluster):
+def test_watch_command_lists_changes_below_table_on_terminal(cluster):
     hand_over_to_node2(cluster)
     result = cluster.run(watch_command, "--seconds", "3", FORCE_COLOR="1")
     last = result.output[result.output.rindex("private") :]
@@ -61,7 +61,7 @@ def test_watch_on_terminal_lists_changes_below_table(cluster):
     assert "node2: passive -> active" in last
 
 
-def test_unresponsive_node_does_not_delay_watch(cluster, monkeypatch):
+def test_unresponsive_node_does_not_delay_status_polling(cluster, monkeypatch):
     monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
     silent = cluster.nodes["node3"]
     silent.pages["/status.json"] = SILENT
@@ -71,7 +71,7 @@ def test_unresponsive_node_does_not_delay_watch(cluster, monkeypatch):
     assert [view.nodes[2].role for view in views] == ["unknown"] * 2
 
 
-def test_watch_command_reports_when_demo_service_moves_to_another_node():
+def test_watch_command_reports_when_example_service_moves_to_another_node():
     def view(**writes):
         return ClusterView("nobody", "", None, (), None, "", (), DemoWrites(**writes))
 

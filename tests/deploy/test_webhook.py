@@ -36,7 +36,7 @@ def decrypt_as_node(secret, key):
     return loader.decrypt_with_keys(secret, [bytes.fromhex(key)], loader.WEBHOOK_URL_PATTERN)
 
 
-def test_webhook_url_is_encrypted_and_changes_only_with_new_url(key):
+def test_webhook_url_is_encrypted_in_cluster_config(key):
     release = set_webhook(RELEASE_WITHOUT_WEBHOOK, WEBHOOK_URL, key)
     assert b"hooks" not in serialize_release(release)
     assert decrypt_as_node(release.encrypted_webhook_url, "5e" * 32) == WEBHOOK_URL
@@ -58,7 +58,7 @@ def test_key_rotation_reencrypts_webhook_url(key):
     assert decrypt_text("no base64", key) is None
 
 
-def test_webhook_url_is_hidden_in_plan_and_omitted_from_config_if_unset():
+def test_plan_command_does_not_print_webhook_url():
     result = CliRunner().invoke(plan_command, ["--json", f"--notify={WEBHOOK_URL}"])
     assert result.exit_code == 0
     assert "hooks" not in result.output

@@ -15,7 +15,7 @@ TABLE = "| it crashes: clients wait | {} |\n| something else | 7 |\n"
 
 
 @pytest.mark.parametrize("page", PAGES_WITH_FIGURES, ids=lambda page: page.name)
-def test_published_figures_match_recorded_measurements(page):
+def test_documented_timings_match_recorded_measurements(page):
     text = page.read_text("utf-8")
     measurements = read_measurements()
     assert any(label in measurements for label, _ in TABLE_ROW.findall(text))
@@ -27,7 +27,7 @@ def test_published_figures_match_recorded_measurements(page):
     [("1 | 1.0 s | 1.0 s", "3 | 2.0 s | 9.0 s"), ("1 s | 1 s", "2 s | 9 s"), ("1 s", "9 s")],
     ids=["count, median and maximum", "median and maximum", "maximum only"],
 )
-def test_number_of_cells_selects_statistics_in_row(before, after):
+def test_column_count_determines_which_statistics_fill_table_row(before, after):
     measurements = {"it crashes: clients wait": [2.0, 9.0, 1.0]}
     assert update_figures(TABLE.format(before), measurements) == TABLE.format(after)
 

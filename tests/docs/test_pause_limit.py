@@ -9,7 +9,7 @@ from tests.protocol.support.pauses import PAUSED, simulate_pause
 
 
 @seeds(2, 40)
-def test_two_nodes_are_active_only_after_pause_longer_than_readme_states(seed):
+def test_vm_pause_limits_in_readme_match_simulation(seed):
     """The README gives two limits: the guaranteed one, and the one observed in simulations."""
     limits = re.findall(r"more than ([0-9]+) seconds", read_document("README.md"))
     guaranteed_seconds, observed_seconds = map(int, limits)

@@ -27,7 +27,7 @@ def extract_labels(svg):
     return labels
 
 
-def test_watch_screenshot_is_up_to_date():
+def test_screenshot_of_watch_command_is_up_to_date():
     committed = extract_labels(watch.PICTURE.read_text(encoding="utf-8"))
     current = extract_labels(watch.render_picture())
     assert committed == current, "run `python -m tests.docs.watch` and commit the result"

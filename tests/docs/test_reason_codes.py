@@ -34,7 +34,7 @@ def collect_fields_by_code():
     return fields_by_code
 
 
-def test_manual_lists_all_reason_codes_and_fields_alphabetically():
+def test_documentation_lists_every_status_reason_code():
     rows = TABLE_ROW.findall(read_document("docs/monitoring.md"))
     documented = {code: {*re.findall(r"`(\w+)`", fields)} for code, fields in rows}
     assert documented == collect_fields_by_code()

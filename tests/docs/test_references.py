@@ -186,7 +186,7 @@ def test_documented_pip_commands_install_checkout_into_virtualenv():
     assert [line for line in lines if expected not in line] == []
 
 
-def test_readme_shows_commands_to_start_lab_and_run_tests():
+def test_readme_shows_quick_start_commands():
     lines = {line.strip() for line in read_document("README.md").splitlines()}
     assert "sh deploy/try.sh" in lines
     assert "sh tests/run.sh" in lines

@@ -65,7 +65,7 @@ def replace_conflicting_addresses(checkout):
 
 
 @with_no_lab
-def test_lab_up_refuses_addresses_that_host_already_routes(checkout):
+def test_local_cluster_refuses_ip_addresses_that_conflict_with_host_routes(checkout):
     fixes = replace_conflicting_addresses(checkout)
     output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
     assert "needs 198.51.100.4, 198.51.100.5, but this machine has a route to" in output
@@ -80,7 +80,7 @@ def test_lab_up_refuses_addresses_that_host_already_routes(checkout):
 
 @pytest.mark.long
 @with_no_lab
-def test_lab_comes_up_after_conflicting_addresses_are_replaced(checkout):
+def test_local_cluster_starts_after_conflicting_ip_addresses_are_replaced(checkout):
     list(replace_conflicting_addresses(checkout))
     script = f"""
         {LAB} up --period-seconds 2 >&2

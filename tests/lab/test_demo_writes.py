@@ -33,7 +33,7 @@ CLEAN_HANDOVER = [
 ]
 
 
-def test_clean_handover_shows_pause_in_writes_but_no_concurrent_writers():
+def test_clean_handover_is_not_reported_as_concurrent_writes():
     assert describe_overlaps(CLEAN_HANDOVER) == []
     assert measure_write_gap(CLEAN_HANDOVER, 0.5, 10.5) == 7
     assert list_active_terms(CLEAN_HANDOVER) == [("node1", 5), ("node2", 7)]
@@ -80,7 +80,7 @@ def run_writer(port, term):
             process.kill()
 
 
-def test_collector_refuses_and_logs_writes_with_older_term(tmp_path):
+def test_write_collector_rejects_writes_from_older_election_term(tmp_path):
     file = tmp_path / "writes.log"
 
     def read_terms(*, accepted):
@@ -102,7 +102,7 @@ def test_collector_refuses_and_logs_writes_with_older_term(tmp_path):
         assert not [*read_writes(file)][-1].accepted
 
 
-def test_writer_reconnects_without_resending_lost_writes():
+def test_example_service_reconnects_without_resending_lost_writes():
     sequences = []
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(20)
@@ -119,7 +119,7 @@ def test_writer_reconnects_without_resending_lost_writes():
     assert sequences == sorted(set(sequences))
 
 
-def test_fault_schedule_has_each_fault_once_per_round_in_seeded_order():
+def test_random_fault_schedule_contains_each_fault_once_per_round():
     count = len(FAULTS)
     rounds = [
         [choose_fault(seed, round_number * count + n) for n in range(count)]
@@ -129,7 +129,7 @@ def test_fault_schedule_has_each_fault_once_per_round_in_seeded_order():
     assert len({tuple(kinds) for kinds in rounds}) == len(SEEDS_AND_ROUNDS)
 
 
-def test_collector_rejects_malformed_lines_without_logging(tmp_path):
+def test_write_collector_rejects_malformed_lines(tmp_path):
     recorder = Collector(tmp_path / "writes.log")
     for text in ("", "node1 1 2.0", "node1 1 soon 3", "node1 one 2.0 3", "a b c d e"):
         with pytest.raises(ValueError, match=r".+"):
@@ -137,7 +137,7 @@ def test_collector_rejects_malformed_lines_without_logging(tmp_path):
     assert [*read_writes(recorder.file)] == []
 
 
-def test_collector_rotates_log_at_size_limit_and_keeps_previous_file(tmp_path, monkeypatch):
+def test_write_collector_rotates_its_log_at_size_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(collector, "MAX_LOG_BYTES", 1000)
     recorder = Collector(tmp_path / "writes.log")
     for sequence in range(100):

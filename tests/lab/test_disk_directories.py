@@ -158,7 +158,7 @@ def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
 
 
 @with_no_lab
-def test_moving_directory_to_shared_disk_loses_no_data_if_canary_fails(tmp_path):
+def test_failed_migration_of_directory_to_shared_disk_loses_no_data(tmp_path):
     """One directory has its data on node1's own disk, and the other is bound by BindPaths=."""
     with boot_with_setup(tmp_path, LEDGER_SETUP) as cluster:
         assert run_script(cluster, "node1", "ls /srv/active") == "archive"
@@ -184,7 +184,7 @@ def test_moving_directory_to_shared_disk_loses_no_data_if_canary_fails(tmp_path)
 
 
 @with_no_lab
-def test_shared_directory_keeps_data_after_shutdown_disk_fault_or_downgrade(tmp_path):
+def test_directory_on_shared_disk_keeps_its_data_across_failovers(tmp_path):
     with boot_with_setup(tmp_path, LEDGER_SETUP + f"{DISK} bind /var/lib/ledger\n") as cluster:
         run_script(cluster, "node1", "echo invoice >> /var/lib/ledger/log; systemctl poweroff")
         wait_until_active(cluster, "node2")

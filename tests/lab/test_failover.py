@@ -23,7 +23,7 @@ def find_first_active_run(cluster, name):
 
 
 @fast_lab
-def test_most_preferred_node_with_quorum_is_active_and_none_without_quorum(cluster):
+def test_highest_priority_node_is_active_only_while_quorum_exists(cluster):
     cluster.power_off("node1")
     failed = time.time()
     cluster.wait_until_settled("node2")

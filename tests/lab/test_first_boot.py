@@ -10,7 +10,7 @@ pytestmark = pytest.mark.lab
 
 
 @fast_lab
-def test_interrupted_first_boot_logs_its_error_and_retries_until_installed(cluster):
+def test_failed_agent_installation_at_first_boot_is_retried(cluster):
     cluster.power_off("node3")
     root = cluster.get_root("node3")
     for path in ("installed", "install.sh", "loader.py", "loader.conf"):
@@ -37,7 +37,7 @@ true
 
 
 @fast_lab
-def test_cloud_init_document_is_valid_and_cluster_key_is_readable_only_by_root(cluster):
+def test_cluster_key_on_booted_node_is_readable_only_by_root(cluster):
     document = "var/lib/cloud/seed/nocloud/user-data"
     output = cluster.shell("node2", "cloud-init", "schema", "--config-file", f"/{document}")
     assert output.startswith("Valid")

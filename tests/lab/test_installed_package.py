@@ -11,7 +11,7 @@ from tests.support.packaging import CHECKOUT, install_package, make_decoy_files,
 
 @pytest.mark.long
 @with_no_lab
-def test_installed_package_brings_up_lab_with_active_node(tmp_path):
+def test_installed_package_can_start_local_cluster(tmp_path):
     command = install_package(str(CHECKOUT), folder=tmp_path / "environment")
     folder = make_decoy_files(tmp_path / "here")
     output = run_command(command, "lab", "up", "--period-seconds", "10", folder=folder)

@@ -30,7 +30,7 @@ def sleep_until(at):
 
 @with_no_lab
 @pytest.mark.parametrize("suite", list_test_suites())
-def test_each_kind_of_job_trigger_stops_on_demotion_and_resumes_after_pause(suite):
+def test_triggered_systemd_jobs_stop_when_node_becomes_passive(suite):
     machine = job_events.create_machine(suite)
     due_at = int(time.time()) + 8
     times = {"due": format_calendar(due_at), "later": format_calendar(due_at + 6)}
@@ -83,7 +83,7 @@ def test_each_kind_of_job_trigger_stops_on_demotion_and_resumes_after_pause(suit
 @pytest.mark.long
 @with_no_lab
 @pytest.mark.parametrize("suite", list_test_suites())
-def test_timer_jobs_run_at_most_once_or_are_reported_missed_in_random_scenarios(suite):
+def test_scheduled_jobs_never_run_twice_in_random_scenarios(suite):
     """tests/lab/experiments/job_events.py runs any other seeds."""
     machine = job_events.create_machine(suite)
     counts = [job_events.Case(machine, seed).run() for seed in (1, 2, 3)]

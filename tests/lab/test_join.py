@@ -119,7 +119,7 @@ def migrate_service(folder, key):
 
 @with_no_lab
 @pytest.mark.long
-def test_running_service_joins_and_leaves_cluster_with_short_outages(machines):
+def test_moving_running_service_into_and_out_of_cluster_causes_only_short_outages(machines):
     """Follows docs/running-machines.md. The machines must end up as they were before."""
     run_on_node("node1", "systemctl enable --now billing.service")
     snapshots = {name: run_on_node(name, SNAPSHOT_SCRIPT) for name in ADDRESSES}
@@ -244,7 +244,7 @@ def test_service_migrates_from_pacemaker_with_one_short_outage(machines):
 @with_no_lab
 @pytest.mark.long
 @pytest.mark.parametrize("packages", [DATABASE], ids=["postgresql"])
-def test_removing_agent_keeps_database_installed_after_join(machines):
+def test_uninstalling_agent_keeps_database_that_was_installed_later(machines):
     """The database depends on packages that were installed by joining."""
     join_machines(machines)
     run_on_node(

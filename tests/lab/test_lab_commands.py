@@ -17,7 +17,7 @@ from tests.lab.support.marks import with_no_lab, with_running_lab
 @pytest.mark.parametrize(
     ("step", "number"), [("Network", signal.SIGTERM), ("Metadata service", signal.SIGINT)]
 )
-def test_interrupted_lab_up_leaves_nothing_behind(step, number):
+def test_interrupted_start_of_local_cluster_leaves_nothing_behind(step, number):
     """The nodes have no public addresses, so that this kind of network is covered too."""
     up = start_lab_up(step, ":", "--frontend", "internal", "--public-ips", "false")
     up.send_signal(number)
@@ -42,7 +42,7 @@ NO_MOUNT = (
     [(NO_CGROUP, "cgroup2 mounted where root may write"), (NO_MOUNT, "Operation not permitted")],
     ids=["cgroup", "mount"],
 )
-def test_lab_up_reports_missing_host_privileges_without_traceback(prepare, message):
+def test_starting_local_cluster_reports_missing_host_privileges(prepare, message):
     up = build_shell_command(prepare, "up")
     result = subprocess.run(
         up, cwd=CHECKOUT, capture_output=True, text=True, timeout=60, check=False
@@ -55,7 +55,7 @@ def test_lab_up_reports_missing_host_privileges_without_traceback(prepare, messa
 
 
 @with_no_lab
-def test_lab_down_cleans_up_after_killed_lab_up():
+def test_local_cluster_can_be_removed_after_its_start_was_killed():
     up = start_lab_up("Metadata service")
     up.kill()
     up.wait(timeout=10)
@@ -74,13 +74,13 @@ def test_lab_down_cleans_up_after_killed_lab_up():
         (("shell", "node1"), "no lab is up"),
     ],
 )
-def test_invalid_lab_command_is_refused_and_leaves_nothing_behind(args, message):
+def test_invalid_local_cluster_command_is_rejected(args, message):
     assert message in run_lab(*args, code=2)
     assert find_lab_leftovers() == []
 
 
 @with_running_lab
-def test_repeated_lab_up_restarts_no_processes(cluster):
+def test_starting_local_cluster_again_restarts_no_processes(cluster):
     groups = (*cluster.nodes, "web-site")
     before = {group: list_oldest_pids(group) for group in groups}
     run_lab("up")
@@ -98,7 +98,7 @@ def list_oldest_pids(group):
 
 
 @with_running_lab
-def test_repeated_lab_up_restores_missing_services_and_nodes(cluster):
+def test_starting_local_cluster_again_restores_missing_nodes_and_services(cluster):
     for group in ("load-balancer", "metadata", "web-site", "node2"):
         process.kill_cgroup(group)
     process.run_checked(["ip", "netns", "delete", "aap-node3"])
@@ -112,7 +112,7 @@ def node1_reaches_all_nodes(cluster):
 
 
 @with_running_lab
-def test_lab_logs_prints_agent_log_and_lab_shell_runs_commands():
+def test_shell_command_runs_programs_on_local_cluster_node():
     """A single argument is run as a shell line, and several as a program with arguments."""
     assert "Local node name: node3" in run_lab("logs", "node3")
     shell = ("lab", "shell", "node1")
@@ -124,7 +124,7 @@ def test_lab_logs_prints_agent_log_and_lab_shell_runs_commands():
 
 @with_running_lab
 @pytest.mark.parametrize("command", [pytest.param("reboot", marks=pytest.mark.long), "poweroff"])
-def test_powering_on_local_node_waits_for_its_shutdown_and_boots_it_again(command):
+def test_powering_on_node_during_its_shutdown_boots_it_again(command):
     slow = ("systemd-run", "--quiet", "--property=ExecStop=/bin/sleep 2", "sleep", "infinity")
     run_lab("shell", "node3", *slow)
     run_lab("shell", "node3", "touch", "/run/before")
@@ -134,7 +134,7 @@ def test_powering_on_local_node_waits_for_its_shutdown_and_boots_it_again(comman
 
 
 @with_running_lab
-def test_active_node_hands_over_before_approving_scheduled_event(cluster):
+def test_active_node_hands_over_before_approving_azure_maintenance_event(cluster):
     run_lab("announce", "node1", "Freeze")
     cluster.wait_for("served by node2", lambda: cluster.get_served_node() == "node2")
     cluster.wait_for(
@@ -154,7 +154,7 @@ def test_connections_to_powered_off_node_time_out_without_reset(cluster):
 
 
 @with_running_lab
-def test_lab_cut_blocks_only_the_given_pair_in_one_or_both_directions():
+def test_simulated_network_partition_affects_only_the_two_given_nodes():
     public = ("198.51.100.4", "198.51.100.5")
     private = ("10.0.0.4", "10.0.0.5")
     run_lab("cut", "node1", "node2")
@@ -171,7 +171,7 @@ def test_lab_cut_blocks_only_the_given_pair_in_one_or_both_directions():
 
 
 @with_running_lab
-def test_node_calling_public_ip_of_peer_is_seen_with_its_own_public_ip(cluster):
+def test_traffic_to_public_ip_of_peer_has_public_source_ip(cluster):
     run_lab("shell", "node1", *CURL, "http://198.51.100.5/hairpin")
     access_log = (cluster.get_root("node2") / "var/log/apache2/access.log").read_text()
     callers = [line.split()[0] for line in access_log.splitlines() if "/hairpin" in line]

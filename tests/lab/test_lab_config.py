@@ -31,20 +31,20 @@ def lab_dir(tmp_path, monkeypatch):
     return path
 
 
-def test_lab_without_root_suggests_sudo(monkeypatch):
+def test_local_cluster_commands_suggest_sudo_if_not_root(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(CommandError, match="run it with sudo"):
         state.require_root_and_tools()
 
 
-def test_missing_lab_tools_are_reported_with_install_command(monkeypatch):
+def test_missing_tools_for_local_cluster_are_reported_with_install_command(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(CommandError, match=r"mmdebstrap, nft.*apt-get install systemd-container"):
         state.require_root_and_tools()
 
 
-def test_running_lab_keeps_its_ports_but_accepts_new_application_version(lab_dir, tmp_path):
+def test_running_local_cluster_accepts_new_application_version(lab_dir, tmp_path):
     script = tmp_path / "setup.sh"
     script.write_text("#!/bin/sh\n")
     run_lab = resolve_lab_config(setup=(str(script),), **SERVICE_SETTINGS)
@@ -63,7 +63,7 @@ def test_running_lab_keeps_its_ports_but_accepts_new_application_version(lab_dir
         resolve_lab_config(demo=True)
 
 
-def test_local_cluster_remembers_demo_mode_and_refuses_setup_files_with_it(lab_dir):
+def test_local_cluster_refuses_example_service_together_with_custom_application(lab_dir):
     run_lab = resolve_lab_config(demo=True, lived_in=True)
     assert "with the demonstration, lived in" in str(run_lab)
     state.save_lab(run_lab)
@@ -74,7 +74,7 @@ def test_local_cluster_remembers_demo_mode_and_refuses_setup_files_with_it(lab_d
         resolve_lab_config(setup=("setup.sh",), demo=True)
 
 
-def test_haproxy_config_binds_tcp_ports_and_probes_cluster_port():
+def test_haproxy_config_listens_on_forwarded_tcp_ports():
     default = cloud_services.render_haproxy_config(resolve_lab_config().plan)
     assert "bind 203.0.113.20:80\n" in default
     assert "server node1 10.0.0.4 source 168.63.129.16 check port 80 inter 5000ms" in default
@@ -95,20 +95,20 @@ def test_haproxy_config_binds_tcp_ports_and_probes_cluster_port():
     )
 
 
-def test_lab_endpoints_list_load_balancer_frontend_and_cluster_port():
+def test_local_cluster_endpoints_include_load_balancer_address():
     endpoints = cloud_services.build_endpoints(resolve_lab_config(**SERVICE_SETTINGS).plan)
     assert endpoints["load_balancer"] == "tcp://10.0.0.254:443"
     assert endpoints["frontend"] == "internal"
     assert endpoints["cluster_port"] == "8080"
 
 
-def test_lab_refuses_forwarding_all_ports():
+def test_local_cluster_refuses_to_forward_all_ports():
     with pytest.raises(CommandError, match="forwards ports that are named alone"):
         resolve_lab_config(ports=("all",), frontend="internal")
 
 
 @pytest.mark.parametrize("port", ["8404", "tcp/8404"])
-def test_haproxy_statistics_port_is_refused_only_on_public_tcp_frontend(port):
+def test_forwarded_port_must_not_clash_with_haproxy_statistics_port(port):
     with pytest.raises(
         CommandError, match="ports = 8404: the lab's load balancer has its statistics"
     ):
@@ -118,7 +118,7 @@ def test_haproxy_statistics_port_is_refused_only_on_public_tcp_frontend(port):
         assert binds.count("203.0.113.20:8404\n") == 1
 
 
-def test_firewall_opens_cluster_port_only_to_peers_probe_and_operator():
+def test_firewall_restricts_agent_port_to_known_sources():
     rules = network.render_firewall_rules(resolve_lab_config(**SERVICE_SETTINGS).plan).splitlines()
     own = next(line for line in rules if "tcp dport 8080" in line).strip()
     assert [rule.strip() for rule in own.split(";") if "8080" in rule] == [
@@ -133,7 +133,7 @@ def test_firewall_opens_cluster_port_only_to_peers_probe_and_operator():
     ]
 
 
-def test_port_with_or_without_tcp_prefix_gives_same_local_cluster_config():
+def test_tcp_prefix_in_port_setting_is_optional():
     run_lab = resolve_lab_config(nodes=5, ports=("tcp/443",))
     state.save_lab(run_lab)
     state.save_endpoints(run_lab)
@@ -142,7 +142,7 @@ def test_port_with_or_without_tcp_prefix_gives_same_local_cluster_config():
 
 @pytest.mark.parametrize("name", ["settings.json", "nodes_info.json"])
 @pytest.mark.parametrize("content", ["", "[]", "{}", '{"node1": 1}'])
-def test_corrupt_lab_state_file_is_refused(name, content, lab_dir):
+def test_corrupt_state_file_of_local_cluster_is_rejected(name, content, lab_dir):
     write_lab_state(lab_dir, period_seconds=2)
     assert state.load_running_lab() is not None
     (lab_dir / name).write_text(content)
@@ -164,7 +164,7 @@ def test_corrupt_lab_state_file_is_refused(name, content, lab_dir):
     ],
     ids=["current format", "no look_seconds", "no pause_seconds"],
 )
-def test_running_lab_keeps_its_timing_and_refuses_other_timing(written, times, others, lab_dir):
+def test_running_local_cluster_refuses_change_of_election_timing(written, times, others, lab_dir):
     write_lab_state(lab_dir, **written)
     period, look, pause = times
     for requested in ((None, None, None), (period, None, None), (None, look, None), times):
@@ -180,7 +180,7 @@ def test_running_lab_keeps_its_timing_and_refuses_other_timing(written, times, o
         assert str(refused.value).endswith("is up: `lab down` first.")
 
 
-def test_lab_with_largest_port_range_is_saved_and_forwarded(lab_dir):
+def test_local_cluster_can_forward_299_ports(lab_dir):
     lab = resolve_lab_config(ports=("30001-30299",))
     state.save_lab(lab)
     (lab_dir / "endpoints.json").write_text("{}")

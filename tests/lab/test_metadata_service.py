@@ -82,7 +82,7 @@ def test_load_balancer_metadata_lists_inbound_rule_per_port(frontend, address):
     ]
 
 
-def test_fake_imds_returns_only_string_values_and_64_kib_of_user_data(port):
+def test_fake_instance_metadata_contains_only_string_values(port):
     def iter_leaves(document):
         inner = document.values() if isinstance(document, dict) else document
         for value in inner:
@@ -157,7 +157,7 @@ def approve(port, *ids, caller=NODE1.private_ip):
 
 
 @pytest.mark.parametrize("kind", events.NOTICE_SECONDS)
-def test_scheduled_event_is_listed_with_notice_period_until_withdrawn(port, events_file, kind):
+def test_scheduled_event_is_listed_until_withdrawn(port, events_file, kind):
     assert fetch_events(port) == {"DocumentIncarnation": 1, "Events": []}
     announced = events.announce_event(events_file, "node1", kind, events.NOTICE_SECONDS[kind])
     document = fetch_events(port)
@@ -174,7 +174,7 @@ def test_scheduled_event_is_listed_with_notice_period_until_withdrawn(port, even
     assert fetch_events(port) == {"DocumentIncarnation": 3, "Events": []}
 
 
-def test_approved_scheduled_event_starts_and_loses_its_earliest_start_time(port, events_file):
+def test_scheduled_event_starts_when_approved(port, events_file):
     event = events.announce_event(events_file, "node1", "Freeze", 900)
     assert approve(port, event["EventId"]) == 200
     document = fetch_events(port)["Events"][0]

@@ -26,7 +26,7 @@ def read_comparable_release(folder):
 
 
 @fast_lab
-def test_documented_pipeline_reproduces_user_data_and_release_of_running_lab(
+def test_documented_pipeline_commands_reproduce_config_of_running_cluster(
     cluster, tmp_path, monkeypatch
 ):
     """Given the lab's keys, name and timing, the output is identical."""

@@ -129,7 +129,7 @@ def test_clients_are_served_again_after_region_outage(tmp_path, monkeypatch, hos
 
 @with_no_lab
 @pytest.mark.long
-def test_round_trip_option_adds_latency_or_reports_missing_kernel_support():
+def test_local_cluster_simulates_network_latency_if_kernel_supports_it():
     command = [sys.executable, "-m", "deploy", "lab", "up", "--round-trip-ms=100"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=180)
     if result.returncode:

@@ -170,7 +170,7 @@ class Rollout:
 
 @pytest.mark.long
 @with_no_lab
-def test_good_version_reaches_all_nodes_and_bad_version_stops_at_canary(tmp_path):
+def test_faulty_application_version_does_not_spread_beyond_canary_node(tmp_path):
     rollout = Rollout(tmp_path)
     cluster = rollout.cluster
     rollout.publish("--nodes=3", "--period-seconds=6", "--look-seconds=2")
@@ -210,7 +210,7 @@ def test_good_version_reaches_all_nodes_and_bad_version_stops_at_canary(tmp_path
 
 @pytest.mark.long
 @with_no_lab
-def test_publish_installs_first_application_on_cluster_without_one():
+def test_publish_command_installs_first_application_on_running_cluster():
     cluster = BootedLab(3, 20, 2)
     cluster.boot()
     config = f"--config={BILLING / 'cluster.toml'}"

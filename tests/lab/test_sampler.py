@@ -7,14 +7,14 @@ def make_samples(node, *responses):
     return [Sample(node, started_at, started_at + 0.01, status) for started_at, status in responses]
 
 
-def test_200_response_while_other_node_is_active_counts_as_double_active():
+def test_overlapping_http_200_responses_count_as_two_active_nodes():
     samples = make_samples("node1", (1.0, 200), (1.1, 200), (1.2, 404)) + make_samples(
         "node2", (1.05, 200)
     )
     assert len(describe_double_active(samples)) == 1
 
 
-def test_handover_between_two_samples_is_not_double_active():
+def test_handover_between_samples_does_not_count_as_two_active_nodes():
     samples = make_samples("node1", (1.0, 200), (1.1, 404)) + make_samples(
         "node2", (1.05, 200), (1.15, 200)
     )
@@ -28,7 +28,7 @@ def test_unresponsive_node_is_not_counted_as_active():
     assert describe_double_active(samples) == []
 
 
-def test_gap_spans_from_last_200_of_old_node_to_first_200_of_new_node():
+def test_failover_gap_is_time_between_http_200_of_old_and_new_node():
     samples = make_samples("node1", (1.0, 200), (1.5, 404)) + make_samples(
         "node2", (1.5, 404), (4.0, 200)
     )

@@ -87,7 +87,7 @@ class SecretRollout(Rollout):
 
 @pytest.mark.long
 @with_no_lab
-def test_secrets_reach_all_nodes_without_leaking_across_updates_and_rotation(tmp_path):
+def test_secrets_reach_all_nodes_without_leaking(tmp_path):
     rollout = SecretRollout(tmp_path)
     cluster = rollout.cluster
     first = rollout.publish_password("right", *FAST_LAB)
@@ -121,7 +121,7 @@ def test_secrets_reach_all_nodes_without_leaking_across_updates_and_rotation(tmp
 
 @pytest.mark.long
 @with_no_lab
-def test_missing_credential_on_passive_node_is_reported_and_can_be_restored(tmp_path):
+def test_missing_secret_file_on_passive_node_is_reported(tmp_path):
     rollout = SecretRollout(tmp_path)
     cluster = rollout.cluster
     password = rollout.publish_password("right", *FAST_LAB)

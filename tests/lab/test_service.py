@@ -97,7 +97,7 @@ PACKAGES = {
 
 @with_no_lab
 @pytest.mark.parametrize("suite", list_test_suites())
-def test_agent_tells_stopped_from_crashed_units_in_random_scenarios(suite):
+def test_agent_distinguishes_stopped_from_crashed_systemd_units(suite):
     """These seeds have found bugs. tests/lab/experiments/unit_events.py runs any others."""
     machine = unit_events.Machine(suite)
     for seed in (8, 150, 234, 295):
@@ -179,7 +179,7 @@ def test_internal_load_balancer_is_reachable_only_from_node_network():
 
 @pytest.mark.long
 @with_no_lab
-def test_shutdown_with_broken_agent_kills_service_at_lease_expiry(
+def test_service_is_killed_before_failover_if_node_reboots_with_broken_agent(
     tmp_path,
 ):
     """Without the keeper, systemd would wait 90 seconds for the service to obey SIGTERM."""

@@ -45,7 +45,7 @@ def wait_until_active(cluster, name):
 
 @pytest.mark.long
 @with_no_lab
-def test_update_disables_removed_units_and_fails_if_new_unit_is_not_enabled(tmp_path):
+def test_application_update_disables_removed_systemd_units(tmp_path):
     rollout = Rollout(tmp_path)
     cluster = rollout.cluster
     unit = UNIT.format(also="")

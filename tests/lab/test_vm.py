@@ -49,7 +49,7 @@ def test_kernel_modules_are_ordered_after_their_dependencies(tmp_path):
     assert all(content.startswith(b"\x7fELF") for content in needed.values())
 
 
-def test_running_local_cluster_refuses_change_of_which_nodes_are_vms(tmp_path, monkeypatch):
+def test_running_local_cluster_refuses_to_turn_container_node_into_vm(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
     write_lab_state(
         tmp_path, period_seconds=20, look_seconds=2, pause_seconds=5, machines=["node1"]
@@ -72,7 +72,7 @@ def test_vm_option_refuses_unknown_node(tmp_path, monkeypatch):
 
 @pytest.mark.lab
 @vm_lab
-def test_vm_node_supports_shell_logs_and_status_like_container(cluster):
+def test_vm_node_supports_same_commands_as_container_node(cluster):
     assert cluster.shell("node1", "hostname") == "node1\n"
     assert cluster.shell("node1", "uname", "-r") != cluster.shell("node2", "uname", "-r")
     assert cluster.shell("node1", "cat", "/etc/os-release") == cluster.shell(
@@ -85,7 +85,7 @@ def test_vm_node_supports_shell_logs_and_status_like_container(cluster):
 
 @pytest.mark.lab
 @vm_lab
-def test_vm_node_can_be_cut_off_and_keeps_files_across_power_cycle(cluster):
+def test_vm_node_keeps_its_files_after_power_loss(cluster):
     assert run_lab("shell", "node1", *CURL, "http://10.0.0.5/") == "200"
     assert run_lab("shell", "node2", *CURL, "http://10.0.0.4/") == "200"
     run_lab("cut", "node1", "node2", "--one-way")
@@ -108,7 +108,7 @@ def test_vm_node_can_be_cut_off_and_keeps_files_across_power_cycle(cluster):
 
 @pytest.mark.lab
 @vm_lab
-def test_guest_clocks_stop_during_hypervisor_pause_but_not_process_freeze(cluster):
+def test_guest_clocks_stop_while_hypervisor_pauses_vm(cluster):
     boot, wall = measure_clock_lag(cluster)
     cluster.pause("node1", 3)
     paused_boot, paused_wall = measure_clock_lag(cluster)
@@ -139,7 +139,7 @@ def test_short_vm_pause_never_makes_two_nodes_active(cluster):
 
 @pytest.mark.lab
 @vm_lab
-def test_clock_step_after_vm_pause_fences_old_active_node_immediately(cluster):
+def test_old_active_node_steps_down_when_its_clock_is_corrected_after_vm_pause(cluster):
     seen = measure_pause(cluster, 4.2, 8, "0")
     assert seen.still_active < 0.2
     assert seen.overlap == 0
@@ -147,14 +147,14 @@ def test_clock_step_after_vm_pause_fences_old_active_node_immediately(cluster):
 
 @pytest.mark.lab
 @vm_lab
-def test_lab_pause_refuses_container_node(cluster):  # noqa: ARG001 - a lab
+def test_pause_command_rejects_container_node(cluster):  # noqa: ARG001 - a lab
     assert "`lab up --vm node2` makes a virtual machine" in run_lab("pause", "node2", "1", code=2)
 
 
 @pytest.mark.long
 @with_no_lab
 @pytest.mark.skipif(not find_target_daemon(), reason="needs tgtd")
-def test_lab_down_cleans_up_after_vm_took_shared_disk():
+def test_local_cluster_with_shared_disk_is_removed_completely():
     run_lab("up", "--vm", "node3", "--disk-gib", "1")
     run_lab("shell", "node3", "env", "CLUSTER_TERM=1", "python3", "/etc/bootstrap/disk.py", "take")
     run_lab("off", "node3")

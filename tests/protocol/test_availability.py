@@ -80,7 +80,7 @@ def test_crash_looping_service_fails_over_despite_systemd_restarts():
     assert list_serving_nodes(simulation) == ["node2"]
 
 
-def test_node_failing_health_probe_hands_over_even_to_recently_failed_node():
+def test_active_node_hands_over_if_its_health_probe_keeps_failing():
     simulation = start_cluster(DEFAULT_PACE)
     simulation.refuse_probe(simulation.order, 60)
     simulation.run_for(59)

@@ -53,7 +53,7 @@ def stayed_active(simulation):
 
 
 @seeds(1, 50)
-def test_active_node_stays_active_across_agent_loops_on_busy_vms(seed):
+def test_high_vm_load_causes_no_failover(seed):
     simulation, _ = start_mid_run(seed, nodes=3 if seed % 2 else 5, start_up_seconds=(0.15, 0.6))
     simulation.run_for(20 * PERIOD)
     assert stayed_active(simulation)
@@ -132,7 +132,7 @@ def test_manually_started_second_agent_exits_without_effect():
 
 @AFFECTED_NODES
 @pytest.mark.parametrize("kind", ["PollPeers", "SaveState", "Advertise", "RenewLease", "Sleep"])
-def test_agent_killed_mid_cycle_restarts_without_failover(kind, names):
+def test_killed_agent_causes_no_failover_if_restarted_at_once(kind, names):
     simulation, _ = start_mid_run(1)
     killed = set()
 
@@ -151,7 +151,7 @@ def test_agent_killed_mid_cycle_restarts_without_failover(kind, names):
     assert stayed_active(simulation)
 
 
-def test_killed_agent_causes_failover_and_failback_once_timer_restarts_it():
+def test_killed_agent_causes_failover_if_not_restarted_at_once():
     for seed in SEEDS:
         simulation, node = start_mid_run(seed)
         simulation.kill_agent("node1", restarted=False)
@@ -165,7 +165,7 @@ def test_killed_agent_causes_failover_and_failback_once_timer_restarts_it():
         assert simulation.active() == ["node1"]
 
 
-def test_stalled_agent_loses_role_and_is_restarted_by_watchdog():
+def test_hung_agent_is_restarted_by_watchdog():
     for seed in SEEDS:
         simulation, node = start_mid_run(seed)
         stalled = node.process
@@ -193,7 +193,7 @@ def assert_quick_handover(simulation):
 
 
 @BOTH_PACES
-def test_graceful_stop_hands_over_in_next_cycle(calm):
+def test_graceful_shutdown_hands_over_in_next_election_round(calm):
     """The node announces the stop as its cycle begins, so its voters wait to be released."""
     for seed in SEEDS:
         simulation = start_cluster(calm, seed=seed)
@@ -208,7 +208,7 @@ def test_graceful_stop_hands_over_in_next_cycle(calm):
 
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (60, 60)])
 @pytest.mark.parametrize("late", [0.02, 0.3, 1.5])
-def test_graceful_stop_between_two_agent_loops_hands_over_quickly(pace, late):
+def test_graceful_shutdown_hands_over_quickly_even_before_lease_renewal(pace, late):
     """`shutdown -r 02:00` stops a run that may not have renewed its lease yet."""
     conditions = replace(
         ONE_CYCLE_PER_RUN, period_seconds=pace[0], look_seconds=pace[1], pause_seconds=5
@@ -260,7 +260,7 @@ def measure_cycles(simulation, name, seconds):
 
 
 @pytest.mark.parametrize("pace", [(20, 2), (10, 5), (60, 20), (60, 30)])
-def test_clock_drift_neither_skips_nor_repeats_cycles(pace):
+def test_clock_drift_neither_skips_nor_repeats_election_rounds(pace):
     """A sleep that ends slightly early must not start the same cycle twice."""
     period, cycle_seconds = pace
     for drift in (-0.0005, 0.0005):
@@ -286,7 +286,7 @@ def measure_cycles_after_restart(agent, seed):
     return max(measure_cycles(simulation, "node1", PERIOD)), stayed_active(simulation)
 
 
-def test_cycles_return_to_normal_length_after_agent_restart():
+def test_election_rounds_return_to_normal_length_after_agent_restart():
     """Otherwise a voter whose clock is ahead takes the old request for new and stops polling."""
     for seed in SEEDS:
         seconds, was_kept = measure_cycles_after_restart(AGENT, seed)

@@ -95,7 +95,7 @@ def run_degraded_cluster(name, count, running, hours):
         pytest.param(5, ALL_CASES, [1], id="five, all", marks=LONG),
     ],
 )
-def test_degraded_preferred_nodes_cause_little_outage_and_few_failovers(count, cases, hours):
+def test_unreliable_preferred_node_causes_little_downtime(count, cases, hours):
     """A node that keeps losing the active role is preferred only once per hour."""
     for name, running in cases:
         share, (first, *later) = run_degraded_cluster(name, count, running, hours)
@@ -104,7 +104,7 @@ def test_degraded_preferred_nodes_cause_little_outage_and_few_failovers(count, c
         assert max(later, default=0) <= 2, (name, running, later)
 
 
-def test_failback_backoff_grows_with_each_failure_and_resets_on_reboot():
+def test_failback_delay_grows_with_repeated_failures():
     simulation = start_cluster(PACE)
     for seconds, reboots in ((30, False), (900, False), (10, True)):
         simulation.hang("node1")
@@ -157,7 +157,7 @@ def test_one_failed_file_write_on_each_node_does_not_delay_first_election(kind):
 
 
 @pytest.mark.parametrize("period", [2, 20])
-def test_crash_of_all_agents_causes_outage_of_at_most_two_agent_loops(period):
+def test_cluster_recovers_quickly_after_all_agents_crash(period):
     """All nodes crash as with a bad agent update, and each failed run removes its probe.
 
     The crash repeats, to check that the backoff from earlier crashes does not delay recovery.
@@ -205,7 +205,7 @@ def test_health_check_failing_under_load_causes_few_failovers(names, most, stop)
     assert moves[1] <= len(names) + 1
 
 
-def test_inbound_firewall_causes_failover_without_backoff():
+def test_failover_when_inbound_traffic_is_blocked():
     for calm in (PACE, ONE_CYCLE_PER_RUN):
         simulation = start_cluster(calm)
         for name in ("node2", "node3"):
@@ -219,7 +219,7 @@ def test_inbound_firewall_causes_failover_without_backoff():
 
 
 @pytest.mark.parametrize("stop", [0, 10])
-def test_long_vm_pause_causes_failover_without_backoff(stop):
+def test_long_vm_pause_causes_temporary_failover(stop):
     simulation = start_cluster(replace(PACE, stop_seconds=stop))
     simulation.pause("node1", 15, step_after=0.5)
     simulation.run_for(35)
@@ -404,7 +404,7 @@ def test_node_stays_passive_if_votes_of_peers_expire_before_its_lease(pauses, cy
 
 
 @pytest.mark.parametrize("pauses", [(10, 5, 0), (0, 5, 10), *OTHER_ORDERS], ids=str)
-def test_cluster_with_mixed_pause_settings_survives_loss_of_any_node(pauses):
+def test_cluster_survives_node_loss_if_nodes_differ_in_vm_pause_tolerance(pauses):
     simulation = start_with_pause_settings(pauses)
     for gone in simulation.order:
         simulation.crash(gone)
@@ -416,7 +416,7 @@ def test_cluster_with_mixed_pause_settings_survives_loss_of_any_node(pauses):
 
 @pytest.mark.parametrize("gone", ["node1", "node2"])
 @pytest.mark.parametrize("pace", [(20, 20), (60, 60), pytest.param((10, 5), marks=LONG)])
-def test_cluster_with_mixed_cycle_intervals_survives_node_loss(pace, gone):
+def test_cluster_survives_node_loss_if_nodes_differ_in_polling_interval(pace, gone):
     """Only node3 has accepted the newly published timing."""
     simulation = start_cluster(PACE)
     simulation.set_pace("node3", *pace)

@@ -36,12 +36,12 @@ def run_end_states(checkout, hours):
     return subprocess.check_output(argv, cwd=checkout, text=True).splitlines()
 
 
-def test_simulation_fingerprint_is_unchanged_by_renaming_a_constant(tmp_path):
+def test_renaming_a_constant_does_not_change_simulation_results(tmp_path):
     other = copy_checkout(tmp_path, "ACTIVE_TIER_BY_PASSIVE_TIER", "ANOTHER_NAME")
     assert run_end_states(other, 0.05) == run_end_states(CHECKOUT, 0.05)
 
 
-def test_simulation_fingerprint_changes_when_agent_timing_changes(tmp_path):
+def test_changing_agent_timing_changes_simulation_results(tmp_path):
     other = copy_checkout(tmp_path, "max(0.1, look_seconds / 80)", "max(0.15, look_seconds / 80)")
     differing = {*run_end_states(other, 0)} - {*run_end_states(CHECKOUT, 0)}
     assert any(line.startswith(f"seed {SEED}, 3 nodes: node1 ") for line in differing)

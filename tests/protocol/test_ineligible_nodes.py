@@ -25,7 +25,7 @@ BOTH_CAUSES = pytest.mark.parametrize("make_ineligible", [schedule_azure_event, 
 @seeds(1, 5)
 @BOTH_PACES
 @BOTH_CAUSES
-def test_ineligible_node_hands_over_keeps_voting_and_fails_back(make_ineligible, calm, seed):
+def test_ineligible_node_keeps_voting_after_handover(make_ineligible, calm, seed):
     simulation = start_cluster(calm, seed=seed)
     before = len(simulation.elections)
     make_ineligible(simulation, "node1")
@@ -88,7 +88,7 @@ def test_one_node_stays_active_when_all_are_ineligible(make_ineligible, most, ca
 
 @BOTH_PACES
 @pytest.mark.parametrize(("count", "active"), [(1, ["node2"]), (3, [])])
-def test_node_unfit_since_boot_never_becomes_active(count, active, calm):
+def test_node_unhealthy_since_boot_never_becomes_active(count, active, calm):
     simulation = Simulation(calm, 1, AGENT)
     make_unfit(simulation, *simulation.order[:count])
     simulation.run_until(6 * calm.period_seconds + 1)
@@ -114,7 +114,7 @@ def test_no_node_is_active_if_all_are_unhealthy_and_configured_to_stop(calm):
 
 @BOTH_PACES
 @pytest.mark.parametrize(("gone", "other"), [("node2", "node3"), ("node3", "node2")])
-def test_node_with_azure_event_serves_when_no_other_node_can(gone, other, calm):
+def test_node_due_for_azure_maintenance_is_active_as_last_resort(gone, other, calm):
     simulation = start_cluster(calm)
     schedule_azure_event(simulation, "node1")
     simulation.crash(gone)
@@ -129,7 +129,7 @@ def test_node_with_azure_event_serves_when_no_other_node_can(gone, other, calm):
 
 
 @BOTH_PACES
-def test_only_node_with_quorum_stays_active_despite_azure_maintenance_event(calm):
+def test_active_node_stays_despite_azure_maintenance_if_no_peer_has_quorum(calm):
     """All other nodes see only the hub, so none of them has a majority."""
     simulation = start_cluster(replace(calm, nodes=5))
     for a, b in itertools.combinations(simulation.order[1:], 2):
@@ -142,7 +142,7 @@ def test_only_node_with_quorum_stays_active_despite_azure_maintenance_event(calm
 
 
 @pytest.mark.parametrize(("name", "successor"), [("node1", "node2"), ("node2", "node1")])
-def test_recurring_azure_event_moves_role_only_off_affected_node(name, successor):
+def test_azure_maintenance_causes_handover_only_if_it_affects_active_node(name, successor):
     simulation = start_cluster(DEFAULT_PACE)
     for _ in range(5):
         schedule_azure_event(simulation, name)

@@ -60,7 +60,7 @@ def test_failure_of_active_node_causes_failover_despite_running_timer_job(move, 
 
 
 @pytest.mark.parametrize("move", MOVES)
-def test_handover_waits_only_for_current_run_of_repeating_timer_job(move):
+def test_handover_is_not_blocked_forever_by_repeating_timer_job(move):
     simulation = start_cluster()
     simulation.repeat_job("node1", 100)
     MOVES[move](simulation)
@@ -107,7 +107,7 @@ def test_timer_jobs_stay_paused_while_handover_waits_for_disk_flush():
     assert node.state.job_wait.started_at == started_at
 
 
-def test_wait_for_timer_job_is_not_reset_if_peers_are_briefly_unhealthy():
+def test_brief_peer_failure_does_not_restart_wait_for_running_job():
     simulation = start_cluster()
     node = simulation.nodes["node1"]
     simulation.repeat_job("node1", 1000)

@@ -79,7 +79,7 @@ def test_rolling_agent_upgrade_moves_active_role_only_twice(seed):
 
 @pytest.mark.parametrize("old", ["node1", "node3"])
 @pytest.mark.parametrize("release", [Agent03, Agent04, Agent05])
-def test_mixed_versions_and_timings_survive_loss_of_old_node(old, release):
+def test_mixed_version_cluster_survives_loss_of_node_with_old_agent(old, release):
     simulation = make_mixed_cluster(PACE, 1, AGENT, old=(old,), release=release)
     simulation.run_for(100)
     simulation.losses.clear()
@@ -136,9 +136,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (AgentD6d4057b, 10),
     ],
 )
-def test_mixed_versions_under_random_faults_stay_safe_and_recover(
-    seed, seconds, release, stop_seconds
-):
+def test_mixed_version_cluster_recovers_from_random_faults(seed, seconds, release, stop_seconds):
     simulation = simulate_mixed_cluster(seed, seconds, release=release, stop_seconds=stop_seconds)
     for name in simulation.order:
         replace_agent(simulation, name, AGENT)
@@ -147,7 +145,7 @@ def test_mixed_versions_under_random_faults_stay_safe_and_recover(
     assert len(simulation.elections) > 2  # Otherwise the faults had no effect.
 
 
-def test_rolled_back_agent_discards_new_state_and_holds_off_voting(tmp_path):
+def test_downgraded_agent_delays_voting_if_state_file_has_newer_format(tmp_path):
     """The old agent cannot read the new promise, so it must not vote until that has expired."""
     paths = AGENT.Paths(str(tmp_path))
     now = 1000.0
@@ -177,7 +175,7 @@ def roll_back_voter(seed, **how):
     simulation.run_for(20)
 
 
-def test_agent_rollback_avoids_split_brain_only_with_shared_state_file():
+def test_sharing_state_file_between_agent_versions_prevents_split_brain():
     roll_back_voter(1)
     with pytest.raises(TwoActive):
         for seed in range(1, 20):
@@ -185,7 +183,7 @@ def test_agent_rollback_avoids_split_brain_only_with_shared_state_file():
 
 
 @pytest.mark.parametrize("commit", [COMMIT_0_4, COMMIT_0_5])
-def test_old_agents_parse_releases_and_markers_with_application_fields(commit):
+def test_old_agents_parse_config_and_heartbeats_with_new_fields(commit):
     old = load_released_agent(commit)
     nodes = json.loads((CHECKOUT_DIR / "nodes_info.json").read_text())
     newest = make_release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))

@@ -43,7 +43,7 @@ def test_model_never_has_two_active_nodes(more, states):
         for each in BROKEN
     ],
 )
-def test_spin_finds_counterexample_for_mutated_model(variant):
+def test_model_checker_finds_bug_injected_into_model(variant):
     assert check(variant).verdict == REFUTED
 
 

@@ -46,6 +46,6 @@ def test_bug_injection_fails_unless_its_pattern_matches_exactly_once(scope, orig
         Mutation(scope, original, "0", name="example").apply(ast.parse(SOURCE).body)
 
 
-def test_patching_missing_global_raises_error():
+def test_monkeypatching_undefined_global_raises_error():
     with pytest.raises(AttributeError, match="no global 'missing'"):
         ExistingGlobals(ModuleType("example")).missing = 1

@@ -308,7 +308,7 @@ class WeeklyPatching:
 @pytest.mark.parametrize(
     "trouble", ["a node away", "packages kept back", "a full disk", "a wrong clock"]
 )
-def test_every_weekly_patch_window_ends_patched_or_with_alert(seed, trouble, monkeypatch):
+def test_weekly_os_updates_either_succeed_or_raise_alert(seed, trouble, monkeypatch):
     with TemporaryDirectory(dir="/dev/shm") as root:  # fsync is fast in memory.
         year = WeeklyPatching(root, trouble, seed)
         patch_clock_and_systemd(monkeypatch, year)

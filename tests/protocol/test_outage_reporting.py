@@ -100,7 +100,7 @@ class ReportChecker:
 
 
 @pytest.mark.parametrize("how", ["ends", "fails", "waits", "hangs"])
-def test_cluster_wide_service_failure_notifies_once_and_again_on_recovery(how):
+def test_cluster_wide_service_failure_sends_one_outage_alert(how):
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     checker = ReportChecker(simulation)
     simulation.run_for(30)
@@ -123,7 +123,7 @@ def test_cluster_wide_service_failure_notifies_once_and_again_on_recovery(how):
     assert checker.messages[0].startswith(f"{active} is active")
 
 
-def test_cut_link_to_active_node_reports_lost_redundancy_but_no_outage():
+def test_broken_link_between_two_nodes_is_reported_as_lost_redundancy():
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     checker = ReportChecker(simulation)
     simulation.run_for(30)

@@ -11,7 +11,7 @@ from tests.protocol.support.clusters import AGENT
 
 
 @pytest.mark.parametrize(("round_trip_ms", "look_seconds"), [(150, 2), (350, 20)])
-def test_cross_region_cluster_is_stable_and_fails_over_in_time(round_trip_ms, look_seconds):
+def test_cross_region_cluster_fails_over_in_time(round_trip_ms, look_seconds):
     far = make_distant_conditions(round_trip_ms, look_seconds)
     simulation = run_without_faults(far, hours=1)
     assert simulation.active_history() == ["node1"]

@@ -16,7 +16,7 @@ __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
 
 @seeds(1, 40)
-def test_new_version_is_proven_on_one_node_before_others_install_it(seed, make_rollout_cluster):
+def test_new_version_is_tested_on_one_node_before_others_install_it(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.publish_all(2, "two")
     simulation.run_for(600)
@@ -35,7 +35,7 @@ RARE_FAULTS = [pytest.param(how, marks=pytest.mark.long) for how in ("fails", "e
 
 @pytest.mark.parametrize("how", ["setup", "ends after a minute", "waits", *RARE_FAULTS])
 @seeds(1, 20)
-def test_bad_version_stays_on_one_node_and_causes_limited_outage(how, seed, make_rollout_cluster):
+def test_bad_version_does_not_spread_beyond_canary_node(how, seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     others = ["one"] * (len(simulation.order) - 1)
     simulation.version_faults["bad"] = how
@@ -66,7 +66,7 @@ def test_new_version_may_migrate_data_for_minutes_on_first_start(seed, make_roll
 
 
 @seeds(1, 10)
-def test_rollout_waits_for_running_job_and_reports_why(seed, make_rollout_cluster):
+def test_rollout_waits_for_running_timer_job(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     simulation.at(
         simulation.now + 1800, lambda: setattr(simulation.nodes["node1"], "job_started_at", None)
@@ -155,9 +155,7 @@ def test_rollout_waits_while_service_is_manually_stopped(seed, make_rollout_clus
 
 
 @seeds(1, 10)
-def test_first_published_application_version_is_tried_on_one_canary_only(
-    seed, make_rollout_cluster
-):
+def test_first_application_version_is_tested_on_one_node_only(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed, first=None)
     # node2 was recreated after the files had changed.
     simulation.install("node2", "two")
@@ -221,7 +219,7 @@ class RandomOperator:
 
 
 @seeds(1, 60)
-def test_last_version_reaches_all_nodes_after_random_faults(seed, make_rollout_cluster):
+def test_latest_version_reaches_all_nodes_after_random_faults(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     faults = Faults(simulation, every_seconds=60)
     operators = RandomOperator(simulation)

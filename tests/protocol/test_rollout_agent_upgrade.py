@@ -144,7 +144,7 @@ def upgraded(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("text", "have"), [("two", ["two"] * 3), ("bad", ["one", "bad", "one"])])
-def test_combined_release_updates_agents_before_application(text, have, upgraded):
+def test_agents_update_first_if_published_together_with_application(text, have, upgraded):
     upgraded.version_faults["bad"] = "fails"
     upgraded.publish_all(2, text, build=NEW_BUILD)
     upgraded.run_for(700)

@@ -178,7 +178,7 @@ def test_rollout_survives_canary_being_offline_for_minutes(loses, seconds, make_
     assert simulation.active() == ["node1"], simulation.rollout_log
 
 
-def test_failing_setup_fails_rollout_despite_intermittent_network(make_rollout_cluster):
+def test_failed_installer_aborts_rollout_even_if_network_is_flaky(make_rollout_cluster):
     simulation = make_rollout_cluster(1, kind=SetupNeedsNetwork)
     publish_until_setup_runs(simulation, "bad")
     for _ in range(6):
@@ -198,7 +198,7 @@ class SetupHangsOnNode3(RolloutCluster):
             super().run_setup_script(node)
 
 
-def test_stuck_setup_on_one_node_does_not_block_failback(make_rollout_cluster):
+def test_hung_installer_on_one_node_does_not_block_failback(make_rollout_cluster):
     simulation = make_rollout_cluster(1, kind=SetupHangsOnNode3)
     simulation.publish_all(2, "two")
     simulation.run_for(500)
@@ -206,7 +206,7 @@ def test_stuck_setup_on_one_node_does_not_block_failback(make_rollout_cluster):
     assert simulation.active() == ["node1"], simulation.rollout_log
 
 
-def test_stuck_setup_delays_os_updates_by_about_an_hour(make_rollout_cluster):
+def test_hung_installer_delays_os_updates_by_about_an_hour(make_rollout_cluster):
     simulation = make_rollout_cluster(1, kind=SetupHangsOnNode3, look_seconds=20)
     since = int(simulation.now)
     simulation.publish_all(2, "two", patch_requested_at=since)

@@ -210,7 +210,7 @@ def test_all_published_changes_reach_all_nodes_after_faults_end(seed, make_rollo
 
 
 @seeds(2, 400)
-def test_random_events_let_good_version_spread_and_contain_bad_version(seed, make_rollout_cluster):
+def test_only_working_version_spreads_under_random_faults(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed, look_seconds=5)
     events = RandomEvents(simulation, seed)
     how = events.draw.choice(["", "", "", *OUTAGE_SECONDS])

@@ -37,9 +37,7 @@ def reboot_remaining_nodes(new_disks, slow_seconds):
 @pytest.mark.parametrize(
     ("new_disks", "slow_seconds"), [("", SLOW_SECONDS), ("node2", SLOW_SECONDS), ("node2 node3", 0)]
 )
-def test_term_increases_after_reboot_if_saved_term_or_correct_clock_remains(
-    new_disks, slow_seconds
-):
+def test_term_increases_after_reboot_unless_both_disk_and_clock_are_lost(new_disks, slow_seconds):
     assert reboot_remaining_nodes(new_disks, slow_seconds) == ["node1", "node2"]
 
 

@@ -131,7 +131,7 @@ def explore_interleavings(shared, terms):
         (DiskModel((3, 4, 0), 1), (5, 6, 7)),
     ],
 )
-def test_newest_term_gets_shared_disk_reservation_in_every_race(shared, terms):
+def test_node_with_highest_term_wins_race_to_reserve_shared_disk(shared, terms):
     found = list(explore_interleavings(shared, terms))
     assert found
     for after, results in found:
@@ -161,7 +161,7 @@ class FakeDriver:
 
 
 @pytest.mark.parametrize("host_error", [0, 7], ids=["virtio", "Hyper-V"])
-def test_reservation_succeeds_when_driver_adds_host_error(host_error, monkeypatch):
+def test_disk_reservation_succeeds_despite_scsi_host_error(host_error, monkeypatch):
     driver = FakeDriver(host_error)
     monkeypatch.setattr(reservation, "ioctl", driver.ioctl)
     for node, term in ((0, 5), (1, 6), (0, 7)):
@@ -324,7 +324,9 @@ def test_fsck_in_progress_flag_exists_only_during_full_fsck(
     ],
     ids=["hang", "read error", "write error"],
 )
-def test_disk_watch_raises_on_hang_or_write_error(monkeypatch, fake_program, read, touch, reason):
+def test_disk_monitor_fails_if_disk_hangs_or_write_fails(
+    monkeypatch, fake_program, read, touch, reason
+):
     monkeypatch.setattr(device, "READ_BLOCK_SCRIPT", read)
     monkeypatch.setattr(disk, "read_file_owners", dict)
     fake_program("touch", touch)
@@ -463,7 +465,7 @@ def find_refusal(image):
 
 
 @pytest.mark.parametrize("command", [*RELABEL_COMMANDS, *DAMAGING_COMMANDS, *OTHER_COMMANDS])
-def test_disk_with_data_is_never_reformatted_and_repair_hint_works(saved_images, command):
+def test_disk_with_data_is_never_reformatted(saved_images, command):
     for image in copy_and_modify_images(saved_images, command):
         reason = find_refusal(image)
         assert not reason or "stays as it is" in reason
@@ -480,7 +482,7 @@ def test_disk_with_data_is_never_reformatted_and_repair_hint_works(saved_images,
 @pytest.mark.parametrize(
     ("words", "stay"), [(" is making a file system on this disk\n", 0), ("/", 1)]
 )
-def test_marking_disk_as_used_erases_old_format_label_but_not_similar_data(image, words, stay):
+def test_marking_disk_as_used_erases_only_the_obsolete_label(image, words, stay):
     format_image(image)
     place = image.stat().st_size - (1 << 20)
     words = f"azure-active-passive-cluster{words}"
@@ -492,7 +494,7 @@ def test_marking_disk_as_used_erases_old_format_label_but_not_similar_data(image
 
 
 @pytest.mark.parametrize("program", ["mkfs.ext4", "e2label"])
-def test_interrupted_format_is_redone(image, monkeypatch, fake_program, program):
+def test_interrupted_disk_formatting_is_redone(image, monkeypatch, fake_program, program):
     assert not has_filesystem(image)
     fake_program(program, "kill $$")
     with pytest.raises(disk.DiskError):
@@ -587,7 +589,7 @@ def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image
     assert device.list_disk_directory("") == {"lost+found", "cluster-directories"}
 
 
-def test_lab_shares_directory_with_containers_and_disk_with_vms(tmp_path, monkeypatch):
+def test_local_test_cluster_shares_storage_through_directory_or_iscsi(tmp_path, monkeypatch):
     monkeypatch.setattr(shared, "SHARED_DIR", tmp_path / "disk")
     monkeypatch.setattr(shared, "ALWAYS_MOUNTED_FLAG", tmp_path / "always")
     plan = build_lab_plan(disk_gib=1)

@@ -157,7 +157,7 @@ def test_new_shared_directory_keeps_data_and_owner_after_failover(nodes):
     assert node1.shell("ls -A /srv/active") == ""
 
 
-def test_seeding_shared_directory_is_atomic_if_killed_at_any_step(nodes):
+def test_initial_copy_of_directory_to_shared_disk_is_atomic(nodes):
     node1, node2 = nodes
     for node in nodes:
         node.disk(f"bind {DATA}")
@@ -194,7 +194,7 @@ def test_half_copied_directory_is_discarded(nodes, ending):
         "mkdir /var/lib/lab-disk/shop",
     ],
 )
-def test_shared_directory_is_not_seeded_if_service_may_have_run_before(nodes, evidence):
+def test_possibly_stale_local_data_is_not_copied_to_shared_disk(nodes, evidence):
     node = nodes[0]
     node.disk(f"bind {DATA}")
     assert node.disk("check") == ""
@@ -204,7 +204,7 @@ def test_shared_directory_is_not_seeded_if_service_may_have_run_before(nodes, ev
     assert node.shell("find /srv/active -name table") == ""
 
 
-def test_data_copied_to_shared_disk_is_also_mounted_on_unconfigured_nodes(running):
+def test_directory_copied_to_shared_disk_is_mounted_after_failover(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
     node1.disk("leave")
@@ -220,7 +220,7 @@ def test_data_copied_to_shared_disk_is_also_mounted_on_unconfigured_nodes(runnin
     assert node1.read() == "more orders"
 
 
-def test_copy_to_shared_disk_can_be_finished_after_kill_at_any_step(running):
+def test_interrupted_copy_to_shared_disk_can_be_completed(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
     node1.shell("echo active > /run/unit-state")
@@ -255,7 +255,7 @@ def test_data_on_disk_is_never_overwritten(running):
     assert node1.read() == "more orders"
 
 
-def test_copy_to_shared_disk_is_refused_on_passive_node_or_if_in_use(running):
+def test_unsafe_copy_to_shared_disk_is_refused(running):
     node1, node2 = running
     assert "on the active node" in node2.disk(f"copy {DATA}", code=2)
     with node1.start_user(DATA) as user:
@@ -267,7 +267,7 @@ def test_copy_to_shared_disk_is_refused_on_passive_node_or_if_in_use(running):
     assert node1.shell(f"ls -A {STORE}") == ""
 
 
-def test_adopt_command_keeps_data_at_its_existing_path_on_shared_disk(running):
+def test_adopt_command_reuses_existing_directory_on_shared_disk(running):
     node1, node2 = running
     node1.shell("mkdir /srv/active/shop")
     assert "is empty" in node1.disk(f"adopt {DATA} /srv/active/shop", code=2)
@@ -284,7 +284,7 @@ def test_adopt_command_keeps_data_at_its_existing_path_on_shared_disk(running):
     assert "move it back" in node1.disk("take", code=2)
 
 
-def test_allow_fill_command_lets_another_node_seed_shared_directory_once(running):
+def test_allow_fill_command_lets_peer_supply_initial_data_for_shared_disk(running):
     node1, node2 = running
     assert "has files on this node" in node1.disk(f"allow-fill {DATA}", code=2)
     node1.shell(f"rm -r {DATA}")
@@ -310,7 +310,7 @@ def test_fill_permission_is_revoked_once_active_node_has_local_data(running):
     assert "may be stale" in node2.disk("take", code=2)
 
 
-def test_unbind_command_lets_node_take_over_without_uncopied_directory(running):
+def test_unbind_command_removes_directory_from_shared_disk_config(running):
     node1, node2 = running
     node2.disk(f"bind {DATA}")
     node2.disk(f"unbind {DATA}")
@@ -318,7 +318,7 @@ def test_unbind_command_lets_node_take_over_without_uncopied_directory(running):
     assert node2.shell("find /etc/bootstrap /etc/systemd -name '*directories*'") == ""
 
 
-def test_shared_disk_is_synced_and_stays_mounted_if_directory_is_busy(running):
+def test_shared_disk_stays_mounted_while_a_process_uses_it(running):
     node1, _ = running
     node1.disk(f"copy {DATA}")
     node1.fake_program("sync", 'echo "$@" >> /run/synced')
@@ -341,7 +341,7 @@ def test_shared_directory_stays_mounted_if_service_cannot_be_killed(running):
     assert node1.shell(f"mountpoint -q {DATA}; cat {cgroup}/cgroup.kill") == "1"
 
 
-def test_releasing_shared_disk_keeps_local_mount_under_bind_mount(running):
+def test_unmounting_shared_directory_keeps_underlying_local_mount(running):
     node1, _ = running
     node1.shell(f"mount -t tmpfs none {DATA}")
     node1.write("partition")
@@ -352,7 +352,7 @@ def test_releasing_shared_disk_keeps_local_mount_under_bind_mount(running):
     assert node1.read() == "partition"
 
 
-def test_unconfigured_node_mounts_shared_directory_after_agent_downgrade(running):
+def test_shared_directory_is_still_mounted_after_agent_downgrade(running):
     node1, node2 = running
     node1.disk(f"copy {DATA}")
     node1.disk("leave")
@@ -367,7 +367,7 @@ def test_unconfigured_node_mounts_shared_directory_after_agent_downgrade(running
     assert node2.read() == "package of node2"
 
 
-def test_passive_node_warns_about_different_user_and_group_ids(running):
+def test_passive_node_warns_if_its_uids_or_gids_differ_from_active_node(running):
     node1, node2 = running
     node1.shell("echo shop:x:544:545::/: >> /etc/passwd; echo drop:x:546: >> /etc/group")
     node2.shell("echo shop:x:543:545::/: >> /etc/passwd; echo drop:x:547: >> /etc/group")

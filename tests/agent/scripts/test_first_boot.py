@@ -177,7 +177,7 @@ def test_first_boot_recovers_from_kill_after_any_command(boot):
         boot.assert_installed()
 
 
-def test_first_boot_logs_and_recovers_from_any_failed_command(boot):
+def test_first_boot_script_can_be_rerun_after_any_command_fails(boot):
     calls = boot.start().calls
     for number, call in enumerate(calls, 1):
         boot.reset()
@@ -265,7 +265,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("change", "cause"), REFUSED.values(), ids=REFUSED)
-def test_first_boot_rejects_bad_release_and_logs_cause(boot, change, cause):
+def test_first_boot_script_rejects_invalid_download(boot, change, cause):
     change(boot)
     boot.assert_refused(cause)
     boot.publish(boot.agent)
@@ -273,7 +273,7 @@ def test_first_boot_rejects_bad_release_and_logs_cause(boot, change, cause):
     boot.assert_installed()
 
 
-def test_cloud_init_reruns_on_each_boot_until_installed(tmp_path):
+def test_cloud_init_reruns_on_each_boot_until_agent_is_installed(tmp_path):
     (command,) = yaml.safe_load(make_user_data())["bootcmd"]
     semaphores = tmp_path / "var/lib/cloud/instance/sem"
     ours = {"config_write_files", "config_runcmd", "config_scripts_user"}

@@ -87,7 +87,7 @@ def node(tmp_path):
     return Node(tmp_path)
 
 
-def test_no_drop_ins_without_managed_units(node):
+def test_generator_writes_no_drop_ins_if_cluster_manages_no_units(node):
     assert node.run_generator() == {}
     (node.units / "active.target.wants").mkdir()  # The last unit was disabled.
     (node.units / "multi-user.target.wants").mkdir()
@@ -117,7 +117,7 @@ def test_enabled_service_unit_is_restricted_to_active_node(node, unit, how):
 
 
 @pytest.mark.parametrize("kind", ["timer", "path", "socket"])
-def test_service_of_timer_path_or_socket_is_restricted_to_active_node(node, kind):
+def test_service_triggered_by_timer_path_or_socket_runs_only_on_active_node(node, kind):
     node.enable(f"in.sftp.{kind}")
     assert node.run_generator() == build_expected_drop_ins(
         f"in.sftp.{kind}", "in.sftp.service", "in.sftp@.service"
@@ -165,7 +165,7 @@ def test_start_timeout_is_disabled_unless_unit_sets_one(node, unit, file, settin
     assert (NO_START_TIMEOUT in node.run_generator().values()) == has_no_timeout
 
 
-def test_killed_exec_stop_is_rerun_before_next_start(node, tmp_path):
+def test_exec_stop_of_killed_unit_runs_before_unit_starts_again(node, tmp_path):
     """Otherwise the kernel would still have the address and refuse to add it again."""
     node.enable("tunnel.service")
     stop = f'ExecStop=-/usr/bin/touch "{tmp_path}/a b"\n'
@@ -213,7 +213,7 @@ def test_killed_exec_stop_is_rerun_before_next_start(node, tmp_path):
         ),
     ],
 )
-def test_cleanup_of_killed_unit_uses_exec_stop_as_overridden_by_drop_ins(node, drop_ins, expected):
+def test_cleanup_of_killed_unit_honors_exec_stop_overrides(node, drop_ins, expected):
     node.enable("my-tunnel.service")
     (node.units / "my-tunnel.service").write_text(f"{WRITER}RemainAfterExit=1\nExecStop=/bin/old\n")
     (node.units / "alias.service").symlink_to("my-tunnel.service")

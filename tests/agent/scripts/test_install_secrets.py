@@ -69,7 +69,7 @@ def node(tmp_path):
         yield SecretsNode(tmp_path, web.site("127.0.0.10"))
 
 
-def test_secrets_are_installed_for_root_alone_before_setup_script_runs(node):
+def test_installed_secrets_are_readable_only_by_root(node):
     result = node.boot(FIRST)
     assert node.is_done, result.output
     assert node.read_secrets() == FIRST
@@ -80,7 +80,7 @@ def test_secrets_are_installed_for_root_alone_before_setup_script_runs(node):
     assert find_leaks(FIRST.values(), contents) == []
 
 
-def test_new_version_changes_and_deletes_only_the_clusters_secrets(node):
+def test_application_update_leaves_unrelated_secrets_untouched(node):
     node.boot(FIRST)
     (node.credstore / "mine").write_bytes(b"mine")
     node.select_version(SECOND)
@@ -100,7 +100,7 @@ def test_application_without_secrets_does_not_create_credstore(node):
 
 
 @pytest.mark.parametrize("kind", ["file", "dangling link", "directory"])
-def test_foreign_file_is_not_overwritten_and_no_secret_is_installed(node, kind):
+def test_installing_secrets_does_not_overwrite_unrelated_file(node, kind):
     node.credstore.mkdir()
     foreign = node.credstore / "tls.key"
     if kind == "file":
@@ -120,7 +120,7 @@ def test_foreign_file_is_not_overwritten_and_no_secret_is_installed(node, kind):
     assert node.read_secrets() == FIRST
 
 
-def test_identical_existing_secret_file_is_accepted_and_made_private(node):
+def test_existing_secret_file_with_same_content_is_made_private(node):
     node.credstore.mkdir()
     (node.credstore / "tls.key").write_bytes(FIRST["tls.key"])
     node.boot(FIRST)
@@ -128,7 +128,7 @@ def test_identical_existing_secret_file_is_accepted_and_made_private(node):
     assert (node.credstore / "tls.key").stat().st_mode & 0o777 == 0o600
 
 
-def test_secrets_of_newer_release_are_not_installed_with_older_version(node):
+def test_secrets_of_another_application_version_are_not_installed(node):
     node.boot(FIRST)
     node.select_version(SECOND)
     node.store_release({"db-password": b"a third password"})
@@ -137,7 +137,7 @@ def test_secrets_of_newer_release_are_not_installed_with_older_version(node):
     assert node.read_secrets() == FIRST
 
 
-def test_repeated_setup_keeps_installed_secrets_despite_newer_config(node):
+def test_reinstalling_application_keeps_its_installed_secrets(node):
     node.select_version(FIRST)
     node.run_setup()
     (node.etc / "setup.done").unlink()
@@ -147,7 +147,7 @@ def test_repeated_setup_keeps_installed_secrets_despite_newer_config(node):
     assert node.read_secrets() == FIRST
 
 
-def test_setup_explains_fix_if_node_lacks_key_to_decrypt_secrets(node):
+def test_installer_explains_fix_if_decryption_key_is_missing(node):
     new_key = os.urandom(32).hex()
     node.operator_key.write_text(f"{new_key}\n")
     node.boot(FIRST)
@@ -157,7 +157,7 @@ def test_setup_explains_fix_if_node_lacks_key_to_decrypt_secrets(node):
     assert node.read_secrets() == FIRST
 
 
-def test_first_boot_names_secret_that_release_lacks(node):
+def test_first_boot_error_names_missing_secret(node):
     setup, _ = node.store_release(FIRST)
     node.store_release(SECOND)
     node.write_first_boot_files(setup)

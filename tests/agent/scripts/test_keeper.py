@@ -191,7 +191,7 @@ CASES = {
     find_test_cgroup() is None, reason="needs root, control groups (v2) and systemd"
 )
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_lease_expiry_removes_health_probe_page_and_kills_service(tmp_path, case):
+def test_lease_expiry_fences_the_node(tmp_path, case):
     if case.meanwhile == FREEZE and not Path("/dev/loop-control").exists():
         pytest.skip("needs loop devices")
     joined = next(iter(case.units))
@@ -369,7 +369,7 @@ KEEPER_EXITS = {  # The keeper's result, the term of the current lease, and whet
 
 
 @pytest.mark.parametrize(("result", "term", "stays"), KEEPER_EXITS.values(), ids=KEEPER_EXITS)
-def test_cleanup_after_killed_fencing_process_fences_only_its_own_term(lease, result, term, stays):
+def test_killed_fencing_process_does_not_cause_fencing_of_newer_term(lease, result, term, stays):
     lease.expire_in(60, term)
     (lease.root / "lease_until").write_text("later\n")
     assert lease.start_keeper(SERVICE_RESULT=result).wait() == 0

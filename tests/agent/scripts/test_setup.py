@@ -159,7 +159,7 @@ def node(tmp_path):
         yield Node(tmp_path, web.site("127.0.0.10"))
 
 
-def test_setup_script_runs_once_in_its_directory(node):
+def test_application_installer_runs_once_in_its_own_directory(node):
     script = b'#!/bin/sh\nset -eu\ncat app.conf\necho "$HOME"\necho x >> ../ran\n'
     node.write_first_boot_files({"first.sh": script, "app.conf": b"hi\n"})
     for output in ("hi\n/root\n", ""):  # systemd does not set HOME for root.
@@ -169,7 +169,7 @@ def test_setup_script_runs_once_in_its_directory(node):
         assert (node.etc / "ran").read_text() == "x\n"
 
 
-def test_failed_setup_is_retried_with_backoff(node):
+def test_failed_application_install_is_retried_with_growing_delay(node):
     node.write_first_boot_files(
         {"setup.sh": b"#!/bin/sh\necho begun\necho no such package >&2\nexit 3\n"}
     )
@@ -181,7 +181,7 @@ def test_failed_setup_is_retried_with_backoff(node):
     assert node.failed == "setup.sh failed (exit code 3)\nno such package\n"
 
 
-def test_each_setup_attempt_first_repairs_dpkg(node):
+def test_dpkg_is_repaired_before_each_install_attempt(node):
     script = b"#!/bin/sh\nls ../setup.tries; cat ../../dpkg; [ -e ../tried ] || ! touch ../tried\n"
     node.write_first_boot_files({"setup.sh": script})
     result = node.run_setup(max_attempts=5)
@@ -203,7 +203,7 @@ mv app.conf ../app.conf
 
 
 @pytest.mark.parametrize("room", [True, False])
-def test_setup_retry_starts_from_unmodified_files(node, *, room):
+def test_retried_application_install_starts_from_unmodified_files(node, *, room):
     setup = {"setup.sh": CHANGES, "app.conf": b"name = @NODE@\n"}
     node.write_first_boot_files(setup, room=room)
     node.serve_files(setup)
@@ -217,7 +217,7 @@ def test_setup_retry_starts_from_unmodified_files(node, *, room):
     assert {path.name: path.read_bytes() for path in (node.etc / "setup").iterdir()} == setup
 
 
-def test_setup_streams_output_and_reruns_after_kill(node):
+def test_killed_application_installer_can_be_rerun(node):
     node.write_first_boot_files({"setup.sh": b"#!/bin/sh\necho begun\nread -r _ < ../gate\n"})
     os.mkfifo(node.etc / "gate")
     with node.start_setup(1) as process:
@@ -229,7 +229,7 @@ def test_setup_streams_output_and_reruns_after_kill(node):
     assert node.is_done
 
 
-def test_files_omitted_from_user_data_are_downloaded(node):
+def test_application_files_missing_from_cloud_init_data_are_downloaded(node):
     script = b"#!/bin/sh\nwc -c < app\nfind . -type f -executable | sort\n"
     setup = {"setup.sh": script, "app": b"\xff" * 200_000, "program": b"\x7fELF\0"}
     node.write_first_boot_files(setup, room=False)
@@ -267,7 +267,7 @@ def test_missing_or_corrupt_download_is_not_executed(node, page, reason):
 
 
 @pytest.mark.parametrize("key", ["cluster.key", "cluster.key.next", "another"])
-def test_new_version_is_decrypted_and_replaces_old_files(node, key):
+def test_application_update_replaces_files_of_old_version(node, key):
     node.write_first_boot_files({"setup.sh": ONCE, "old.conf": b"old\n"})
     assert node.run_setup().code == 0
     setup = {"setup.sh": b"#!/bin/sh\nls\nwc -c < app\n", "app": b"\xff" * 99}
@@ -297,7 +297,7 @@ def make_version(*units, code=0, text="", **files):
     return {"setup.sh": script.encode()} | dict.fromkeys((*units, *files), b"\n")
 
 
-def test_obsolete_units_are_removed_only_after_successful_setup(node):
+def test_obsolete_units_are_removed_only_after_update_succeeds(node):
     (node.etc.parent / WANTS).mkdir(parents=True)
     for unit in ("active-disk.service", "agent-of-ours.service"):  # These predate the application.
         (node.etc.parent / WANTS / unit).symlink_to(f"/lib/systemd/system/{unit}")
@@ -326,7 +326,7 @@ def test_obsolete_units_are_removed_only_after_successful_setup(node):
     assert not (node.etc / "setup.before").exists()
 
 
-def test_unit_shipped_in_tar_file_stays_enabled_until_update_omits_it(node):
+def test_update_keeps_unit_enabled_if_it_is_shipped_in_tar_file(node):
     node.install_version(make_version("web.service", "worker.service"))
     script = f"#!/bin/sh\nfor u in web worker; do ln -s ../$u.service ../../{WANTS}; done\n"
     node.install_version({"setup.sh": script.encode(), "units.tar": b"\n"})
@@ -336,7 +336,7 @@ def test_unit_shipped_in_tar_file_stays_enabled_until_update_omits_it(node):
     assert node.enabled_units == ["web.service"]
 
 
-def test_unit_renamed_by_update_is_disabled_and_enabled_again_on_rollback(node):
+def test_rollback_reenables_unit_that_update_renamed(node):
     node.install_version(make_version("worker.service"))
     node.install_version(make_version("mail-worker.service"))
     assert node.enabled_units == ["mail-worker.service"]
@@ -346,7 +346,7 @@ def test_unit_renamed_by_update_is_disabled_and_enabled_again_on_rollback(node):
     assert node.dropped_units == ["mail-worker.service"]
 
 
-def test_units_stay_restricted_to_active_node_while_setup_script_runs(node):
+def test_units_stay_restricted_to_active_node_during_application_install(node):
     node.install_version(make_version("web.service"))
     text = "cd ../../systemd/system.control; ls active.target.wants; cat web.service.d/*\n"
     lines = node.install_version(make_version(text=text)).splitlines()
@@ -370,7 +370,7 @@ def test_update_does_not_disable_units_that_application_does_not_own(node):
     assert node.dropped_units == []
 
 
-def test_update_removes_obsolete_wants_links_only_from_application_units(node):
+def test_update_keeps_wants_symlinks_of_unrelated_units(node):
     text = """cd ../../systemd/system
 for unit in web ssh; do
     mkdir $unit.service.wants
@@ -396,7 +396,7 @@ ln -s ../docker.service web.service.wants
     assert node.dropped_units == []
 
 
-def test_next_update_disables_units_left_by_interrupted_setup_script(node):
+def test_update_disables_units_left_by_interrupted_install(node):
     node.install_version(make_version("old.service", "web.service"))
     node.switch_version(make_version("new.service", text="kill -KILL 0\n"))
     assert node.run_setup().code == -signal.SIGKILL
@@ -436,7 +436,7 @@ def test_update_disables_obsolete_units_installed_under_older_agent(
 @pytest.mark.parametrize(
     "name", [".env", "worker@.service", "shop_1.4.2+build7_amd64.deb", "shop_2.0~rc1_all.deb"]
 )
-def test_setup_accepts_common_file_names(node, tmp_path, name):
+def test_application_installer_accepts_common_file_names(node, tmp_path, name):
     files = {"setup.sh": b'#!/bin/sh\nset -eu\ncat "$(sed 1d ../setup.sha256 | cut -c 67-)"\n'}
     for path, text in {**files, name: b"here\n"}.items():
         (tmp_path / path).write_bytes(text)
@@ -447,7 +447,7 @@ def test_setup_accepts_common_file_names(node, tmp_path, name):
 
 
 @pytest.mark.parametrize("name", ["-rf", "..", "...", "~", "a b", "+x", "x" * 101, "ü.conf"])
-def test_unsafe_setup_file_name_is_rejected(tmp_path, name):
+def test_unsafe_application_file_name_is_rejected(tmp_path, name):
     (tmp_path / "folder").mkdir()
     path = tmp_path / "folder" / name
     if not path.exists():

@@ -62,7 +62,7 @@ def render_unit(name, period):
 
 
 @pytest.mark.parametrize("period", PERIODS)
-def test_units_pass_systemd_verify_for_every_period(period, tmp_path):
+def test_units_pass_systemd_verify_for_every_timer_interval(period, tmp_path):
     names = ("loader.timer", "loader.service", "undo.timer", "handover.service")
     for name in UNITS:
         shutil.copy(SYSTEMD / name, tmp_path)
@@ -74,7 +74,7 @@ def test_units_pass_systemd_verify_for_every_period(period, tmp_path):
     assert ours == []
 
 
-def test_loader_service_exposure_score_is_at_most_3():
+def test_agent_unit_scores_at_most_3_in_systemd_analyze_security():
     path = str(SYSTEMD / "loader.service")
     result = run_systemd_analyze("security", "--offline=true", "--threshold=30", path)
     assert result.returncode == 0, result.stdout.splitlines()[-1]
@@ -98,7 +98,7 @@ def test_each_templated_timing_value_appears_once_in_unit_files():
     ],
 )
 @pytest.mark.parametrize("period", PERIODS)
-def test_timer_fires_every_period_in_any_time_zone(period, zone, when):
+def test_agent_timer_fires_at_configured_interval_in_any_time_zone(period, zone, when):
     calendar = Unit(render_unit("loader.timer", period))["Timer"]["OnCalendar"]
     base = f"--base-time={when}:00 UTC"
     result = run_systemd_analyze("calendar", "--iterations=100", base, calendar, zone=zone)
@@ -129,7 +129,7 @@ def compute_longest_cycle_seconds(times):
 
 
 @pytest.mark.parametrize(("period", "cycle"), TIMINGS)
-def test_slowest_election_round_ends_before_next_round_and_watchdog(period, cycle):
+def test_slowest_election_round_does_not_trigger_watchdog(period, cycle):
     times = loader.derive_timing(period, cycle, 0)
     assert compute_longest_cycle_seconds(times) < cycle
     silent_seconds = cycle + compute_longest_cycle_seconds(times) - times.max_last_cycle_seconds
@@ -137,7 +137,7 @@ def test_slowest_election_round_ends_before_next_round_and_watchdog(period, cycl
 
 
 @pytest.mark.parametrize("period", PERIODS)
-def test_systemd_restarts_failed_agent_with_short_start_limit_interval(period):
+def test_agent_unit_is_configured_to_restart_on_failure(period):
     service = read_unit("loader.service")["Service"]
     output = read_numeric_settings("loader.service", period)
     assert service["Restart"] == "on-failure"
@@ -186,7 +186,7 @@ def test_rollback_scripts_do_not_need_python():
 
 
 @pytest.mark.parametrize(("checks", "health_seconds"), [(200, 5), (15, 60)])
-def test_health_service_timeout_covers_many_slow_checks(checks, health_seconds):
+def test_health_check_unit_timeout_allows_for_many_slow_checks(checks, health_seconds):
     allowed = loader.SHARED_SETTING_FIELDS["health_seconds"].metadata["allowed"]
     assert loader.AgentSettings().health_seconds == 5
     assert allowed[-1] == 60
@@ -220,7 +220,7 @@ def test_systemd_requests_handover_before_it_stops_agent():
         (False, "serving", True, False),
     ],
 )
-def test_systemctl_stop_waits_for_agent_if_node_is_active_or_candidate(
+def test_stopping_agent_unit_on_active_node_waits_for_agent_to_exit(
     tmp_path, leaving, role, asks, waits
 ):
     state = loader.create_initial_state("epoch", 0, loader.derive_timing(20, 2, 5))
@@ -245,7 +245,7 @@ def test_systemctl_stop_waits_for_agent_if_node_is_active_or_candidate(
         agent.wait()
 
 
-def test_units_and_agent_agree_on_dedicated_apache_paths(tmp_path):
+def test_unit_files_and_agent_use_same_apache_paths(tmp_path):
     (tmp_path / DEDICATED_APACHE_DIR.lstrip("/")).mkdir(parents=True)
     paths = loader.Paths(str(tmp_path))
     files = render_node_files(20, 8001, "", ("node1",))
@@ -264,7 +264,7 @@ def test_units_and_agent_agree_on_dedicated_apache_paths(tmp_path):
     assert "apache2@bootstrap.service" in found["loader.service"]["Unit"]["After"].split()
 
 
-def test_unit_that_stops_service_has_no_condition_or_start_limit():
+def test_fencing_unit_has_no_condition_or_start_limit():
     ends = read_unit("fence-clock.service")["Service"]["ExecStart"]
     assert ends == f"/bin/systemctl start --no-block {loader.STOP_UNIT}"
     assert "Condition" not in (SYSTEMD / loader.STOP_UNIT).read_text()
@@ -274,7 +274,7 @@ def test_unit_that_stops_service_has_no_condition_or_start_limit():
 
 
 @pytest.mark.parametrize(("until", "ends"), [("20200101000000", True), ("99991231235959", False)])
-def test_clock_change_fences_only_if_lease_has_expired(tmp_path, until, ends):
+def test_clock_change_triggers_fencing_only_if_lease_has_expired(tmp_path, until, ends):
     assert read_unit("fence-clock.timer")["Timer"]["OnClockChange"] == "yes"
     service = read_unit("fence-clock.service")
     assert service["Unit"]["StartLimitIntervalSec"] == "0"  # The clock may change often.
