@@ -296,7 +296,7 @@ def test_allow_fill_command_lets_peer_supply_initial_data_for_shared_disk(runnin
     assert node1.read() == "package of node2"
 
 
-def test_fill_permission_is_revoked_once_active_node_has_local_data(running):
+def test_shared_disk_is_not_seeded_from_peer_if_active_node_has_newer_data(running):
     """The operator has published the package, but has forgotten its `bind` line."""
     node1, node2 = running
     node1.shell(f"rm -r {DATA}")
