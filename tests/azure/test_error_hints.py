@@ -267,7 +267,9 @@ def test_user_under_company_policies_can_create_cluster_by_following_hints(newco
     newcomer.azure.required_tags = ("CostCenter",)
     newcomer.azure.company_regions = ("norwayeast",)
     newcomer.azure.forbidden = "public addresses"
-    tags, region, addresses = follow_hints_until_created(newcomer)
-    assert f"resource group {NAME}: RequestDisallowedByPolicy" in tags
-    assert "location NotIn norwayeast" in region
+    tags, addresses = follow_hints_until_created(newcomer)
+    assert tags.startswith(f"resource group {NAME}: PolicyViolation: tags[CostCenter]")
+    # One refusal names both the region policy and the ban on public addresses.
+    assert "location NotIn norwayeast" in addresses
+    assert "type Equals Microsoft.Network/publicIPAddresses" in addresses
     assert addresses.startswith("public address")
