@@ -161,7 +161,7 @@ def serve_node_pages(web, name, *, active="node1", **changed):
     number = NODES.index(name)
     fields = {"private_ip": f"10.0.0.{4 + number}", "zone": str(number + 1), "term": 1}
     fields["peers"] = {peer: {"sees": True} for peer in NODES if peer != name}
-    web.says(name, "active" if name == active else "passive", **fields | changed)
+    web.set_status(name, "active" if name == active else "passive", **fields | changed)
     serve_probe_results(web, name)
 
 

@@ -48,8 +48,6 @@ class FakeNodes:
         if role == "active":
             pages["/probe.html"] = Page()
 
-    says = set_status
-
     def set_endpoints(self, **changed):
         """Change values in the cluster's endpoints.json."""
         path = self.state / "endpoints.json"
