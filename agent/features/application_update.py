@@ -97,7 +97,7 @@ class ApplicationUpdateFeature(Feature):
         """Load this node's rollout progress from application.json."""
         saved_state = read_json(self.paths.application_state, ApplicationState)
         self.state: ApplicationState = saved_state or ApplicationState()
-        self.decrypter = ManifestDecrypter(self.paths, self.background)
+        self.decrypter = ManifestDecrypter(self.paths, self.background, self.run_deadline)
         self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.background.create_worker()
         self.has_scanned_units = False
         self.last_result: CycleResult | None = None

@@ -96,15 +96,24 @@ def validate_same_nodes(release: Release, current: Release | None, paths: Paths)
         )
 
 
-def decrypt_with_keys(data: str, keys: list[bytes], expected: re.Pattern[str]) -> str:
+def decrypt_with_keys(
+    data: str,
+    keys: list[bytes],
+    expected: re.Pattern[str],
+    timeout_seconds: float = COMMAND_TIMEOUT_SECONDS,
+) -> str:
     """Decrypt base64 data with the newest key that yields text matching `expected`.
 
-    Returns "" if no key does. Raises `RequestError` if openssl does not finish.
+    Returns "" if no key does. The timeout applies to each key. Raises `RequestError` if openssl
+    does not finish.
     """
     openssl = ["openssl", "enc", "-d", "-a", "-A", "-aes-256-cbc", "-pbkdf2", "-iter", "100000"]
     for key in reversed(keys):
         exit_code, output = run_command(
-            [*openssl, "-pass", "env:KEY"], data.encode(), KEY=key.hex()
+            [*openssl, "-pass", "env:KEY"],
+            data.encode(),
+            timeout_seconds=timeout_seconds,
+            KEY=key.hex(),
         )
         if exit_code != 0:
             continue

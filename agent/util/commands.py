@@ -13,6 +13,10 @@ LOGGED_COMMAND_TIMEOUT_SECONDS = 60
 MAX_COMMAND_OUTPUT_BYTES = 64 * 1024  # This is the capacity of a pipe on Linux.
 
 
+class CommandTimeoutError(RequestError):
+    """A program was killed because it did not finish in time."""
+
+
 def run_command(
     argv: list[str],
     data: bytes = b"",
@@ -23,7 +27,7 @@ def run_command(
 
     The output could be endless, so it is read only after the program has exited. Input and output
     must therefore each fit into a pipe (64 KB). Raises `RequestError` if the program cannot be
-    started or times out.
+    started, and its subclass `CommandTimeoutError` if the program times out.
     """
     program = argv[0]
     try:
@@ -47,7 +51,7 @@ def run_command(
             os.set_blocking(process.stdout.fileno(), False)
             output = process.stdout.read(MAX_COMMAND_OUTPUT_BYTES) or b""
     except subprocess.TimeoutExpired:
-        raise RequestError(f"{program} timed out after {timeout_seconds:g} s") from None
+        raise CommandTimeoutError(f"{program} timed out after {timeout_seconds:g} s") from None
     except OSError as error:
         raise RequestError(f"could not run {program} ({type(error).__name__})") from error
     return exit_code, output.decode("utf-8", "replace").strip()

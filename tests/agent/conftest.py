@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.agent.support.world import open_world
+from tests.support.fake_program import fake_program  # noqa: F401 - a fixture
 
 
 @pytest.fixture

@@ -1,11 +1,13 @@
 """Decrypt and read an application's manifest, which lists its files in `sha256sum` format."""
 
 import re
+import time
 
 from agent.config.keys import read_keys
 from agent.config.release import Application
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundTasks, BackgroundWorker
+from agent.util.commands import COMMAND_TIMEOUT_SECONDS, CommandTimeoutError
 from agent.util.paths import Paths
 
 SETUP_MANIFEST_PATTERN = re.compile(r"# \S+(\n[0-9a-f]{64}  [\w.@+~-]+)+")
@@ -21,9 +23,10 @@ def list_application_files(checksums: str) -> list[str]:
 class ManifestDecrypter:
     """Decrypts the file lists of application versions in the background."""
 
-    def __init__(self, paths: Paths, background: BackgroundTasks) -> None:
+    def __init__(self, paths: Paths, background: BackgroundTasks, run_deadline: float) -> None:
         self.paths = paths
         self.background = background
+        self.run_deadline = run_deadline
         # Each encrypted file list has its own worker, so a late result can't pass for a newer list.
         self.workers: dict[str, BackgroundWorker[str]] = {}
         self.undecryptable_application: Application | None = None
@@ -43,6 +46,8 @@ class ManifestDecrypter:
         plaintext = worker.result(timeout_seconds)
         if plaintext is None:
             return None  # The worker is still running.
+        if isinstance(plaintext, CommandTimeoutError):
+            return None  # The node is busy, so the next call tries again.
         # The worker returns an exception if it failed, and "" if none of this node's keys fits.
         if not isinstance(plaintext, str) or not plaintext:
             self.undecryptable_application = application
@@ -57,5 +62,11 @@ class ManifestDecrypter:
         worker = self.workers[ciphertext]
         if not worker.is_pending:
             keys = read_keys(self.paths)
-            worker.submit(lambda _: decrypt_with_keys(ciphertext, keys, SETUP_MANIFEST_PATTERN))
+            # A slow node may use the rest of the run. The next run would not see a later result.
+            timeout_seconds = max(COMMAND_TIMEOUT_SECONDS, self.run_deadline - time.monotonic())
+            worker.submit(
+                lambda _: decrypt_with_keys(
+                    ciphertext, keys, SETUP_MANIFEST_PATTERN, timeout_seconds
+                )
+            )
         return worker

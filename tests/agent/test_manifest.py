@@ -1,0 +1,55 @@
+"""Tests for decrypting an application's file list on a node where openssl is slow or missing."""
+
+import hashlib
+import shutil
+import time
+
+import pytest
+
+from agent.config.release import Application
+from agent.features.application import manifest
+from agent.util.background import BackgroundTasks
+from agent.util.paths import Paths
+from deploy.release.signing import encrypt_text
+
+OPENSSL = shutil.which("openssl")
+CHECKSUMS = f"{hashlib.sha256(b'').hexdigest()}  setup.sh"
+WAIT_SECONDS = 60
+
+
+@pytest.fixture
+def decrypter(tmp_path, monkeypatch):
+    """Return a decrypter whose run has a minute left, and whose usual timeout is very short."""
+    monkeypatch.setattr(manifest, "COMMAND_TIMEOUT_SECONDS", 0.01)
+    paths = Paths(str(tmp_path))
+    paths.config_dir.mkdir(parents=True)
+    paths.cluster_key.write_text("5e" * 32)
+    return manifest.ManifestDecrypter(paths, BackgroundTasks(), time.monotonic() + WAIT_SECONDS)
+
+
+@pytest.fixture
+def application(decrypter):
+    ciphertext = encrypt_text(f"# salt\n{CHECKSUMS}", decrypter.paths.cluster_key)
+    return Application("0b0b0b0b", ciphertext)
+
+
+def test_slow_decryption_may_use_the_rest_of_the_run(decrypter, application, fake_program):
+    fake_program("openssl", f'sleep 0.1; exec {OPENSSL} "$@"')
+    assert decrypter.decrypt(application, WAIT_SECONDS) == f"{CHECKSUMS}\n"
+
+
+def test_decryption_that_times_out_is_retried(decrypter, application, fake_program):
+    fake_program("openssl", "exec sleep 600")
+    decrypter.run_deadline = time.monotonic()
+    assert decrypter.decrypt(application, WAIT_SECONDS) is None
+    assert not decrypter.has_failed(application)
+
+    fake_program("openssl", f'exec {OPENSSL} "$@"')
+    decrypter.run_deadline = time.monotonic() + WAIT_SECONDS
+    assert decrypter.decrypt(application, WAIT_SECONDS) == f"{CHECKSUMS}\n"
+
+
+def test_decryption_fails_without_openssl(decrypter, application, monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert decrypter.decrypt(application, WAIT_SECONDS) is None
+    assert decrypter.has_failed(application)
