@@ -162,6 +162,7 @@ class BootedLab:
     commit: str = ""  # the commit that creates the nodes; the checkout if empty
     lived_in: bool = True  # give the nodes realistic local customizations
     port: int = 80  # where the nodes serve the probe
+    poll_seconds: float = 0.1  # the pause between two samples, and between two checks of a wait
     _scheduler_times: tuple[int, int] = (0, 0)  # scheduler statistics at the start of the test
     _hung: set[str] = field(default_factory=set)
     _sampler: Sampler | None = None
@@ -236,7 +237,7 @@ class BootedLab:
     def start_sampling(self):
         self._scheduler_times = read_scheduler_times()
         addresses = self.nodes | {LOAD_BALANCER: LOAD_BALANCER_ADDRESS}
-        self._sampler = Sampler(addresses, interval_seconds=0.1, port=self.port)
+        self._sampler = Sampler(addresses, interval_seconds=self.poll_seconds, port=self.port)
         self._sampler.start()
 
     def stop_sampling(self):
@@ -350,7 +351,7 @@ class BootedLab:
             assert time.time() < deadline, (
                 f"timed out after {seconds:.1f} s: {description}\n{self.format_diagnostics()}"
             )
-            time.sleep(0.1)
+            time.sleep(self.poll_seconds)
 
     def wait_until_settled(self, *names):
         """Wait until exactly the given nodes are active and the load balancer agrees.
@@ -434,6 +435,14 @@ class BootedLab:
             if text in line
         )
         return [(when, name) for when, name in matches if when >= since]
+
+    def count_handovers(self, name):
+        """Return how often the node has stepped down because another node was preferred."""
+        history = self.shell(name, "cat", "/var/log/bootstrap/history.jsonl")
+        codes = [json.loads(line).get("codes", {}) for line in history.splitlines()]
+        reasons = [code["reason"] for code in codes if "reason" in code]
+        causes = [reason.get("cause", {}) for reason in reasons if reason["code"] == "gave_up"]
+        return sum(cause.get("code") == "other_first" for cause in causes)
 
     def parse_log_time(self, name, line):
         """Return the timestamp of a log line, which is written in the node's time zone."""
