@@ -43,7 +43,7 @@ def measure_growth(world, runs):
     return sizes
 
 
-def simulate_recycling(monkeypatch, seen=2, **state):
+def simulate_recycling(monkeypatch, seen=2, just_booted=0, **state):
     """Return the minute and node of each process restart in two simulated hours."""
     clock = SimpleNamespace(**vars(time))
     monkeypatch.setattr(loader, "time", clock)
@@ -52,7 +52,8 @@ def simulate_recycling(monkeypatch, seen=2, **state):
     ended = []
     began = dict.fromkeys(order, 0.0)
     own = loader.ElectionState("epoch", 0, **state)
-    view = loader.CycleView(None, markers=dict.fromkeys(range(seen)))
+    markers = {peer: SimpleNamespace(in_vote_holdoff=peer < just_booted) for peer in range(seen)}
+    view = loader.CycleView(None, markers=markers)
     for now in range(0, 7200, 20):
         clock.time = clock.monotonic = lambda now=now: float(now)
         for name in order:
@@ -71,6 +72,7 @@ def test_passive_agents_restart_periodically_one_at_a_time(monkeypatch):
     assert all(after - before >= 10 for (before, _), (after, _) in pairwise(ended))
     assert simulate_recycling(monkeypatch, role="serving") == []
     assert simulate_recycling(monkeypatch, seen=1) == [], "the others would be no majority"
+    assert simulate_recycling(monkeypatch, just_booted=1) == [], "that peer cannot vote yet"
 
 
 @pytest.mark.parametrize("runs", [100, pytest.param(2000, marks=pytest.mark.long)])
