@@ -186,8 +186,8 @@ def format_hint(reason: ReasonFields, node_name: str | None = None) -> str:
 def is_covered_by_warning(reason: ReasonFields, warning: str | None) -> bool:
     """Return whether a node's warning already has the command to start a stopped service.
 
-    The agent's warning names exactly the units that an operator stopped. The reason's `unit` is
-    less reliable: if another unit has failed meanwhile, it names that one.
+    That command is better than the hint's, because it names all units that an operator stopped.
+    The reason names only one.
     """
     has_start_command = "`sudo systemctl start " in (warning or "")
     has_service_ended = any(cause["code"] == "service_ended" for cause in walk_causes(reason))

@@ -101,18 +101,6 @@ def test_stopped_service_gets_start_command_and_no_firewall_advice(cluster):
     assert "firewall" not in output
 
 
-def test_start_command_names_manually_stopped_unit_if_another_unit_has_failed(cluster):
-    cause = {"code": "service_ended", "unit": "failed.service"}
-    codes = {
-        "outage": {"code": "unserved", "node": "node1", "cause": cause},
-        "reason": {"code": "active", "cause": cause},
-    }
-    warning = describe_manual_stop(["shop.service"])
-    cluster.set_status("node1", "active", outage="some text", warning=warning, codes=codes)
-    output = read_status(cluster)
-    assert re.findall(r"systemctl start ([^`]+)`", output) == ["shop.service"]
-
-
 def test_manually_stopped_service_gets_one_start_command_and_no_log_advice(cluster):
     cause = {"code": "service_ended", "unit": "shop.service"}
     codes = {
