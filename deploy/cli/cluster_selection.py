@@ -106,15 +106,15 @@ def resolve_configured_cluster(name: str, file: Path, clusters: Mapping[str, Pat
     if name in clusters:
         return clusters[name]
     state_dir = get_state_dir(name).path
-    lab_hint = ""
+    lab_command = f"{get_program_command()} lab up --config {file}"
     if LAB_STATE.exists():
-        lab_hint = (
-            f" To apply the file to the lab, run `{get_program_command()} lab up --config {file}`."
-        )
+        lab_hint = f"To apply the file to the lab, run `{lab_command}`."
+    else:
+        lab_hint = f"No lab is running either. To start one, run `{lab_command}`."
     raise CommandError(
-        f"{file} is for cluster {name}, which is not known on this computer. Copy the cluster's"
-        f" state directory to {state_dir} from the computer on which the cluster was created, or"
-        f" select another cluster with --cluster.{lab_hint}"
+        f"{file} is for cluster {name}, which is not known on this computer. {lab_hint} If the"
+        f" cluster was created on another computer, copy its state directory to {state_dir}. To"
+        " select a different cluster, use --cluster."
     )
 
 

@@ -118,6 +118,12 @@ def test_publish_command_suggests_alternative_if_only_local_cluster_exists(creat
         select_cluster_for_publish(None, Path("cluster.toml"))
 
 
+def test_status_beside_settings_file_says_that_no_lab_is_running(create_scenario):
+    create_scenario(Scenario(file=NAMED))
+    with pytest.raises(CommandError, match=r"No lab is running.* lab up --config cluster\.toml`"):
+        select_cluster_for_read(None)
+
+
 @pytest.mark.parametrize("verb", ["status", "publish"])
 def test_unknown_cluster_name_lists_known_clusters(create_scenario, monkeypatch, verb):
     create_scenario(Scenario((SHOP,), "up"))
