@@ -41,6 +41,12 @@ KVM_PROBE_TIMEOUT_SECONDS = 5.0
 MONITOR_TIMEOUT_SECONDS = 10.0
 SET_CLOCK_TIMEOUT_SECONDS = 30.0
 
+# An emulated "max" CPU makes the kernel clear memory byte by byte, which can stall the VM for
+# minutes when that memory has held program code.
+CPU_MODEL_BY_ACCELERATOR = {"kvm": "max", "tcg": "qemu64,+rdrand"}
+# With random addresses, an emulating QEMU would translate a program again each time it starts.
+KERNEL_OPTIONS = "console=ttyS0 quiet mitigations=off random.trust_cpu=on norandmaps"
+
 # `lab shell` connects to this sshd from the gateway address, so `lab cut` does not affect it.
 SHELL_UNIT = """\
 [Unit]
@@ -177,11 +183,12 @@ def build_qemu_command(guest: Container, node: Node, boot_dir: Path, accelerator
     """Return the command line that runs the VM, booting the image files in `boot_dir`."""
     command = ["ip", "netns", "exec", FABRIC_NAMESPACE, QEMU_BINARY]
     command += ["-nodefaults", "-no-user-config"]
-    command += ["-machine", f"pc,accel={accelerator}", "-cpu", "max", "-m", "512"]
+    command += ["-machine", f"pc,accel={accelerator}", "-m", "512"]
+    command += ["-cpu", CPU_MODEL_BY_ACCELERATOR[accelerator]]
     command += ["-display", "none", "-serial", "stdio"]
     command += ["-qmp", f"unix:{_get_monitor_path(guest)},server,wait=off"]
     command += ["-kernel", str(boot_dir / "vmlinuz"), "-initrd", str(boot_dir / "initramfs")]
-    command += ["-append", "console=ttyS0 quiet mitigations=off random.trust_cpu=on"]
+    command += ["-append", KERNEL_OPTIONS]
     command += ["-drive", f"file={boot_dir / 'root'},format=raw,if=virtio,readonly=on"]
     # cache=unsafe loses nothing when QEMU is killed, and a host crash ends the lab anyway.
     command += ["-drive", f"file={guest.directory / 'disk'},format=raw,if=virtio,cache=unsafe"]
