@@ -20,6 +20,7 @@ from zoneinfo import ZoneInfo
 
 from agent.config.settings import AgentSettings
 from agent.config.timing import compute_max_failover_seconds, derive_timing
+from agent.runtime.history import MAX_HISTORY_BYTES
 from agent.util.clocks import format_utc
 from deploy.cli.lab import lab_command
 from deploy.cluster.settings import Settings
@@ -113,6 +114,27 @@ def boot_lock():
     with (CHECKOUT / "pyproject.toml").open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
+
+
+@contextmanager
+def prioritize_nodes(names):
+    """Give these nodes a larger share of the host's processors until the block ends.
+
+    An emulated VM keeps a core busy while it boots, which could make other VMs miss a heartbeat.
+    """
+
+    def set_niceness(niceness):
+        # The kernel shares processor time by session, and calls a session an autogroup.
+        for name in names:
+            for pid in process.iter_pids(name):
+                with contextlib.suppress(OSError):  # The kernel may lack autogroups.
+                    Path(f"/proc/{pid}/autogroup").write_text(str(niceness))
+
+    set_niceness(-19)
+    try:
+        yield
+    finally:
+        set_niceness(0)
 
 
 @contextmanager
@@ -263,7 +285,8 @@ class BootedLab:
 
     def power_on(self, *names):
         for name in names:
-            run_lab("on", name)
+            with prioritize_nodes(set(self.machines) - {name}):
+                run_lab("on", name)
 
     def hang(self, name):
         self._hung.add(name)
@@ -438,8 +461,10 @@ class BootedLab:
 
     def count_handovers(self, name):
         """Return how often the node has stepped down because another node was preferred."""
-        history = self.shell(name, "cat", "/var/log/bootstrap/history.jsonl")
-        codes = [json.loads(line).get("codes", {}) for line in history.splitlines()]
+        url = f"http://{self.nodes[name]}:{self.port}/history.jsonl"
+        history = fetch_url(url, limit_bytes=MAX_HISTORY_BYTES, timeout_seconds=30)
+        assert history.is_success, history.description
+        codes = [json.loads(line).get("codes", {}) for line in history.body.splitlines()]
         reasons = [code["reason"] for code in codes if "reason" in code]
         causes = [reason.get("cause", {}) for reason in reasons if reason["code"] == "gave_up"]
         return sum(cause.get("code") == "other_first" for cause in causes)
