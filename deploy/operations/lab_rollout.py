@@ -17,7 +17,7 @@ from deploy.status.node_view import NodeView
 from deploy.util.environment import get_program_command
 
 APPLICATION_GRACE_SECONDS = 30.0
-"""How long a failure is tolerated: nodes retry `setup.sh`, and a service needs time to start."""
+"""How long a failure is tolerated: nodes retry `setup.sh`, and a load balancer needs time to react."""
 
 FIRST_VERSION_GRACE_SECONDS = 180.0
 """The same for a lab that has never served, whose nodes retry without ever reporting an end."""
@@ -47,11 +47,22 @@ def is_rollout_complete(view: ClusterView, version: str | None) -> bool:
     return is_installed_everywhere(view, version) and view.verdict == Verdict.SERVED
 
 
+def is_service_starting(view: ClusterView) -> bool:
+    """Return whether a node is starting the service, and no node has failed at that before.
+
+    The agent ends a start that takes longer than `start_seconds`, and then declines the role.
+    """
+    codes = {node.get_reason_fields("reason").get("code") for node in view.nodes}
+    return "starting" in codes and not any(node.is_declining_role for node in view.nodes)
+
+
 def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None:
     """Return how long an incomplete rollout may stay as it is, or None if it is progressing."""
     has_failed = any(has_failed_version(node, version) for node in view.nodes)
-    if has_failed or is_installed_everywhere(view, version):
+    if has_failed:
         return APPLICATION_GRACE_SECONDS
+    if is_installed_everywhere(view, version):
+        return None if is_service_starting(view) else APPLICATION_GRACE_SECONDS
     has_ever_served = view.verdict == Verdict.SERVED or any(node.application for node in view.nodes)
     if not has_ever_served and any(has_local_failure(node) for node in view.nodes):
         return FIRST_VERSION_GRACE_SECONDS

@@ -57,6 +57,19 @@ def test_earlier_failed_version_does_not_abort_wait_for_current_rollout():
     assert follow_rollout([*repeat(make_failed_view("v2"), 100), done], "v3", print) is done
 
 
+def test_slow_start_of_service_is_no_failure():
+    starting = make_view("nobody", application="v1", codes={"reason": {"code": "starting"}})
+    done = make_view(application="v1")
+    assert follow_rollout([*repeat(starting, 100), done], "v1", print) is done
+
+
+def test_waiting_for_rollout_ends_if_service_has_started_too_slowly_before():
+    view = make_view("nobody", application="v1", codes={"reason": {"code": "starting"}})
+    reason = {"code": "leaves_role", "cause": {"code": "late_start"}}
+    view = view._replace(nodes=(view.nodes[0], view.nodes[1]._replace(codes={"reason": reason})))
+    assert follow_rollout([*repeat(view, 100), make_view(application="v1")], "v1", print) is view
+
+
 def test_waiting_for_rollout_ends_if_application_install_script_fails():
     codes = {"setup": {"code": "setup_failed"}}
     failing = make_view("nobody", setup="setup.sh failed (exit code 7)", codes=codes)
