@@ -17,7 +17,7 @@ from deploy.status.node_view import NodeView
 from deploy.util.environment import get_program_command
 
 APPLICATION_GRACE_SECONDS = 30.0
-"""How long a failure is tolerated: nodes retry `setup.sh`, and a load balancer needs time to react."""
+"""How long a failure is tolerated: nodes retry `setup.sh`, and the load balancer lags behind."""
 
 FIRST_VERSION_GRACE_SECONDS = 180.0
 """The same for a lab that has never served, whose nodes retry without ever reporting an end."""
