@@ -14,7 +14,7 @@ from agent.util.paths import Paths
 
 SIGNATURE_NAMESPACE = "azure-active-passive-cluster"
 MAX_RELEASE_BYTES = 1 << 16
-MAX_AGENT_BYTES = 1 << 20
+MAX_AGENT_BYTES = 4 << 20  # Agents up to 0.9.0 accept only 1 MiB.
 MAX_SIGNATURE_BYTES = 1 << 14  # A signature by a 16,384-bit RSA key takes 5 KB.
 ALLOWED_SIGNERS_PATTERN = re.compile(
     rf'(operator namespaces="{SIGNATURE_NAMESPACE}" [a-z0-9@.-]+ [\x20-\x7e]+\n)+'
@@ -232,7 +232,7 @@ def find_release_error(release: Release) -> str | None:
         "the SHA-256 checksum of loader.py is malformed": (
             re.fullmatch("[0-9a-f]{64}", release.agent_file.sha256)
         ),
-        "loader.py is empty or larger than 1 MB": 0 < release.agent_file.size <= MAX_AGENT_BYTES,
+        "loader.py is empty or larger than 4 MiB": 0 < release.agent_file.size <= MAX_AGENT_BYTES,
         "allowed_signers contains a malformed line": (
             ALLOWED_SIGNERS_PATTERN.fullmatch(release.allowed_signers)
         ),

@@ -20,7 +20,7 @@ MAX_DOWNLOAD_BYTES = (16 << 20) + 32  # Encryption adds to the largest allowed f
 # The agent has the same limits.
 MAX_RELEASE_DOWNLOAD_BYTES = 1 << 16
 MAX_SIGNATURE_DOWNLOAD_BYTES = 1 << 14
-MAX_AGENT_DOWNLOAD_BYTES = 1 << 20
+MAX_AGENT_DOWNLOAD_BYTES = 4 << 20
 
 
 class BodylessRedirectHandler(urllib.request.HTTPRedirectHandler):

@@ -3,10 +3,14 @@
 Each module is placed after the modules that it imports, and all share one namespace. Agent modules
 must therefore import each other at the top and without aliases, as in `from agent.util.http_client
 import fetch`, and no two may define the same name.
+
+Comments and docstrings are left out, because released agents refuse a file above 1 MiB. The code
+keeps its formatting, and each module keeps a heading, so that a traceback leads to the source.
 """
 
 import ast
 import functools
+import re
 import runpy
 from collections.abc import Iterator
 from itertools import groupby
@@ -17,6 +21,14 @@ AGENT_ENTRY_MODULE = "agent/loader.py"
 DISK_ENTRY_MODULE = "agent/disk/disk.py"  # The agent embeds this separate program as text.
 EMBEDDED_FILES_MODULE = "agent/update/embedded_files.py"
 MODULE_SEPARATOR = "# " + "-" * 48
+STRING_OR_COMMENT_PATTERN = re.compile(
+    r"""(?P<string>(?P<quote>\"{3}|'{3}|"|')(?:\\.|[^\\])*?(?P=quote))"""
+    r"|\n *#[^\n]*"  # A comment on a line of its own takes the line with it.
+    r"|  #[^\n]*",
+    re.DOTALL,
+)
+
+Scope = ast.Module | ast.ClassDef | ast.FunctionDef
 
 parse_source = functools.cache(ast.parse)
 
@@ -28,6 +40,7 @@ def bundle_modules(checkout: Path, entry_module: str = AGENT_ENTRY_MODULE) -> st
     """
     sources: dict[str, str] = {}
     collect_modules(entry_module, checkout, sources)
+    # The entry module's docstring stays, because it is the program's usage text.
     header = sources[entry_module].partition("\nfrom agent")[0]
     external_imports = {
         (module, name)
@@ -40,7 +53,7 @@ def bundle_modules(checkout: Path, entry_module: str = AGENT_ENTRY_MODULE) -> st
     if EMBEDDED_FILES_MODULE in sources:
         bodies[EMBEDDED_FILES_MODULE] = render_embedded_files(checkout)
     sections = [f"{MODULE_SEPARATOR} {path}\n{body}" for path, body in bodies.items()]
-    return "\n\n\n".join([f"{header}\n{import_lines}", *sections]) + "\n"
+    return "\n\n\n".join([f"{remove_comments(header)}\n{import_lines}", *sections]) + "\n"
 
 
 def render_embedded_files(checkout: Path) -> str:
@@ -93,11 +106,38 @@ def format_imports(imports: set[tuple[str, str]]) -> Iterator[str]:
             yield from (f"import {name}" for name in imported_names)
 
 
+@functools.cache
 def extract_module_body(source: str) -> str:
-    """Return a module's code below its imports, headed by its docstring summary as a comment."""
+    """Return a module's bare code below its imports, headed by its summary as a comment."""
     tree = parse_source(source)
     summary = (ast.get_docstring(tree) or "").partition("\n")[0]
     imports = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
     last_header_node = imports[-1] if imports else tree.body[0]
-    body_lines = source.split("\n")[last_header_node.end_lineno :]
-    return f"# {summary}\n\n\n" + "\n".join(body_lines).strip("\n")
+    lines: dict[int, str] = dict(enumerate(source.split("\n"), start=1))
+    for parent, docstring in find_docstrings(tree):
+        for number in range(docstring.lineno, (docstring.end_lineno or 0) + 1):
+            del lines[number]
+        if parent.body == [docstring]:
+            lines[docstring.lineno] = " " * docstring.col_offset + "pass"
+    header_end = last_header_node.end_lineno or 0
+    code = "\n".join(lines[number] for number in sorted(lines) if number > header_end)
+    return f"# {summary}\n\n\n" + remove_comments(code).strip("\n")
+
+
+def find_docstrings(parent: Scope) -> Iterator[tuple[Scope, ast.Expr]]:
+    """Yield each docstring, including those of attributes, with the scope that contains it."""
+    for node in parent.body:
+        match node:
+            case ast.Expr(value=ast.Constant(value=str())):
+                yield parent, node
+            case ast.ClassDef() | ast.FunctionDef():
+                yield from find_docstrings(node)
+
+
+def remove_comments(code: str) -> str:
+    """Return formatted Python code without its comments, except for one on the first line.
+
+    `ast.unparse` would do this too, but its output differs between versions of Python. The nodes
+    would then see a new agent whenever another operator publishes.
+    """
+    return STRING_OR_COMMENT_PATTERN.sub(lambda match: match["string"] or "", code)

@@ -1,9 +1,11 @@
 """Test bundling the agent's modules into a single file."""
 
 import ast
+import io
 import re
 import subprocess
 import sys
+import tokenize
 from collections import Counter
 
 import pytest
@@ -37,9 +39,17 @@ MODULES["update/embedded_files.py"] = ast.parse(
 PROGRAMS = (SOURCE, MODULES), (DISK_SOURCE, DISK_MODULES)
 
 
+class DocstringRemover(ast.NodeTransformer):
+    def visit_Expr(self, node):
+        return None if isinstance(node.value, ast.Constant) else node
+
+    def visit_Pass(self, _):
+        return None
+
+
 def dump_statements(code):
-    """Return a dump of each top-level statement except the docstring and imports."""
-    nodes = code.body[1:]
+    """Return a dump of each top-level statement except the imports, without any docstrings."""
+    nodes = DocstringRemover().visit(code).body
     return [ast.dump(node) for node in nodes if not isinstance(node, ast.Import | ast.ImportFrom)]
 
 
@@ -50,6 +60,21 @@ def test_bundle_contains_every_module_exactly_once():
     for source, modules in PROGRAMS:
         expected = [each for code in modules.values() for each in dump_statements(code)]
         assert sorted(dump_statements(ast.parse(source))) == sorted(expected)
+
+
+def test_bundle_keeps_only_usage_text_and_module_headings():
+    code = ast.parse(SOURCE)
+    strings = [
+        node.value.value
+        for node in ast.walk(code)
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    ]
+    assert strings == [code.body[0].value.value]
+    assert "loader.py --dry-run" in strings[0]
+    tokens = tokenize.generate_tokens(io.StringIO(SOURCE).readline)
+    comments = [token.string for token in tokens if token.type == tokenize.COMMENT]
+    assert comments[0] == "#!/usr/bin/env python3"
+    assert len(comments) == 1 + 2 * len(MODULES)  # A heading has a path and a summary.
 
 
 @pytest.mark.parametrize(("source", "modules"), PROGRAMS, ids=["loader.py", "disk.py"])

@@ -144,7 +144,7 @@ INVALID_RELEASES = [
     (FIRST_RELEASE._replace(generation=0), "(generation) must be a positive integer"),
     (FIRST_RELEASE._replace(generation="7"), "wrong type: generation is '7'"),
     (FIRST_RELEASE._replace(files={}), "the required key loader.py is missing"),
-    (with_agent(size=0), "loader.py is empty or larger than 1 MB"),
+    (with_agent(size=0), "loader.py is empty or larger than 4 MiB"),
     (with_agent(sha256="x"), "the SHA-256 checksum of loader.py is malformed"),
     (
         with_settings(FIRST_RELEASE, period_seconds=7),
