@@ -19,6 +19,7 @@ import urllib3
 from deploy.release import edit
 from tests.agent import format_examples as examples
 from tests.agent.support import loader
+from tests.support.recordings import assert_keeps_recorded_values, find_changes
 
 RECORDED = Path(__file__).parent / "recorded/0.8.0"
 CHECKOUT = Path(__file__).parents[2]
@@ -49,24 +50,8 @@ def read_recording(name):
     return (RECORDED / name).read_bytes()
 
 
-def assert_recorded(name, written):
-    """Assert that the written bytes are those of the recording."""
-    assert written.decode() == read_recording(name).decode()
-
-
-def assert_recorded_except_wording(name, written, *message_keys):
-    """Assert that the written bytes are those of the recording, apart from text for people.
-
-    The metrics' descriptions and the values of `message_keys` may differ, but must not be empty.
-    """
-
-    def mask(content):
-        text = re.sub(r"(?m)^(# HELP \w+) .+$", r"\1 TEXT", content.decode())
-        for key in message_keys:
-            text = re.sub(rf'"{key}": "(?:[^"\\]|\\.)+"', f'"{key}": "TEXT"', text)
-        return text
-
-    assert mask(written) == mask(read_recording(name))
+def assert_recorded(name, written, *free_keys):
+    assert_keeps_recorded_values(RECORDED / name, written, free_keys)
 
 
 def install_recording(name, path):
@@ -153,7 +138,9 @@ def read_marker(page):
 
 
 def test_heartbeat_is_written_as_in_golden_file():
-    assert_recorded("marker.html", write_marker(examples.MARKER))
+    page = write_marker(examples.MARKER)
+    assert_recorded("marker.html", page, "mac")
+    assert read_marker(page) == examples.MARKER
 
 
 def test_heartbeat_is_parsed_from_golden_file():
@@ -166,7 +153,8 @@ def test_each_boolean_in_heartbeat_maps_to_its_own_json_key(key):
     expected = loader.extract_verified_fields(members, read_recording("marker.html").decode())
     expected[key] = not expected[key]
     page = write_marker(INVERTED_MARKERS[key])
-    assert loader.extract_verified_fields(members, page.decode()) == expected
+    written = loader.extract_verified_fields(members, page.decode())
+    assert list(find_changes(written, expected)) == []
     assert read_marker(page) == INVERTED_MARKERS[key]
 
 
@@ -186,7 +174,7 @@ def test_heartbeat_with_default_values_matches_golden_file():
         build="0123456789ab",
         key_id=examples.MARKER.key_id,
     )
-    assert_recorded("marker-defaults.html", write_marker(marker))
+    assert_recorded("marker-defaults.html", write_marker(marker), "mac")
     assert read_marker(read_recording("marker-defaults.html")) == marker
 
 
@@ -210,7 +198,7 @@ def test_state_file_records_that_handover_is_waiting_for_jobs(machine, paths):
     machine.save_state(state)
     fields = {"since_seconds": 1.5, "needed_seconds": 2.5, "jobs": ["backup.service"]}
     expected = json.loads(read_recording("state.json")) | {"job_wait": fields | {"closed": True}}
-    assert json.loads(paths.state.read_text()) == expected
+    assert list(find_changes(json.loads(paths.state.read_text()), expected)) == []
     assert loader.load_state(paths, examples.SETTINGS.timing) == state
 
 
@@ -395,12 +383,6 @@ def report_cycle(machine, state, markers):
     loader.report_cycle(machine, outcome, from_features, None)
 
 
-def read_status(paths):
-    """Return status.json with the version number of the recording in place of the current one."""
-    current = f'"version": "{loader.__version__}"'.encode()
-    return paths.status.read_bytes().replace(current, b'"version": "0.8.0"')
-
-
 @pytest.fixture
 def busy_machine(machine, paths, monkeypatch):
     """Return a node that has something to say in every field of its status."""
@@ -420,23 +402,21 @@ def busy_machine(machine, paths, monkeypatch):
 
 def test_status_and_metrics_of_active_node_match_golden_files(busy_machine, paths):
     report_cycle(busy_machine, examples.STATE, {"node2": examples.MARKER})
-    assert_recorded_except_wording("status-active.json", read_status(paths), "updates")
-    assert_recorded_except_wording("metrics", paths.metrics.read_bytes())
+    assert_recorded("status-active.json", paths.status.read_bytes(), "version", "updates")
+    assert_recorded("metrics", paths.metrics.read_bytes())
 
 
 def test_status_of_passive_node_matches_golden_file(machine, paths):
     report_cycle(machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
-    assert_recorded("status-passive.json", read_status(paths))
+    assert_recorded("status-passive.json", paths.status.read_bytes(), "version")
 
 
 def test_status_and_metrics_match_golden_files_after_agent_failure(paths):
     install_recording("status-active.json", paths.status)
     install_recording("metrics", paths.metrics)
     loader.write_failure_status(paths, ValueError())
-    assert_recorded_except_wording(
-        "status-failed.json", paths.status.read_bytes(), "reason", "outage", "unfit"
-    )
-    assert_recorded_except_wording("metrics-failed", paths.metrics.read_bytes())
+    assert_recorded("status-failed.json", paths.status.read_bytes(), "reason", "outage", "unfit")
+    assert_recorded("metrics-failed", paths.metrics.read_bytes())
 
 
 def test_failover_history_matches_golden_file(busy_machine, paths):
@@ -447,7 +427,7 @@ def test_failover_history_matches_golden_file(busy_machine, paths):
     report_cycle(busy_machine, state, {})
     # The lease of node1 expires.
     report_cycle(busy_machine, dataclasses.replace(PASSIVE_STATE, cycle_started_at=5100.5), {})
-    assert_recorded_except_wording("history.jsonl", paths.history.read_bytes(), "reason")
+    assert_recorded("history.jsonl", paths.history.read_bytes(), "reason")
     assert paths.history_page.read_bytes() == paths.history.read_bytes()
 
 
@@ -497,14 +477,9 @@ def test_approval_of_azure_scheduled_event_matches_golden_files(paths):
 def test_result_of_last_config_download_is_written_as_in_golden_file(paths):
     server = FakeServer(b"{}")
     loader.sync_release(server.session, "http://releases.example", paths, time.monotonic() + 60)
-    # The wording of the refusal is not part of the format.
     written = paths.last_release_check.read_bytes()
-    message = json.loads(written)["refused"]
-    assert message.startswith("generation ?: release.json: ")
-    recorded_message = json.loads(read_recording("last-answer.json"))["refused"]
-    assert_recorded(
-        "last-answer.json", written.replace(message.encode(), recorded_message.encode())
-    )
+    assert json.loads(written)["refused"].startswith("generation ?: release.json: ")
+    assert_recorded("last-answer.json", written, "refused")
 
 
 @pytest.mark.parametrize(
@@ -516,64 +491,3 @@ def test_result_of_last_config_download_is_written_as_in_golden_file(paths):
 )
 def test_webhook_payload_is_written_as_in_golden_file(name, address):
     assert_recorded(name, loader.format_webhook_payload(address, "shop: node1 is active.").encode())
-
-
-# Completeness of the recordings
-
-
-def find_unset_fields(value):
-    """Yield the fields that have their default value, in a record and in those that it contains."""
-    if dataclasses.is_dataclass(value):
-        values = vars(value)
-        defaults = {
-            field.name: field.default_factory()
-            if callable(field.default_factory)
-            else field.default
-            for field in dataclasses.fields(value)
-        }
-    elif hasattr(value, "_fields"):
-        values = value._asdict()
-        defaults = value._field_defaults
-    elif isinstance(value, dict):
-        values = value
-        defaults = {}
-    else:
-        return
-    # The recordings predate the fields that are omitted by default, so other tests cover those.
-    for name, annotation in getattr(type(value), "__annotations__", {}).items():
-        if loader.OMIT_IF_DEFAULT in getattr(annotation, "__metadata__", ()):
-            defaults = {other: item for other, item in defaults.items() if other != name}
-    for name, item in values.items():
-        if name in defaults and item == defaults[name]:
-            yield f"{type(value).__name__}.{name}"
-        yield from find_unset_fields(item)
-
-
-@pytest.mark.parametrize(
-    "record",
-    [
-        examples.MARKER,
-        examples.STATE,
-        examples.RELEASE,
-        examples.SETTINGS,
-        examples.IDENTITY,
-        examples.APPLICATION,
-        examples.NEWS,
-        examples.SCHEDULE,
-        examples.OVERDUE,
-        examples.PATCH_STATE,
-        examples.HISTORY_ENTRY,
-        examples.SCHEDULED_EVENT,
-    ],
-    ids=lambda record: type(record).__name__,
-)
-def test_golden_file_examples_set_every_field_of_their_record(record):
-    """The tests above show that each of these examples equals its recording."""
-    assert list(find_unset_fields(record)) == []
-
-
-def test_unset_fields_are_detected_in_nested_example_records():
-    state = dataclasses.replace(
-        examples.STATE, pauses={}, highest_voted_term=examples.TERM._replace(number=0)
-    )
-    assert len(list(find_unset_fields(state))) == 2

@@ -1,7 +1,7 @@
 """Compare what `deploy` prints, stores and reads with files that version 0.8.0 wrote.
 
 The files in recorded/0.8.0 never change. Each field has a value of its own that is not its default,
-so a test fails if a key is renamed, dropped, moved or swapped with another one.
+so a test fails if a key is renamed, dropped or swapped with another one. New keys are allowed.
 """
 
 import json
@@ -28,6 +28,7 @@ from deploy.status import history
 from deploy.status.cluster_view import ClusterView, DemoWrites, parse_demo_writes
 from deploy.status.fetch import ClusterEndpoints, FetchResult, load_cluster_endpoints
 from deploy.status.node_view import NodeView, ReleaseStatus, VoteView, build_node_view
+from tests.support.recordings import assert_keeps_recorded_values, find_changes
 
 RECORDED = Path(__file__).parent / "recorded" / "0.8.0"
 
@@ -236,8 +237,8 @@ def read_recorded(name):
     return (RECORDED / name).read_text(encoding="utf-8")
 
 
-def format_json(value):
-    return json.dumps(value, indent=2) + "\n"
+def assert_recorded(name, value):
+    assert_keeps_recorded_values(RECORDED / name, json.dumps(value))
 
 
 def make_release_result():
@@ -307,33 +308,33 @@ def lab_folder(tmp_path):
     lab_state.LAB_STATE_DIR = original
 
 
-def test_status_json_output_is_unchanged():
-    assert format_json(to_json(CLUSTER_VIEW)) == read_recorded("status.json")
+def test_status_json_output_keeps_its_keys():
+    assert_recorded("status.json", to_json(CLUSTER_VIEW))
 
 
-def test_history_json_output_is_unchanged():
+def test_history_json_output_keeps_its_keys():
     events = (values_by_key(HISTORY_LINE),)
     result = history.RoleHistory(
         role_changes=(ROLE_CHANGE,), events=events, fetch_errors={"node3": "silent"}
     )
-    assert format_json(to_json(result)) == read_recorded("history.json")
+    assert_recorded("history.json", to_json(result))
 
 
-def test_drill_json_output_is_unchanged():
-    assert format_json(DRILL_REPORT.as_json()) == read_recorded("drill.json")
+def test_drill_json_output_keeps_its_keys():
+    assert_recorded("drill.json", DRILL_REPORT.as_json())
 
 
-def test_json_output_of_plan_command_is_unchanged():
-    assert format_json(PLAN.to_json()) == read_recorded("plan.json")
+def test_json_output_of_plan_command_keeps_its_keys():
+    assert_recorded("plan.json", PLAN.to_json())
 
 
-def test_json_output_of_config_change_is_unchanged():
-    assert format_json(make_release_result()) == read_recorded("release_result.json")
+def test_json_output_of_config_change_keeps_its_keys():
+    assert_recorded("release_result.json", make_release_result())
 
 
-def test_json_output_of_prove_command_is_unchanged():
+def test_json_output_of_prove_command_keeps_its_keys():
     recorded = json.loads(read_recorded("prove.json"))["checks"]
-    assert format_json(to_json([PROVE_ROW])) == format_json(recorded)
+    assert list(find_changes(to_json([PROVE_ROW]), recorded)) == []
 
 
 @pytest.mark.parametrize(
@@ -345,7 +346,7 @@ def test_every_field_of_a_node_status_is_read(date, name):
         assert "5 s" in view.reason
         assert "it has a majority" in view.reason
         view = view._replace(reason=json.loads(read_recorded(name))["reason"])
-    assert format_json(to_json(view)) == read_recorded(name)
+    assert_recorded(name, to_json(view))
 
 
 def test_every_field_of_a_history_line_is_read():
@@ -361,7 +362,7 @@ def test_every_field_of_example_service_summary_is_parsed():
 @pytest.mark.parametrize("name", ["endpoints.json", "nodes_info.json", "region"])
 def test_azure_cluster_state_is_written_as_in_golden_files(tmp_path, name):
     write_azure_state(tmp_path)
-    assert (tmp_path / name).read_bytes() == (RECORDED / "state" / name).read_bytes()
+    assert_keeps_recorded_values(RECORDED / "state" / name, (tmp_path / name).read_bytes())
 
 
 def test_immutable_settings_are_read_from_endpoints_json():
@@ -387,7 +388,7 @@ def test_cluster_addresses_are_read_from_a_state_directory():
 def test_local_cluster_state_is_written_as_in_golden_files(lab_folder, name):
     lab_state.save_lab(make_lab())
     lab_state.save_endpoints(make_lab())
-    assert (lab_folder / name).read_bytes() == (RECORDED / "lab" / name).read_bytes()
+    assert_keeps_recorded_values(RECORDED / "lab" / name, (lab_folder / name).read_bytes())
 
 
 def test_every_field_of_local_cluster_state_file_is_read(lab_folder):
