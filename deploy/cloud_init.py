@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from agent.config.settings import format_setting_value
 from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.update.manifest import INSTALLER_FILES
 from agent.update.render_files import render_node_files
@@ -17,7 +18,6 @@ from deploy.cluster.settings import (
     LOADER_CONF_SETTINGS,
     SETTING_FIELDS,
     Settings,
-    format_setting_value,
 )
 from deploy.cluster.setup_files import (
     CHECKSUM_FILE_NAME,

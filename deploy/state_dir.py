@@ -10,10 +10,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
+from agent.config.settings import Delivery
 from deploy import PROJECT_NAME, CommandError
 from deploy.cluster.nodes_info import NodesInfo
-from deploy.cluster.settings import Settings
+from deploy.cluster.settings import Settings, list_settings
 from deploy.release.publish import CACHED_RELEASE_FILE, PENDING_PUBLICATION_FILE, SITE_DIR_NAME
 from deploy.release.signing import format_allowed_signers
 from deploy.util.files import (
@@ -50,7 +52,10 @@ class StateDir:
         self.key_file = path / "cluster.key"
         # This file says who may sign the first release, if an ARM template was generated before it.
         self.signers_file = path / "allowed_signers"
+        # This file holds the settings that no release carries, as they were last deployed.
+        self.settings_file = path / "settings.json"
         self.files = (
+            self.settings_file,
             self.nodes_file,
             self.endpoints_file,
             self.region_file,
@@ -177,6 +182,18 @@ class StateDir:
         """Save the node list and the endpoints, which other commands need to reach the cluster."""
         write_json(self.nodes_file, nodes, directory_mode=0o700)
         write_json(self.endpoints_file, endpoints, directory_mode=0o700)
+
+    def read_settings(self) -> dict[str, Any]:
+        """Return the saved settings by name, or {} if the file is missing or unreadable."""
+        with suppress(CommandError):
+            return read_json_object(self.settings_file)
+        return {}
+
+    def write_settings(self, settings: Settings) -> None:
+        """Save the settings that no release carries, so that `publish` can notice changes."""
+        names = list_settings(Delivery.AZURE, Delivery.FIRST_BOOT)
+        values = {name: getattr(settings, name) for name in names}
+        write_json(self.settings_file, values, directory_mode=0o700)
 
     def remove(self) -> None:
         """Delete the cluster's state files. Releasing the lock then removes the empty directory."""

@@ -2,14 +2,21 @@
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, NamedTuple
 
 from agent import ConfigError
 from agent.config.nodes_info import Nodes, validate_nodes
+from agent.config.settings import find_setting_error
 from agent.config.timing import derive_timing
 from agent.util.clocks import format_utc
-from agent.util.json_codec import OMIT_IF_DEFAULT, UNKNOWN_KEYS, from_json, json_fields, parse_json
+from agent.util.json_codec import (
+    OMIT_IF_DEFAULT,
+    UNKNOWN_KEYS,
+    from_json,
+    parse_json,
+    values_by_key,
+)
 from agent.util.paths import Paths
 
 SIGNATURE_NAMESPACE = "azure-active-passive-cluster"
@@ -48,7 +55,7 @@ class AgentFile(NamedTuple):
 class NodeSettings(NamedTuple):
     """The settings that must be the same on all nodes.
 
-    A new one needs a default, because older agents ignore it, and a check in `find_release_error`.
+    A new setting needs no field here. Once `SharedSettings` declares it, it travels in `optional`.
     """
 
     period_seconds: Annotated[float, "period_seconds"]
@@ -60,14 +67,19 @@ class NodeSettings(NamedTuple):
     failback: Annotated[str | int, "failback"]
     # The weekly time for OS patching in UTC, such as "Sun 02:00", or "" for none.
     patch_window: Annotated[str, "patch_window"] = ""
-    # For these settings of the service, None keeps the value in each node's `loader.conf`.
-    start_seconds: Annotated[int | None, "start_seconds"] = None
-    stop_seconds: Annotated[int | None, "stop_seconds"] = None
-    health_seconds: Annotated[int | None, "health_seconds"] = None
-    unhealthy_after: Annotated[int | None, "unhealthy_after"] = None
-    healthy_after: Annotated[int | None, "healthy_after"] = None
-    unhealthy: Annotated[str | None, "unhealthy"] = None
-    unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
+    # The other settings by name. If one is absent, a node keeps the value in its `loader.conf`.
+    optional: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
+
+    @property
+    def by_name(self) -> dict[str, Any]:
+        """Return the values of all settings that the release has."""
+        values = values_by_key(self) | dict(self.optional)
+        return {name: value for name, value in values.items() if value is not None}
+
+    def select(self, names: Iterable[str]) -> dict[str, Any]:
+        """Return the values of those named settings that the release has."""
+        values = self.by_name
+        return {name: values[name] for name in names if name in values}
 
     @property
     def base_timing(self) -> tuple[float, float, float]:
@@ -78,11 +90,6 @@ class NodeSettings(NamedTuple):
     def failback_seconds(self) -> int:
         """Return how long a returning node waits to take back the active role, or 0 if unset."""
         return self.failback if isinstance(self.failback, int) else 0
-
-
-SERVICE_SETTING_NAMES = tuple(
-    key for key, row in json_fields(NodeSettings).items() if row.default is None
-)
 
 
 class Application(NamedTuple):
@@ -222,7 +229,6 @@ def find_release_error(release: Release) -> str | None:
         "the node to skip during OS updates is not in the cluster": (
             release.patch_skipped_node in ("", *nodes)
         ),
-        "peer_address must be public or private": settings.peer_address in ("public", "private"),
         "failback must be auto, never, or a delay of 1 to 86400 seconds": (
             settings.failback in ("auto", "never") or 1 <= settings.failback_seconds <= 86_400
         ),
@@ -257,7 +263,7 @@ def parse_release(data: bytes, source: str = "release.json") -> Release:
     """Parse and validate a release.json, without checking its signature. Raises `ConfigError`."""
     try:
         release: Release = from_json(Release, parse_json(data, source))
-        problem = find_release_error(release)
+        problem = find_setting_error(release.settings.by_name) or find_release_error(release)
     except KeyError as missing:
         raise ConfigError(f"{source}: the required key {missing.args[0]} is missing.") from missing
     except (TypeError, ValueError) as error:

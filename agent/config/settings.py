@@ -14,9 +14,20 @@ from agent.config.timing import (
     derive_timing,
 )
 from agent.util.files import read_required_text
+from agent.util.string_enum import StringEnum
 
 SettingValue = TypeVar("SettingValue")
 SINGLE_LINE_PATTERN = r"[^\x00-\x1f\x7f]*"
+
+
+class Delivery(StringEnum):
+    """How a changed setting reaches a cluster. The values appear in the manual."""
+
+    AT_ONCE = "at once"  # A node uses the value as soon as it has the release.
+    ROLLOUT = "by a rollout"  # One node at a time writes the value to `loader.conf`, on trial.
+    FIRST_BOOT = "at first boot"  # A running node keeps the value that it was installed with.
+    AZURE = "by `azure up`"  # The setting describes Azure resources.
+    NONE = "never"  # The cluster does not need the value.
 
 
 def define_setting(
@@ -24,8 +35,10 @@ def define_setting(
     help_text: str,
     allowed: range | tuple[str, ...] | str | re.Pattern[str] = SINGLE_LINE_PATTERN,
     hint: str = "",
+    *,
+    delivery: Delivery,
 ) -> SettingValue:
-    """Return a dataclass field that carries a setting's default, help text and allowed values.
+    """Return a dataclass field that carries a setting's whole declaration.
 
     `allowed` is a range of numbers, a tuple of choices or a regular expression. `hint` describes
     the allowed values in error messages, and is generated for ranges and choices.
@@ -36,47 +49,70 @@ def define_setting(
         hint = hint or f"a number from {allowed[0]} to {allowed[-1]}"
     elif isinstance(allowed, tuple):
         hint = " or ".join(allowed)
-    metadata = {"about": help_text, "allowed": allowed, "use": hint or "one line of text"}
+    hint = hint or "one line of text"
+    metadata = {"about": help_text, "allowed": allowed, "use": hint, "delivery": delivery}
     return field(default=default, metadata=metadata)
 
 
 @dataclass(frozen=True)
 class SharedSettings:
-    """The settings that operators write in `cluster.toml` and nodes read from `loader.conf`.
+    """The settings that operators write in `cluster.toml` and that the agent reads.
 
-    Take care when adding one: an older agent rejects a setting that it does not know, and stays
-    passive.
+    The command-line options, the content and validation of releases, and the manual's table of
+    settings all follow from these declarations.
     """
 
     peer_address: str = define_setting(
-        "public", "Which addresses the nodes use for each other.", ("public", "private")
+        "public",
+        "Which addresses the nodes use for each other.",
+        ("public", "private"),
+        delivery=Delivery.AT_ONCE,
     )
     scheduled_events: bool = define_setting(
-        default=True, help_text="Whether a node hands over before Azure stops its VM."
+        default=True,
+        help_text="Whether a node hands over before Azure stops its VM.",
+        delivery=Delivery.AT_ONCE,
     )
     cluster_port: int = define_setting(
-        80, "Port where the nodes serve the health probe and their status.", range(1, 65_536)
+        80,
+        "Port where the nodes serve the health probe and their status.",
+        range(1, 65_536),
+        delivery=Delivery.FIRST_BOOT,
     )
     start_seconds: int = define_setting(
-        60, "How long your service may take to start.", range(1, 3601)
+        60, "How long your service may take to start.", range(1, 3601), delivery=Delivery.ROLLOUT
     )
     stop_seconds: int = define_setting(
-        10, "How long your service may take to stop in a planned move.", range(1, 61)
+        10,
+        "How long your service may take to stop in a planned move.",
+        range(1, 61),
+        delivery=Delivery.ROLLOUT,
     )
     wait_for_stop: bool = define_setting(
-        default=True, help_text="Ignored. Earlier versions used this setting."
+        default=True,
+        help_text="Ignored. Earlier versions used this setting.",
+        delivery=Delivery.NONE,
     )
-    health_seconds: int = define_setting(5, "How long a health check may take.", range(1, 61))
+    health_seconds: int = define_setting(
+        5, "How long a health check may take.", range(1, 61), delivery=Delivery.ROLLOUT
+    )
     unhealthy_after: int = define_setting(
-        3, "Failed rounds of health checks after which a node is unhealthy.", range(1, 101)
+        3,
+        "Failed rounds of health checks after which a node is unhealthy.",
+        range(1, 101),
+        delivery=Delivery.ROLLOUT,
     )
     healthy_after: int = define_setting(
-        2, "Passed rounds of health checks after which a node is healthy again.", range(1, 101)
+        2,
+        "Passed rounds of health checks after which a node is healthy again.",
+        range(1, 101),
+        delivery=Delivery.ROLLOUT,
     )
     unhealthy: str = define_setting(
         "stay",
         "What an unhealthy active node does if no other node can take over.",
         ("stay", "stop"),
+        delivery=Delivery.ROLLOUT,
     )
 
 
@@ -95,17 +131,51 @@ SETTING_NAMES = (*BASE_TIMING_SETTINGS, "bootstrap_url", *SHARED_SETTING_FIELDS)
 MAX_STOP_SECONDS = SHARED_SETTING_FIELDS["stop_seconds"].metadata["allowed"][-1]
 
 
-def parse_setting_value(setting: "Field[Any]", text: str) -> Any:
-    """Convert a setting's text to its type. Raises `ConfigError` if the value is not allowed."""
+def list_shared_settings(*deliveries: Delivery) -> tuple[str, ...]:
+    """Return the names of the agent's settings that reach a node in one of the given ways."""
+    return tuple(
+        name
+        for name, setting in SHARED_SETTING_FIELDS.items()
+        if setting.metadata["delivery"] in deliveries
+    )
+
+
+def format_setting_value(value: object) -> str:
+    """Format a setting's value as it is written in `loader.conf` and in `--help`."""
+    if isinstance(value, tuple):
+        return ", ".join(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float):
+        return format(value, "g")
+    return str(value)
+
+
+def is_allowed_text(setting: "Field[Any]", text: str) -> bool:
+    """Return whether a text spells one of a setting's allowed values."""
     allowed = setting.metadata["allowed"]
     if isinstance(allowed, range):
-        is_number = re.fullmatch("0|[1-9][0-9]{0,8}", text)
-        is_allowed = bool(is_number) and int(text) in allowed
-    elif isinstance(allowed, tuple):
-        is_allowed = text in allowed
-    else:
-        is_allowed = bool(re.fullmatch(allowed, text))
-    if not is_allowed:
+        return bool(re.fullmatch("0|[1-9][0-9]{0,8}", text)) and int(text) in allowed
+    if isinstance(allowed, tuple):
+        return text in allowed
+    return bool(re.fullmatch(allowed, text))
+
+
+def find_setting_error(values: Mapping[str, Any]) -> str | None:
+    """Return what is wrong with a release's settings, or None. Unknown settings are ignored."""
+    for name, setting in SHARED_SETTING_FIELDS.items():
+        value = values.get(name, setting.default)
+        if value is setting.default:
+            continue
+        has_right_type = type(value) is type(setting.default)
+        if not has_right_type or not is_allowed_text(setting, format_setting_value(value)):
+            return f"{name} must be {setting.metadata['use']}"
+    return None
+
+
+def parse_setting_value(setting: "Field[Any]", text: str) -> Any:
+    """Convert a setting's text to its type. Raises `ConfigError` if the value is not allowed."""
+    if not is_allowed_text(setting, text):
         allowed_values = setting.metadata["use"]
         raise ConfigError(
             f"{setting.name} = {text} is not valid. Use {allowed_values}.", setting=setting.name
@@ -118,8 +188,7 @@ def parse_setting_value(setting: "Field[Any]", text: str) -> Any:
 def parse_conf_text(conf: str) -> dict[str, str]:
     """Parse the text of `loader.conf` into unconverted values by name. Raises `ConfigError`.
 
-    health.sh and stop.sh parse this file too. The tests check that all three accept the same
-    syntax.
+    health.sh reads its three settings from this file too, and must accept the same syntax.
     """
     texts: dict[str, str] = {}
     lines = [line.strip(" \t\r\f\v") for line in conf.removeprefix("\ufeff").split("\n")]

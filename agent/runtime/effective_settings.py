@@ -2,12 +2,11 @@
 
 from dataclasses import replace
 
-from agent.config.release import SERVICE_SETTING_NAMES, Release
-from agent.config.settings import SHARED_SETTING_FIELDS, AgentSettings, read_agent_settings
+from agent.config.release import Release
+from agent.config.settings import AgentSettings, Delivery, list_shared_settings, read_agent_settings
 from agent.config.timing import derive_timing
 from agent.service.records import known_units
 from agent.util.files import read_optional_text
-from agent.util.json_codec import values_by_key
 from agent.util.paths import Paths
 
 
@@ -22,11 +21,8 @@ def load_effective_settings(paths: Paths, release: Release | None) -> AgentSetti
     """
     settings = read_agent_settings(paths.loader_conf)
     if release:
-        # Most published settings apply at once. The service's settings and the timing apply only
-        # after install.py has written them to loader.conf.
-        immediate_names = set(SHARED_SETTING_FIELDS) - set(SERVICE_SETTING_NAMES)
-        published = values_by_key(release.settings)
-        overrides = {name: value for name, value in published.items() if name in immediate_names}
+        # The other settings apply only after the installer has written them to loader.conf.
+        overrides = release.settings.select(list_shared_settings(Delivery.AT_ONCE))
         settings = replace(settings, **overrides)
     # The main loop repeats every `period_seconds`, with an election cycle every `look_seconds`.
     period_seconds = settings.timing.period_seconds

@@ -15,8 +15,13 @@ from pathlib import Path
 
 from agent import BusyError, ConfigError
 from agent.config.nodes_info import read_nodes
-from agent.config.release import SERVICE_SETTING_NAMES, SIGNATURE_NAMESPACE, Release
-from agent.config.settings import AgentSettings
+from agent.config.release import SIGNATURE_NAMESPACE, Release
+from agent.config.settings import (
+    AgentSettings,
+    Delivery,
+    format_setting_value,
+    list_shared_settings,
+)
 from agent.config.timing import BASE_TIMING_SETTINGS, timing_settings
 from agent.protocol.state_store import load_state
 from agent.service.query import refresh_service_status
@@ -34,7 +39,6 @@ from agent.update.trial import save_rollback_snapshot
 from agent.util.commands import run_command, run_logged_command
 from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.http_types import RequestError
-from agent.util.json_codec import values_by_key
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 
@@ -56,12 +60,8 @@ def find_outdated_files(
     last.
     """
     current_settings = timing_settings(settings.timing) | vars(settings)
-    release_settings = values_by_key(release.settings) if release else {}
-    overrides = {
-        name: release_settings[name]
-        for name in (*BASE_TIMING_SETTINGS, *SERVICE_SETTING_NAMES)
-        if release_settings.get(name) is not None
-    }
+    rollout_names = (*BASE_TIMING_SETTINGS, *list_shared_settings(Delivery.ROLLOUT))
+    overrides = release.settings.select(rollout_names) if release else {}
     period_seconds = overrides.get("period_seconds", settings.timing.period_seconds)
     nodes = release.nodes if release else read_nodes(paths)
     texts = render_node_files(period_seconds, settings.cluster_port, settings.bootstrap_url, nodes)
@@ -93,8 +93,7 @@ def replace_conf_values(conf: str, values: Mapping[str, float | str]) -> str:
     if not re.search(r"^\s*\[loader\]", other_text.removeprefix("\ufeff"), flags=re.M):
         lines.append("[loader]")
     for name, value in values.items():
-        text = value if isinstance(value, str) else format(value, "g")
-        lines.append(f"{name} = {text}")
+        lines.append(f"{name} = {format_setting_value(value)}")
     return "\n".join(lines) + "\n"
 
 

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterator, Mapping
 
+from agent.config.settings import format_setting_value
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
 from deploy.azure.disk import validate_disk_for_new_nodes
@@ -19,7 +20,7 @@ from deploy.azure.resources import (
     get_provisioning_state,
 )
 from deploy.cluster.ports import HTTP_PORT
-from deploy.cluster.settings import Settings, format_setting_value
+from deploy.cluster.settings import Settings
 from deploy.state_dir import compute_key_fingerprint
 
 

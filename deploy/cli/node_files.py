@@ -6,7 +6,6 @@ from typing import Any
 import click
 
 from agent.config.keys import read_key
-from agent.util.json_codec import values_by_key
 from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
@@ -75,8 +74,7 @@ def user_data_command(
     key_dir = key_file.parent if key_file else state.path
     release = load_cached_release(key_dir)
     if release:
-        release_values = values_by_key(release.settings)
-        published = {name: release_values[name] for name in RELEASE_CLUSTER_SETTINGS}
+        published = {name: release.settings.by_name[name] for name in RELEASE_CLUSTER_SETTINGS}
         overrides = {"name": release.cluster} | published | overrides
     settings = build_plan(load_settings(None, overrides)).settings
     setup_files = read_application_files(settings.setup, settings.secrets)

@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
-from deploy.cluster.settings import SETTING_FIELDS, SETTINGS_FILE, format_setting_value
+from agent.config.settings import format_setting_value
+from deploy.cluster.settings import SETTING_FIELDS, SETTINGS_FILE
 from deploy.util.files import expand_user_path
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])

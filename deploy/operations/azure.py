@@ -74,6 +74,7 @@ def deploy_cluster(
         print_changes(cluster, changes, console)
         if not has_pending_changes(changes):
             ensure_release(cluster)
+            cluster.state_dir.write_settings(settings)
             print_cluster_summary(cluster, console)
             return
         if not yes:
@@ -89,6 +90,7 @@ def deploy_cluster(
                 )
         started_at = time.monotonic()
         apply_changes(cluster, console, interactive=not yes)
+        cluster.state_dir.write_settings(settings)
         console.print(f"Done in {time.monotonic() - started_at:.0f} s.")
         print_cluster_summary(cluster, console)
 

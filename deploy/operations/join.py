@@ -69,6 +69,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
         session, DirectorySite(state.site_dir), state.path, nodes_file, config
     )
     state.write_cluster_files(nodes, endpoints)
+    state.write_settings(settings)
 
     script_dir = state.path / "join"
     scripts = {

@@ -10,7 +10,8 @@ from typing import Any
 
 from rich.console import Console
 
-from agent.config.release import SERVICE_SETTING_NAMES, Release
+from agent.config.release import Release
+from agent.config.settings import Delivery, list_shared_settings
 from agent.util.json_codec import keys_to_attributes
 from deploy import CommandError
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
@@ -87,8 +88,15 @@ MAX_WAIT_SECONDS = 3600
 
 TERMINATION_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
 
-LIVE_SETTINGS = (*SERVICE_SETTING_NAMES, "scheduled_events")
-"""The settings, besides `setup`, that `lab up` can change in a running lab."""
+LIVE_SETTINGS = tuple(
+    name
+    for name in list_shared_settings(Delivery.AT_ONCE, Delivery.ROLLOUT)
+    if name != "peer_address"
+)
+"""The settings, besides `setup`, that `lab up` can change in a running lab.
+
+The lab's firewall rules depend on `peer_address`, and are created only once.
+"""
 
 
 console = Console(highlight=False, soft_wrap=True)

@@ -35,6 +35,7 @@ from deploy.operations.apply_release import (
     wait_and_report,
 )
 from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
+from deploy.operations.undelivered_settings import describe_undelivered_settings
 from deploy.release.edit import (
     AGENT_UPDATE_FIRST_HINT,
     APPLICATION_SETTINGS,
@@ -118,6 +119,8 @@ def publish_to_directory(
         else:
             nodes_file = nodes_info or DEFAULT_NODES_FILE
             release = prepare_first_release(settings, nodes_file, settings.name, key)
+        if previous and config and state_dir:
+            warn_about_undelivered_settings(settings, release, state_dir)
         if previous and not config and not has_service_config(release):
             # Do not add an application to an existing cluster unless --config asks for it.
             explicit_names = settings.explicit_names - set(APPLICATION_SETTINGS)
@@ -232,6 +235,7 @@ def prepare_config_change(
             f"{config} is for cluster {settings.name}, but the selected cluster is"
             f" {release.cluster}. Use another file, or select another cluster with --cluster."
         )
+    warn_about_undelivered_settings(settings, release, session.state_dir)
 
     view = fetch_cluster_view(load_cluster_endpoints(session.state_dir))
     if settings.secrets:
@@ -259,6 +263,12 @@ def prepare_config_change(
     if files:
         return PreparedChange(release, files, RolloutMonitor(session).build_request())
     return PreparedChange(release, files, DEFAULT_REQUEST)
+
+
+def warn_about_undelivered_settings(settings: Settings, release: Release, state_dir: Path) -> None:
+    """Name each changed setting that publishing a release does not apply."""
+    for warning in describe_undelivered_settings(settings, release, StateDir(state_dir)):
+        click.echo(warning, err=True)
 
 
 def validate_secrets_reach_nodes(view: ClusterView, release: Release, *, installed: bool) -> None:

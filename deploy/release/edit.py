@@ -11,14 +11,13 @@ import tempfile
 from collections.abc import Callable, Iterable
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from agent import ConfigError, __version__
 from agent.config.nodes_info import VM_NAME_KEY
 from agent.config.release import (
     MAX_RELEASE_BYTES,
     PATCH_WINDOW_SECONDS,
-    SERVICE_SETTING_NAMES,
     AgentFile,
     NodeSettings,
     PreferredNode,
@@ -27,13 +26,19 @@ from agent.config.release import (
     parse_release,
     parse_unverified_generation,
 )
+from agent.config.settings import Delivery, list_shared_settings
 from agent.config.timing import derive_timing
 from agent.util.clocks import format_utc
-from agent.util.json_codec import json_fields, keys_to_attributes, to_json, values_by_key
+from agent.util.json_codec import from_json, json_fields, keys_to_attributes, to_json
 from deploy import PROJECT_NAME, CommandError
 from deploy.cluster.nodes_info import NodesInfo
 from deploy.cluster.secret_files import read_secret_files
-from deploy.cluster.settings import CLUSTER_NAME_PATTERN, SETTING_FIELDS, Settings
+from deploy.cluster.settings import (
+    CLUSTER_NAME_PATTERN,
+    SERVICE_SETTING_NAMES,
+    SETTING_FIELDS,
+    Settings,
+)
 from deploy.cluster.setup_files import SetupFiles
 from deploy.release.application_files import (
     build_application,
@@ -60,11 +65,14 @@ MAX_FAILBACK_SECONDS = 24 * 3600
 AGENT_FILE_NAME = "loader.py"
 UNSET_LABEL = "none"
 RELEASE_CLUSTER_SETTINGS = tuple(
-    name
-    for name in json_fields(NodeSettings)
-    if name in SETTING_FIELDS and name not in SERVICE_SETTING_NAMES
+    name for name in json_fields(NodeSettings) if name in SETTING_FIELDS
 )
-"""The settings that are in both a release and `cluster.toml`, except those of the service."""
+"""The settings of `cluster.toml` that every release has."""
+RELEASE_SETTINGS = (
+    *RELEASE_CLUSTER_SETTINGS,
+    *list_shared_settings(Delivery.AT_ONCE, Delivery.ROLLOUT),
+)
+"""The settings of `cluster.toml` that a release carries unencrypted."""
 APPLICATION_SETTINGS = ("setup", *SERVICE_SETTING_NAMES)
 
 AGENT_UPDATE_FIRST_HINT = (
@@ -313,11 +321,7 @@ def apply_settings(
     The secrets are applied together with `setup`. Applying an empty `setup` removes the application
     and its service settings.
     """
-    changes = {
-        name: getattr(settings, name)
-        for name in (*RELEASE_CLUSTER_SETTINGS, *SERVICE_SETTING_NAMES)
-        if name in names
-    }
+    changes = {name: getattr(settings, name) for name in RELEASE_SETTINGS if name in names}
     if "setup" in names and not setup:
         changes |= dict.fromkeys(SERVICE_SETTING_NAMES)
         release = release._replace(application=None)
@@ -325,15 +329,23 @@ def apply_settings(
         secrets = read_secret_files(settings.secrets)
         application = build_application(setup, secrets, release.application, key_file)
         release = release._replace(application=application)
-    node_settings = release.settings._replace(**keys_to_attributes(NodeSettings, changes))
-    release = release._replace(settings=node_settings)
+    release = release._replace(settings=change_node_settings(release.settings, changes))
     return set_webhook(release, settings.notify, key_file) if "notify" in names else release
+
+
+def change_node_settings(settings: NodeSettings, changes: dict[str, Any]) -> NodeSettings:
+    """Return a release's settings with new values by name. None removes an optional setting."""
+    values = {
+        name: value for name, value in (settings.by_name | changes).items() if value is not None
+    }
+    changed: NodeSettings = from_json(NodeSettings, values)
+    return changed
 
 
 def has_service_config(release: Release) -> bool:
     """Return whether the release contains an application, or service timeouts or health checks."""
-    settings = values_by_key(release.settings)
-    return bool(release.application) or any(settings[key] for key in SERVICE_SETTING_NAMES)
+    settings = release.settings.by_name
+    return bool(release.application) or any(name in settings for name in SERVICE_SETTING_NAMES)
 
 
 def format_old_tool_warning(before: Release | None, after: Release) -> str:
@@ -516,7 +528,7 @@ def describe_release(release: Release) -> dict[str, str]:
     }
     for name, entry in sorted(release.nodes.items()):
         parts[name] = f"{entry['private_ip']} {entry['public_ip']}"
-    for name, value in to_json(release.settings).items():
+    for name, value in (dict.fromkeys(RELEASE_SETTINGS) | release.settings.by_name).items():
         parts[name] = UNSET_LABEL if value in (None, "") else str(value)
     parts["drained"] = " ".join(release.drained) or UNSET_LABEL
     parts["preferred"] = UNSET_LABEL

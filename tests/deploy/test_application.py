@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from agent import __version__
-from agent.config.release import SERVICE_SETTING_NAMES
 from agent.util.reason import Reason, collect_reason_fields
+from deploy.cluster.settings import SERVICE_SETTING_NAMES
 from deploy.operations import rollout_progress
 from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
@@ -190,7 +190,7 @@ def test_invalid_setting_is_rejected_before_publishing(app, line, message):
 def test_publishing_without_application_files_removes_the_application(app):
     app.write_files({"setup.sh": SCRIPT}, "start_seconds = 90", 'unhealthy = "stop"')
     app.publish()
-    assert app.cluster.read_release().settings.start_seconds == 90
+    assert app.cluster.read_release().settings.by_name["start_seconds"] == 90
     assert app.cluster.read_release().settings.stop_seconds is None
     app.write_files({}, "start_seconds = 90")
     output = app.publish()

@@ -8,6 +8,7 @@ from agent import ConfigError
 from deploy import CommandError
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import SETTING_FIELDS, Settings
+from tests.docs.commands import render_settings
 from tests.docs.support.documents import read_document
 from tests.docs.support.settings_file import load_settings_text
 
@@ -26,7 +27,8 @@ def find_setting_paragraph(name):
 
 def test_template_lists_every_setting_with_its_default(tmp_path):
     settings = load_settings_text(tmp_path, UNCOMMENTED_TEMPLATE)
-    assert set(SETTING_FIELDS) - settings.explicit_names == set()
+    missing = set(SETTING_FIELDS) - settings.explicit_names
+    assert not missing, f"Add {', '.join(missing)} to docs/cluster.toml."
     build_plan(settings)  # This raises an error if an example value is invalid.
     defaults = {
         name: field.default
@@ -34,6 +36,11 @@ def test_template_lists_every_setting_with_its_default(tmp_path):
         if field.default not in ("", ())
     }
     assert {name: getattr(settings, name) for name in defaults} == defaults
+
+
+def test_table_of_settings_is_up_to_date():
+    is_current = read_document("docs/settings.md") == render_settings()
+    assert is_current, "Run `python -m tests.docs.commands`."
 
 
 def test_unedited_template_yields_default_settings(tmp_path):

@@ -187,7 +187,7 @@ def test_old_agents_parse_config_and_heartbeats_with_new_fields(commit):
     old = load_released_agent(commit)
     nodes = json.loads((CHECKOUT_DIR / "nodes_info.json").read_text())
     newest = make_release(7, application=AGENT.Application("2.1 3f2a9c01", "U2Fs"))
-    settings = newest.settings._replace(start_seconds=120, unhealthy="stop")
+    settings = newest.settings._replace(optional={"start_seconds": 120, "unhealthy": "stop"})
     text = serialize_release(newest._replace(nodes=nodes, settings=settings))
     assert get(get(old, "parse_release")(text), "generation") == 7
     sender = AGENT.ClusterContext(

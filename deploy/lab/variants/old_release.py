@@ -8,9 +8,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+from agent.config.settings import format_setting_value
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
-from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, format_setting_value
+from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings
 from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.process import run_checked

@@ -53,9 +53,9 @@ class PatchingCluster(Simulation):
         rules = self.get_rules(node.name)
         updates = self.read_progress(node.name)
         agent = context.software.pending_update
-        lacks_settings = (
-            self.start_seconds[node.name] != node.current_release.settings.start_seconds
-        )
+        lacks_settings = self.start_seconds[
+            node.name
+        ] != node.current_release.settings.optional.get("start_seconds")
         if lacks_settings and not agent:
             reason = AGENT.parse_reason("to change its settings")
             agent = rules.PendingUpdate("build", node.current_release.build, reason)
@@ -88,7 +88,9 @@ class PatchingCluster(Simulation):
             super()._finish_run(process)
             # The node has just replaced its agent and settings.
             if node.current_release and not node.good_runs:
-                self.start_seconds[node.name] = node.current_release.settings.start_seconds
+                self.start_seconds[node.name] = node.current_release.settings.optional.get(
+                    "start_seconds"
+                )
             return
         node.good_runs += 1
         before = self.read_progress(node.name)
@@ -145,7 +147,7 @@ class PatchingCluster(Simulation):
 
 def with_start_seconds(base, start_seconds):
     """Return a copy of a release with another `start_seconds` setting."""
-    return base._replace(settings=base.settings._replace(start_seconds=start_seconds))
+    return base._replace(settings=base.settings._replace(optional={"start_seconds": start_seconds}))
 
 
 def is_fully_patched(simulation, since):

@@ -1,0 +1,55 @@
+"""Find the changed settings that a release cannot deliver, so that `publish` can name them."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from agent.config.release import Release
+from agent.config.settings import Delivery, format_setting_value
+from deploy.cluster.settings import SETTING_FIELDS, Settings, list_settings
+from deploy.lab import LAB_CLUSTER_NAME
+from deploy.state_dir import StateDir
+
+REMEDY_BY_DELIVERY = {
+    Delivery.AZURE: "The setting describes Azure resources, so run `azure up`.",
+    Delivery.FIRST_BOOT: "A node keeps the value that it was created with.",
+}
+LAB_REMEDY = "To apply the setting, run `lab down` and `lab up`."
+
+
+def describe_undelivered_settings(
+    settings: Settings, release: Release, state: StateDir
+) -> Iterator[str]:
+    """Yield a warning for each given setting that differs from the cluster's and is not published.
+
+    Older versions saved few of these settings. One that is unknown counts as changed unless it has
+    its default value.
+    """
+    deployed = read_deployed_settings(release, state)
+    is_lab = release.cluster == LAB_CLUSTER_NAME
+    for name in list_settings(*REMEDY_BY_DELIVERY):
+        is_unused = is_lab and name not in deployed  # The lab has no VM size, for example.
+        if name not in settings.explicit_names or is_unused:
+            continue
+        setting = SETTING_FIELDS[name]
+        wanted = format_setting_value(getattr(settings, name))
+        if wanted == deployed.get(name, format_setting_value(setting.default)):
+            continue
+        remedy = LAB_REMEDY if is_lab else REMEDY_BY_DELIVERY[setting.metadata["delivery"]]
+        current = (
+            f"has {deployed[name] or 'none'}" if name in deployed else "may have another value"
+        )
+        yield f"warning: `publish` cannot apply {name} = {wanted}. The cluster {current}. {remedy}"
+
+
+def read_deployed_settings(release: Release, state: StateDir) -> dict[str, str]:
+    """Return the cluster's settings as text by name, as far as this computer knows them."""
+    endpoints = state.read_endpoints_or_empty()
+    values: dict[str, Any] = {
+        name: endpoints[name] for name in ("cluster_port", "frontend") if name in endpoints
+    }
+    values |= state.read_settings()
+    values["nodes"] = len(release.nodes)
+    return {
+        name: format_setting_value(tuple(map(str, value)) if isinstance(value, list) else value)
+        for name, value in values.items()
+    }
