@@ -40,6 +40,7 @@ def test_temp_file_cleanup_keeps_user_files_in_state_directory(
         "nodes_info.json",
         "region",
         "release.json",
+        "settings.json",
     ]
     write_partial_files(operator)
     assert operator.run("down", "--yes").code == 0
