@@ -97,6 +97,8 @@ class AzureCluster:
     # Changes to these settings are left out of the next release, and the message explains why.
     deferred_settings: tuple[str, ...] = ()
     deferral_message: str = ""
+    # These messages name the secret files that are missing or oddly encoded.
+    secret_messages: list[str] = field(default_factory=list)
     # This is the error message if the release website could not be read.
     site_error: str = ""
     unregistered_providers: frozenset[str] = frozenset()

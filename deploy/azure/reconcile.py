@@ -63,6 +63,7 @@ from deploy.release.publish import (
     publish_release,
     upload_changed_files,
 )
+from deploy.release.published_secrets import compare_applications
 from deploy.state_dir import compute_key_fingerprint
 
 CONCURRENT_CHANGE_MESSAGE = (
@@ -501,6 +502,9 @@ def plan_release_change(cluster: AzureCluster) -> Change:
         return Change(Action.CHANGE, ("the release is missing from the web site",))
     current_release = drop_expired_directives(latest.release, time.time())
     details = describe_release_changes(current_release, draft.release)
+    details += compare_applications(
+        current_release, draft.release, cluster.state_dir.key_file
+    ).lines
     warning = format_old_tool_warning(latest.release, draft.release)
     if warning:
         details.append(warning)

@@ -16,6 +16,7 @@ from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.apply_release import resolve_signing_key
 from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent
 from deploy.release.publish import load_cached_release
+from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import get_state_dir
 from deploy.util.checkout import DEFAULT_NODES_FILE
@@ -78,6 +79,8 @@ def user_data_command(
         overrides = {"name": release.cluster} | published | overrides
     settings = build_plan(load_settings(None, overrides)).settings
     setup_files = read_application_files(settings.setup, settings.secrets)
+    for message in review_secrets(settings.secrets, release, key_file or state.key_file):
+        click.echo(message, err=True)
     if release:
         allowed_signers = release.allowed_signers
     else:

@@ -13,7 +13,9 @@ from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
 from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import load_settings
 from deploy.display.plan import print_plan
-from deploy.state_dir import apply_saved_region
+from deploy.release.publish import load_cached_release
+from deploy.release.published_secrets import review_secrets
+from deploy.state_dir import apply_saved_region, get_state_dir
 
 
 @click.command("plan")
@@ -33,6 +35,12 @@ def plan_command(
     plan = build_plan(settings, existing_nodes, network=network)
     # The files are read only to validate them.
     read_application_files(plan.settings.setup, plan.settings.secrets)
+    if settings.secrets:
+        state = get_state_dir(settings.name)
+        for message in review_secrets(
+            settings.secrets, load_cached_release(state.path), state.key_file
+        ):
+            click.echo(message, err=True)
     if as_json:
         click.echo(json.dumps(plan.to_json(), indent=2))
     else:

@@ -4,13 +4,14 @@ Their content travels only inside a release, encrypted (deploy/release/applicati
 setup files, which may be public, get just a list of the names.
 """
 
+import codecs
 import re
 from collections.abc import Iterable, Mapping
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from deploy import CommandError
 from deploy.cluster.setup_files import read_setup_files
-from deploy.util.files import expand_user_path
+from deploy.util.files import UTF16_BOMS, expand_user_path
 
 SecretFiles = Mapping[str, bytes]
 """The content of each secret by file name."""
@@ -20,18 +21,20 @@ MAX_SECRETS_BYTES = 24 << 10
 """The limit for all secrets together. Encoded, they then take 44 KB of a release's 64 KB."""
 
 
-def read_secret_files(paths: Iterable[str]) -> dict[str, bytes]:
-    """Read the application's secrets and return their contents by file name.
+def read_secret_files(paths: Iterable[str]) -> dict[str, bytes | None]:
+    """Return the content of each secret by file name, or None for a file that does not exist.
 
     Raise `CommandError` if a file is unreadable, empty or badly named, or if all are too large.
     """
-    secrets: dict[str, bytes] = {}
+    secrets: dict[str, bytes | None] = {}
     total_bytes = 0
     for raw_path in paths:
         path = expand_user_path(raw_path)
         try:
             with path.open("rb") as file:
                 content = file.read(MAX_SECRETS_BYTES + 1)
+        except FileNotFoundError:
+            content = None
         except OSError as error:
             raise CommandError(
                 f"Cannot read the secret file {path}: {error.strerror}. Create a readable file"
@@ -46,9 +49,9 @@ def read_secret_files(paths: Iterable[str]) -> dict[str, bytes]:
             raise CommandError(
                 f"Two secrets are named {path.name}. Rename {path} or the other file."
             )
-        if not content.strip():
+        if content is not None and not content.strip():
             raise CommandError(f"The secret file {path} is empty. Write the secret into the file.")
-        total_bytes += len(path.name) + len(content)
+        total_bytes += len(path.name) + len(content or b"")
         if total_bytes > MAX_SECRETS_BYTES:
             raise CommandError(
                 f"The secrets exceed the total size limit of {MAX_SECRETS_BYTES >> 10} KB when"
@@ -57,6 +60,30 @@ def read_secret_files(paths: Iterable[str]) -> dict[str, bytes]:
             )
         secrets[path.name] = content
     return secrets
+
+
+def find_secret_encoding_problem(content: bytes) -> str:
+    """Return what a Windows editor may have added to a text secret, or "" for any other content."""
+    has_alternating_zeros = set(content[1::2]) == {0}
+    if content.startswith(UTF16_BOMS) and is_text(content, "utf-16"):
+        return "is encoded as UTF-16"
+    if has_alternating_zeros and is_text(content, "utf-16-le"):
+        return "is encoded as UTF-16"
+    if not is_text(content, "utf-8-sig"):
+        return ""
+    if content.startswith(codecs.BOM_UTF8):
+        return "begins with a byte-order mark"
+    if content.endswith(b"\r\n"):
+        return "ends with a Windows line ending (CR LF)"
+    return ""
+
+
+def is_text(content: bytes, encoding: str) -> bool:
+    """Return whether the bytes are printable characters and white space in this encoding."""
+    try:
+        return "".join(content.decode(encoding).split()).isprintable()
+    except UnicodeDecodeError:
+        return False
 
 
 def read_application_files(

@@ -4,6 +4,7 @@ import functools
 import json
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
@@ -43,6 +44,7 @@ from deploy.release.publish import (
     publish_release,
     upload_changed_files,
 )
+from deploy.release.published_secrets import compare_applications
 from deploy.release.signing import find_signing_key
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import (
@@ -243,14 +245,20 @@ def announce_and_publish(
     now = session.now()
     old_release = previous.release if previous else None
     in_effect = drop_expired_directives(old_release, now) if old_release else None
+    application_changes = compare_applications(
+        old_release, release, StateDir(folder or Path()).key_file
+    )
     if lines := describe_release_changes(in_effect, release):
+        lines += application_changes.lines
         lines += list_release_warnings(site, old_release, release)
-        lines.append(
+        for line in lines:
+            session.echo(line)
+        if application_changes.replaces_secret:
+            confirm_secret_change()
+        session.echo(
             f"Signing the release with {key}. You may be asked to enter a passphrase or to touch"
             " your security key."
         )
-    for line in lines:
-        session.echo(line)
     if code is not None and is_agent_downgrade(site, previous, code):
         click.echo(AGENT_DOWNGRADE_WARNING, err=True)
 
@@ -274,6 +282,19 @@ def announce_and_publish(
     else:
         session.echo(f"Release {current.generation} of {current.cluster} is published.")
     return publication
+
+
+def confirm_secret_change() -> None:
+    """At a terminal, ask before a published secret is replaced. Raise `CommandError` if refused."""
+    if not sys.stdin.isatty():
+        return
+    with suppress(click.Abort):
+        if click.confirm("Change or remove the published secrets as listed?", err=True):
+            return
+    raise CommandError(
+        "Nothing was published. If your copy of a secret is outdated, delete its file, so that the"
+        " cluster keeps the published value."
+    )
 
 
 def list_release_warnings(
@@ -336,7 +357,8 @@ def wait_and_report(
         session.echo(line)
     is_complete = is_request_complete(view, release, request)
     if session.as_json:
-        click.echo(json.dumps(build_json_result(publication, view, done=is_complete), indent=2))
+        result = build_json_result(publication, view, state.key_file, done=is_complete)
+        click.echo(json.dumps(result, indent=2))
     failure_exit_code = EXIT_NOT_APPLIED if view.is_reachable else unreachable_exit_code
     click.get_current_context().exit(0 if is_complete else failure_exit_code)
 
@@ -472,7 +494,9 @@ def describe_result(view: ClusterView, release: Release, request: ChangeRequest)
     yield view.summary
 
 
-def build_json_result(publication: Publication, view: ClusterView, *, done: bool) -> dict[str, Any]:
+def build_json_result(
+    publication: Publication, view: ClusterView, key_file: Path, *, done: bool
+) -> dict[str, Any]:
     """Return the `--json` output of a command that has published a release."""
     release = publication.after.release
     previous = publication.before.release if publication.before else None
@@ -480,7 +504,8 @@ def build_json_result(publication: Publication, view: ClusterView, *, done: bool
     return {
         "cluster": release.cluster,
         "generation": release.generation,
-        "changes": describe_release_changes(previous, release),
+        "changes": describe_release_changes(previous, release)
+        + compare_applications(previous, release, key_file).lines,
         "done": done,
         "nodes": {
             node.node: {"reached": node.is_reachable, "why_not": lagging_nodes.get(node.node, "")}

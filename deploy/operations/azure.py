@@ -55,6 +55,7 @@ from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import Settings
 from deploy.display.status import create_progress_display
 from deploy.release.publish import AGENT_DOWNGRADE_WARNING, cache_release, load_cached_release
+from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import find_signing_key, read_login_key, read_public_key
 from deploy.state_dir import apply_saved_region, compute_key_fingerprint, get_state_dir
 from deploy.util.environment import get_program_command
@@ -202,6 +203,8 @@ def compare_with_azure(
             # Another operator may have rotated the cluster key in that release.
             cache_release(state_dir.path, cluster.latest_release)
         validate_existing_group(cluster, adopt=adopt)
+        release = load_cached_release(state_dir.path) if cluster.group else None
+        cluster.secret_messages = review_secrets(settings.secrets, release, state_dir.key_file)
         validate_subnet(cluster)
         inspect_providers(cluster)
         if not cluster.unregistered_providers & CAPACITY_PROVIDERS:
@@ -385,6 +388,8 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
                 console.print(f"          {prefix}{line}")
     if unchanged_count:
         console.print(f"Unchanged resources: {unchanged_count}.")
+    for message in cluster.secret_messages:
+        console.print(message)
     if cluster.deferral_message:
         console.print(cluster.deferral_message)
     if cluster.is_downgrade:

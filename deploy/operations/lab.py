@@ -71,6 +71,7 @@ from deploy.release.publish import (
     load_cached_release,
     publish_release,
 )
+from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import (
     ensure_generated_key,
     find_signing_key,
@@ -121,6 +122,9 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     if "setup" in given or "demo" in given or secrets:
         setup = given.get("setup", ())
         overrides["setup"] = load_setup_files(setup, secrets, with_demo="demo" in given)
+        release = load_cached_release(LAB_STATE_DIR) if existing else None
+        for message in review_secrets(secrets, release, LAB_STATE_DIR / "cluster.key"):
+            console.print(message, markup=False)
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 
@@ -247,6 +251,8 @@ def publish_lab_release(lab: Lab) -> Release:
         current = drop_expired_directives(previous.release, now)
         for change in describe_release_changes(current, release):
             console.print(f"Rolling out a change to one node at a time: {change}")
+        for change in compare_applications(current, release, LAB_STATE_DIR / "cluster.key").lines:
+            console.print(change, markup=False)
 
     published = publish_release(
         site, previous, release, key=key, now=now, code=build_agent(), files=files

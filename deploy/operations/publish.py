@@ -49,6 +49,7 @@ from deploy.release.edit import (
     set_node_order,
 )
 from deploy.release.publish import SITE_DIR_NAME, DirectorySite, fetch_and_cache_release
+from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import (
@@ -150,11 +151,14 @@ def apply_config_file(
     settings: Settings,
     state_dir: Path | None,
     deferred_settings: Iterable[str] = (),
+    *,
+    is_quiet: bool = False,
 ) -> ReleaseDraft:
     """Return a draft of the next release with the `settings` that were loaded from `config`.
 
     The release is unchanged if the file is missing or names another cluster. `deferred_settings`
-    are left out, because the agents on the nodes do not support them yet.
+    are left out, because the agents on the nodes do not support them yet. `is_quiet` omits the
+    messages about secret files.
     """
     if settings.name != release.cluster or not config.exists():
         return ReleaseDraft(release, {}, "")
@@ -176,6 +180,9 @@ def apply_config_file(
     if "setup" in settings.explicit_names or settings.secrets:
         setup_files = read_application_files(settings.setup, settings.secrets)
     key_file = StateDir(state_dir or Path()).key_file
+    if not is_quiet:
+        for message in review_secrets(settings.secrets, release, key_file):
+            click.echo(message, err=True)
     try:
         return build_next_release(release, settings, setup_files, key_file, deferred_settings)
     except ConfigError as error:
@@ -288,8 +295,12 @@ def print_config_drift(session: ClusterSession, release: Release) -> None:
         if not SETTINGS_FILE.exists():
             return
         settings = load_validated_settings(SETTINGS_FILE, {})
-        draft = apply_config_file(release, SETTINGS_FILE, settings, session.state_dir)
+        draft = apply_config_file(
+            release, SETTINGS_FILE, settings, session.state_dir, is_quiet=True
+        )
         if changes := describe_release_changes(release, draft.release):
+            key_file = StateDir(session.state_dir).key_file
+            changes += compare_applications(release, draft.release, key_file).lines
             command = f"{get_program_command()} publish --config {SETTINGS_FILE}"
             session.echo(
                 f"{SETTINGS_FILE} has changes that are not applied to the cluster:"

@@ -10,7 +10,7 @@ signature authenticates them, and no digest of them is stored anywhere.
 import hmac
 import json
 import re
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from pathlib import Path
 
 from agent.config.release import Application
@@ -36,27 +36,61 @@ def build_application(
 ) -> Application:
     """Build a release's application entry: a version, encrypted checksums and encrypted secrets.
 
-    The same files and secrets always get the same version. The salt is carried over from the
-    previous entry, so that rotating the cluster key does not change the version.
+    The version is a digest whose salt is carried over from the previous entry, so that rotating the
+    cluster key does not change it. Unchanged files and secrets keep their version in any case.
     """
-    previous_list = None
-    if previous:
-        previous_list = decrypt_text(previous.encrypted_checksums, key_file, CHECKSUM_LIST_PATTERN)
-    if previous_list:
-        salt = previous_list.removeprefix("# ")[:SALT_CHARS]
-    else:
-        salt = compute_hmac(key_file.read_text(encoding="utf-8"), "application")[:SALT_CHARS]
     checksums = format_checksums(setup)
     secrets_text = format_secrets(secrets) if secrets else ""
+    salt, previous_checksums = decrypt_checksums(previous, key_file)
+    salt = salt or derive_salt(key_file)
     digest = compute_hmac(salt, checksums + secrets_text)[:VERSION_HASH_CHARS]
     version = f"{parse_version_label(setup)} {digest}".strip()
-    encrypted_checksums = encrypt_text(f"# {salt}\n{checksums}".rstrip("\n"), key_file)
+    encrypted_checksums = encrypt_checksums(salt, checksums, key_file)
     encrypted_secrets = encrypt_text(secrets_text, key_file) if secrets else ""
-    if previous and previous.version == version:
+    is_unchanged = (
+        previous_checksums == checksums and decrypt_secrets(previous, key_file) == secrets
+    )
+    if previous and (is_unchanged or previous.version == version):
         return previous._replace(
             encrypted_checksums=encrypted_checksums, encrypted_secrets=encrypted_secrets
         )
     return Application(version, encrypted_checksums, encrypted_secrets=encrypted_secrets)
+
+
+def derive_salt(key_file: Path) -> str:
+    """Return a salt for version digests that only the holders of this cluster key know."""
+    return compute_hmac(key_file.read_text(encoding="utf-8"), "application")[:SALT_CHARS]
+
+
+def encrypt_checksums(salt: str, checksums: str, key_file: Path) -> str:
+    """Encrypt the output of `sha256sum` together with the salt of the version digests."""
+    return encrypt_text(f"# {salt}\n{checksums}".rstrip("\n"), key_file)
+
+
+def decrypt_checksums(application: Application | None, key_file: Path) -> tuple[str, str]:
+    """Return an application's salt and checksums, or two empty strings if they are unreadable."""
+    if application is None:
+        return "", ""
+    text = decrypt_text(application.encrypted_checksums, key_file, CHECKSUM_LIST_PATTERN)
+    if not text:
+        return "", ""
+    comment, _, checksums = text.partition("\n")
+    return comment.removeprefix("# "), f"{checksums}\n"
+
+
+def parse_checksums(checksums: str) -> dict[str, str]:
+    """Return the digest of each file in the output of `sha256sum`, by file name."""
+    return {name: digest for digest, name in map(str.split, checksums.splitlines())}
+
+
+def decrypt_secrets(application: Application | None, key_file: Path) -> dict[str, bytes] | None:
+    """Return an application's secrets by name, or None if the key does not decrypt them."""
+    if application is None or not application.encrypted_secrets:
+        return {}
+    text = decrypt_text(application.encrypted_secrets, key_file, SECRETS_PATTERN)
+    if not text:
+        return None
+    return {name: b64decode(encoded) for name, encoded in json.loads(text).items()}
 
 
 def format_secrets(secrets: SecretFiles) -> str:

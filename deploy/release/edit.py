@@ -32,7 +32,6 @@ from agent.util.clocks import format_utc
 from agent.util.json_codec import from_json, json_fields, keys_to_attributes, to_json
 from deploy import PROJECT_NAME, CommandError
 from deploy.cluster.nodes_info import NodesInfo
-from deploy.cluster.secret_files import read_secret_files
 from deploy.cluster.settings import (
     CLUSTER_NAME_PATTERN,
     SERVICE_SETTING_NAMES,
@@ -46,6 +45,7 @@ from deploy.release.application_files import (
     reencrypt_application,
 )
 from deploy.release.bundle import bundle_modules
+from deploy.release.published_secrets import load_secrets
 from deploy.release.signing import (
     SIGNER_LINE_PATTERN,
     decrypt_text,
@@ -326,7 +326,7 @@ def apply_settings(
         changes |= dict.fromkeys(SERVICE_SETTING_NAMES)
         release = release._replace(application=None)
     elif "setup" in names:
-        secrets = read_secret_files(settings.secrets)
+        secrets = load_secrets(settings.secrets, release, key_file)
         application = build_application(setup, secrets, release.application, key_file)
         release = release._replace(application=application)
     release = release._replace(settings=change_node_settings(release.settings, changes))

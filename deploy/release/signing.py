@@ -43,6 +43,10 @@ MAX_KEY_COMMENT_CHARS = 100
 MAX_OUTPUT_LINE_CHARS = 300
 OPENSSL_SALT_BYTES = 8
 
+RECOVER_HINT = (
+    "To rebuild the cluster's state directory from a running node, run `active-passive recover"
+    " ADDRESS` with that node's address."
+)
 PUBLIC_KEY_HINT = "Use the key's .pub file, which has one line such as `ssh-ed25519 AAAA...`."
 PUBLIC_KEY_PATTERN = re.compile(r"(?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+={0,2})(?: (?P<comment>.*))?")
 SIGNER_LINE_PATTERN = re.compile(

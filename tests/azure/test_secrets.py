@@ -56,3 +56,30 @@ def test_empty_secret_file_is_rejected_before_deployment(operator):
     write_application(operator, SMALL_SETUP, {"db-password": b""})
     assert "db-password is empty" in operator.run("up", "--yes").expect_error()
     assert not list_mutations(operator.azure)
+
+
+def test_cluster_is_planned_and_vm_is_replaced_without_secret_files(operator):
+    write_application(operator, SMALL_SETUP, SECRETS)
+    operator.run("up", "--yes").expect_success()
+    for name in SECRETS:
+        (operator.folder / name).unlink()
+    del operator.azure.resources[
+        operator.azure.get_resource("virtualMachines", "node2")["id"].lower()
+    ]
+    for outcome in (
+        operator.deploy("plan"),
+        operator.deploy("user-data", "node2"),
+        operator.run("up", "--yes"),
+    ):
+        assert "db-password keeps its published value" in outcome.expect_success()
+    assert "active-passive.secrets" in operator.azure.get_custom_data("node2")
+    assert decrypt_published_secrets(operator) == format_secrets(SECRETS)
+    (operator.folder / "db-password").write_text("another")
+    assert "secret db-password: changed" in operator.run("plan").output
+
+
+def test_new_cluster_needs_its_secret_files(operator):
+    write_application(operator, SMALL_SETUP, SECRETS)
+    (operator.folder / "tls.key").unlink()
+    assert "tls.key does not exist" in operator.run("up", "--yes").expect_error()
+    assert not list_mutations(operator.azure)

@@ -191,7 +191,7 @@ def test_publishing_without_application_files_removes_the_application(app):
     app.write_files({"setup.sh": SCRIPT}, "start_seconds = 90", 'unhealthy = "stop"')
     app.publish()
     assert app.cluster.read_release().settings.by_name["start_seconds"] == 90
-    assert app.cluster.read_release().settings.stop_seconds is None
+    assert "stop_seconds" not in app.cluster.read_release().settings.by_name
     app.write_files({}, "start_seconds = 90")
     output = app.publish()
     assert "start_seconds: 90 -> none\n" in output
@@ -310,7 +310,7 @@ def test_local_config_edits_are_not_published_without_config_option(app, monkeyp
     result = app.cluster.run("publish")
     assert re.search(
         r"cluster\.toml has changes that are not applied to the cluster: "
-        r"application: none -> [0-9a-f]{8}; stop_seconds: none -> 20\. "
+        r"application: none -> [0-9a-f]{8}; stop_seconds: none -> 20; file setup\.sh: added\. "
         r"To apply them, run `.*publish --config cluster\.toml`\.\n",
         result.output,
     )

@@ -1,13 +1,18 @@
 """Test publishing the files of the `secrets` setting."""
 
 import json
+import os
+import pty
+import subprocess
+import sys
 from base64 import b64decode
 
 import pytest
 
-from deploy.cluster.secret_files import MAX_SECRETS_BYTES
+from deploy.cluster.secret_files import MAX_SECRETS_BYTES, find_secret_encoding_problem
 from deploy.release.application_files import SECRETS_PATTERN
 from deploy.release.signing import decrypt_text
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.support.secret_search import find_leaks, read_tree
@@ -101,7 +106,7 @@ def test_secret_of_maximum_size_can_be_published(app):
 @pytest.mark.parametrize(
     ("secrets", "setup", "message"),
     [
-        ({"a": None}, SETUP, "secret file a: No such file or directory. Create"),
+        ({"a": None}, SETUP, "file a does not exist, and no secret of that name is published"),
         ({"a": b"\n"}, SETUP, "/a is empty"),
         ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b is added. Move files"),
         ({"a:b": b"x"}, SETUP, "/a:b has an invalid name. Use at most 100 letters"),
@@ -131,3 +136,101 @@ def test_publishing_secrets_fails_if_cluster_key_is_missing(app):
     write_secrets(app, SECRETS)
     (app.cluster.state / "cluster.key").unlink()
     assert "cluster key is required to encrypt the files in" in publish_and_expect_error(app)
+
+
+def publish_at_terminal(app, typed):
+    """Run `publish` with a terminal as its input, and return the finished process."""
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, typed)
+    options = [f"--config={app.folder / 'cluster.toml'}", f"--cluster={app.cluster.state}"]
+    try:
+        return subprocess.run(
+            [sys.executable, "-m", "deploy", "publish", *options, f"--to={app.cluster.state}/site"],
+            stdin=terminal,
+            cwd=CHECKOUT_DIR,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+
+
+def test_publication_names_each_file_and_secret_that_differs(app):
+    write_secrets(app, SECRETS | {"same": b"1"}, SETUP | {"old.conf": "", "unit": "a"})
+    assert "secret db-password: added" in app.publish()
+    secrets = {"db-password": b"another", "token": b"a token", "same": b"1"}
+    write_secrets(app, secrets, SETUP | {"new.conf": "", "unit": "b"})
+    output = app.publish()
+    assert [line for line in output.splitlines() if line.startswith(("file ", "secret "))] == [
+        "file new.conf: added",
+        "file old.conf: removed",
+        "file unit: changed",
+        "secret db-password: changed",
+        "secret tls.key: removed",
+        "secret token: added",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("secrets", "typed", "is_published"),
+    [
+        ({"a": b"stale"}, b"\n", False),
+        ({"a": b"stale"}, b"\x04", False),
+        ({}, b"n\n", False),
+        ({"a": b"newer"}, b"y\n", True),
+        ({"a": b"current", "b": b"added"}, b"", True),
+    ],
+)
+def test_terminal_asks_before_secret_is_changed_or_removed(app, secrets, typed, is_published):
+    write_secrets(app, {"a": b"current"})
+    app.publish()
+    app.write_files(SETUP, 'name = "lab"', f"secrets = {json.dumps([*secrets])}")
+    for name, content in secrets.items():
+        (app.folder / name).write_bytes(content)
+    result = publish_at_terminal(app, typed)
+    assert result.returncode == (0 if is_published else 2), result.stderr
+    assert decrypt_published_secrets(app) == (secrets if is_published else {"a": b"current"})
+
+
+def test_secret_without_file_keeps_published_value(app):
+    write_secrets(app, SECRETS)
+    app.publish()
+    version = app.application.version
+    (app.folder / "db-password").unlink()
+    assert "db-password keeps its published value" in app.publish()
+    assert app.application.version == version
+    write_secrets(app, {"db-password": None, "tls.key": b"renewed"})
+    app.publish()
+    assert decrypt_published_secrets(app) == SECRETS | {"tls.key": b"renewed"}
+
+
+def test_nothing_is_published_if_kept_secret_cannot_be_decrypted(app):
+    write_secrets(app, SECRETS)
+    app.publish()
+    (app.folder / "db-password").unlink()
+    (app.cluster.state / "cluster.key").write_text("ab" * 32 + "\n")
+    assert "does not decrypt it" in publish_and_expect_error(app)
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        (b"password\r\n", "CR LF"),
+        ("password".encode("utf-8-sig"), "byte-order mark"),
+        ("password\r\n".encode("utf-16"), "UTF-16"),
+        ("password".encode("utf-16-le"), "UTF-16"),
+    ],
+)
+def test_secret_from_windows_editor_is_published_unchanged_with_warning(app, content, problem):
+    write_secrets(app, {"a": content})
+    (warning,) = (line for line in app.publish().splitlines() if "the secret a " in line)
+    assert problem in warning.partition(",")[0]
+    assert decrypt_published_secrets(app) == {"a": content}
+
+
+@pytest.mark.parametrize("content", [b"x", "p\xe4ss\n".encode(), b"\x80\1\r\n", b"\xff\xfe\1\0"])
+def test_plain_text_and_binary_secrets_get_no_warning(content):
+    assert find_secret_encoding_problem(content) == ""
