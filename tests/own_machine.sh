@@ -25,7 +25,7 @@ remove_cgroup() {
 trap remove_cgroup EXIT
 trap 'exit 143' TERM HUP
 # This shell is PID 1 and reaps orphans, so it must not exec the command.
-# shellcheck disable=SC2016 - expanded by the inner shell
+# shellcheck disable=SC2016 # expanded by the inner shell
 inner_script='
     # Unmount everything below /run first, because the new tmpfs would hide those mounts for good.
     sed -n "s,^[^ ]* \(/run/[^ ]*\) .*,\1,p" /proc/mounts | tac | xargs -r umount --lazy
@@ -37,7 +37,7 @@ inner_script='
     "$@" || exit $?
     exit 0'
 exec 3<&0 # a background command would otherwise get /dev/null as its input
-# shellcheck disable=SC2016 - expanded by the inner shell
+# shellcheck disable=SC2016 # expanded by the inner shell
 sh -c 'echo $$ >"$0/cgroup.procs" && exec "$@"' "$group" \
     setpriv --pdeathsig KILL unshare --cgroup --net --mount --pid --fork --kill-child --mount-proc \
     sh -euc "$inner_script" sh "$@" <&3 3<&- &

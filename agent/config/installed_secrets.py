@@ -1,6 +1,6 @@
 """Tells which application version a node's secrets belong to.
 
-agent/scripts/install_secrets.py installs the secrets, and describes the files that are read here.
+agent/setup/credentials.py installs the secrets, and writes the files that are read here.
 """
 
 from agent.util.files import read_optional_text
@@ -10,7 +10,7 @@ SECRET_NAMES_FILE = "active-passive.secrets"  # noqa: S105 - This is a file name
 """A version with secrets has this additional setup file, which lists only their names."""
 
 SECRETS_FAILURE_PREFIX = "could not install the secrets: "
-"""install_secrets.py begins its message in `setup.failed` with this text, so it must not change."""
+"""setup.py begins its message in `setup.failed` with this text, so it must not change."""
 
 
 def has_secrets(checksums: str) -> bool:
@@ -31,7 +31,7 @@ def read_setup_checksums(paths: Paths, version: str) -> str:
     # This file names the version whose secrets are installed.
     secrets_version = read_optional_text(paths.config_dir / "secrets.version")
     if not (paths.config_dir / "setup.done").exists():
-        # setup.sh is not done. It will install the secrets of the version in `setup.version`.
+        # setup.py is not done. It will install the secrets of the version in `setup.version`.
         secrets_version = read_optional_text(paths.config_dir / "setup.version") or secrets_version
         if not secrets_version:
             return checksums  # A first boot installs the secrets of the newest release.

@@ -20,6 +20,7 @@ umask 022
 output_dir=$1
 active_target=/etc/systemd/system/active.target
 unit_dir=${active_target%/*}
+search_path="@UNIT_DIRECTORIES@" # The list is in agent/service/unit_files.py.
 disk_unit=active-disk.service
 skip_missed_unit=skip-missed-runs@%n.service
 
@@ -51,7 +52,7 @@ write_start_guard() {
 # Usage: find_unit_file UNIT
 # Print the path of the unit's file or of its template, or /dev/null if there is none.
 find_unit_file() {
-    for directory in "$unit_dir" /run/systemd/system /usr/lib/systemd/system; do
+    for directory in $search_path; do
         for name in "$1" "${1%%@*}@.${1##*.}"; do
             if [ -f "$directory/$name" ]; then
                 echo "$directory/$name"
@@ -65,9 +66,8 @@ find_unit_file() {
 # Usage: list_drop_ins SERVICE
 # Print the paths of the service's drop-ins, in the order in which systemd applies them (systemd.unit(5)).
 list_drop_ins() {
-    directories="$unit_dir.control $unit_dir /run/systemd/system /usr/local/lib/systemd/system /usr/lib/systemd/system"
     # shellcheck disable=SC2086 # Each directory is one word.
-    aliases=$(find $directories -maxdepth 1 \( -lname "$1" -o -lname "*/$1" \) -printf '%f ' 2> /dev/null) || :
+    aliases=$(find $search_path -maxdepth 1 \( -lname "$1" -o -lname "*/$1" \) -printf '%f ' 2> /dev/null) || :
     names="$1 ${1%%@*}@.service $aliases"
     # The drop-ins of web-.service also apply to web-shop.service, and those of `service` to all services.
     prefix=${1%%@*}
@@ -77,7 +77,7 @@ list_drop_ins() {
     done
     # Of several files with the same name, only the first one counts.
     for name in $names service; do
-        for directory in $directories; do
+        for directory in $search_path; do
             for file in "$directory/$name.d"/*.conf; do
                 if [ -r "$file" ]; then
                     printf '%s\n' "${file##*/}$file"

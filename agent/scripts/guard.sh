@@ -14,8 +14,18 @@ fi
 # rules can match the user ID (ip-rule(8)), so a rule sends such connections to a table of `prohibit` routes. That table
 # lists only the nodes, because the application may need the same port on other hosts.
 table=70080 # This is above every port number and the small numbers that other software gives its tables.
+list_addresses='
+import json, re, sys
+content = json.load(open(sys.argv[1], "rb"))
+nodes = content["nodes"] if sys.argv[1].endswith("/release.json") else content
+for node in nodes.values():
+    for address in node["private_ip"], node["public_ip"]:
+        if re.fullmatch("[0-9.]+", address):
+            print(address)
+'
 latest_release=$(find releases -name release.json 2> /dev/null | sort -V | tail -n 1)
-addresses=$(grep -oE '"(private|public)_ip": "[0-9.]+"' "${latest_release:-nodes_info.json}" | cut -d '"' -f 4 | sort)
+addresses=$(python3 -I -S -c "$list_addresses" "${latest_release:-nodes_info.json}")
+addresses=$(echo "$addresses" | sort -u)
 if [ "$(ip route show table $table 2> /dev/null | cut -d ' ' -f 2 | sort)" != "$addresses" ]; then
     ip route flush table $table 2> /dev/null || :
     # shellcheck disable=SC2086 # Each address is one word.

@@ -1,18 +1,16 @@
 """Find the units that an earlier version of the application enabled, and the current one does not.
 
-setup.sh gives each of them a drop-in with `PartOf=active.target`. So they remain managed units, and
+setup.py gives each of them a drop-in with `PartOf=active.target`. So they remain managed units, and
 they and their dependencies keep their start guards. But the agent neither starts nor misses them.
 """
 
 from agent.service.dependencies import find_managed_units
 from agent.service.systemd import ACTIVE_TARGET, Units
-from agent.util.paths import Paths
-
-DROPPED_DROP_IN = "dropped-of-cluster.conf"
+from agent.util.paths import DROPPED_DROP_IN, Paths
 
 
 def list_dropped_units(paths: Paths) -> set[str]:
-    """Return the units that setup.sh has marked as no longer enabled by the application."""
+    """Return the units that setup.py has marked as no longer enabled by the application."""
     drop_ins = paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}")
     return {drop_in.parent.stem for drop_in in drop_ins}
 
@@ -20,7 +18,7 @@ def list_dropped_units(paths: Paths) -> set[str]:
 def find_retired_units(units: Units) -> set[str]:
     """Return the stopped units that are left over from an earlier version of the application.
 
-    setup.sh marks a unit as dropped, with a drop-in, when the application no longer enables it. The
+    setup.py marks a unit as dropped, with a drop-in, when the application no longer enables it. The
     result has these units, and the units that belong to the service only through them.
     """
     unused = {name for name, unit in units.items() if f"/{DROPPED_DROP_IN}" in unit["DropInPaths"]}

@@ -31,6 +31,14 @@ def list_unit_directories(paths: Paths) -> list[Path]:
     return [Path(paths.root, directory) for directory in UNIT_SEARCH_PATH]
 
 
+def list_static_unit_directories() -> list[str]:
+    """Return the unit directories that generator.sh may read, highest precedence first.
+
+    Generators run in parallel, so another one may still be writing to the remaining directories.
+    """
+    return [f"/{directory}" for directory in UNIT_SEARCH_PATH if "generator" not in directory]
+
+
 def list_installation_directories(paths: Paths) -> list[Path]:
     """Return the unit directories into which packages and administrators install files.
 

@@ -7,7 +7,7 @@ module is replaced by one that contains the texts as literals.
 from pathlib import Path
 
 SOURCE_ROOT = Path(__file__).resolve().parents[2]
-STANDALONE_PROGRAMS = ("disk.py", "download.py", "install_secrets.py", "port.py")
+STANDALONE_PROGRAMS = ("disk.py", "download.py", "port.py", "setup.py")
 EMBEDDED_FILES = {
     file.name: file.read_text(encoding="utf-8")
     for file in sorted(SOURCE_ROOT.glob("agent/*/*"))

@@ -55,7 +55,7 @@ SCRIPT_STATE_FILES = """
     setup setup.before setup.done setup.failed setup.run setup.said setup.secret setup.tries
     setup.enabled setup.lines setup.others setup.version secrets.names secrets.version
 """
-"""The shell scripts keep these files in /etc/bootstrap, next to the agent's own."""
+"""The scripts and setup.py keep these files in /etc/bootstrap, next to the agent's own."""
 
 FileDigests = dict[Path, set[str]]
 """The SHA-256 digests that the cluster wrote to each path. An empty set matches any content."""

@@ -1,5 +1,6 @@
 """Downloads releases (signed cluster configurations), verifies them and stores them."""
 
+import base64
 import contextlib
 import hashlib
 import json
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 import requests
 
 from agent import ConfigError
+from agent.config.decryption import decrypt_bytes
 from agent.config.keys import HEX_KEY_PATTERN, read_keys, write_keys
 from agent.config.nodes_info import read_nodes
 from agent.config.release import (
@@ -104,24 +106,23 @@ def decrypt_with_keys(
 ) -> str:
     """Decrypt base64 data with the newest key that yields text matching `expected`.
 
-    Returns "" if no key does. The timeout applies to each key. Raises `RequestError` if openssl
-    does not finish.
+    Returns "" if no key does. Raises `RequestError` if openssl does not finish in time.
     """
-    openssl = ["openssl", "enc", "-d", "-a", "-A", "-aes-256-cbc", "-pbkdf2", "-iter", "100000"]
-    for key in reversed(keys):
-        exit_code, output = run_command(
-            [*openssl, "-pass", "env:KEY"],
-            data.encode(),
-            timeout_seconds=timeout_seconds,
-            KEY=key.hex(),
-        )
-        if exit_code != 0:
-            continue
-        last_line = output.rpartition("\n")[2]  # openssl may print a warning before the text.
-        for text in (output, last_line):
-            if text and expected.fullmatch(text):
-                return text
-    return ""
+
+    def decode(plaintext: bytes) -> str:
+        return plaintext.decode(errors="replace").strip()
+
+    try:
+        ciphertext = base64.b64decode(data)
+    except ValueError:
+        return ""
+    plaintext = decrypt_bytes(
+        ciphertext,
+        keys,
+        lambda content: expected.fullmatch(decode(content)),
+        timeout_seconds=timeout_seconds,
+    )
+    return decode(plaintext or b"")
 
 
 def store_rotated_keys(releases: list[Release], paths: Paths) -> None:

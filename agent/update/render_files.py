@@ -4,13 +4,14 @@ import shlex
 from collections.abc import Iterable
 
 from agent.config.release import SIGNATURE_NAMESPACE
+from agent.service.unit_files import list_static_unit_directories
+from agent.update.compat_0_9 import FORWARDING_SETUP_SCRIPTS
 from agent.update.embedded_files import EMBEDDED_FILES
 
 NODE_SCRIPTS = (
     "download.py",
     "install.sh",
-    "setup.sh",
-    "install_secrets.py",
+    "setup.py",
     "health.sh",
     "stop.sh",
     "undo.sh",
@@ -69,6 +70,7 @@ def render_node_files(
     files = {
         **{f"/etc/systemd/system/{name}": text for name, text in units.items()},
         **{f"/etc/bootstrap/{name}": EMBEDDED_FILES[name] for name in scripts},
+        **FORWARDING_SETUP_SCRIPTS,
         GENERATOR_PATH: EMBEDDED_FILES["generator.sh"],
         "/etc/logrotate.d/bootstrap": EMBEDDED_FILES["logrotate.conf"],
         "/etc/needrestart/conf.d/bootstrap.conf": EMBEDDED_FILES["needrestart.conf"],
@@ -78,6 +80,8 @@ def render_node_files(
         "@OURS@": SIGNATURE_NAMESPACE,
         "@PORT@": str(cluster_port),
         "@URL@": shlex.quote(bootstrap_url),
+        '"@SITE@"': repr(bootstrap_url),
+        "@UNIT_DIRECTORIES@": " ".join(list_static_unit_directories()),
     }
     substitutions |= build_period_substitutions(period_seconds)
     if cluster_port != 80:

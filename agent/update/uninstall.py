@@ -9,7 +9,7 @@ from agent import ConfigError
 from agent.config.release import SIGNATURE_NAMESPACE
 from agent.config.settings import AgentSettings
 from agent.protocol.marker import remove_markers
-from agent.service.dropped_units import DROPPED_DROP_IN, list_dropped_units
+from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.update.install import get_apache_instance, list_boot_units
@@ -17,7 +17,7 @@ from agent.update.manifest import is_file_unmodified, list_state_files, read_own
 from agent.update.render_files import DEDICATED_APACHE_UNUSED_DIRS
 from agent.util.commands import run_logged_command
 from agent.util.files import read_optional_text
-from agent.util.paths import Paths
+from agent.util.paths import DROPPED_DROP_IN, Paths
 
 REMOVE_PORT_GUARD_COMMAND = "ip rule delete table 70080; ip route flush table 70080; true"
 """This removes the routing rule and table that guard.sh creates."""

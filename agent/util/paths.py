@@ -2,6 +2,9 @@
 
 from pathlib import Path
 
+DROPPED_DROP_IN = "dropped-of-cluster.conf"
+"""This drop-in marks a unit that the application no longer enables."""
+
 
 class Paths:
     """The paths of the agent's files. Tests pass a temporary directory as `root`."""
@@ -140,7 +143,7 @@ class Paths:
         """Set the paths that track the systemd units of the operator's service."""
         # This file lists the units that belong to the service.
         self.managed_units = self.config_dir / "service"
-        # setup.sh puts a drop-in here for each unit that the application no longer enables.
+        # setup.py puts a drop-in here for each unit that the application no longer enables.
         self.dropped_units_dir = Path(self.root, "etc/systemd/system.control")
         # This file lists the units that an operator has stopped.
         self.manually_stopped_units = self.config_dir / "stopped"

@@ -22,7 +22,7 @@ CHECKSUM_FILE_NAME = "setup.sha256"
 """The file that lists the checksums of the setup files, in `sha256sum` format."""
 
 FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
-MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/setup.sh has the same limit.
+MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/download.py has the same limit.
 EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")
 
 

@@ -18,7 +18,9 @@ from operator import itemgetter
 from pathlib import Path
 
 AGENT_ENTRY_MODULE = "agent/loader.py"
-DISK_ENTRY_MODULE = "agent/disk/disk.py"  # The agent embeds this separate program as text.
+# The agent embeds these separate programs as text.
+DISK_ENTRY_MODULE = "agent/disk/disk.py"
+SETUP_ENTRY_MODULE = "agent/setup/setup.py"
 EMBEDDED_FILES_MODULE = "agent/update/embedded_files.py"
 MODULE_SEPARATOR = "# " + "-" * 48
 STRING_OR_COMMENT_PATTERN = re.compile(
@@ -62,7 +64,8 @@ def render_embedded_files(checkout: Path) -> str:
     In the bundle it replaces the module that reads those files from the checkout.
     """
     files = runpy.run_path(str(checkout / EMBEDDED_FILES_MODULE))["EMBEDDED_FILES"]
-    files["disk.py"] = bundle_modules(checkout, DISK_ENTRY_MODULE)
+    for program in (DISK_ENTRY_MODULE, SETUP_ENTRY_MODULE):
+        files[Path(program).name] = bundle_modules(checkout, program)
     entries = (f"    {name!r}: r'''{text}'''," for name, text in files.items())
     return "\n".join(
         ["# The texts of a node's other files.\n\n\nEMBEDDED_FILES = {", *entries, "}"]

@@ -6,8 +6,8 @@ import os
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.agent_source import insert_after_definition
 from tests.agent.support.loader import SOURCE, ConfigError
-from tests.agent.support.world import insert_after_definition
 
 SETTINGS = "is not a known setting. Valid settings are period_seconds, look_seconds, "
 DIVISORS = "period_seconds must be a divisor of 60 and at least 2"

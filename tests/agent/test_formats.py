@@ -8,7 +8,6 @@ import dataclasses
 import io
 import json
 import os
-import re
 import time
 from pathlib import Path
 
@@ -22,7 +21,6 @@ from tests.agent.support import loader
 from tests.support.recordings import assert_keeps_recorded_values, find_changes
 
 RECORDED = Path(__file__).parent / "recorded/0.8.0"
-CHECKOUT = Path(__file__).parents[2]
 
 RELEASES = {
     "release.json": examples.RELEASE,
@@ -187,6 +185,15 @@ def test_election_state_and_term_are_written_as_in_golden_files(machine, paths):
     assert_recorded("term", paths.highest_voted_term.read_bytes())
 
 
+def test_election_state_gains_no_key(machine, paths):
+    """After a rollback, an agent discards a state with an unknown key, and then may not vote."""
+    machine.save_state(examples.STATE)
+    assert (
+        json.loads(paths.state.read_text()).keys()
+        == json.loads(read_recording("state.json")).keys()
+    )
+
+
 def test_election_state_is_parsed_from_golden_file(paths):
     install_recording("state.json", paths.state)
     assert loader.load_state(paths, examples.SETTINGS.timing) == examples.STATE
@@ -224,12 +231,10 @@ def test_election_state_with_default_values_matches_golden_file(machine, paths):
         (dataclasses.replace(examples.STATE, is_candidate=False), False),
     ],
 )
-def test_grep_in_unit_file_recognizes_idle_node_from_state_file(machine, paths, state, is_idle):
-    unit = (CHECKOUT / "systemd/loader.service").read_text()
-    pattern = re.search(r'grep -q "([^"]+)" state\.json', unit)[1]
+def test_unit_file_up_to_0_9_recognizes_idle_node_from_state_file(machine, paths, state, is_idle):
+    """That loader.service searches for this text. It runs a new agent until it is replaced."""
     machine.save_state(state)
     text = paths.state.read_text()
-    assert bool(re.search(pattern, text)) == is_idle
     assert ('"asks": false, "role": "",' in text) == is_idle
 
 

@@ -6,9 +6,11 @@ import time
 
 import pytest
 
+from agent.config.decryption import decrypt_bytes
 from agent.config.release import Application
 from agent.features.application import manifest
 from agent.util.background import BackgroundTasks
+from agent.util.commands import CommandTimeoutError
 from agent.util.paths import Paths
 from deploy.release.signing import encrypt_text
 
@@ -53,3 +55,10 @@ def test_decryption_fails_without_openssl(decrypter, application, monkeypatch, t
     monkeypatch.setenv("PATH", str(tmp_path))
     assert decrypter.decrypt(application, WAIT_SECONDS) is None
     assert decrypter.has_failed(application)
+
+
+def test_timeout_applies_to_all_keys_together(fake_program):
+    """Each key takes a tenth of the timeout, so only their sum can exceed it."""
+    fake_program("openssl", "sleep 0.02; exit 1")
+    with pytest.raises(CommandTimeoutError):
+        decrypt_bytes(b"ciphertext", [bytes(32)] * 20, bool, timeout_seconds=0.2)

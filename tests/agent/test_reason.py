@@ -6,9 +6,9 @@ import pytest
 
 from deploy.status.hints import format_hint
 from tests.agent.support import loader
+from tests.agent.support.agent_source import insert_after_definition
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.loader import Reason
-from tests.agent.support.world import insert_after_definition
 
 FAILED = Reason("service_failed", "its service failed: a.service", unit="a.service", disk="")
 

@@ -14,8 +14,9 @@ from functools import partial
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.agent_source import insert_after_definition
 from tests.agent.support.loader import SOURCE
-from tests.agent.support.world import REAL_RUN_COMMAND, insert_after_definition, kill_at_step
+from tests.agent.support.world import REAL_RUN_COMMAND, kill_at_step
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 from agent import __version__
 from agent.update.embedded_files import EMBEDDED_FILES
 from deploy.cluster.plan import Probe
-from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
+from deploy.release.bundle import DISK_ENTRY_MODULE, SETUP_ENTRY_MODULE, bundle_modules
 from deploy.release.edit import build_agent
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support.imports import list_defined_names
@@ -21,6 +21,7 @@ from tests.support.packaging import run_command
 
 SOURCE = build_agent().decode()
 DISK_SOURCE = bundle_modules(CHECKOUT_DIR, DISK_ENTRY_MODULE)
+SETUP_SOURCE = bundle_modules(CHECKOUT_DIR, SETUP_ENTRY_MODULE)
 AGENT = CHECKOUT_DIR / "agent"
 FILES = {path.relative_to(AGENT).as_posix(): path for path in AGENT.glob("**/*.py")}
 MODULES = {
@@ -28,15 +29,20 @@ MODULES = {
     for name, path in FILES.items()
     if not name.endswith("/__init__.py")  # These contain only a docstring.
 }
-DISK_MODULES = {name: MODULES.pop(name) for name in [*MODULES] if name.startswith("disk/")}
-# These are standalone programs.
-for name in ("scripts/download.py", "scripts/install_secrets.py", "scripts/port.py"):
-    del MODULES[name]
-TEXTS = EMBEDDED_FILES | {"disk.py": DISK_SOURCE}
+STANDALONE_MODULES = {"scripts/download.py", "scripts/port.py"}
+TEXTS = EMBEDDED_FILES | {"disk.py": DISK_SOURCE, "setup.py": SETUP_SOURCE}
 MODULES["update/embedded_files.py"] = ast.parse(
     f"'The texts themselves'\nEMBEDDED_FILES = {TEXTS!r}"
 )
-PROGRAMS = (SOURCE, MODULES), (DISK_SOURCE, DISK_MODULES)
+PROGRAMS = {"loader.py": SOURCE, "disk.py": DISK_SOURCE, "setup.py": SETUP_SOURCE}
+
+
+def list_headings(program):
+    """Return the modules in a program, without those of the programs that it embeds."""
+    source = PROGRAMS[program]
+    for embedded in PROGRAMS.keys() - {program}:
+        source = source.replace(PROGRAMS[embedded], "")
+    return re.findall(r"^# -+ agent/([\w/]+\.py)$", source, re.M)
 
 
 class DocstringRemover(ast.NodeTransformer):
@@ -53,13 +59,17 @@ def dump_statements(code):
     return [ast.dump(node) for node in nodes if not isinstance(node, ast.Import | ast.ImportFrom)]
 
 
-def test_bundle_contains_every_module_exactly_once():
-    headings = re.findall(r"^# -+ agent/([\w/]+\.py)$", SOURCE, re.M)
-    assert sorted(headings) == sorted([*MODULES, *DISK_MODULES])
-    assert headings[-1] == "loader.py"
-    for source, modules in PROGRAMS:
-        expected = [each for code in modules.values() for each in dump_statements(code)]
-        assert sorted(dump_statements(ast.parse(source))) == sorted(expected)
+def test_every_module_is_part_of_a_program():
+    bundled = {name for program in PROGRAMS for name in list_headings(program)}
+    assert bundled == MODULES.keys() - STANDALONE_MODULES
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_bundle_contains_each_of_its_modules_exactly_once(program):
+    headings = list_headings(program)
+    assert headings[-1].endswith(program)
+    expected = [each for name in set(headings) for each in dump_statements(MODULES[name])]
+    assert sorted(dump_statements(ast.parse(PROGRAMS[program]))) == sorted(expected)
 
 
 def test_bundle_keeps_only_usage_text_and_module_headings():
@@ -74,12 +84,14 @@ def test_bundle_keeps_only_usage_text_and_module_headings():
     tokens = tokenize.generate_tokens(io.StringIO(SOURCE).readline)
     comments = [token.string for token in tokens if token.type == tokenize.COMMENT]
     assert comments[0] == "#!/usr/bin/env python3"
-    assert len(comments) == 1 + 2 * len(MODULES)  # A heading has a path and a summary.
+    assert len(comments) == 1 + 2 * len(list_headings("loader.py"))  # A path and a summary each.
 
 
-@pytest.mark.parametrize(("source", "modules"), PROGRAMS, ids=["loader.py", "disk.py"])
-def test_bundle_has_no_duplicate_or_undefined_names(source, modules):
-    found = Counter(name for code in modules.values() for name in list_defined_names(code.body))
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_bundle_has_no_duplicate_or_undefined_names(program):
+    source = PROGRAMS[program]
+    modules = [MODULES[name] for name in list_headings(program)]
+    found = Counter(name for code in modules for name in list_defined_names(code.body))
     assert "main" in found
     assert [name for name, count in found.items() if count > 1] == []
     imports = [

@@ -22,7 +22,7 @@ LAYERS = {
     "the operator's service": ("agent.service",),
     "marker and state formats": ("agent.protocol",),
     "election rules": ("agent.rules",),
-    "standalone programs": ("agent.disk", "agent.scripts"),
+    "standalone programs": ("agent.disk", "agent.scripts", "agent.setup"),
     "agent updates": ("agent.update",),
     "agent runtime": ("agent.runtime",),
     "optional features": ("agent.features", "agent.features.application"),

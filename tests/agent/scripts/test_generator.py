@@ -14,7 +14,7 @@ from tests.docs.support.examples import find_unit_errors
 from tests.support.packaging import run_command
 
 CHECKOUT = Path(__file__).parents[3]
-SCRIPT = (CHECKOUT / "agent" / "scripts" / "generator.sh").read_text(encoding="utf-8")
+SCRIPT = loader.render_node_files(20, 80, "", ())[loader.GENERATOR_PATH]
 START_GUARD = """[Unit]
 ConditionPathExists=/run/bootstrap/starts
 ConditionPathExists=!/run/bootstrap/held/%n
@@ -65,6 +65,7 @@ class Node:
         self.script = root / "generator"
         self.record = root / "service"
         script = SCRIPT.replace("/etc/systemd/system", str(self.units))
+        script = script.replace(" /usr/local/", f" {root}/usr/local/")
         self.script.write_text(script.replace("/etc/bootstrap/service", str(self.record)))
         self.script.chmod(0o755)
 
@@ -191,6 +192,14 @@ def test_exec_stop_of_killed_unit_runs_before_unit_starts_again(node, tmp_path):
         (tmp_path / "killed").write_text(killed)
         assert subprocess.run(shlex.split(line), check=False).returncode == 0
         assert (tmp_path / "a b").exists() == is_rerun
+
+
+def test_unit_that_is_installed_in_usr_local_gets_its_cleanup(node, tmp_path):
+    node.enable("tunnel.service")
+    unit = tmp_path / "usr/local/lib/systemd/system/tunnel.service"
+    unit.parent.mkdir(parents=True)
+    unit.write_text(f"{WRITER}RemainAfterExit=yes\nExecStop=/bin/clean\n")
+    assert "/bin/clean" in node.run_generator()["tunnel.service.d/left-by-stop-of-cluster.conf"]
 
 
 @pytest.mark.parametrize(

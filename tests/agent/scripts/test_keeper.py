@@ -15,12 +15,13 @@ from typing import NamedTuple
 
 import pytest
 
+from agent.update.render_files import GENERATOR_PATH, render_node_files
+
 pytestmark = pytest.mark.slow
 
 CHECKOUT = Path(__file__).parents[3]
-STOP, GENERATOR = (
-    (CHECKOUT / "agent/scripts" / f"{name}.sh").read_text() for name in ("stop", "generator")
-)
+STOP = (CHECKOUT / "agent/scripts/stop.sh").read_text()
+GENERATOR = render_node_files(20, 80, "", ())[GENERATOR_PATH]
 SYSTEMD = Path("/lib/systemd/systemd")
 CAPABILITIES = "--bounding-set=-all,+dac_override,+fowner"  # As in loader.service.
 FENCE_SECONDS = 2.0  # The time from the last renewal until all processes are killed.

@@ -1,18 +1,18 @@
-"""Test the script that sets up the application on a node, by running it against a directory.
+"""Test the program that sets up the application on a node, by running it against a directory.
 
-A fake `sleep` records the retry delays and ends the script after a given number of attempts.
+A fake `sleep` records the retry delays and ends the program after a given number of attempts.
 """
 
 import os
 import re
 import signal
 import subprocess
+import sys
 from typing import NamedTuple
 
 import pytest
 import yaml
 
-from agent.update.render_files import render_node_files
 from deploy import CommandError
 from deploy.cluster.setup_files import (
     format_checksums,
@@ -21,6 +21,7 @@ from deploy.cluster.setup_files import (
 )
 from deploy.release.signing import run_openssl_enc
 from deploy.util.checkout import CHECKOUT_DIR
+from tests.agent.support import loader
 from tests.deploy.support.user_data import make_user_data
 from tests.support.http_server import NOT_FOUND, Page, open_web_servers
 
@@ -33,7 +34,7 @@ echo "$1" >> "${0%/*}/slept"
 """
 UNIT = (CHECKOUT_DIR / "systemd" / "setup.service").read_text(encoding="utf-8")
 ENVIRONMENT = dict(re.findall("^Environment=(.+?)=(.*)$", UNIT, re.MULTILINE))
-SCRIPT = "/etc/bootstrap/setup.sh"
+PROGRAMS = ("setup.py", "setup.sh", "install_secrets.py")
 WANTS = "systemd/system/active.target.wants"
 ENABLES = """#!/bin/sh
 set -eu
@@ -58,6 +59,7 @@ class Node:
         self.etc = root / "etc/bootstrap"
         self.bin = root / "bin"
         self.site = site
+        self.command = [sys.executable, "-S", str(self.etc / "setup.py")]
         for folder in (self.etc, self.bin):
             folder.mkdir(parents=True)
         (self.bin / "sleep").write_text(SLEEP)
@@ -66,12 +68,25 @@ class Node:
         for path in self.bin.iterdir():
             path.chmod(0o755)
 
+    def localize(self, program):
+        """Return a program's text, changed to use this directory and the fake `sleep`."""
+        for original, replacement in (
+            ("/usr/bin/python3", sys.executable),
+            ("/etc/bootstrap", str(self.etc)),
+            ("SetupPaths()", f"SetupPaths({str(self.root)!r})"),
+            ("time.sleep(delay_seconds)", "subprocess.run(['sleep', str(delay_seconds)])"),
+        ):
+            program = program.replace(original, replacement)
+        return program
+
     def write_first_boot_files(self, setup, *, room=True):
         """Write the first-boot files. Without `room`, omit the contents of `setup`."""
         url = f"{self.site.url}/bootstrap"
-        script = render_node_files(20, 80, url, ())[SCRIPT]
+        node_files = loader.render_node_files(20, 80, url, ())
+        for name in PROGRAMS:
+            (self.etc / name).write_text(self.localize(node_files[f"/etc/bootstrap/{name}"]))
         written = yaml.safe_load(make_user_data(bootstrap_url=url, setup=setup))["write_files"]
-        for file in [*written, {"path": SCRIPT, "content": script, "permissions": "0644"}]:
+        for file in written:
             path = self.etc / re.sub("/etc/bootstrap/(first-boot/)?", "", file["path"])
             if path.is_relative_to(self.etc) and (room or path.parent == self.etc):
                 path.parent.mkdir(exist_ok=True)
@@ -85,18 +100,18 @@ class Node:
         }
 
     def start_setup(self, max_attempts):
-        """Start the script of setup.service, for at most `max_attempts` attempts."""
+        """Start the program of setup.service, for at most `max_attempts` attempts."""
         (self.bin / "most").write_text(f"{max_attempts}")
         (self.bin / "slept").unlink(missing_ok=True)
         return subprocess.Popen(
-            ["sh", str(self.etc / "setup.sh")],
+            self.command,
             env={
-                **{"PATH": f"{self.bin}:{os.environ['PATH']}", "LC_ALL": "C", "NO_PROXY": "*"},
+                **{"PATH": f"{self.bin}:{os.environ['PATH']}", "NO_PROXY": "*"},
                 **ENVIRONMENT,
             },
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            text=True,
+            errors="replace",
             start_new_session=True,
         )
 
@@ -215,6 +230,34 @@ def test_retried_application_install_starts_from_unmodified_files(node, *, room)
     assert result.output.count("app.conf\nsetup.sh\nname = @NODE@\n") == 2
     assert (node.etc / "app.conf").read_text() == "name = node1\n"
     assert {path.name: path.read_bytes() for path in (node.etc / "setup").iterdir()} == setup
+
+
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [(b"#!/no/such/shell\n", 127), (b"#!/bin/sh\nkill -KILL $$\n", 128 + signal.SIGKILL)],
+)
+def test_script_that_cannot_finish_is_reported_with_the_exit_code_of_a_shell(node, script, code):
+    node.write_first_boot_files({"setup.sh": script})
+    node.run_setup()
+    assert node.failed.startswith(f"setup.sh failed (exit code {code})\n")
+
+
+def test_binary_output_and_long_lines_do_not_disturb_the_installation(node):
+    script = b"#!/bin/sh\nhead -c 300000 /dev/zero\nprintf '\\n\\377 end'\nexit 1\n"
+    node.write_first_boot_files({"setup.sh": script})
+    assert node.run_setup().slept == [5]
+    assert (node.etc / "setup.said").read_bytes() == b"\xff end\n"
+
+
+def test_script_inherits_no_locale_from_python(node):
+    node.write_first_boot_files({"setup.sh": b"#!/bin/sh\nenv | grep -c ^LC_\nexit 0\n"})
+    assert node.run_setup().output == "0\n"
+
+
+def test_process_that_the_script_leaves_running_does_not_delay_the_success(node):
+    script = b"#!/bin/sh\n(until [ -e ../setup.done ]; do /bin/sleep 0.02; done; echo late) &\n"
+    node.write_first_boot_files({"setup.sh": script})
+    assert node.run_setup() == ScriptResult(0, "late\n", [])
 
 
 def test_killed_application_installer_can_be_rerun(node):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 from datetime import datetime
@@ -229,17 +230,17 @@ def test_stopping_agent_unit_on_active_node_waits_for_agent_to_exit(
     )
     if leaving:
         (tmp_path / "leaving").touch()
-    script = read_unit("loader.service")["Service"]["ExecStop"].removeprefix("-/bin/sh -c ")[1:-1]
-    script = script.replace("\\\n", "").replace("/run/bootstrap", str(tmp_path))
-    agent = subprocess.Popen(["sleep", "10"])
-    stop = subprocess.Popen(["sh", "-c", script], env={**os.environ, "MAINPID": str(agent.pid)})
+    line = read_unit("loader.service")["Service"]["ExecStop"].removeprefix("-")
+    line = line.replace("\\\n", "").replace("$$", "$").replace("/run/bootstrap", str(tmp_path))
+    agent = subprocess.Popen(["sleep", "600"])
+    stop = subprocess.Popen(shlex.split(line), env={**os.environ, "MAINPID": str(agent.pid)})
     try:
         if waits:
             with pytest.raises(subprocess.TimeoutExpired):
                 stop.wait(0.3)
             agent.kill()
             agent.wait()
-        stop.wait(5)
+        stop.wait(30)
     finally:
         agent.kill()
         agent.wait()

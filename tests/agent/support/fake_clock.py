@@ -103,7 +103,7 @@ def make_request_method(clock):
 
 
 def without_timeout(run_command):
-    """Wrap the agent's `run_command` so that a busy host can't make it time out."""
+    """Wrap a function that runs a program, so that a busy host can't make it time out."""
 
     return lambda *args, **options: run_command(*args, **(options | {"timeout_seconds": LONG}))
 
@@ -161,6 +161,7 @@ def install_clock(agent, clock):
     patched = ExistingGlobals(agent)
     patched.time = clock
     patched.run_command = without_timeout(agent.run_command)
+    patched.decrypt_bytes = without_timeout(agent.decrypt_bytes)
     patched.queue = SimpleNamespace(
         SimpleQueue=make_queue_class(clock, agent.RequestError), Empty=queue.Empty
     )

@@ -16,7 +16,6 @@ import itertools
 import json
 import multiprocessing
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -34,6 +33,7 @@ from typing import NamedTuple
 import requests
 
 from tests.agent.support import loader
+from tests.agent.support.agent_source import replace_once
 from tests.agent.support.fake_clock import (
     LONG,
     Clock,
@@ -230,19 +230,8 @@ def localize_agent(source, root, metadata_url):
         ('root: str = "/"', f"root: str = {root!r}"),
         ("http://169.254.169.254/metadata", metadata_url),
     ):
-        assert source.count(original) == 1, original
-        source = source.replace(original, replacement)
+        source = replace_once(source, original, replacement)
     return source
-
-
-def insert_after_definition(source, name, code):
-    """Return `source` with `code` after the top-level function or class `name`.
-
-    `code` can redefine `name`, so a test can change the agent without quoting any function body.
-    """
-    pattern = rf"^(?:def|class) {name}\b.*?\n\n\n(?=\S)"
-    (definition,) = re.finditer(pattern, source, re.MULTILINE | re.DOTALL)
-    return f"{source[: definition.end()]}{code}\n\n\n{source[definition.end() :]}"
 
 
 def enter_mount_namespace(script, exit_script):
@@ -721,6 +710,7 @@ def open_world(root, monkeypatch, *, real_clock=False, **options):
         now = PROCESSES.Value("d", loader.read_boot_clock(), lock=False)
         ExistingGlobals(loader, monkeypatch).time = Clock(now, time.time() - now.value)
         ExistingGlobals(loader, monkeypatch).run_command = without_timeout(REAL_RUN_COMMAND)
+        ExistingGlobals(loader, monkeypatch).decrypt_bytes = without_timeout(loader.decrypt_bytes)
         monkeypatch.setattr(requests.Session, "request", make_request_method(loader.time))
     with open_web_servers() as cloud:
         world = World(root, cloud, **options)

@@ -1,4 +1,4 @@
-"""Test how setup.sh installs an application's secrets, by running it against a directory."""
+"""Test how setup.py installs an application's secrets, by running it against a directory."""
 
 import json
 import os
@@ -7,7 +7,6 @@ import shutil
 import pytest
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
-from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.json_codec import to_json
 from deploy.release.application_files import build_application
 from tests.agent.scripts.test_setup import Node
@@ -30,7 +29,6 @@ class SecretsNode(Node):
         self.credstore = self.etc.parent / "credstore"
         self.operator_key = root / "operator.key"
         self.write_first_boot_files({"setup.sh": SCRIPT})
-        (self.etc / "install_secrets.py").write_text(EMBEDDED_FILES["install_secrets.py"])
         shutil.copy(self.etc / "cluster.key", self.operator_key)
 
     def store_release(self, secrets):
@@ -50,7 +48,7 @@ class SecretsNode(Node):
         return self.run_setup()
 
     def select_version(self, secrets):
-        """Prepare a new version for setup.sh, as the agent does when it is this node's turn."""
+        """Prepare a new version for setup.py, as the agent does when it is this node's turn."""
         setup, version = self.store_release(secrets)
         self.switch_version(setup)
         (self.etc / "setup.version").write_text(f"{version}\n")
@@ -91,6 +89,15 @@ def test_application_update_leaves_unrelated_secrets_untouched(node):
     assert node.is_done
     assert node.read_secrets() == {"mine": b"mine"}
     assert not [*node.etc.glob("secrets.*")]
+
+
+def test_copies_left_by_interrupted_writes_are_deleted(node):
+    node.boot(FIRST)
+    for name in (".tls.key.tmp", ".db-password.cluster-tmp"):
+        (node.credstore / name).write_bytes(b"a part of a secret")
+    node.select_version(SECOND)
+    node.run_setup()
+    assert node.read_secrets() == SECOND
 
 
 def test_application_without_secrets_does_not_create_credstore(node):

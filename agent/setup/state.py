@@ -1,0 +1,82 @@
+"""The files in /etc/bootstrap that record the progress of an installation.
+
+After a rollback, an older version of this program continues from these files. So their names, their
+formats and the order in which they are written must not change.
+"""
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from agent.util.files import write_atomic
+from agent.util.paths import Paths
+
+
+class SetupError(Exception):
+    """An attempt has failed. The message is published, so it never quotes a program or a secret.
+
+    All versions of the agent parse the form "[fetching ]NAME failed (exit code N)".
+    """
+
+
+class SetupPaths(Paths):
+    """The paths of the agent, and those that the installation of the application uses."""
+
+    def __init__(self, root: str = "/") -> None:
+        super().__init__(root)
+        # The agent writes the version, if it comes from a release. Its files are then encrypted.
+        self.version = self.config_dir / "setup.version"
+        # It also lists the files of earlier versions, back to the last one that succeeded.
+        self.earlier_checksums = self.config_dir / "setup.before"
+
+        self.files_dir = self.config_dir / "setup"
+        self.download = self.config_dir / "setup.secret"
+        # The setup script runs in this copy of the application's files.
+        self.work_dir = self.config_dir / "setup.run"
+
+        # While this flag exists, the agent does not switch to another version.
+        self.attempt_flag = self.config_dir / "setup.tries"
+        self.done_flag = self.config_dir / "setup.done"
+        # The agent publishes why the last attempt failed.
+        self.failure = self.config_dir / "setup.failed"
+        # Only root can read the last line of output, because it might contain a password.
+        self.last_output = self.config_dir / "setup.said"
+
+        # The links by which a setup script has enabled units, as in active.target.wants/a.service.
+        self.enabled_links = self.config_dir / "setup.enabled"
+        # This file exists during an attempt, and lists all links from before the script ran.
+        self.other_links = self.config_dir / "setup.others"
+        self.unit_dir = self.agent_unit.parent
+        # A package enables its units only when it is first installed. Debian records the links.
+        self.package_links_dir = Path(root, "var/lib/systemd/deb-systemd-helper-enabled")
+
+        # systemd's `LoadCredential=` looks for secrets in this directory.
+        self.credential_dir = Path(root, "etc/credstore")
+        # These name the secrets that belong to the cluster, and their version once all are stored.
+        self.secret_names = self.config_dir / "secrets.names"
+        self.secrets_version = self.config_dir / "secrets.version"
+
+
+def read_lines(path: Path) -> list[str]:
+    """Return the non-empty lines of a file, or an empty list if it does not exist."""
+    try:
+        text = path.read_text(encoding="utf-8", errors="surrogateescape")
+    except FileNotFoundError:
+        return []
+    return [line for line in text.splitlines() if line]
+
+
+def write_lines(path: Path, lines: Iterable[str]) -> None:
+    """Replace a file with the distinct lines in sorted order. It survives a power failure."""
+    text = "".join(f"{line}\n" for line in sorted(set(lines)))
+    write_atomic(path, text.encode(errors="surrogateescape"), sync=True)
+
+
+def read_checksums(path: Path) -> dict[str, str]:
+    """Return the SHA-256 of each file name in a list that has the format of `sha256sum`."""
+    entries = (line.partition("  ") for line in read_lines(path))
+    return {name: digest for digest, _, name in entries}
+
+
+def read_version(paths: SetupPaths) -> str:
+    """Return the hash of the version to install, or "" for the files of a first-boot document."""
+    return "".join(read_lines(paths.version))

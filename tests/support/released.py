@@ -1,0 +1,16 @@
+"""Read the source of a released version from the repository's history."""
+
+import subprocess
+
+import pytest
+
+from deploy.util.checkout import CHECKOUT_DIR
+
+
+def read_released_file(commit, path):
+    """Return a file as a commit had it. Skip the test in a checkout without that commit."""
+    command = ["git", "-c", "safe.directory=*", "show", f"{commit}:{path}"]
+    result = subprocess.run(command, cwd=CHECKOUT_DIR, capture_output=True, text=True, check=False)
+    if result.returncode:
+        pytest.skip(f"needs the repository's history: {commit}")
+    return result.stdout
