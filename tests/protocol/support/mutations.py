@@ -844,3 +844,133 @@ RECORDS_CANDIDACY_TERM = Mutation(
     "request.term",
     name="a node keeps a term that it never served with",
 )
+
+# The simulator has its own executor, so tests/agent/test_executor.py catches these.
+EXECUTOR = by_name(
+    Mutation(
+        "EffectExecutor.write_lease_files",
+        "ensure_keeper(self.paths, self.term)",
+        "None",
+        name="the keeper is not started",
+    ),
+    Mutation(
+        "write_lease_deadlines",
+        "read_boot_clock() + until_seconds - read_raw_clock()",
+        "1e9",
+        name="the keeper gets no deadline",
+    ),
+    Mutation(
+        "EffectExecutor.write_lease_files",
+        "ensure_keeper(self.paths, self.term)",
+        "write_probe_expiry(self.paths, probe_expires_at), ensure_keeper(self.paths, self.term)",
+        name="Apache passes the probe before the keeper runs",
+    ),
+    Mutation(
+        "EffectExecutor.write_lease_files",
+        "write_probe_expiry(self.paths, probe_expires_at)",
+        "self.paths.probe.exists() or write_probe_expiry(self.paths, probe_expires_at)",
+        name="Apache gets no new deadline",
+    ),
+    Mutation(
+        "EffectExecutor.can_renew_lease",
+        "read_raw_clock() >= fence_at",
+        "False",
+        name="a lease that has run out is written",
+    ),
+    Mutation(
+        "EffectExecutor.can_renew_lease",
+        "not self.has_term_ended()",
+        "True",
+        name="a fenced node renews its lease",
+    ),
+    Mutation(
+        "EffectExecutor.promote",
+        "self.can_renew_lease(fence_at)",
+        "True",
+        name="a promotion does not check the lease",
+    ),
+    Mutation(
+        "EffectExecutor.promote",
+        "not self.create_probe(fence_at)",
+        "self.create_probe(fence_at) is None",
+        name="a promotion succeeds without its probe",
+    ),
+    Mutation(
+        "EffectExecutor.create_probe",
+        "read_raw_clock() >= until_seconds",
+        "False",
+        name="the probe is created after a pause",
+    ),
+    Mutation(
+        "EffectExecutor.create_probe",
+        "self.paths.staged_probe.replace(self.paths.probe)",
+        "self.paths.probe.touch()",
+        name="the probe is written instead of renamed",
+    ),
+    Mutation(
+        "EffectExecutor.execute",
+        "self.promote if create_probe else self.renew_lease",
+        "self.promote",
+        name="every renewal creates the probe",
+    ),
+    Mutation(
+        "EffectExecutor.renew_lease",
+        "self.can_renew_lease(fence_at)",
+        "True",
+        name="a renewal does not check the lease",
+    ),
+    Mutation(
+        "EffectExecutor.renew_lease",
+        "self.write_lease_files(fence_at, probe_expires_at)",
+        "None",
+        name="a renewal leaves the old deadlines",
+    ),
+    Mutation(
+        "EffectExecutor.renew_lease",
+        "self._was_demoted_meanwhile()",
+        "False",
+        name="a renewal overlooks a simultaneous fencing",
+    ),
+    Mutation(
+        "EffectExecutor.renew_lease",
+        "self._is_probe_file_lost()",
+        "False",
+        name="a deleted probe is not restored",
+    ),
+    Mutation(
+        "EffectExecutor.has_term_ended",
+        "is_revoked or has_expired",
+        "is_revoked",
+        name="a deleted probe is restored after the lease",
+    ),
+    Mutation(
+        "EffectExecutor._counts_as_having_probe",
+        "not self.has_term_ended()",
+        "True",
+        name="the rules do not learn of a fencing",
+    ),
+    Mutation(
+        "EffectExecutor.extend_lease",
+        "self.paths.lease.exists()",
+        "True",
+        name="a stop revives a lease that has ended",
+    ),
+    Mutation(
+        "has_keeper_started",
+        "os.kill(int(pid), 0)",
+        "None",
+        name="a dead keeper goes unnoticed",
+    ),
+    Mutation(
+        "demote_node",
+        'write_atomic(paths.lease_until, "0")',
+        "None",
+        name="a demotion leaves Apache's deadline",
+    ),
+    Mutation(
+        "demote_node",
+        "(paths.probe, paths.staged_probe)",
+        "(paths.probe,)",
+        name="a demotion leaves the staged probe",
+    ),
+)
