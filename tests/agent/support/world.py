@@ -156,9 +156,11 @@ class Run:
 
     def wait(self):
         """Wait for the process to exit, and return its `RunResult`."""
-        self.process.join(LONG)
-        code = self.process.exitcode
-        self.process.kill()
+        try:
+            self.process.join(LONG)
+            code = self.process.exitcode
+        finally:
+            self.process.kill()
         assert code is not None, f"the run has not ended after {LONG} s"
         out, errors = (_read_pipe(pipe.fileno()) for pipe in self.pipes)
         assert "Traceback" not in errors, errors
