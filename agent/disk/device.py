@@ -15,7 +15,10 @@ from agent.disk.reservation import DiskError
 MOUNT_POINT = "/srv/active"
 # In the lab's containers, a directory that all nodes share replaces the device.
 LAB_DISK_DIR = "/var/lib/lab-disk"
-IDENTITY_PATH = Path("/run/bootstrap/identity.json")  # The agent stores Azure's metadata here.
+DISK_RUNTIME_DIR = Path("/run/bootstrap")
+IDENTITY_PATH = DISK_RUNTIME_DIR / "identity.json"  # The agent stores Azure's metadata here.
+# This file exists from the start of `leave` until nothing on this node uses the disk any more.
+RELEASING_PATH = DISK_RUNTIME_DIR / "releases_disk"
 # The first path is for SCSI disks, and the second for NVMe disks.
 DEVICE_PATH_TEMPLATES = ("/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}")
 DEVICE_WAIT_SECONDS = 30  # The disk may take this long to appear after a boot.
@@ -38,12 +41,23 @@ def is_lab_container() -> bool:
     return os.path.ismount(LAB_DISK_DIR)
 
 
+def is_disk_taken() -> bool:
+    """Return whether this node has the shared disk, and not just a busy mount from a past term."""
+    return os.path.ismount(MOUNT_POINT) and not RELEASING_PATH.exists()
+
+
+def read_identity_value(key: str) -> str:
+    """Return a value from the VM's metadata, or "" if the agent has not stored it."""
+    with contextlib.suppress(OSError, ValueError):
+        return str(json.loads(IDENTITY_PATH.read_text(encoding="utf-8")).get(key, ""))
+    return ""
+
+
 def wait_for_device() -> str:
     """Wait for the shared disk and return its device path. Raise `DiskError` on timeout."""
     lun = ""
     for _ in range(DEVICE_WAIT_SECONDS * DEVICE_POLLS_PER_SECOND):
-        with contextlib.suppress(OSError, ValueError):
-            lun = json.loads(IDENTITY_PATH.read_text(encoding="utf-8")).get("disk_lun", "")
+        lun = read_identity_value("disk_lun")
         for template in DEVICE_PATH_TEMPLATES:
             if lun and Path(template.format(lun)).exists():
                 return os.path.realpath(template.format(lun))
@@ -76,11 +90,10 @@ def check_disk_readable(device: str, timeout_seconds: float) -> None:
 
 
 def find_readable_root() -> Path | None:
-    """Return where the shared disk is mounted, or None if it is not."""
-    for directory in (MOUNT_POINT, LAB_DISK_DIR):
-        if os.path.ismount(directory):
-            return Path(directory)
-    return None
+    """Return where the shared disk's current content is mounted, or None if it is not."""
+    if is_disk_taken():
+        return Path(MOUNT_POINT)
+    return Path(LAB_DISK_DIR) if is_lab_container() else None
 
 
 def run_debugfs(request: str, output_fd: int | None = None) -> None:
@@ -119,14 +132,28 @@ def read_disk_file(path: str) -> str:
         return ""
 
 
+def query_debugfs_names(path: str) -> set[str]:
+    """Return the names in a directory of the unmounted shared disk, including `.` and `..`."""
+    # Each line has the form /INODE/MODE/UID/GID/NAME/SIZE/. Unused entries have inode 0. debugfs
+    # follows a symbolic link unless it is the last part of the path.
+    rows = [line.split("/") for line in query_debugfs(f"ls -p {Path(path)}/.").splitlines()]
+    return {row[5] for row in rows if len(row) > 5 and row[1] != "0"}
+
+
 def list_disk_directory(path: str) -> set[str]:
     """List a directory of the shared disk, mounted or not. A missing directory counts as empty."""
     root = find_readable_root()
     if root is None:
-        # Each line has the form /INODE/MODE/UID/GID/NAME/SIZE/. Unused entries have inode 0.
-        rows = [line.split("/") for line in query_debugfs(f"ls -p /{path}").splitlines()]
-        return {row[5] for row in rows if len(row) > 5 and row[1] != "0"} - {".", ".."}
+        return query_debugfs_names(path) - {".", ".."}
     try:
         return {entry.name for entry in (root / path).iterdir()}
     except FileNotFoundError:
         return set()
+
+
+def is_disk_directory(path: str) -> bool:
+    """Return whether a path leads to a directory on the shared disk, mounted or not."""
+    root = find_readable_root()
+    if root is None:
+        return bool(query_debugfs_names(path))
+    return (root / path).is_dir() and (root / path).resolve().is_relative_to(root)

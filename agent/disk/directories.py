@@ -1,88 +1,85 @@
 """Keep directories such as /var/lib/mysql on the shared disk, by bind mounts on the active node.
 
-The disk is the authority: every entry of /srv/active/cluster-directories is mounted on whichever
-node is active. An entry appears by one rename or one symlink, so it is complete or absent, and it
-is never replaced. A node also declares the directories that it needs, and does not start the
-service while one of them is missing from the disk.
+Every directory in the disk's store is mounted on whichever node is active. A node also declares the
+directories that it needs, and does not start the service while one of them is missing from the
+disk. From the bottom up, such a directory has the local copy, a cover, and the shared copy.
 """
 
 import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from agent.disk.covers import apply_covers
 from agent.disk.declarations import (
-    DISK_COMMAND,
-    STORE_NAME,
+    PROGRAM_PATH,
     RefusalError,
-    decode_directory_name,
-    encode_directory_name,
-    find_path_problem,
     lock_directory,
-    read_declared_directories,
+    read_declarations,
     update_declarations,
-    validate_directory,
 )
-from agent.disk.device import MOUNT_POINT, list_disk_directory
+from agent.disk.device import MOUNT_POINT, is_disk_taken
 from agent.disk.filesystem import DISK_CHECK_FLAG_PATH, run_disk_command
-from agent.disk.mounts import find_directory_users, list_disk_binds, read_mounts
+from agent.disk.holders import (
+    Holder,
+    describe_holders,
+    find_directory_users,
+    find_hidden_copy_holders,
+)
+from agent.disk.local_copies import expose_local_copy
+from agent.disk.mounts import is_bound, read_mounts
+from agent.disk.reservation import DiskError
+from agent.disk.service_units import (
+    SYSTEMCTL_TIMEOUT_SECONDS,
+    call_systemctl,
+    find_dependency_units,
+    list_service_units,
+    stop_units_alone,
+)
+from agent.disk.store import (
+    CLAIM_PREFIX,
+    FILL_PERMIT_PREFIX,
+    SHARED_PREFIX,
+    STORE_DIR,
+    create_store,
+    get_stored_path,
+    list_mistaken_declarations,
+    read_store,
+    remove_flags,
+    sync_store,
+)
+from agent.disk.unmount import retry_while_busy
+from agent.disk.validation import (
+    SERVICE_HAS_RUN_PATH,  # noqa: F401
+    SETUP_CHECKSUMS_PATH,
+    find_mount_obstacles,
+    list_needed_directories,
+)
 
-STORE_DIR = Path(MOUNT_POINT, STORE_NAME)
 STAGING_DIR = STORE_DIR / ".partial"
-FILL_PERMIT_PREFIX = ".fill-"  # `allow-fill` creates a file with this prefix in the store.
-DISK_UNIT_LINK = Path("/etc/systemd/system/active.target.wants/active-disk.service")
-# The agent creates this file once it has seen any node of the cluster run a service.
-SERVICE_HAS_RUN_PATH = Path("/etc/bootstrap/service-has-run")
-SETUP_CHECKSUMS_PATH = Path("/etc/bootstrap/setup.sha256")
-JOINED_PATH = Path("/etc/bootstrap/joined")  # The machine existed before it became a node.
+SETUP_DONE_PATH = Path("/etc/bootstrap/setup.done")
 
 
-def list_stored_directories() -> set[Path]:
-    """Return the data directories that are kept on the shared disk, which need not be mounted."""
-    directories = map(decode_directory_name, list_disk_directory(STORE_NAME))
-    return {directory for directory in directories if find_path_problem(directory) is None}
-
-
-def get_stored_path(directory: Path) -> Path:
-    """Return where on the shared disk the data of a directory such as /var/lib/mysql is kept."""
-    return STORE_DIR / encode_directory_name(directory)
-
-
-def get_permit_path(directory: Path) -> Path:
-    """Return the flag file that permits one automatic copy of a directory to the shared disk."""
-    return STORE_DIR / f"{FILL_PERMIT_PREFIX}{encode_directory_name(directory)}"
-
-
-def is_service_new() -> bool:
-    """Return whether it is certain that the service has never run, and so has no data to lose."""
-    # A service that was installed by hand, or before the machine joined, may have run unobserved.
-    if SERVICE_HAS_RUN_PATH.exists() or JOINED_PATH.exists() or not SETUP_CHECKSUMS_PATH.exists():
-        return False
-    names = list_disk_directory("") - {"lost+found", STORE_NAME}
-    return all(name.startswith((".owners", ".groups")) for name in names)
-
-
-def find_fill_refusal(directory: Path) -> str | None:
-    """Return why a local directory must not be copied to the shared disk automatically, or None."""
-    if get_permit_path(directory).name in list_disk_directory(STORE_NAME) or is_service_new():
-        return None
-    return (
-        f"{directory} is not on the shared disk yet. The node's local copy may be stale, so it is"
-        " not copied automatically. On the active node, stop the service and run"
-        f" `{DISK_COMMAND} copy {directory}`. If the data is already in {MOUNT_POINT}, use `adopt`"
-        " instead of `copy`, and for a new package use `allow-fill`. To undo the `bind` command,"
-        " use `unbind` (see docs/disk.md)"
-    )
-
-
-def require_unused(directory: Path) -> None:
-    """Raise `RefusalError` if a process uses a directory, or a file system is mounted inside it."""
-    processes = find_directory_users([directory])
-    if processes:
+def require_taken_disk() -> None:
+    """Raise `RefusalError` unless this node has the shared disk."""
+    if not is_disk_taken():
         raise RefusalError(
-            f"{directory} is in use by {processes}. Stop these processes, and try again"
+            f"The shared disk is not mounted at {MOUNT_POINT}. Run this command on the active node"
+        )
+
+
+def require_unused(directory: Path, allowed_units: Collection[str] = ()) -> None:
+    """Raise `RefusalError` if a process uses a directory, or a file system is mounted inside it."""
+
+    def list_users() -> list[Holder]:
+        return [user for user in find_directory_users(directory) if user.unit not in allowed_units]
+
+    if not retry_while_busy(lambda: not list_users()):
+        raise RefusalError(
+            f"{directory} is in use by {describe_holders(list_users())}. Stop these processes, and"
+            " try again"
         )
     for mount in read_mounts():
         if directory in mount.mount_point.parents:
@@ -92,49 +89,32 @@ def require_unused(directory: Path) -> None:
             )
 
 
-def read_change_times(directory: Path) -> dict[str, int]:
+def read_change_times(tree: Path) -> dict[str, int]:
     """Return the time of the last change of everything in a directory tree, by path."""
     times = {}
-    for parent, subdirectories, files in os.walk(directory):
+    for parent, subdirectories, files in os.walk(tree):
         for name in (".", *subdirectories, *files):
             path = f"{parent}/{name}"
-            times[path] = os.lstat(path).st_ctime_ns
+            with contextlib.suppress(FileNotFoundError):  # The parent's time shows the deletion.
+                times[path] = os.lstat(path).st_ctime_ns
     return times
 
 
-def create_store() -> None:
-    """Create the parent of the service's data directories on the shared disk, unless it exists."""
-    # The directories lose the protection of their original parents, so only root may enter.
-    STORE_DIR.mkdir(mode=0o700, exist_ok=True)
+def require_unchanged(directory: Path, tree: Path, change_times: dict[str, int]) -> None:
+    """Raise `RefusalError` if `tree`, the source of a directory's copy, has changed."""
+    if read_change_times(tree) != change_times:
+        raise RefusalError(
+            f"{directory} changed during the copy, so the copy was discarded. Stop all programs"
+            " that write to the directory, including timers and cron jobs, and try again"
+        )
 
 
-def sync_store() -> None:
-    """Flush the shared disk, so that passive nodes can read it without replaying the journal."""
-    run_disk_command("sync", "--file-system", str(STORE_DIR))
-
-
-def require_absent_from_disk(directory: Path) -> None:
-    """Raise `RefusalError` if the directory is already on the shared disk."""
-    if not os.path.lexists(get_stored_path(directory)):
-        return
-    # The data is on the disk, so only the advice differs. If the directory is also mounted from
-    # there, the operator has nothing left to do but start the service.
-    if directory not in list_disk_binds():
-        raise RefusalError(describe_unmounted_directory(directory))
-    raise RefusalError(
-        f"{directory} is already on the shared disk and will not be overwritten. You can start the"
-        " service"
-    )
-
-
-def describe_unmounted_directory(directory: Path) -> str:
-    """Return the warning that a directory's copy on the shared disk is not bind-mounted over it."""
-    return (
-        f"{directory} was copied to the shared disk, but the active node has not mounted the copy."
-        " Stop the service. If the service has not run since the copy was made, run"
-        f" `{DISK_COMMAND} mount-directories`. Otherwise the copy is stale, so move"
-        f" {get_stored_path(directory)} away and run `{DISK_COMMAND} copy {directory}`"
-    )
+def copy_tree(source: Path, target: Path) -> None:
+    """Copy a directory with its owners and modes, and flush the copy."""
+    # If this process is killed, `cp` must not go on writing.
+    copy_command = ["setpriv", "--pdeathsig", "KILL", "cp", "--archive", "-T"]
+    run_disk_command(*copy_command, str(source), str(target))
+    run_disk_command("sync", "--file-system", str(target))
 
 
 @contextlib.contextmanager
@@ -148,227 +128,165 @@ def defer_signals() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
+@contextlib.contextmanager
+def retire_local_copy(directory: Path) -> Iterator[None]:
+    """Cover the local copy, let the block create the entry on the disk, and mount that entry.
+
+    The cover comes first, so that a crash cannot leave both copies writable. If the block creates
+    no entry, the local copy is in use again.
+    """
+    before = read_declarations()
+    with defer_signals():
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            update_declarations(stored=[directory], dependencies=find_dependency_units())
+            apply_covers()
+            require_unused(directory)
+            require_taken_disk()
+            get_stored_path(directory, SHARED_PREFIX).touch()
+            yield
+        finally:
+            if not os.path.lexists(get_stored_path(directory)):
+                remove_flags(directory, SHARED_PREFIX)
+                update_declarations(
+                    removed=[directory], added=before.directories, stored=before.stored
+                )
+                apply_covers()
+        # No write to the new entry may be confirmed before the entry itself survives a crash.
+        sync_store()
+        mount_directory(directory)
+
+
+def stage_local_copy(directory: Path) -> dict[str, int]:
+    """Copy a local directory to the staging directory, and return its earlier change times."""
+    if STAGING_DIR.exists():
+        shutil.rmtree(STAGING_DIR)
+    change_times = read_change_times(directory)
+    # `cp` fails if a file disappears, but such a change makes the caller copy again anyway.
+    try:
+        copy_tree(directory, STAGING_DIR)
+    except DiskError:
+        if read_change_times(directory) == change_times:
+            raise
+    return change_times
+
+
 def copy_to_disk(directory: Path) -> None:
     """Copy a local directory to the shared disk, and bind-mount the copy over the original.
 
-    Owners and modes are kept. An interrupted copy is discarded by the next attempt.
+    The caller holds the store's lock. An interrupted copy is discarded by the next attempt.
     """
-    require_local_directory(directory)
-    create_store()
-    with lock_directory(STORE_DIR):
-        require_absent_from_disk(directory)
-        require_unused(directory)
-        if STAGING_DIR.exists():  # An interrupted copy has left it.
-            shutil.rmtree(STAGING_DIR)
-        change_times = read_change_times(directory)
-        try:
-            # If this process is killed, `cp` must not go on writing.
-            copy_command = ["setpriv", "--pdeathsig", "KILL", "cp", "--archive", "-T"]
-            run_disk_command(*copy_command, str(directory), str(STAGING_DIR))
-            sync_store()
-            require_unused(directory)
-            if read_change_times(directory) != change_times:
-                raise RefusalError(
-                    f"{directory} changed during the copy, so the copy was discarded. Stop all"
-                    " programs that write to the directory, including timers and cron jobs, and"
-                    " try again"
-                )
-            with defer_signals():  # A finished copy must not be left unmounted.
-                STAGING_DIR.rename(get_stored_path(directory))
-                mount_directory(directory)
-        finally:
-            shutil.rmtree(STAGING_DIR, ignore_errors=True)
-        # An operator's permit for an automatic copy is valid only once.
-        get_permit_path(directory).unlink(missing_ok=True)
-        sync_store()
+    require_unused(directory)
+    try:
+        with expose_local_copy(directory):
+            change_times = stage_local_copy(directory)
+        with retire_local_copy(directory):
+            with expose_local_copy(directory):
+                # A web server or a cron job has written meanwhile. The cover now keeps it out.
+                if read_change_times(directory) != change_times:
+                    require_unchanged(directory, directory, stage_local_copy(directory))
+            STAGING_DIR.rename(get_stored_path(directory))
+    finally:
+        shutil.rmtree(STAGING_DIR, ignore_errors=True)
 
 
 def mount_directory(directory: Path) -> None:
-    """Bind-mount a directory's copy on the shared disk over the local one, if not yet mounted."""
-    stored_path = get_stored_path(directory)
-    if not stored_path.is_dir() or not stored_path.resolve().is_relative_to(MOUNT_POINT):
-        raise RefusalError(
-            f"Cannot mount {directory}, because {stored_path} does not point to a directory on the"
-            " shared disk. If you moved the data after `disk.py adopt`, move the data back"
+    """Bind-mount a directory's copy on the shared disk over the cover, if not yet mounted."""
+    with lock_directory(PROGRAM_PATH.parent):
+        if not is_bound(directory):
+            run_disk_command("mount", "--bind", str(get_stored_path(directory)), str(directory))
+    with contextlib.suppress(OSError):  # The disk may be full.
+        if not get_stored_path(directory, SHARED_PREFIX).exists():
+            get_stored_path(directory, SHARED_PREFIX).touch()
+    remove_flags(directory, CLAIM_PREFIX, FILL_PERMIT_PREFIX)
+
+
+def fill_directory(directory: Path) -> None:
+    """Copy this node's local directory to the shared disk during a promotion."""
+    print(f"Copying the initial content of {directory} to the shared disk.", flush=True)
+    # A copy can be slow. While this flag exists, the agent gives the service more time to start.
+    DISK_CHECK_FLAG_PATH.touch()
+    try:
+        create_store()
+        with lock_directory(STORE_DIR):
+            copy_to_disk(directory)
+    finally:
+        DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
+
+
+def stop_holding_units(directories: Collection[Path], stopped: set[str]) -> None:
+    """Stop the units of the service and its dependencies that hold the wrong copy of a directory.
+
+    Their names are added to `stopped`.
+    """
+    holders: set[Holder] = set()
+    for directory in directories:
+        if not is_bound(directory):
+            holders |= find_directory_users(directory)
+        holders |= find_hidden_copy_holders(directory)
+    if not holders:
+        return
+    units = {holder.unit for holder in holders} & (list_service_units() | find_dependency_units())
+    for unit in sorted(units):
+        print(
+            f"Restarting {unit}, because it holds a local copy of a shared directory.", flush=True
         )
-    directory.mkdir(parents=True, exist_ok=True)
-    if not directory.samefile(stored_path):
-        run_disk_command("mount", "--bind", str(stored_path), str(directory))
+    stopped |= units
+    stop_units_alone(units, SYSTEMCTL_TIMEOUT_SECONDS)
 
 
 def mount_directories() -> None:
     """Bind-mount the service's data directories, such as /var/lib/mysql, from the shared disk.
 
-    Each node keeps a list of the directories that it needs (its declared directories). If one of
-    them is not on the disk yet, this node's local directory is copied there first. Raise
-    `RefusalError` if that is unsafe because the local directory may be stale.
+    If a directory that this node needs is not on the disk yet, the local one is copied there first.
+    Raise `RefusalError` if that is unsafe because the local directory may be stale.
     """
-    require_mounted_disk()
-    stored = list_stored_directories()
-    directories = stored | read_declared_directories()
-    if not directories:
-        return
-    for directory in directories:
-        validate_directory(directory, directories)
-    missing = sorted(directories - stored)
-    for directory in missing:
-        if refusal := find_fill_refusal(directory):
-            raise RefusalError(refusal)
+    require_taken_disk()
+    store = read_store()
+    for obstacle in find_mount_obstacles(store):
+        raise RefusalError(str(obstacle))
+    unmounted = sorted(path for path in list_needed_directories(store) if not is_bound(path))
+    for directory in unmounted:
+        directory.mkdir(parents=True, exist_ok=True)
     # From now on, this node also needs the directories that other nodes have put on the disk.
-    update_declarations(added=stored)
-    for directory in missing:
-        print(f"Copying the initial content of {directory} to the shared disk.", flush=True)
-        # A copy can be slow. While this flag exists, the agent gives the service more time to
-        # start.
-        DISK_CHECK_FLAG_PATH.touch()
-        try:
-            copy_to_disk(directory)
-        finally:
-            DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
-    for directory in sorted(directories):
-        mount_directory(directory)
-
-
-def require_mounted_disk() -> None:
-    """Raise `RefusalError` unless the shared disk is mounted on this node."""
-    if not os.path.ismount(MOUNT_POINT):
-        raise RefusalError(
-            f"The shared disk is not mounted at {MOUNT_POINT}. Run this command on the active node"
-        )
-
-
-def require_local_directory(directory: Path) -> None:
-    """Raise `RefusalError` unless the directory exists on this node."""
-    if not directory.is_dir():
-        raise RefusalError(
-            f"{directory} does not exist on this node, or is not a directory. Install the package"
-            " that creates the directory, or create the directory yourself"
-        )
-
-
-def validate_request(directory: Path) -> None:
-    """Raise `RefusalError` unless the cluster has a shared disk that can hold the directory."""
-    if not DISK_UNIT_LINK.is_symlink():
-        raise RefusalError(
-            "This node has no shared disk. To add one, set `disk_gib` in cluster.toml and follow"
-            " docs/disk.md"
-        )
-    # The directory must not overlap with one that this node expects on the disk (declared), or with
-    # one that is already there (stored).
-    others = read_declared_directories()
-    if os.path.ismount(MOUNT_POINT):
-        others |= list_stored_directories()
-    validate_directory(directory, others)
-
-
-def declare_directory(directory: Path) -> None:
-    """Record that the service needs a directory mounted from the shared disk (`disk.py bind`)."""
-    validate_request(directory)
-    require_local_directory(directory)
-    # Only the active node has the shared disk mounted.
-    if os.path.ismount(MOUNT_POINT) and directory not in list_disk_binds():
-        raise RefusalError(
-            f"Cannot bind {directory} on the active node, because the local directory may contain"
-            f" live data. Stop the service and run `{DISK_COMMAND} copy {directory}` instead"
-        )
-    update_declarations(added=[directory])
-
-
-def undeclare_directory(directory: Path) -> None:
-    """Stop requiring that a directory is mounted from the shared disk (`disk.py unbind`).
-
-    The service then uses this node's own directory again.
-    """
-    if directory in list_stored_directories():
-        raise RefusalError(
-            f"Cannot unbind {directory}, because the data is on the shared disk and the local copy"
-            ' is stale. Follow "Take a directory off the disk" in docs/disk.md'
-        )
-    update_declarations(removed=[directory])
-
-
-def copy_directory(directory: Path) -> None:
-    """Migrate a local directory to the shared disk. This is the command `disk.py copy`."""
-    validate_request(directory)
-    require_mounted_disk()
-    copy_to_disk(directory)
-    finish_migration(directory)
-
-
-def adopt_directory(directory: Path, source: Path) -> None:
-    """Bind-mount `source`, which is on the shared disk, at `directory` on every active node.
-
-    This is the command `disk.py adopt`. It moves no data.
-    """
-    validate_request(directory)
-    require_mounted_disk()
-    source = source.resolve()
-    # The source gets a symlink in `STORE_DIR`, so it must be outside that directory.
-    is_on_disk = Path(MOUNT_POINT) in source.parents and not source.is_relative_to(STORE_DIR)
-    if not is_on_disk or not source.is_dir():
-        raise RefusalError(
-            f"Cannot adopt {source}. The source must be an existing directory inside {MOUNT_POINT},"
-            f" but not inside {STORE_DIR}"
-        )
-    if not any(source.iterdir()):
-        raise RefusalError(
-            f"{source} is empty, so the service's data is probably still in the local"
-            f" directory {directory}. Run `{DISK_COMMAND} copy {directory}` instead"
-        )
-    require_absent_from_disk(directory)
-    require_unused(directory)
-    create_store()
-    with defer_signals():
-        get_stored_path(directory).symlink_to(os.path.relpath(source, STORE_DIR))
-        mount_directory(directory)
-    sync_store()
-    finish_migration(directory)
-
-
-def finish_migration(directory: Path) -> None:
-    """Add a directory to those that this node mounts from the shared disk, and report success."""
-    update_declarations(added=[directory])
-    print(f"{directory} is now on the shared disk. You can start the service.")
-
-
-def allow_fill(directory: Path) -> None:
-    """Permit one initial copy of a directory to the shared disk (the command `allow-fill`).
-
-    Once a service has run, nodes refuse to copy their local directories to the disk, because the
-    data may be stale. An operator lifts that refusal with this command, for example before adding a
-    database to the application.
-    """
-    validate_request(directory)
-    require_mounted_disk()
-    require_absent_from_disk(directory)
-    # The permit is for software that is not installed yet. Existing data needs `copy` instead.
-    if directory.is_dir() and any(directory.iterdir()):
-        raise RefusalError(
-            f"{directory} is not empty on this node and may contain the service's data. Stop the"
-            f" service and run `{DISK_COMMAND} copy {directory}` instead"
-        )
-    create_store()
-    # The next active node that needs the directory finds this file and makes the copy.
-    get_permit_path(directory).touch()
-    sync_store()
-    print(
-        f"Add `disk.py bind {directory}` to your setup script, and publish the new version. The"
-        " first node that runs that version will copy the directory to the shared disk."
-    )
-
-
-def revoke_stale_fill_permits() -> None:
-    """Cancel the permission to copy a directory to the shared disk if it now holds local data.
-
-    An operator gives that permission for an empty directory, with `disk.py allow-fill`. If the
-    service then writes to the active node's local directory, because the setup script lacks
-    `disk.py bind`, a copy from another node would hide that data.
-    """
-    if not os.path.ismount(MOUNT_POINT):
+    update_declarations(stored=store.directories, removed=list_mistaken_declarations(store))
+    apply_covers()
+    if not unmounted:
         return
-    declared = read_declared_directories()
-    for permit in STORE_DIR.glob(f"{FILL_PERMIT_PREFIX}*"):
-        directory = decode_directory_name(permit.name.removeprefix(FILL_PERMIT_PREFIX))
-        if directory not in declared and directory.is_dir() and any(directory.iterdir()):
-            permit.unlink(missing_ok=True)
-            sync_store()
+    # A process may save its stale state when it stops, so it must stop before the mount.
+    stopped: set[str] = set()
+    stop_holding_units(unmounted, stopped)
+    for directory in unmounted:
+        if directory in store.directories:
+            mount_directory(directory)
+        else:
+            fill_directory(directory)
+    # A container whose volume is the cover can be told from other processes only now.
+    stop_holding_units(unmounted, stopped)
+    # A dependency may have reached its start limit while its directory was covered.
+    with contextlib.suppress(DiskError):
+        call_systemctl("reset-failed", read_declarations().dependencies)
+    call_systemctl("start --no-block", stopped)
+
+
+def is_setup_pending() -> bool:
+    """Return whether the operator's setup script has yet to succeed on this node."""
+    return SETUP_CHECKSUMS_PATH.exists() and not SETUP_DONE_PATH.exists()
+
+
+def follow_store() -> None:
+    """Declare the directories that other nodes have put on the disk, and cover the local copies."""
+    store = read_store()
+    # On the active node, only the command that moves a directory knows which copy is current.
+    is_passive = not is_disk_taken()
+    added = store.directories if is_passive else frozenset()
+    # A package that is installed for the first time may start its server on the local copy.
+    stored = [directory for directory in added if directory.is_dir() and not is_setup_pending()]
+    if added or read_declarations().directories:
+        update_declarations(
+            added=added,
+            stored=stored,
+            removed=list_mistaken_declarations(store),
+            dependencies=find_dependency_units(),
+        )
+    apply_covers()

@@ -4,7 +4,7 @@
 its bound directories. `watch` exits when this node can no longer use the disk. `leave` unmounts
 it but keeps the reservation, because a frozen node may resume at any time and its pending writes
 must still be refused. active-disk.service runs these three commands, and the agent runs `refresh`.
-The other commands are for the operator and for setup.sh.
+The other commands are for the operator and for the setup script.
 
 This module is bundled with its imports into a file of its own, so the agent can be replaced
 meanwhile.
@@ -24,14 +24,18 @@ from collections.abc import Callable, Iterator
 from fcntl import ioctl
 from pathlib import Path
 
+from agent.disk.covers import apply_covers, remove_covers
 from agent.disk.declarations import (
     DISK_COMMAND,
     RefusalError,
-    read_declared_directories,
+    lock_directory,
+    read_declarations,
+    reload_systemd,
     replace_file,
-    update_declarations,
+    sync_directory,
 )
 from agent.disk.device import (
+    DISK_RUNTIME_DIR,
     DISK_TIMEOUT_SECONDS,
     LAB_DISK_DIR,
     MOUNT_POINT,
@@ -40,18 +44,7 @@ from agent.disk.device import (
     print_disk_file,
     wait_for_device,
 )
-from agent.disk.directories import (
-    adopt_directory,
-    allow_fill,
-    copy_directory,
-    declare_directory,
-    describe_unmounted_directory,
-    find_fill_refusal,
-    list_stored_directories,
-    mount_directories,
-    revoke_stale_fill_permits,
-    undeclare_directory,
-)
+from agent.disk.directories import follow_store, mount_directories
 from agent.disk.filesystem import (
     DISK_CHECK_FLAG_PATH,
     create_filesystem,
@@ -60,16 +53,34 @@ from agent.disk.filesystem import (
     run_disk_command,
     write_in_use_tag,
 )
-from agent.disk.mounts import list_disk_binds, unmount_disk
+from agent.disk.findings import (
+    DISK_FINDINGS_NAME,
+    DiskFinding,
+    PromotionFailure,
+    format_disk_findings,
+)
+from agent.disk.local_copies import run_with_local_copies
 from agent.disk.owners import (
     OwnerNames,
-    describe_owner_mismatches,
     read_file_owners,
     record_file_owners,
     resolve_owner_names,
     warn_about_owner_mismatches,
 )
+from agent.disk.procedures import (
+    adopt_directory,
+    allow_fill,
+    copy_directory,
+    copy_directory_back,
+    declare_directory,
+    resume_after_killed_commands,
+    revoke_stale_fill_permits,
+    undeclare_directory,
+)
 from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
+from agent.disk.service_units import DISK_UNIT_LINK, DISK_UNIT_NAME, call_systemctl
+from agent.disk.unmount import unmount_disk
+from agent.disk.validation import list_disk_findings
 
 DISK_USAGE = """\
 Usage: disk.py COMMAND
@@ -77,22 +88,31 @@ Usage: disk.py COMMAND
 In your setup script, or on a passive node:
   bind DIRECTORY           Mount DIRECTORY from the shared disk whenever this node is active.
   unbind DIRECTORY         Undo `bind`. DIRECTORY must not be on the shared disk.
-On the active node, while the service is stopped:
+  with-local COMMAND...    Run COMMAND with this node's local copies of the shared directories.
+On the active node. These commands stop the service, and start it again:
   copy DIRECTORY           Copy the local DIRECTORY to the shared disk, and mount the copy.
   adopt DIRECTORY SOURCE   Mount SOURCE, an existing directory in /srv/active, at DIRECTORY.
-On the active node:
+  copy-back DIRECTORY      Take DIRECTORY off the shared disk, and keep its data on this node.
+On the active node, while the service keeps running:
+  enable                   Start using a shared disk that was attached to a running cluster.
   allow-fill DIRECTORY     Allow the next active node to copy a newly installed package's
                            DIRECTORY to the shared disk.
 On any node:
   check                    List problems that could keep the service from using the shared disk.
   print PATH               Print a file from the shared disk. PATH is relative to /srv/active.
-Used by the cluster's systemd units:
-  take | mount-directories | watch | leave | refresh"""
+Used by the agent and its systemd units:
+  take | mount-directories | watch | leave | refresh | link-unit | cover | uncover"""
 EXIT_REFUSED = 2
 
 # While this file exists, the agent delays a planned handover.
 DISK_FLUSH_FLAG_PATH = Path("/run/bootstrap/saves_disk")
-DISK_WARNINGS_PATH = Path("/run/bootstrap/disk_warnings")  # The agent publishes these.
+DISK_FINDINGS_PATH = DISK_RUNTIME_DIR / DISK_FINDINGS_NAME  # The agent publishes these.
+DISK_WARNINGS_PATH = DISK_RUNTIME_DIR / "disk_warnings"  # This has the same findings as text.
+FINDINGS_LOCK_SECONDS = 120
+LEASE_PATH = DISK_RUNTIME_DIR / "lease"  # The first word is the election term.
+# On a passive node, the first file is missing, and the second is missing or contains 0.
+START_GUARD_PATH = DISK_RUNTIME_DIR / "starts"
+LEASE_UNTIL_PATH = DISK_RUNTIME_DIR / "lease_until"
 WATCH_INTERVAL_SECONDS = 10
 MAX_DIRTY_BYTES = 64 << 20  # A planned stop may leave this much for `umount` to write.
 MAX_FLUSH_WAIT_SECONDS = 300  # A planned stop waits at most this long for a flush.
@@ -243,14 +263,12 @@ def open_exclusively(device: str) -> int:
 def release_disk() -> None:
     """Unmount the shared disk and its bind mounts. Raise `DiskError` if one is busy or hangs."""
     DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
+    expire_findings()
     unmount_disk()
 
 
 def acquire_disk(term: int) -> None:
-    """Mount the shared disk, and bind-mount the service's directories from it.
-
-    The disk is reserved under `term`, the number of the election that this node has won.
-    """
+    """Mount the shared disk, reserved under `term`, the election that this node has won."""
     release_disk()  # The previous stop may have been killed before it unmounted.
     if is_lab_container():
         # A local test cluster has no real disk. A shared directory stands in for it.
@@ -258,7 +276,6 @@ def acquire_disk(term: int) -> None:
         run_disk_command("mount", "--bind", LAB_DISK_DIR, MOUNT_POINT)
     else:
         reserve_and_mount_device(term)
-    mount_directories()
 
 
 def reserve_and_mount_device(term: int) -> None:
@@ -284,56 +301,64 @@ def reserve_and_mount_device(term: int) -> None:
     subprocess.run(["resize2fs", device], capture_output=True, check=False)
 
 
-def list_disk_warnings() -> list[str]:
-    """Return what could keep the service from using the shared disk on this node."""
-    warnings = list(describe_owner_mismatches(read_file_owners()))
-    stored = list_stored_directories()
-    # These directories are expected on the disk but are not there. Warn if they can't be copied.
-    for directory in sorted(read_declared_directories() - stored):
-        if refusal := find_fill_refusal(directory):
-            warnings.append(refusal)
-    if not stored:
-        return warnings
-    # The disk's systemd unit is active only on the active node.
-    unit_state = read_disk_unit_state()
-    binds = list_disk_binds()
-    if read_disk_unit_state() != unit_state:  # The role is changing, and so are the mounts.
-        return warnings
-    if unit_state == "active":
-        warnings += map(describe_unmounted_directory, sorted(stored - set(binds)))
-    elif binds and unit_state in ("inactive", "failed"):
-        warnings.append(
-            f"{binds[0]} is still mounted from the shared disk, although the node is passive."
-            f" Stop the processes that use the directory, and run `{DISK_COMMAND} leave`"
-        )
-    return warnings
+def link_disk_unit() -> None:
+    """Make this node mount the shared disk whenever it is active."""
+    if not DISK_UNIT_LINK.is_symlink():
+        DISK_UNIT_LINK.parent.mkdir(exist_ok=True)
+        DISK_UNIT_LINK.symlink_to(f"../{DISK_UNIT_NAME}")
+        sync_directory(DISK_UNIT_LINK.parent)
+    reload_systemd()
 
 
-def read_disk_unit_state() -> str:
-    """Return the ActiveState of active-disk.service, or "" if systemd does not answer."""
-    argv = ["systemctl", "show", "--property=ActiveState", "--value", "active-disk.service"]
-    try:
-        return subprocess.check_output(argv, text=True, timeout=DISK_TIMEOUT_SECONDS).strip()
-    except subprocess.SubprocessError:
-        return ""
+def read_active_term() -> int:
+    """Return the election term of this node. Raise `RefusalError` if the node is passive."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        if START_GUARD_PATH.exists() or int(LEASE_UNTIL_PATH.read_text(encoding="utf-8")):
+            return int(LEASE_PATH.read_text(encoding="utf-8").split()[0])
+    raise RefusalError("This node is passive. Run this command on the active node")
 
 
-def refresh_node() -> None:
-    """Update this node's list of directories to mount from the shared disk, and save warnings.
+def enable_disk() -> None:
+    """Mount a newly attached disk on the active node, without moving the role (`disk.py enable`).
 
-    Another node may have moved a directory such as /var/lib/mysql to the disk. This node adds it to
-    its own list of directories to mount. The list stays in effect even if the agent is downgraded
-    to a version that doesn't know about such directories.
-
-    The agent reads the warnings from a file, and shows them in the node's status.
+    The other nodes enable the disk's unit when they see that the active node has it.
     """
-    try:
-        update_declarations(added=list_stored_directories())
-        revoke_stale_fill_permits()
-        warnings = list_disk_warnings()
-    except (DiskError, RefusalError, OSError) as error:
-        warnings = [f"Could not check the shared disk: {error}"]
-    replace_file(DISK_WARNINGS_PATH, "".join(f"{warning}\n" for warning in warnings).encode())
+    term = read_active_term()
+    if not DISK_UNIT_LINK.is_symlink():
+        # Once the service depends on the disk, an unusable disk would cause a failover.
+        try:
+            acquire_disk(term)
+        finally:
+            release_disk()
+    link_disk_unit()
+    call_systemctl("start", [DISK_UNIT_NAME])
+    print(f"The shared disk is mounted at {MOUNT_POINT}. The other nodes follow by themselves.")
+
+
+def expire_findings() -> None:
+    """Make the saved findings look old, so that the agent soon runs `refresh`."""
+    with contextlib.suppress(OSError):
+        os.utime(DISK_FINDINGS_PATH, (0, 0))
+
+
+def save_findings(*updates: Callable[[], None]) -> None:
+    """Run the given updates, validate this node, and save the findings for the agent."""
+    # The lock keeps a slow check from overwriting the result of a later one.
+    with lock_directory(DISK_RUNTIME_DIR, FINDINGS_LOCK_SECONDS):
+        try:
+            for update in updates:
+                update()
+            findings = list_disk_findings()
+        except (DiskError, RefusalError, OSError) as error:
+            message = f"Could not check the shared disk: {error}"
+            remedy = f"To repeat the check, run `{DISK_COMMAND} check` on the node"
+            findings = [DiskFinding("disk_check_failed", message, remedy, PromotionFailure.LIKELY)]
+        replace_file(DISK_FINDINGS_PATH, format_disk_findings(findings).encode())
+        replace_file(DISK_WARNINGS_PATH, "".join(f"{finding}\n" for finding in findings).encode())
+    declarations = read_declarations()
+    # These directories may appear on the disk at any moment, and must then be covered.
+    if declarations.directories - declarations.stored:
+        expire_findings()
 
 
 def run_disk_subcommand(arguments: list[str]) -> None:
@@ -341,6 +366,7 @@ def run_disk_subcommand(arguments: list[str]) -> None:
     match arguments:
         case ["take"]:
             acquire_disk(int(os.environ.get("CLUSTER_TERM", "0")))
+            mount_directories()
         case ["mount-directories"]:
             mount_directories()
         case ["watch"]:
@@ -348,18 +374,37 @@ def run_disk_subcommand(arguments: list[str]) -> None:
         case ["leave"]:
             release_disk()
         case ["refresh"]:
-            refresh_node()
+            save_findings(follow_store, revoke_stale_fill_permits, resume_after_killed_commands)
+        case ["link-unit"]:
+            link_disk_unit()
+        case ["cover"]:
+            apply_covers()
+        case ["uncover"]:
+            remove_covers()
         case _:
             run_operator_subcommand(arguments)
 
 
 def run_operator_subcommand(arguments: list[str]) -> None:
-    """Run one of the subcommands that are meant for the operator and for setup.sh."""
+    """Run one of the subcommands that are meant for the operator and for the setup script."""
     match arguments:
         case ["check"]:
-            print("".join(f"{warning}\n" for warning in list_disk_warnings()), end="")
+            print("".join(f"{finding}\n" for finding in list_disk_findings()), end="")
         case ["print", path]:
             print_disk_file(path)
+        case ["with-local", program, *program_arguments]:
+            sys.exit(run_with_local_copies([program, *program_arguments]))
+        case ["enable"]:
+            enable_disk()
+        case _:
+            run_directory_subcommand(arguments)
+            # The agent must know at once, for example before it tries a new application version.
+            save_findings()
+
+
+def run_directory_subcommand(arguments: list[str]) -> None:
+    """Run one of the subcommands that change where a directory is kept."""
+    match arguments:
         case ["bind", directory]:
             declare_directory(Path(directory))
         case ["unbind", directory]:
@@ -368,6 +413,8 @@ def run_operator_subcommand(arguments: list[str]) -> None:
             copy_directory(Path(directory))
         case ["adopt", directory, source]:
             adopt_directory(Path(directory), Path(source))
+        case ["copy-back", directory]:
+            copy_directory_back(Path(directory))
         case ["allow-fill", directory]:
             allow_fill(Path(directory))
         case _:

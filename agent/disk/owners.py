@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.disk.device import MOUNT_POINT, read_disk_file
-from agent.disk.directories import get_stored_path, list_stored_directories
+from agent.disk.findings import DiskFinding, PromotionFailure
+from agent.disk.store import get_stored_path, read_store
 
 MAX_SCANNED_FILES = 1000  # This many files are looked at in each bound directory.
 
@@ -76,7 +77,7 @@ def find_owner_ids() -> set[tuple[OwnerKind, int]]:
     files in each directory that the cluster keeps on the disk.
     """
     owner_ids = {(USERS, path.lstat().st_uid) for path in Path(MOUNT_POINT).iterdir()}
-    for directory in list_stored_directories():
+    for directory in read_store().directories:
         files = walk_breadth_first(get_stored_path(directory))
         for status in itertools.islice(files, MAX_SCANNED_FILES):
             owner_ids |= {(USERS, status.st_uid), (GROUPS, status.st_gid)}
@@ -116,27 +117,30 @@ def resolve_owner_names(owner_ids: Iterable[tuple[OwnerKind, int]], names: Owner
             names[kind, owner_id] = kind.find_name(owner_id)
 
 
-def describe_owner_mismatches(recorded: Mapping[tuple[OwnerKind, int], str]) -> Iterator[str]:
-    """Yield a warning for each recorded user or group that is missing here or has another ID."""
+def find_owner_mismatches(recorded: Mapping[tuple[OwnerKind, int], str]) -> Iterator[DiskFinding]:
+    """Yield a finding for each recorded user or group that is missing here or has another ID."""
     for (kind, recorded_id), name in recorded.items():
+        owner = f"Files on the shared disk belong to {kind.label} {name} (ID {recorded_id})"
         try:
             local_id = kind.find_id(name)
         except KeyError:
-            yield (
-                f"Files on the shared disk belong to {kind.label} {name} (ID {recorded_id}), which"
-                f" does not exist on the node, so the service may fail. Create {name} with the"
-                " same ID on all nodes"
+            yield DiskFinding(
+                "disk_owner_missing",
+                f"{owner}, which does not exist on the node, so the service may fail",
+                f"Create {name} with the same ID on all nodes",
+                PromotionFailure.LIKELY,
             )
             continue
         if local_id != recorded_id:
-            yield (
-                f"Files on the shared disk belong to {kind.label} {name} (ID {recorded_id}), but"
-                f" {name} has ID {local_id} on the node, so the service may fail. Give {name} the"
-                " same ID on all nodes"
+            yield DiskFinding(
+                "disk_owner_differs",
+                f"{owner}, but {name} has ID {local_id} on the node, so the service may fail",
+                f"Give {name} the same ID on all nodes",
+                PromotionFailure.LIKELY,
             )
 
 
 def warn_about_owner_mismatches(recorded: Mapping[tuple[OwnerKind, int], str]) -> None:
     """Print a warning for each recorded user or group that is missing here or has another ID."""
-    for warning in describe_owner_mismatches(recorded):
-        print(f"{warning}.", flush=True)
+    for finding in find_owner_mismatches(recorded):
+        print(f"{finding}.", flush=True)

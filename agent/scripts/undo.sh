@@ -20,6 +20,12 @@ if [ ! -e list ]; then
     exit 0
 fi
 
+# An agent without this unit could not upgrade packages in the directories that the unit covers.
+unit=/etc/systemd/system/local-copies.service
+if grep -qxF $unit list && [ ! -e before$unit ]; then
+    systemctl stop ${unit##*/} || :
+fi
+
 while IFS= read -r path; do
     # If somebody has edited the file during the trial, keep that version as a backup.
     if [ "$path" -nt ready ]; then

@@ -4,6 +4,8 @@ import os
 import shutil
 import subprocess
 
+import pytest
+
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
@@ -45,6 +47,24 @@ def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_pa
     assert [path.read_text() for path in (paths.agent_file, paths.agent_unit)] == [
         "#!/bin/sh\nexit\n"
     ] * 2
+
+
+@pytest.mark.parametrize("had_covers", [False, True])
+def test_rollback_to_agent_without_covers_first_removes_them(tmp_path, had_covers):
+    paths = loader.Paths(str(tmp_path))
+    unit = paths.agent_unit.with_name("local-copies.service")
+    write_program(paths.agent_file, "exit")
+    write_program(tmp_path / "bin/sync", "exit")
+    write_program(tmp_path / "bin/systemctl", f'grep -q new {unit} && echo "$@"; exit 0')
+    if had_covers:
+        write_program(unit, "old")
+    loader.save_rollback_snapshot(paths, [unit], "undo.timer", "")
+    unit.unlink(missing_ok=True)
+    write_program(unit, "new")
+    env = os.environ | {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+    script = UNDO.replace("/etc", f"{tmp_path}/etc")
+    calls = subprocess.check_output(["sh", "-c", script], env=env, text=True)
+    assert calls == ("" if had_covers else "stop local-copies.service\n")
 
 
 def test_agent_can_update_its_files_after_config_backup_is_restored(tmp_path, monkeypatch):

@@ -4,23 +4,32 @@ tests/agent/scripts/test_disk_directories.py has the quick tests.
 """
 
 import smtplib
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.variants.old_release import extract_commit
 from tests.lab.prepare import DISK_USERS
-from tests.lab.support.cluster import BootedLab, run_cli, run_lab
+from tests.lab.support.cluster import run_cli, run_lab
+from tests.lab.support.disk_lab import (
+    DISK,
+    SLOW_SECONDS,
+    WRITER_OPTIONS,
+    boot_with_setup,
+    is_covered,
+    run_script,
+    succeeds,
+    switch_over,
+    wait_until_active,
+    wait_until_covered,
+)
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.upgrades import publish_from
 
 pytestmark = pytest.mark.long
 
 RELEASE_WITHOUT_DIRECTORIES = "d6d4057b"
-DISK = "python3 /etc/bootstrap/disk.py"
-FAST_TIMING = ("--period-seconds=6", "--look-seconds=2")
-SLOW_SECONDS = 240
 
 PACKAGES_SETUP = f"""#!/bin/sh
 set -eu
@@ -73,36 +82,6 @@ systemctl daemon-reload
 systemctl enable ledger.service mnt-scratch.mount
 """
 BIND_LINES = f"{DISK} bind /var/lib/ledger\n{DISK} bind /var/lib/archive\n"
-
-
-@contextmanager
-def boot_with_setup(directory, script, *options):
-    """Boot a lab with a shared disk and this setup script, and yield it once node1 is active."""
-    (directory / "setup.sh").write_text(script)
-    run_lab("up", "--disk-gib=1", f"--setup={directory}/setup.sh", *FAST_TIMING, *options)
-    cluster = BootedLab(3, 6, 2, demo=True)
-    cluster.start_sampling()
-    try:
-        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
-        yield cluster
-    finally:
-        cluster.stop_sampling()
-    cluster.assert_never_two()
-
-
-def run_script(cluster, name, script):
-    return cluster.shell(name, "sh", "-euc", script).strip()
-
-
-def succeeds(cluster, name, script):
-    with suppress(AssertionError):
-        run_script(cluster, name, script)
-        return True
-    return False
-
-
-def wait_until_active(cluster, name):
-    cluster.wait_for(f"{name} active", lambda: cluster.get_active_nodes() == {name}, SLOW_SECONDS)
 
 
 def crash_active_node(cluster):
@@ -181,7 +160,8 @@ def test_failed_migration_of_directory_to_shared_disk_loses_no_data(tmp_path):
         wait_until_active(cluster, "node2")
         assert {"invoice", "refund"} <= set(read_ledger(cluster, "node2"))
         assert "invoice" in run_script(cluster, "node2", "cat /var/lib/archive/log")
-        assert not succeeds(cluster, "node1", "grep -e ledger -e archive /proc/self/mountinfo")
+        assert is_covered(cluster, "node1", "/var/lib/ledger")
+        assert is_covered(cluster, "node1", "/var/lib/archive")
 
 
 @with_no_lab
@@ -211,3 +191,67 @@ def test_directory_on_shared_disk_keeps_its_data_across_failovers(tmp_path):
         assert {"invoice", "refund"} <= set(read_ledger(cluster, crash_active_node(cluster)))
         for name in cluster.nodes:
             assert not (cluster.get_root(name) / "var/lib/ledger/log").exists()
+
+
+DEPENDENCY_SETUP = """#!/bin/sh
+set -eu
+systemd-sysusers --inline 'u redis 546'
+apt-get update
+apt-get install --yes --no-install-recommends redis-server
+printf 'appendonly yes\\nappendfsync always\\n' >> /etc/redis/redis.conf
+systemctl restart redis-server
+cat > /etc/systemd/system/app.service <<'END'
+[Unit]
+PartOf=active.target
+Requires=redis-server.service
+After=redis-server.service
+[Service]
+ExecStart=/bin/sleep infinity
+[Install]
+WantedBy=active.target
+END
+systemctl enable app.service
+"""
+
+
+@with_no_lab
+def test_dependency_that_runs_on_every_node_serves_the_shared_copy(tmp_path):
+    with boot_with_setup(tmp_path, DEPENDENCY_SETUP, *WRITER_OPTIONS) as cluster:
+        orders = []
+
+        def add_order(name):
+            run_script(cluster, name, "systemctl is-active app")
+            assert run_script(cluster, name, "redis-cli lrange orders 0 -1").split() == orders
+            run_script(cluster, name, f"redis-cli rpush orders {name}")
+            orders.append(name)
+
+        add_order("node1")
+        run_script(cluster, "node1", f"{DISK} copy /var/lib/redis")
+        add_order("node1")
+        # Redis still runs on the local copy on node2, and has failed on the cover on node3.
+        wait_until_covered(cluster, "/var/lib/redis", "node3")
+        assert not succeeds(cluster, "node3", "systemctl restart redis-server")
+        for old, new in (("node1", "node2"), ("node2", "node3"), ("node3", "node1")):
+            switch_over(cluster, new)
+            add_order(new)
+            assert not succeeds(cluster, old, "redis-cli ping")
+            assert run_script(cluster, old, f"{DISK} check") == ""
+            assert run_script(cluster, new, f"{DISK} check") == ""
+
+
+@with_no_lab
+def test_node_that_could_not_unmount_the_disk_does_not_serve_without_it(tmp_path):
+    with boot_with_setup(tmp_path, LEDGER_SETUP + f"{DISK} bind /var/lib/ledger\n") as cluster:
+        shell = "systemd-run --unit=shell --working-directory=/var/lib/ledger sleep infinity"
+        run_script(cluster, "node1", shell)
+        switch_over(cluster, "node2")
+        assert is_covered(cluster, "node1", "/var/lib/ledger")
+        cluster.wait_for(
+            "a warning on node1",
+            lambda: "in use by sleep" in cluster.fetch_status("node1").get("warning", ""),
+        )
+        run_script(cluster, "node1", "systemctl stop shell")
+        run_cli("switchover", "off")
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        run_script(cluster, "node1", "systemctl is-active active-disk.service")
+        assert read_ledger(cluster, "node1")[-2:] == ["stop node2", "start node1"]

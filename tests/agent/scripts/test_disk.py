@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from agent.config.identity import find_shared_disk_lun
-from agent.disk import device, directories, disk, owners, reservation
+from agent.disk import device, disk, owners, reservation, store, validation
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.lab import disk as shared
@@ -296,7 +296,7 @@ def test_disk_script_and_agent_use_same_paths():
     assert paths.identity == device.IDENTITY_PATH
     assert paths.disk_check_flag == disk.DISK_CHECK_FLAG_PATH
     assert Path(disk.MOUNT_POINT) == paths.shared_disk
-    assert paths.setup_checksums == directories.SETUP_CHECKSUMS_PATH
+    assert paths.setup_checksums == validation.SETUP_CHECKSUMS_PATH
     assert shared.LAB_DISK_DIR == device.LAB_DISK_DIR
 
 
@@ -578,14 +578,34 @@ def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd
 
 def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image, monkeypatch):
     monkeypatch.setattr(device, "wait_for_device", lambda: str(image))
-    assert directories.list_stored_directories() == set()
+    assert store.read_store().directories == set()
     disk.create_filesystem(str(image))
-    assert directories.list_stored_directories() == set()
-    for name in ("", "/var-lib-my%2dapp", "/.partial", "/var-gone"):
-        run_shell(image, f'debugfs -w -R "mkdir cluster-directories{name}" $DISK')
-    run_shell(image, 'debugfs -w -R "rmdir cluster-directories/var-gone" $DISK')
-    assert directories.list_stored_directories() == {Path("/var/lib/my-app")}
-    assert device.list_disk_directory("") == {"lost+found", "cluster-directories"}
+    assert store.read_store().directories == set()
+    (image.parent / "requests").write_text(f"""
+        mkdir adopted
+        mkdir cluster-directories
+        cd cluster-directories
+        mkdir .partial
+        mkdir var-gone
+        rmdir var-gone
+        mkdir var-my%2dapp
+        mkdir var-my%2dapp.bak
+        symlink var-adopted ../adopted
+        symlink var-broken ../missing
+        write /dev/null .shared-var-my%2dapp
+        write /dev/null .shared-var-adopted
+        write /dev/null .shared-var-broken
+        write {image.parent}/node .claim-var-next
+    """)
+    (image.parent / "node").write_text("node7")
+    run_shell(image, f"debugfs -w -f {image.parent}/requests $DISK")
+    content = store.read_store()
+    assert content.directories == {Path("/var", name) for name in ("my-app", "adopted", "broken")}
+    assert content.unknown_names == {"var-my%2dapp.bak"}
+    broken, unfinished = validation.find_mount_obstacles(content)
+    assert "Cannot mount /var/broken" in broken.message
+    assert "only node7 has its data" in unfinished.message
+    assert device.list_disk_directory("") == {"lost+found", "cluster-directories", "adopted"}
 
 
 def test_local_test_cluster_shares_storage_through_directory_or_iscsi(tmp_path, monkeypatch):

@@ -1,8 +1,4 @@
-"""Test directories on the shared disk with the bundled disk.py and real bind mounts.
-
-Each node is a mount namespace with its own /etc, /run, /srv and /var. As in the lab, a shared
-directory stands in for the disk. tests/lab/test_disk_directories.py covers systemd and the agent.
-"""
+"""Test how directories get onto the shared disk, follow the role, and get off the disk again."""
 
 import os
 import subprocess
@@ -10,121 +6,35 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.declarations import decode_directory_name, encode_directory_name, render_drop_in
-from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
-from deploy.util.checkout import CHECKOUT_DIR
+from agent.disk.declarations import (
+    Declarations,
+    decode_directory_name,
+    encode_directory_name,
+    render_drop_in,
+)
+from tests.agent.support.disk_nodes import DATA, STORE, boot_disk_nodes, move_role
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]
 
-DATA = "/var/lib/shop"
-STORE = "/srv/active/cluster-directories"
-BOOT_SCRIPT = """
-mount -t tmpfs none "$NODE"
-mkdir "$NODE/upper" "$NODE/work" "$NODE/bin"
-mount -t overlay overlay -o "lowerdir=/etc,upperdir=$NODE/upper,workdir=$NODE/work" /etc
-for directory in /run /srv /var /sys/fs/cgroup; do mount -t tmpfs none $directory; done
-mkdir -p /etc/bootstrap /etc/systemd/system/active.target.wants /run/bootstrap /var/lib/lab-disk
-mount --bind "$SHARED" /var/lib/lab-disk
-cp "$SHARED/../disk.py" /etc/bootstrap
-ln -s ../active-disk.service /etc/systemd/system/active.target.wants/
-touch /etc/bootstrap/setup.sha256
-printf '#!/bin/sh\ncat /run/unit-state 2> /dev/null || :\n' > "$NODE/bin/systemctl"
-chmod +x "$NODE/bin/systemctl"
-install -d -o 544 -g 545 -m 2750 /var/lib/shop
-echo "package of $NAME" > /var/lib/shop/table
-echo booted
-read -r _
+WITH_LOCAL = ("python3", "/etc/bootstrap/disk.py", "with-local")
+FORGET_SCRIPT = "rm -rf /var/lib/lab-disk/* /etc/systemd/system/active-disk.service.d"
+PACKAGE_SCRIPT = f"""
+mkdir -p /run/deb/DEBIAN /var/lib/dpkg /var/cache/apt/archives/partial /var/log/apt
+touch /var/lib/dpkg/status
+cd /run/deb
+printf 'Package: shop\\nVersion: 1\\nArchitecture: all\\nMaintainer: x\\nDescription: x\\n' \\
+    > DEBIAN/control
+printf '#!/bin/sh -e\\necho upgraded >> {DATA}/table\\n' > DEBIAN/postinst
+chmod 755 DEBIAN DEBIAN/postinst
+dpkg-deb --build . /run/shop.deb
+find /etc/apt/apt.conf.d -type f ! -name '*bootstrap' -delete
 """
-KILL_AT_STEP_SCRIPT = """
-import os, runpy, signal, sys
-steps_left = int(sys.argv.pop(1))
-def count_step(event, arguments):
-    global steps_left
-    if event in ("subprocess.Popen", "os.mkdir", "os.rename", "os.remove", "os.symlink"):
-        steps_left -= 1
-        if steps_left < 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-sys.addaudithook(count_step)
-sys.argv[0] = "/etc/bootstrap/disk.py"
-runpy.run_path(sys.argv[0], run_name="__main__")
-"""
-"""Runs disk.py, and kills it before its Nth command or change of a directory."""
-
-
-class Node:
-    """A mount namespace that looks like a node whose package has prepared /var/lib/shop."""
-
-    def __init__(self, name, shared):
-        self.directory = shared.with_name(name)
-        self.directory.mkdir()
-        self.env = os.environ | {"NAME": name, "NODE": str(self.directory), "SHARED": str(shared)}
-        self.env["PATH"] = f"{self.directory}/bin:/usr/bin:/usr/sbin:/bin:/sbin"
-        command = ["unshare", "--mount", "sh", "-euc", BOOT_SCRIPT]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.process = subprocess.Popen(command, env=self.env, text=True, **pipes)
-        assert self.process.stdout.readline() == "booted\n"
-        self.enter = ["nsenter", "--mount", f"--target={self.process.pid}"]
-
-    def call(self, *command):
-        return subprocess.run(
-            [*self.enter, *command],
-            env=self.env,
-            text=True,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            timeout=60,
-            check=False,
-        )
-
-    def shell(self, script, code=0):
-        result = self.call("sh", "-euc", script)
-        assert result.returncode == code, result.stdout
-        return result.stdout.strip()
-
-    def disk(self, arguments, code=0):
-        return self.shell(f"python3 /etc/bootstrap/disk.py {arguments}", code)
-
-    def was_killed(self, step, *arguments):
-        """Run disk.py until the given step, and return False if it has finished before that."""
-        result = self.call("python3", "-B", "-c", KILL_AT_STEP_SCRIPT, str(step), *arguments)
-        assert result.returncode in (0, -9), result.stdout
-        return result.returncode != 0
-
-    def read(self):
-        return self.shell(f"cat {DATA}/table")
-
-    def write(self, text):
-        self.shell(f"echo {text} > {DATA}/table")
-
-    def fake_program(self, name, script):
-        path = f"{self.directory}/bin/{name}"
-        self.call("sh", "-c", f'printf "#!/bin/sh\\n%s\\n" "$0" > {path}; chmod +x {path}', script)
-
-    def start_user(self, directory):
-        """Start a process that keeps a directory in use."""
-        command = [*self.enter, "sh", "-c", f"cd {directory}; echo; read -r _"]
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        process.stdout.readline()
-        return process
-
-
-@pytest.fixture(scope="module")
-def program():
-    return bundle_modules(CHECKOUT_DIR, DISK_ENTRY_MODULE)
 
 
 @pytest.fixture
-def nodes(tmp_path, program):
-    """Return two nodes of a new cluster. Their disk is a tmpfs, which is quick to sync."""
-    shared = tmp_path / "shared"
-    shared.mkdir()
-    (tmp_path / "disk.py").write_text(program)
-    subprocess.run(["mount", "-t", "tmpfs", "none", shared], check=True)
-    pair = [Node(name, shared) for name in ("node1", "node2")]
-    subprocess.run(["umount", shared], check=True)
-    yield pair
-    for node in pair:
-        node.process.communicate("\n", timeout=10)
+def nodes(tmp_path):
+    with boot_disk_nodes(tmp_path) as pair:
+        yield pair
 
 
 @pytest.fixture
@@ -137,9 +47,13 @@ def running(nodes):
     return nodes
 
 
-def move_role(old, new):
-    old.disk("leave")
-    new.disk("take")
+@pytest.fixture
+def sharing(running):
+    """Return two nodes that share the directory, of which the first is active."""
+    running[0].disk(f"copy {DATA}")
+    running[0].write("more orders")
+    running[1].disk("refresh")
+    return running
 
 
 def test_new_shared_directory_keeps_data_and_owner_after_failover(nodes):
@@ -153,7 +67,8 @@ def test_new_shared_directory_keeps_data_and_owner_after_failover(nodes):
     move_role(node1, node2)
     assert node2.read() == "orders"
     assert node2.shell(f"stat -c %u:%g:%a {DATA}") == "544:545:2750"
-    assert node1.read() == "package of node1"
+    assert node1.is_covered()
+    assert node1.read_local() == "package of node1"
     assert node1.shell("ls -A /srv/active") == ""
 
 
@@ -169,7 +84,10 @@ def test_initial_copy_of_directory_to_shared_disk_is_atomic(nodes):
         assert node2.shell(f"cat {DATA}/index") == node2.read()
         sources.add(node2.read())
         node2.disk("leave")
-        node2.shell("rm -r /var/lib/lab-disk/*")
+        for node in nodes:
+            node.shell(FORGET_SCRIPT)
+            node.disk(f"bind {DATA}")
+            node.reboot()
         step += 1
     assert sources == {"package of node1", "package of node2"}
 
@@ -220,28 +138,80 @@ def test_directory_copied_to_shared_disk_is_mounted_after_failover(running):
     assert node1.read() == "more orders"
 
 
-def test_interrupted_copy_to_shared_disk_can_be_completed(running):
+def assert_only_current_data_is_served(nodes, expected):
+    """Crash the first node, and check that each node has the data after a promotion, or refuses."""
+    node1, node2 = nodes
+    node1.reboot()
+    if not node1.is_covered():  # Any program may write there, so this must be the current copy.
+        node1.write(expected := f"{expected} and more")
+    has_promised = not any(failure == "certain" for _, failure in node2.refresh())
+    has_taken = node2.call("python3", "/etc/bootstrap/disk.py", "take").returncode == 0
+    assert has_taken == has_promised
+    if has_taken:
+        assert node2.read() == expected
+    move_role(node2, node1)
+    assert node1.read() == expected
+    return has_taken
+
+
+def start_again(nodes):
+    """Return to the state of the fixture `running`."""
+    for node in nodes:
+        node.shell(f"{FORGET_SCRIPT} /etc/bootstrap/paused-*")
+        node.reboot()
+    nodes[0].disk("take")
+    nodes[0].write("orders")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["copy", "copy-back"])
+def test_crash_at_any_step_of_a_move_never_serves_stale_data(running, command):
     node1, node2 = running
-    node2.disk(f"bind {DATA}")
-    node1.shell("echo active > /run/unit-state")
-    step = 0
-    warnings = set()
-    while node1.was_killed(step, "copy", DATA):
-        assert node1.read() == "orders"
-        warning = node1.disk("check")
-        warnings.add("has not mounted the copy" in warning)
-        retry = node1.call("python3", "/etc/bootstrap/disk.py", "copy", DATA)
-        if warning:
-            assert "disk.py mount-directories" in retry.stdout
-            node1.disk("mount-directories")
+    outcomes = set()
+    for step in range(100):
+        start_again(running)
+        node2.disk(f"bind {DATA}")
+        if command == "copy-back":
+            node1.disk(f"copy {DATA}")
         node1.write(f"step {step}")
-        move_role(node1, node2)
-        assert node2.read() == f"step {step}"
-        node2.disk("leave")
-        node1.shell("rm -rf /var/lib/lab-disk/* /etc/systemd/system/active-disk.service.d")
-        node1.disk("take")
-        step += 1
-    assert warnings == {True, False}
+        if not node1.was_killed(step, command, DATA):
+            break
+        outcomes.add(assert_only_current_data_is_served(running, f"step {step}"))
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize("command", ["copy", "copy-back"])
+@pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.long)])
+def test_killed_move_is_finished_by_repeating_the_command(running, command, stride):
+    node1, _ = running
+    for step in range(0, 100, stride):
+        start_again(running)
+        if command == "copy-back":
+            node1.disk(f"copy {DATA}")
+        node1.write(expected := f"step {step}")
+        if not node1.was_killed(step, command, DATA):
+            break
+        if not node1.is_covered():
+            assert node1.read() == expected
+            node1.write(expected := "written in between")
+        retry = node1.call("python3", "/etc/bootstrap/disk.py", command, DATA)
+        assert retry.returncode == 0 or "Nothing is left to do" in retry.stdout, retry.stdout
+        assert node1.read() == expected
+        assert node1.shell(f"ls {STORE}") == ("var-lib-shop" if command == "copy" else "")
+        assert node1.disk("check") == ""
+    assert step > 10
+
+
+def test_no_other_node_takes_over_while_a_copy_is_unfinished(running):
+    node1, node2 = running
+    node1.fake_program("cp", "kill -9 $PPID")
+    assert node1.call("python3", "/etc/bootstrap/disk.py", "copy", DATA).returncode == -9
+    assert node1.read() == "orders"
+    assert node1.refresh() == [("disk_copy_unfinished", "none")]
+    node1.shell(f"rm {node1.directory}/bin/cp")
+    assert not assert_only_current_data_is_served(running, "orders")
+    move_role(node1, node2)
+    assert node2.read() == "orders and more"
 
 
 def test_data_on_disk_is_never_overwritten(running):
@@ -265,6 +235,16 @@ def test_unsafe_copy_to_shared_disk_is_refused(running):
     node1.shell(f"mkdir {DATA}/logs; mount -t tmpfs none {DATA}/logs")
     assert f"contains the mount point {DATA}/logs" in node1.disk(f"copy {DATA}", code=2)
     assert node1.shell(f"ls -A {STORE}") == ""
+    assert node1.read() == "orders\nlate\nlate"
+
+
+def test_copy_includes_a_write_that_was_made_while_it_ran(running):
+    node1, node2 = running
+    write_once = f"if mkdir /run/once; then sleep 0.05; echo late > {DATA}/table; fi"
+    node1.fake_program("cp", f'/bin/cp "$@"; {write_once}')
+    node1.disk(f"copy {DATA}")
+    move_role(node1, node2)
+    assert node2.read() == "late"
 
 
 def test_adopt_command_reuses_existing_directory_on_shared_disk(running):
@@ -291,7 +271,7 @@ def test_allow_fill_command_lets_peer_supply_initial_data_for_shared_disk(runnin
     node1.disk(f"allow-fill {DATA}")
     node2.disk(f"bind {DATA}")
     move_role(node1, node2)
-    assert node2.shell(f"ls -A {STORE}") == "var-lib-shop"
+    assert node2.shell(f"ls -A {STORE}").split() == [".shared-var-lib-shop", "var-lib-shop"]
     move_role(node2, node1)
     assert node1.read() == "package of node2"
 
@@ -318,31 +298,225 @@ def test_unbind_command_removes_directory_from_shared_disk_config(running):
     assert node2.shell("find /etc/bootstrap /etc/systemd -name '*directories*'") == ""
 
 
-def test_documented_steps_move_directory_back_to_local_disk(running):
-    node1, _ = running
-    node1.disk(f"copy {DATA}")
-    node1.write("more orders")
-    manual = (CHECKOUT_DIR / "docs/disk.md").read_text()
-    section = manual.split("### Take a directory off the disk")[1]
-    node1.shell(section.split("```")[1].removeprefix("sh").replace("mysql", "shop"))
-    node1.disk(f"unbind {DATA}")
-    node1.disk("leave")
-    assert node1.read() == "more orders"
+def test_copy_back_keeps_the_data_on_the_active_node_only(sharing):
+    node1, node2 = sharing
+    with node1.start_user(DATA) as user:
+        assert f"sh (process {user.pid})" in node1.disk(f"copy-back {DATA}", code=2)
+    assert "on the active node" in node2.disk(f"copy-back {DATA}", code=2)
+    node1.disk(f"copy-back {DATA}")
+    assert "is not on the shared disk" in node1.disk(f"copy-back {DATA}", code=2)
     assert node1.shell(f"stat -c %u:%g:%a {DATA}") == "544:545:2750"
+    assert node1.shell(f"cat {DATA}.stale-*/table /srv/active/*.old-*/shop/table").split("\n") == [
+        "orders",
+        "more orders",
+    ]
+    assert node1.shell("find /etc/bootstrap /etc/apt -name dpkg -o -name '*-directories*'") == ""
+    assert not assert_only_current_data_is_served(sharing, "more orders")
+    assert node2.read_findings() == [("disk_directory_gone", "certain")]
+    assert node2.is_covered()
+    node2.disk(f"unbind {DATA}")
+    assert node2.read_findings() == []
+    assert node2.read() == "package of node2"
 
 
-def test_shared_disk_stays_mounted_while_a_process_uses_it(running):
-    node1, _ = running
-    node1.disk(f"copy {DATA}")
+def test_copy_back_is_discarded_if_the_directory_changes_meanwhile(sharing):
+    node1, _ = sharing
+    node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late > {STORE}/var-lib-shop/table')
+    assert "changed during the copy" in node1.disk(f"copy-back {DATA}", code=2)
+    assert assert_only_current_data_is_served(sharing, "late")
+
+
+def test_entry_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing):
+    node1, _ = sharing
+    node1.shell(f"mv {STORE}/var-lib-shop /srv/active/old")
+    assert "is stale" in node1.disk(f"unbind {DATA}", code=2)
+    node1.shell(f"umount {DATA}")
+    for command in ("unbind", "copy"):
+        assert "is stale" in node1.disk(f"{command} {DATA}", code=2)
+    assert node1.is_covered()
+
+
+def test_busy_directory_is_flushed_reported_and_closed_to_new_writers(sharing):
+    node1, _ = sharing
     node1.fake_program("sync", 'echo "$@" >> /run/synced')
     with node1.start_user(DATA) as user:
-        assert f"{DATA} is in use by sh (process {user.pid})" in node1.disk("leave", code=1)
-        assert node1.shell("cat /run/synced") == f"--file-system {DATA}"
-        node1.shell(f"mountpoint {DATA}; mountpoint /srv/active; echo failed > /run/unit-state")
-        assert "although the node is passive" in node1.disk("check")
+        assert f"is in use by sh (process {user.pid})" in node1.disk("leave", code=1)
+        assert node1.shell("cat /run/synced") == "--file-system /srv/active"
+        assert node1.is_covered()
+        assert node1.refresh() == [("disk_still_mounted", "certain")]
+        assert "on the active node" in node1.disk(f"copy-back {DATA}", code=2)
         node1.disk("take", code=1)
+    node1.disk("take")
+    assert node1.read() == "more orders"
     node1.disk("leave")
-    assert node1.shell("grep -c /var/lib/shop /proc/self/mountinfo", code=1) == "0"
+    assert node1.shell("grep shop /proc/self/mountinfo | grep -o cluster-.*r") == "cluster-cover r"
+
+
+@pytest.mark.parametrize(
+    "holder",
+    [
+        "unshare --mount --propagation private",
+        "unshare --mount --propagation slave sh -c 'mount -o bind,ro $0 $0; exec \"$@\"' $DIR",
+    ],
+    ids=["container", "ReadOnlyPaths="],
+)
+def test_leave_flushes_ext4_that_another_mount_namespace_holds(nodes, holder):
+    """A copy of the loop device's image is what the next node would find."""
+    node = nodes[0]
+    node.shell("""
+        umount /var/lib/lab-disk
+        truncate -s 32M /run/image
+        mkfs.ext4 -q /run/image
+        mkdir /srv/active
+        mount -o loop /run/image /srv/active
+        mkdir /srv/active/data
+    """)
+    with node.start(f"DIR=/srv/active/data; exec {holder} sh -c 'echo; read -r _'") as process:
+        node.shell("echo unsynced > /srv/active/data/upload")
+        assert f"container or sandbox of sh (process {process.pid})" in node.disk("leave", code=1)
+        node.shell("cp /run/image /run/next; fsck.ext4 -p /run/next")
+        assert node.shell("debugfs -R 'cat data/upload' /run/next 2> /dev/null") == "unsynced"
+    node.disk("leave")
+
+
+def test_local_copy_is_out_of_use_once_the_shared_copy_is_complete_and_not_before(nodes):
+    node1, node2 = nodes
+    for node in nodes:
+        node.disk(f"bind {DATA}")
+        assert node.refresh() == []
+        node.reboot()
+        assert not node.is_covered()
+    node1.disk("take")
+    node2.shell("rm /etc/bootstrap/setup.done")
+    node2.disk("refresh")
+    assert not node2.is_covered()  # Its package is still being installed.
+    node2.shell("touch /etc/bootstrap/setup.done")
+    assert node2.refresh() == []
+    assert node2.is_covered()
+    assert "denied" in node2.shell(f"setpriv --reuid=544 ls {DATA}", code=2)
+    for node in nodes:
+        node.reboot()
+        assert node.is_covered()
+
+
+def test_only_the_given_command_sees_the_local_copy(sharing):
+    _, node2 = sharing
+    script = f"echo new > {DATA}/table; mount -t tmpfs share /srv; echo; read -r _"
+    with node2.start(script, *WITH_LOCAL) as process:
+        assert node2.is_covered()
+        assert node2.refresh() == []
+        assert node2.shell("findmnt -no SOURCE /srv | tail -n 1") == "share"
+        process.kill()
+    assert node2.is_covered()
+    assert node2.read_local() == "new"
+    assert node2.disk(f"with-local {' '.join(WITH_LOCAL)} sh -c 'cat {DATA}/*; exit 7'", 7) == "new"
+
+
+def test_upgrade_can_go_on_while_the_role_moves(sharing):
+    node1, node2 = sharing
+    wait = f"timeout 20 sh -c 'until [ -e {DATA}/table ]; do sleep 0.05; done'"
+    script = f"echo; while read -r _; do {wait}; cat {DATA}/table; touch {DATA}/table; done"
+
+    def ask(process):
+        print(file=process.stdin, flush=True)
+        return process.stdout.readline().strip()
+
+    with node1.start(script, *WITH_LOCAL) as first, node2.start(script, *WITH_LOCAL) as second:
+        assert [ask(first), ask(second)] == ["more orders", "package of node2"]
+        move_role(node1, node2)
+        assert [ask(first), ask(second)] == ["orders", "package of node2"]
+        assert node1.is_covered()
+    assert node2.read() == "more orders"
+
+
+def test_apt_upgrades_the_local_copy_on_a_passive_node_and_the_shared_one_otherwise(sharing):
+    node1, node2 = sharing
+    for node in sharing:
+        node.shell(PACKAGE_SCRIPT)
+        node.shell("apt-get install --yes /run/shop.deb")
+    assert node1.read() == "more orders\nupgraded"
+    assert node2.read_local() == "package of node2\nupgraded"
+    assert node2.is_covered()
+
+
+def test_uncover_leaves_nothing_behind_and_keeps_the_shared_copy(sharing):
+    node1, node2 = sharing
+    for node in sharing:
+        node.disk("uncover")
+        assert "bootstrap" not in node.shell("apt-config dump Dir::Bin::dpkg")
+    assert node1.read() == "more orders"
+    assert node2.read() == "package of node2"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"exec 3>> {DATA}/table; echo; read -r _",
+        f"exec unshare --mount sh -c 'mount --bind {DATA} /srv; umount -l /var; echo; read -r _'",
+    ],
+    ids=["open file", "container's volume"],
+)
+def test_process_that_still_holds_the_local_copy_is_reported(running, script):
+    node1, node2 = running
+    with node2.start(script) as holder:
+        node1.disk(f"copy {DATA}")
+        assert node2.refresh() == [("disk_local_copy_in_use", "none")]
+        move_role(node1, node2)
+        assert f"{DATA} is in use by sh (process {holder.pid})" in node2.disk("check")
+    with node2.start_user(DATA):
+        assert node2.refresh() == []
+
+
+@pytest.mark.parametrize("name", ["var-lib-shop.bak", "var-lib-shop-old", "backup", "a b"])
+def test_safety_copy_in_the_store_is_only_reported(sharing, name):
+    node1, node2 = sharing
+    node1.shell(f"cp -a {STORE}/var-lib-shop '{STORE}/{name}'")
+    node2.shell(f"mkdir {DATA}.bak")
+    assert node1.refresh() == [("disk_unknown_name", "none")]
+    assert node2.refresh() == []
+    move_role(node1, node2)
+    node2.shell(f"rm -r '{STORE}/{name}'")
+    move_role(node2, node1)
+    move_role(node1, node2)
+    assert node2.refresh() == []
+
+
+def test_entry_of_an_older_agent_counts_but_its_mistaken_declaration_does_not(running):
+    node1, node2 = running
+    node1.shell(f"mkdir {STORE}; cp -a {DATA} {STORE}/var-lib-shop")
+    node2.shell(f"""
+        mkdir /etc/systemd/system/active-disk.service.d
+        echo X-Directory={DATA}.bak > /etc/systemd/system/active-disk.service.d/directories.conf
+    """)
+    move_role(node1, node2)
+    assert node2.read() == "orders"
+    node2.disk("leave")
+    node1.shell(f"rm -r {DATA}")
+    node1.disk("take")
+    assert node1.read() == "orders"
+
+
+@pytest.mark.parametrize(
+    ("damage", "code"),
+    [
+        (f"cd {STORE}; mv var-lib-shop ..", "disk_directory_gone"),
+        (f"cd {STORE}; mv var-lib-shop ..; ln -s ../typo var-lib-shop", "disk_entry_broken"),
+        (f"cd {STORE}; mkdir var-lib-shop-a; touch .shared-var-lib-shop-a", "disk_path_invalid"),
+    ],
+)
+def test_passive_node_knows_that_its_promotion_would_fail(sharing, damage, code):
+    node1, node2 = sharing
+    assert node2.read_findings() == []
+    node1.shell(damage)
+    assert (code, "certain") in node2.refresh()
+    node1.disk("leave")
+    assert node2.disk("take", code=2).removesuffix(".") in node2.shell("cat /run/*/disk_warnings")
+
+
+def test_bind_without_a_copy_is_a_finding_at_once(running):
+    _, node2 = running
+    node2.disk(f"bind {DATA}")
+    assert node2.read_findings() == [("disk_directory_missing", "certain")]
 
 
 def test_shared_directory_stays_mounted_if_service_cannot_be_killed(running):
@@ -351,7 +525,7 @@ def test_shared_directory_stays_mounted_if_service_cannot_be_killed(running):
     cgroup = "/sys/fs/cgroup/active.slice"
     node1.shell(f"mkdir {cgroup}; echo populated 1 > {cgroup}/cgroup.events")
     node1.disk("leave", code=1)
-    assert node1.shell(f"mountpoint -q {DATA}; cat {cgroup}/cgroup.kill") == "1"
+    assert node1.shell(f"cat {DATA}/table {cgroup}/cgroup.kill").split() == ["orders", "1"]
 
 
 def test_unmounting_shared_directory_keeps_underlying_local_mount(running):
@@ -362,7 +536,10 @@ def test_unmounting_shared_directory_keeps_underlying_local_mount(running):
     node1.write("shared")
     for _ in range(2):
         node1.disk("leave")
-    assert node1.read() == "partition"
+    assert node1.read_local() == "partition"
+    node1.disk("take")
+    node1.disk(f"copy-back {DATA}")
+    assert node1.shell(f"mountpoint -q {DATA}; cat {DATA}/table") == "shared"
 
 
 def test_shared_directory_is_still_mounted_after_agent_downgrade(running):
@@ -370,6 +547,7 @@ def test_shared_directory_is_still_mounted_after_agent_downgrade(running):
     node1.disk(f"copy {DATA}")
     node1.disk("leave")
     node2.disk("refresh")
+    node2.disk("uncover")
     node2.shell(
         "rm /etc/bootstrap/disk.py; mkdir /srv/active; mount -B /var/lib/lab-disk /srv/active"
     )
@@ -390,7 +568,7 @@ def test_passive_node_warns_if_its_uids_or_gids_differ_from_active_node(running)
     record += "; record_file_owners(names)"
     node1.shell(f"cd /etc/bootstrap; python3 -B -c 'from disk import *; {record}'")
     assert node1.disk("check") == ""
-    node2.disk("refresh")
+    assert node2.refresh() == [("disk_owner_differs", "likely")] * 2
     warnings = node2.shell("cat /run/bootstrap/disk_warnings")
     assert "belong to user shop (ID 544), but shop has ID 543" in warnings
     assert "belong to group drop (ID 546), but drop has ID 547" in warnings
@@ -447,4 +625,4 @@ def test_bind_command_refuses_invalid_reserved_or_overlapping_paths(nodes):
 def test_directory_path_escaping_is_reversible_and_matches_systemd(path):
     assert decode_directory_name(encode_directory_name(Path(path))) == Path(path)
     unit = subprocess.check_output(["systemd-escape", "--path", "--suffix=mount", path], text=True)
-    assert f"\nAfter={unit}" in render_drop_in([Path(path)])
+    assert f"\nAfter={unit}" in render_drop_in(Declarations({Path(path)}, (), ()))

@@ -207,7 +207,7 @@ def test_systemd_requests_handover_before_it_stops_agent():
     assert handover["Unit"]["After"] == "loader.service"
     assert handover["Service"]["ExecStop"] == f"/bin/touch {loader.Paths().leaving_flag}"
     assert "apache2.service" in run["After"].split()
-    assert read_unit("loader.timer")["Unit"]["Wants"] == "handover.service"
+    assert "handover.service" in read_unit("loader.timer")["Unit"]["Wants"].split()
     # systemd runs ExecStop only for an active unit.
     assert handover["Service"]["RemainAfterExit"] == "yes"
 
@@ -326,6 +326,7 @@ def test_only_expected_units_have_install_section():
         "health.path",
         "install.service",
         "loader.timer",
+        "local-copies.service",
         "port.service",
         "setup.service",  # This is for clusters with an application.
         "undo.timer",

@@ -1,0 +1,115 @@
+"""Find, stop and start the systemd units of the operator's service and of its dependencies."""
+
+import contextlib
+import subprocess
+import time
+from collections.abc import Collection
+from pathlib import Path
+
+from agent.disk.device import DISK_RUNTIME_DIR
+from agent.disk.reservation import DiskError
+
+DISK_UNIT_NAME = "active-disk.service"
+SYSTEM_UNIT_DIR = Path("/etc/systemd/system")
+DISK_UNIT_LINK = SYSTEM_UNIT_DIR / "active.target.wants" / DISK_UNIT_NAME
+MANAGED_UNITS_PATH = Path("/etc/bootstrap/service")  # The agent lists the service's units here.
+# Nearly every unit depends on these targets, which stand for the operating system.
+SYSTEM_TARGETS = frozenset({"sysinit.target", "basic.target", "multi-user.target"})
+DEPENDENCY_PROPERTIES = ("Wants", "Requires", "BindsTo")
+SYSTEMCTL_TIMEOUT_SECONDS = 600
+
+CGROUP_DIR = Path("/sys/fs/cgroup")
+SERVICE_CGROUPS_PATH = DISK_RUNTIME_DIR / "groups"  # The agent lists them here for stop.sh.
+KILL_WAIT_SECONDS = 5
+KILL_SETTLE_SECONDS = 0.5  # After a kill, systemd starts a unit's ExecStop= within this time.
+
+
+def call_systemctl(
+    command: str, units: Collection[str], timeout_seconds: float = SYSTEMCTL_TIMEOUT_SECONDS
+) -> str:
+    """Run a systemctl command on units, if any, and return its output. Raises `DiskError`."""
+    if not units:
+        return ""
+    argv = ["systemctl", *command.split(), "--", *sorted(units)]
+    try:
+        return subprocess.check_output(argv, text=True, timeout=timeout_seconds)
+    except subprocess.SubprocessError:
+        raise DiskError(f"The command `{' '.join(argv)}` failed or timed out") from None
+
+
+def query_units(units: Collection[str], *properties: str) -> dict[str, dict[str, str]]:
+    """Return the given properties of each unit, by the unit's main name."""
+    output = call_systemctl(f"show --property={','.join(('Id', *properties))}", units)
+    records = [
+        dict(line.split("=", 1) for line in block.splitlines() if "=" in line)
+        for block in output.split("\n\n")
+    ]
+    return {record["Id"]: record for record in records if "Id" in record}
+
+
+def list_service_units() -> set[str]:
+    """Return the units that run only on the active node, except the disk's own unit."""
+    units = {link.name for link in SYSTEM_UNIT_DIR.glob("active.target.[wr]*/*.*")}
+    with contextlib.suppress(FileNotFoundError):
+        lines = MANAGED_UNITS_PATH.read_text(encoding="utf-8").splitlines()
+        units.update(line.split()[0] for line in lines if line.strip())
+    return {unit for unit in units - {DISK_UNIT_NAME} if not is_cluster_unit(unit)}
+
+
+def is_cluster_unit(unit: str) -> bool:
+    """Return whether the cluster itself needs a unit on every node, as it needs Apache."""
+    return (SYSTEM_UNIT_DIR / f"{unit}.d" / "bootstrap.conf").exists()
+
+
+def find_dependency_units() -> frozenset[str]:
+    """Return the services that the operator's service depends on, but that run on every node."""
+    service_units = list_service_units()
+    visited = {*service_units, *SYSTEM_TARGETS, DISK_UNIT_NAME, "active.target"}
+    pending = service_units
+    dependencies = set()
+    while pending:
+        related = set()
+        units = query_units(pending, "DefaultDependencies", *DEPENDENCY_PROPERTIES)
+        for name, unit in units.items():
+            if is_cluster_unit(name):
+                continue
+            # A service without default dependencies is a part of the early boot.
+            if name.endswith(".service") and unit["DefaultDependencies"] == "yes":
+                dependencies.add(name)
+            for key in DEPENDENCY_PROPERTIES:
+                related.update(unit[key].split())
+        pending = {name for name in related - visited if name.endswith((".service", ".target"))}
+        visited |= pending
+    return frozenset(dependencies - service_units)
+
+
+def stop_units_alone(units: Collection[str], timeout_seconds: float) -> None:
+    """Stop units without waiting for any other, because the disk's own unit has a running job."""
+    call_systemctl("stop --job-mode=ignore-dependencies", units, timeout_seconds)
+
+
+def list_running_service_cgroups() -> list[Path]:
+    """Return the cgroups of the operator's service that still have processes."""
+    names = ["active.slice"]
+    with contextlib.suppress(FileNotFoundError):
+        names += SERVICE_CGROUPS_PATH.read_text(encoding="utf-8").split()
+    running = []
+    for name in names:
+        cgroup = CGROUP_DIR / name.lstrip("/")
+        with contextlib.suppress(OSError):  # systemd removes empty cgroups.
+            if "populated 1" in (cgroup / "cgroup.events").read_text(encoding="utf-8"):
+                running.append(cgroup)
+    return running
+
+
+def kill_service() -> bool:
+    """Kill the remaining processes of the operator's service, and return whether all are gone."""
+    deadline = time.monotonic() + KILL_WAIT_SECONDS
+    while cgroups := list_running_service_cgroups():
+        if time.monotonic() > deadline:
+            return False
+        for cgroup in cgroups:
+            with contextlib.suppress(OSError):
+                (cgroup / "cgroup.kill").write_text("1", encoding="utf-8")
+        time.sleep(KILL_SETTLE_SECONDS)
+    return True

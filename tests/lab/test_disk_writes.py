@@ -1,0 +1,308 @@
+"""No write that a client saw confirmed is lost, whatever happens to a cluster with a shared disk.
+
+One writer is a PHP page in the node's default Apache, which runs on every node. The other is part
+of the service. Both save each record as a file.
+"""
+
+import itertools
+import random
+import subprocess
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from deploy.lab import LOAD_BALANCER_IP
+from deploy.lab.node import build_exec_command, get_container
+from deploy.lab.state import require_lab
+from deploy.lab.variants.old_release import extract_commit
+from deploy.status.fetch import fetch_url
+from tests.agent.support.disk_nodes import KILL_AT_STEP_SCRIPT
+from tests.lab.support.cluster import CHECKOUT, repeat_in_background, run_cli, run_lab
+from tests.lab.support.disk_lab import (
+    DISK,
+    SLOW_SECONDS,
+    WRITER_OPTIONS,
+    boot_with_setup,
+    run_script,
+    succeeds,
+    switch_over,
+    wait_until_active,
+    wait_until_covered,
+)
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.os_updates import offer_updates, wait_for_patch_steps
+from tests.lab.support.upgrades import publish_from
+
+pytestmark = pytest.mark.long
+
+RELEASE_WITHOUT_COVERS = "8edd5820"
+RECORDS = "/var/lib/records"
+OPTIONS = ("--ports=8080", *WRITER_OPTIONS)
+SETUP = f"""#!/bin/sh
+set -eu
+if [ ! -e /usr/bin/php ]; then
+    apt-get update
+    DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends libapache2-mod-php
+fi
+install -d -o www-data {RECORDS}
+touch {RECORDS}/from-setup
+cat > /var/www/html/save.php <<'END'
+<?php
+$file = fopen("{RECORDS}/" . (int) $_GET["n"], "w");
+if (!$file || !fwrite($file, "x") || !fsync($file)) {{ http_response_code(500); exit; }}
+echo "saved";
+END
+cat > /etc/systemd/system/records.service <<'END'
+[Unit]
+PartOf=active.target
+[Service]
+ExecStart=/usr/bin/php -q -S 0.0.0.0:8080 /var/www/html/save.php
+[Install]
+WantedBy=active.target
+END
+systemctl daemon-reload
+systemctl enable records.service
+"""
+BIND_LINE = f"{DISK} bind {RECORDS}\n"
+POSTINST = f"echo upgraded > {RECORDS}/from-package"
+REINSTALL = "apt-get update && apt-get install --yes --reinstall netbase"
+APACHE_URL = f"http://{LOAD_BALANCER_IP}/save.php"
+SERVICE_URL = f"http://{LOAD_BALANCER_IP}:8080/save.php"
+
+
+class Clients:
+    """Saves numbered records, each over a new connection, and remembers the confirmed ones."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.numbers = itertools.count()
+        self.confirmed = []
+
+    @contextmanager
+    def writing(self, *urls):
+        """Write to the URLs in turn until the block ends."""
+        targets = itertools.cycle(urls)
+
+        def save():
+            number = next(self.numbers)
+            if fetch_url(f"{next(targets)}?n={number}", timeout_seconds=1).body == b"saved":
+                self.confirmed.append(str(number))
+
+        with repeat_in_background(save, 0.05):
+            yield
+
+    def assert_nothing_lost(self):
+        """Wait for new records, and check that the active node has all. Return that node."""
+        enough = len(self.confirmed) + 5
+        self.cluster.wait_for("new records", lambda: len(self.confirmed) > enough, SLOW_SECONDS)
+        confirmed = set(self.confirmed)
+        listings = {}
+
+        def list_records():
+            for name in self.cluster.get_active_nodes():
+                listings[name] = run_script(self.cluster, name, f"ls {RECORDS}").split()
+            # A node that was demoted meanwhile has shown its cover.
+            return [name for name, names in listings.items() if names]
+
+        self.cluster.wait_for("the active node's records", list_records, SLOW_SECONDS)
+        name = max(listings, key=lambda name: len(listings[name]))
+        assert confirmed - set(listings[name]) == set(), f"lost on {name}"
+        return name
+
+
+def list_apache_urls(cluster):
+    """Return the page on each node, for clients that the load balancer has not redirected yet."""
+    return [f"http://{address}/save.php" for address in cluster.nodes.values()]
+
+
+@with_no_lab
+def test_writer_in_apache_loses_nothing_in_planned_moves(tmp_path):
+    with boot_with_setup(tmp_path, SETUP + BIND_LINE, *OPTIONS) as cluster:
+        wait_until_covered(cluster, RECORDS, "node2", "node3")
+        clients = Clients(cluster)
+        with clients.writing(APACHE_URL), clients.writing(*list_apache_urls(cluster)):
+            for name in itertools.islice(itertools.cycle(["node2", "node3", "node1"]), 10):
+                switch_over(cluster, name)
+                assert clients.assert_nothing_lost() == name
+            run_cli("switchover", "off")
+            wait_until_active(cluster, "node1")
+            clients.assert_nothing_lost()
+
+            (tmp_path / "setup.sh").write_text(f"{SETUP}{BIND_LINE}touch /etc/version-2\n")
+            run_lab("up", f"--setup={tmp_path}/setup.sh")
+            for name in cluster.nodes:
+                mark = cluster.get_root(name) / "etc/version-2"
+                cluster.wait_for(f"version 2 on {name}", mark.exists, SLOW_SECONDS)
+            clients.assert_nothing_lost()
+
+            offer_updates(cluster, "netbase", POSTINST)
+            run_cli("patch")
+            wait_for_patch_steps(cluster, dict.fromkeys(cluster.nodes, "done"))
+            clients.assert_nothing_lost()
+        for name in cluster.nodes:
+            local_files = (cluster.get_root(name) / RECORDS[1:]).iterdir()
+            assert {path.name for path in local_files} == {"from-setup", "from-package"}
+        print(f"{len(clients.confirmed)} confirmed writes, none lost")
+
+
+@with_no_lab
+def test_cluster_without_covers_upgrades_and_goes_back_without_losing_data(tmp_path):
+    old = tmp_path / "old"
+    old.mkdir()
+    extract_commit(RELEASE_WITHOUT_COVERS, old)
+
+    def publish(checkout, has_covers):
+        publish_from(checkout)
+        script = f"{'' if has_covers else '!'} grep -q with-local /etc/bootstrap/disk.py"
+        script += " && ! test -e /etc/bootstrap/undo/list"
+        for name in cluster.nodes:
+            cluster.wait_for(name, lambda n=name: succeeds(cluster, n, script), 2 * SLOW_SECONDS)
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+        clients.assert_nothing_lost()
+
+    with boot_with_setup(tmp_path, SETUP + BIND_LINE, *OPTIONS, checkout=old) as cluster:
+        clients = Clients(cluster)
+        offer_updates(cluster, "netbase", POSTINST)
+        with clients.writing(SERVICE_URL):
+            clients.assert_nothing_lost()
+            publish(CHECKOUT, has_covers=True)
+            wait_until_covered(cluster, RECORDS, "node2", "node3")
+            run_script(cluster, "node3", REINSTALL)
+
+            publish(old, has_covers=False)
+            for name in cluster.nodes:
+                assert not succeeds(cluster, name, "grep cluster-cover /proc/self/mountinfo")
+                run_script(cluster, name, REINSTALL)
+            cluster.power_off("node1")
+            assert clients.assert_nothing_lost() != "node1"
+        print(f"{len(clients.confirmed)} confirmed writes, none lost")
+
+
+class RandomOperator:
+    """Does one random thing after another to a cluster whose clients keep writing."""
+
+    def __init__(self, cluster, clients, seed):
+        self.cluster = cluster
+        self.clients = clients
+        self.random = random.Random(seed)
+        self.active = "node1"
+        self.is_shared = False
+
+    def run_disk(self, *arguments, max_steps):
+        """Run disk.py on the active node, and return False if it was killed at a random step."""
+        step = str(self.random.randrange(max_steps))
+        command = ["python3", "-B", "-c", KILL_AT_STEP_SCRIPT, step, *arguments]
+        command = build_exec_command(require_lab().get_node(self.active), command)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
+        assert result.returncode in (0, 137), result.stdout + result.stderr
+        print(f"    {arguments[0]}: exit code {result.returncode} with a limit of {step} steps")
+        return result.returncode == 0
+
+    def finish(self, command):
+        """Repeat a procedure until it has nothing left to do."""
+
+        def has_finished():
+            script = f"{DISK} {command} 2> /run/error || grep 'Nothing is left' /run/error"
+            for name in filter(self.has_disk, self.cluster.nodes):
+                self.active = name
+                return succeeds(self.cluster, name, script)
+            return False
+
+        self.cluster.wait_for(command, has_finished, SLOW_SECONDS)
+
+    def has_disk(self, name):
+        return succeeds(self.cluster, name, "systemctl is-active active-disk.service")
+
+    def add_disk(self):
+        if not self.run_disk("enable", max_steps=8):
+            run_script(self.cluster, self.active, f"{DISK} enable")
+
+    def move_directory(self, *, may_crash=True):
+        command = "copy-back" if self.is_shared else "copy"
+        has_finished = self.run_disk(command, RECORDS, max_steps=45)
+        if not has_finished and may_crash and self.random.random() < 0.5:
+            self.cycle_power(self.active)
+        self.finish(f"{command} {RECORDS}")
+        self.is_shared = not self.is_shared
+        for name in self.cluster.nodes:  # Otherwise the nodes notice within a minute.
+            run_script(self.cluster, name, f"{DISK} refresh")
+
+    def cycle_power(self, name):
+        self.cluster.power_off(name)
+        self.cluster.power_on(name)
+
+    def is_failover_promised(self):
+        return "A failover takes at most" in " ".join(run_cli("status").split())
+
+    def switch_over(self):
+        if self.is_shared:
+            target = self.random.choice(sorted(self.cluster.nodes.keys() - {self.active}))
+            self.wait_until_fit(target)
+            switch_over(self.cluster, target)
+
+    def wait_until_fit(self, name):
+        def is_fit():
+            run_script(self.cluster, name, "systemctl reset-failed")
+            self.cluster.clear_backoff(name)
+            status = self.cluster.fetch_status(name)
+            return status and not status.get("warning") and not status.get("resting_seconds")
+
+        self.cluster.wait_for(f"{name} without a warning", is_fit, SLOW_SECONDS)
+
+    def crash(self):
+        crashed = self.active
+        started_at = time.time()
+        nodes = self.cluster.nodes
+        self.cluster.wait_for("a cycle", lambda: self.cluster.has_cycled_since(started_at, nodes))
+        is_promised = self.is_failover_promised()
+        print(f"    a failover is promised: {is_promised}")
+        self.cluster.power_off(crashed)
+        if is_promised:
+            assert self.clients.assert_nothing_lost() != crashed
+        self.cluster.power_on(crashed)
+
+    def reboot(self):
+        name = self.random.choice(sorted(self.cluster.nodes))
+        node = get_container(require_lab().get_node(name))
+        run_script(self.cluster, name, "systemctl --no-block poweroff")
+        self.cluster.wait_for(f"{name} off", lambda: not node.is_running, SLOW_SECONDS)
+        self.cluster.power_on(name)
+
+    def reinstall_package(self):
+        run_script(self.cluster, self.random.choice(sorted(self.cluster.nodes)), REINSTALL)
+
+    def take_step(self):
+        actions = [self.switch_over, self.crash, self.reboot, self.reinstall_package, self.add_disk]
+        weights = [2, 2, 2, 1, 1, 3 if self.is_shared else 8]
+        (action,) = self.random.choices([*actions, self.move_directory], weights)
+        print(f"{action.__name__} on {self.active}, shared: {self.is_shared}", flush=True)
+        action()
+        self.active = self.clients.assert_nothing_lost()
+
+
+@with_no_lab
+@pytest.mark.parametrize(("seed", "steps"), [(1, 25), (2, 25)])
+def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, steps):
+    # The cluster starts as one whose disk has just been attached.
+    unlink = "rm /etc/systemd/system/active.target.wants/active-disk.service\n"
+    script = SETUP.replace("systemctl daemon-reload\n", f"{unlink}systemctl daemon-reload\n")
+    with boot_with_setup(tmp_path, script, *OPTIONS) as cluster:
+        offer_updates(cluster, "netbase", POSTINST)
+        cluster.wait_until_settled("node1")
+        clients = Clients(cluster)
+        operator = RandomOperator(cluster, clients, seed)
+        with clients.writing(APACHE_URL), clients.writing(SERVICE_URL):
+            started_at = time.time()
+            assert "node is passive" in run_script(cluster, "node2", f"! {DISK} enable")
+            operator.add_disk()
+            operator.move_directory(may_crash=False)
+            assert clients.assert_nothing_lost() == "node1"
+            assert cluster.list_role_holders(started_at) == ["node1"]
+            wait_until_covered(cluster, RECORDS, "node2", "node3")
+            for name in cluster.nodes:
+                run_script(cluster, name, "ls /etc/systemd/system/active.*/active-disk.service")
+            with clients.writing(*list_apache_urls(cluster)):
+                for _ in range(steps):
+                    operator.take_step()
+        print(f"{steps} steps, {len(clients.confirmed)} confirmed writes, none lost")
