@@ -13,6 +13,8 @@ from deploy.cli.node_files import agent_command, user_data_command
 from deploy.cli.patch import patch_command
 from deploy.cli.plan import plan_command
 from deploy.cli.publish import publish_command
+from deploy.cli.recover import recover_command
+from deploy.cli.replace_key import keys_replace_command
 from deploy.cli.roles import (
     drain_command,
     failback_command,
@@ -21,12 +23,19 @@ from deploy.cli.roles import (
     switchover_command,
     undrain_command,
 )
+from deploy.cli.shell import logs_command, shell_command
 from deploy.cli.status import history_command, status_command, watch_command
 from deploy.prove.cli import prove_command
 
 COMMANDS_BY_TASK: dict[str, tuple[click.Command, ...]] = {
     "Create a cluster": (lab_command, plan_command, azure_command, join_command),
-    "Observe a cluster": (status_command, watch_command, history_command),
+    "Observe a cluster": (
+        status_command,
+        watch_command,
+        history_command,
+        logs_command,
+        shell_command,
+    ),
     "Move the active role": (
         switchover_command,
         drain_command,
@@ -35,7 +44,7 @@ COMMANDS_BY_TASK: dict[str, tuple[click.Command, ...]] = {
         failback_command,
         maintenance_command,
     ),
-    "Update a cluster": (publish_command, patch_command, keys_command),
+    "Update a cluster": (publish_command, patch_command, keys_command, recover_command),
     "Test a cluster": (check_command, drill_command),
     "Install nodes with your own tools": (user_data_command, agent_command),
 }
@@ -73,3 +82,4 @@ def root_command() -> None:
 
 
 azure_command.add_command(prove_command)
+keys_command.add_command(keys_replace_command)

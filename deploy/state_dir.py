@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ from deploy import PROJECT_NAME, CommandError
 from deploy.cluster.nodes_info import NodesInfo
 from deploy.cluster.settings import Settings, list_settings
 from deploy.release.publish import CACHED_RELEASE_FILE, PENDING_PUBLICATION_FILE, SITE_DIR_NAME
-from deploy.release.signing import format_allowed_signers
+from deploy.release.signing import RECOVER_HINT, format_allowed_signers
 from deploy.util.files import (
     create_atomically,
     ensure_directory,
@@ -50,6 +49,8 @@ class StateDir:
         self.region_file = path / "region"
         # This secret, 32 random bytes in hex, signs the nodes' heartbeats. It must never be logged.
         self.key_file = path / "cluster.key"
+        # This key replaces it. The file exists only until `keys replace` has finished.
+        self.pending_key_file = path / "cluster.key.new"
         # This file says who may sign the first release, if an ARM template was generated before it.
         self.signers_file = path / "allowed_signers"
         # This file holds the settings that no release carries, as they were last deployed.
@@ -60,6 +61,7 @@ class StateDir:
             self.endpoints_file,
             self.region_file,
             self.key_file,
+            self.pending_key_file,
             self.signers_file,
             path / CACHED_RELEASE_FILE,
             path / PENDING_PUBLICATION_FILE,
@@ -78,19 +80,18 @@ class StateDir:
             return ""
         return read_text_file(self.signers_file)
 
-    def read_key(self) -> str | None:
+    def read_key(self, file: Path | None = None) -> str | None:
         """Return the cluster's secret key in hex, or None if it has not been generated yet."""
+        file = file or self.key_file
         try:
-            key = self.key_file.read_text(encoding="ascii").strip()
+            key = file.read_text(encoding="ascii").strip()
         except FileNotFoundError:
             return None
         except (OSError, UnicodeDecodeError) as error:
-            raise CommandError(
-                f"Could not read the cluster key from {self.key_file}: {error}."
-            ) from error
+            raise CommandError(f"Could not read the cluster key from {file}: {error}.") from error
         if not re.fullmatch(r"[0-9a-f]{64}", key):
             raise CommandError(
-                f"{self.key_file} does not contain a valid cluster key. The key must be 64"
+                f"{file} does not contain a valid cluster key. The key must be 64"
                 " hexadecimal digits."
             )
         return key
@@ -162,6 +163,7 @@ class StateDir:
                 f"Could not read the cluster's addresses from {self.endpoints_file}. To create the"
                 " cluster, run `azure up`. To select an existing cluster, use --cluster. To"
                 " publish to the directory of your own web server, use `publish --to`."
+                f" {RECOVER_HINT}"
             ) from error
         required = {"storage", "storage_account", "resource_group", "subscription", "arm_endpoint"}
         missing = sorted(required - endpoints.keys())
@@ -232,8 +234,3 @@ def apply_saved_region(settings: Settings) -> Settings:
         return settings
     region = get_state_dir(settings.name).read_region()
     return replace(settings, region=region) if region else settings
-
-
-def compute_key_fingerprint(key: str) -> str:
-    """Return a short hash that identifies a cluster key without revealing it."""
-    return sha256(f"fingerprint of {key}".encode()).hexdigest()[:16]

@@ -146,6 +146,8 @@ class Release(NamedTuple):
     encrypted_webhook_url: Annotated[str, "notify"] = ""
     # With None, each node keeps the application that it has.
     application: Annotated[Application | None, "application"] = None
+    # After `keys replace`, this keeps operators from encrypting with a leaked key. Nodes ignore it.
+    key_fingerprint: Annotated[str, "key_fingerprint", OMIT_IF_DEFAULT] = ""
     unknown: Annotated[Mapping[str, Any], UNKNOWN_KEYS] = {}
 
     @property

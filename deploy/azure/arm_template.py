@@ -28,7 +28,7 @@ from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
 from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
-from deploy.state_dir import compute_key_fingerprint
+from deploy.release.signing import compute_key_fingerprint
 
 TEMPLATE_PARAMETERS = {
     # The key has 64 digits, and may be followed by a line ending.

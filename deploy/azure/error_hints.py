@@ -46,7 +46,8 @@ AuthorizationFailed
     /subscriptions/{subscription} --subscription {subscription}`, and try again after ten minutes.
 AuthorizationFailure
     The storage account accepts requests only from its own network. Run this command on a computer
-    in that network, where the account's name resolves to its private endpoint.
+    in that network, where the account's name resolves to its private endpoint. If web_site is
+    public, a policy may have changed the account, and the command azure plan shows what to do.
 ReadOnlyDisabledSubscription
     Reactivate the subscription, or upgrade it if its free trial has ended
     (https://learn.microsoft.com/azure/cost-management-billing/manage/subscription-disabled). Then

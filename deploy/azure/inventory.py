@@ -184,19 +184,11 @@ class AzureCluster:
 
     def build_endpoints(self) -> dict[str, str]:
         """Return the contents of `endpoints.json`: the cluster's URLs and its location in Azure."""
-        target = self.client.target
         account = self.storage_account or {}
         storage_urls = account.get("properties", {}).get("primaryEndpoints", {})
         web_site = self.plan.web_server_url or storage_urls.get("web", "").rstrip("/")
-        return {
-            **self.plan.build_endpoints(str(self.get_load_balancer_ip()), web_site),
-            "storage": storage_urls.get("blob", ""),
-            **values_by_key(self.immutable_settings),
-            "resource_group": self.client.scope.group,
-            "subscription": target.subscription,
-            "arm_endpoint": target.arm_endpoint,
-            "authority": target.authority or "",
-        }
+        endpoints = self.plan.build_endpoints(str(self.get_load_balancer_ip()), web_site)
+        return endpoints | build_location_endpoints(self.client, account, self.immutable_settings)
 
     def build_next_release(self) -> ReleaseDraft | None:
         """Draft the next configuration release, or return None while a node lacks an address."""
@@ -254,6 +246,21 @@ class AzureCluster:
         """Return the service's setup files for the website, or {} if they fit in user data."""
         documents = (self.render_user_data(node.name, PLACEHOLDER_KEY) for node in self.plan.nodes)
         return find_omitted_setup_files(documents, self.setup)
+
+
+def build_location_endpoints(
+    client: AzureClient, storage_account: Body, immutable: ImmutableSettings
+) -> dict[str, str]:
+    """Return the entries of `endpoints.json` that say where in Azure a cluster is."""
+    storage_urls = storage_account.get("properties", {}).get("primaryEndpoints", {})
+    return {
+        "storage": storage_urls.get("blob", ""),
+        **values_by_key(immutable),
+        "resource_group": client.scope.group,
+        "subscription": client.target.subscription,
+        "arm_endpoint": client.target.arm_endpoint,
+        "authority": client.target.authority or "",
+    }
 
 
 def inspect_cluster(cluster: AzureCluster) -> None:

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterator, Mapping
 
+from agent.config.release import parse_cluster_id
 from agent.config.settings import format_setting_value
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
@@ -14,14 +15,13 @@ from deploy.azure.inventory import (
     has_owner_tag,
 )
 from deploy.azure.resources import (
-    ADMIN_USERNAME,
     LOAD_BALANCER_NAME,
     NETWORK_NAME,
     get_provisioning_state,
 )
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.settings import Settings
-from deploy.state_dir import compute_key_fingerprint
+from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint
 
 
 def validate_existing_group(cluster: AzureCluster, *, adopt: bool) -> None:
@@ -42,6 +42,7 @@ def validate_existing_group(cluster: AzureCluster, *, adopt: bool) -> None:
         return
     validate_unchanged_settings(cluster, cluster.group["tags"])
     validate_cluster_key(cluster, cluster.group["tags"].get("key"))
+    validate_release_is_known(cluster)
     validate_disk_for_new_nodes(cluster.plan, cluster.existing)
 
 
@@ -177,10 +178,23 @@ def validate_cluster_key(cluster: AzureCluster, deployed_fingerprint: str | None
     if key is not None and compute_key_fingerprint(key) == deployed_fingerprint:
         return
     problem = "is missing" if key is None else "belongs to another cluster or is outdated"
-    key_file = shlex.quote(str(cluster.state_dir.key_file))
-    login = f"{ADMIN_USERNAME}@{cluster.get_current_plan().nodes[0].public_ip}"
+    address = cluster.get_current_plan().nodes[0].public_ip or "ADDRESS"
     raise CommandError(
-        f"The cluster key {key_file} {problem}. To copy the key from a node, run `ssh {login} sudo"
-        f" cat /etc/bootstrap/cluster.key > {key_file}`, and try again. Or run `keys rotate`"
-        " again, if a key rotation was interrupted."
+        f"The cluster key {cluster.state_dir.key_file} {problem}. To get the key from a node, run"
+        f" `active-passive recover {address}`, and try again. Or run `keys rotate` or `keys"
+        " replace` again, if that command was interrupted."
+    )
+
+
+def validate_release_is_known(cluster: AzureCluster) -> None:
+    """Raise `CommandError` if a first release would give a running cluster a new ID."""
+    has_vms = any(key.startswith("virtual machine ") for key in cluster.existing)
+    if not has_vms or cluster.latest_release or parse_cluster_id(cluster.get_allowed_signers()):
+        return
+    # A cluster from before signed releases has an agent on its web site, and no ID yet.
+    if "bootstrap/loader.py" in cluster.served_digests:
+        return
+    raise CommandError(
+        "The cluster has VMs, but neither this computer nor the web site provides its release."
+        f" {RECOVER_HINT}"
     )

@@ -25,7 +25,9 @@ from deploy.azure.client import (
     iter_backoff_delays,
     retry_transient_errors,
 )
+from deploy.azure.closed_storage import explain_closed_storage
 from deploy.azure.diff import describe_differences, merge_desired
+from deploy.azure.error_hints import expand_hint_commands
 from deploy.azure.error_text import get_error_code
 from deploy.azure.inventory import (
     AzureCluster,
@@ -64,7 +66,7 @@ from deploy.release.publish import (
     upload_changed_files,
 )
 from deploy.release.published_secrets import compare_applications
-from deploy.state_dir import compute_key_fingerprint
+from deploy.release.signing import compute_key_fingerprint
 
 CONCURRENT_CHANGE_MESSAGE = (
     "Another `azure up` changed the resource group at the same time. Run `azure up` again."
@@ -449,6 +451,8 @@ def run_with_blob_data_role(
         operation()
     except HttpResponseError as error:
         code = get_error_code(error)
+        if code == "AuthorizationFailure" and (explanation := explain_closed_storage(cluster)):
+            raise CommandError(explanation) from error
         if code != "AuthorizationPermissionMismatch" or not tracker.confirm(question):
             raise
         try:
@@ -490,9 +494,8 @@ def upload_setup_files(cluster: AzureCluster) -> None:
 def plan_release_change(cluster: AzureCluster) -> Change:
     """Compare the desired configuration release with the published one, and return the change."""
     if cluster.site_error:
-        return Change(
-            Action.UPLOAD, reason=f"the published release could not be read: {cluster.site_error}"
-        )
+        cause = expand_hint_commands(explain_closed_storage(cluster)) or cluster.site_error
+        return Change(Action.UPLOAD, reason=f"the published release could not be read: {cause}")
     draft = cluster.build_next_release()
     latest = cluster.latest_release
     if not draft or not latest:

@@ -19,6 +19,7 @@ from deploy.cluster.settings import SETTINGS_FILE, Settings, read_cluster_toml
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.apply_release import ClusterSession
+from deploy.release.signing import RECOVER_HINT
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import get_program_command
 
@@ -79,10 +80,7 @@ def resolve_cluster(name_or_path: str, *, allow_new: bool = False) -> Path:
         names.insert(0, LAB_NAME)
     if path.exists() or (allow_new and not names):
         return path
-    message = (
-        f"Cluster {name_or_path!r} is not known on this computer. Copy its state directory into"
-        f" {get_state_root()} from the computer on which the cluster was created."
-    )
+    message = f"Cluster {name_or_path!r} is not known on this computer. {RECOVER_HINT}"
     if names:
         message += f" To select a known cluster, use {format_cluster_options(names)}."
     raise CommandError(message)
@@ -105,16 +103,14 @@ def resolve_configured_cluster(name: str, file: Path, clusters: Mapping[str, Pat
     """
     if name in clusters:
         return clusters[name]
-    state_dir = get_state_dir(name).path
     lab_command = f"{get_program_command()} lab up --config {file}"
     if LAB_STATE.exists():
         lab_hint = f"To apply the file to the lab, run `{lab_command}`."
     else:
         lab_hint = f"No lab is running either. To start one, run `{lab_command}`."
     raise CommandError(
-        f"{file} is for cluster {name}, which is not known on this computer. {lab_hint} If the"
-        f" cluster was created on another computer, copy its state directory to {state_dir}. To"
-        " select a different cluster, use --cluster."
+        f"{file} is for cluster {name}, which is not known on this computer. {lab_hint}"
+        f" {RECOVER_HINT} To select a different cluster, use --cluster."
     )
 
 
@@ -137,8 +133,7 @@ def format_cluster_choices(clusters: Mapping[str, Path]) -> str:
     if not clusters:
         return (
             "No cluster is known on this computer. To create a local test cluster, run"
-            f" `{get_program_command()} lab up`. To manage an existing cluster, copy its state"
-            f" directory into {get_state_root()} from the computer on which it was created."
+            f" `{get_program_command()} lab up`. {RECOVER_HINT}"
         )
     return (
         "Several clusters are known on this computer. Select one with"

@@ -14,7 +14,7 @@ from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, load_settings
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.apply_release import resolve_signing_key
-from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent
+from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent, validate_key_is_current
 from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import format_allowed_signers, read_public_key
@@ -64,8 +64,9 @@ def user_data_command(
 ) -> None:
     """Print the cloud-init user data that sets up a node.
 
-    Use `user-data` if you create the VMs with your own tools, and pass its output to the VM that is
-    to become NODE. Keep the output secret, because it contains the cluster key.
+    Use `user-data` if you create the VMs with your own tools, and pass its output as custom data to
+    the VM that is to become NODE. Keep the output secret, because it contains the cluster key. Do
+    not put it in Azure's userData field, which every process on the VM can read.
 
     The node's settings are taken from the options, from the cluster's latest release if this
     computer has one, from cluster.toml, or from the defaults, in that order.
@@ -82,6 +83,7 @@ def user_data_command(
     for message in review_secrets(settings.secrets, release, key_file or state.key_file):
         click.echo(message, err=True)
     if release:
+        validate_key_is_current(release, key_file or state.key_file)
         allowed_signers = release.allowed_signers
     else:
         public_key = read_public_key(resolve_signing_key(key, key_dir))

@@ -200,7 +200,7 @@ def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
 
         # The release rotates the cluster key, so the application's files must be encrypted again.
         # Nodes keep the old key until all of them have the new one.
-        files = download_application_files(site, application, cluster_key_file)
+        files = download_application_files(site, application, [cluster_key_file])
         publication = announce_and_publish(
             session, site, previous, release, key=key, folder=session.state_dir
         )
@@ -236,6 +236,7 @@ def announce_and_publish(
     folder: Path | None,
     code: bytes | None = None,
     files: Mapping[str, bytes] = {},
+    installed_signer: str = "",
 ) -> Publication:
     """Print how a release differs from the previous one, then sign, upload and cache it.
 
@@ -263,7 +264,15 @@ def announce_and_publish(
         click.echo(AGENT_DOWNGRADE_WARNING, err=True)
 
     publication = publish_release(
-        site, previous, release, key=key, now=now, code=code, files=files, folder=folder
+        site,
+        previous,
+        release,
+        key=key,
+        now=now,
+        code=code,
+        files=files,
+        folder=folder,
+        installed_signer=installed_signer,
     )
     cache_release(folder, publication.after)
 
@@ -357,7 +366,9 @@ def wait_and_report(
         session.echo(line)
     is_complete = is_request_complete(view, release, request)
     if session.as_json:
-        result = build_json_result(publication, view, state.key_file, done=is_complete)
+        result = build_json_result(publication, view, done=is_complete)
+        previous = publication.before.release if publication.before else None
+        result["changes"] += compare_applications(previous, release, state.key_file).lines
         click.echo(json.dumps(result, indent=2))
     failure_exit_code = EXIT_NOT_APPLIED if view.is_reachable else unreachable_exit_code
     click.get_current_context().exit(0 if is_complete else failure_exit_code)
@@ -494,9 +505,7 @@ def describe_result(view: ClusterView, release: Release, request: ChangeRequest)
     yield view.summary
 
 
-def build_json_result(
-    publication: Publication, view: ClusterView, key_file: Path, *, done: bool
-) -> dict[str, Any]:
+def build_json_result(publication: Publication, view: ClusterView, *, done: bool) -> dict[str, Any]:
     """Return the `--json` output of a command that has published a release."""
     release = publication.after.release
     previous = publication.before.release if publication.before else None
@@ -504,8 +513,7 @@ def build_json_result(
     return {
         "cluster": release.cluster,
         "generation": release.generation,
-        "changes": describe_release_changes(previous, release)
-        + compare_applications(previous, release, key_file).lines,
+        "changes": describe_release_changes(previous, release),
         "done": done,
         "nodes": {
             node.node: {"reached": node.is_reachable, "why_not": lagging_nodes.get(node.node, "")}

@@ -22,6 +22,7 @@ from deploy.azure.blob_site import BlobSite, create_container_client
 from deploy.azure.capacity import CAPACITY_PROVIDERS, validate_capacity
 from deploy.azure.client import AzureClient, AzureTarget
 from deploy.azure.credentials import format_mfa_error
+from deploy.azure.discovery import discover_cluster
 from deploy.azure.disk import validate_no_shared_disk
 from deploy.azure.error_hints import RESUME_HINT, expand_hint_commands
 from deploy.azure.error_text import format_azure_error
@@ -46,7 +47,7 @@ from deploy.azure.reconcile import (
     plan_changes,
     reconcile_cluster,
 )
-from deploy.azure.resources import ADMIN_USERNAME, RESOURCE_TYPES, Body
+from deploy.azure.resources import RESOURCE_TYPES, Body
 from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
 from deploy.cluster.plan import Plan, build_plan, is_url
@@ -54,10 +55,16 @@ from deploy.cluster.ports import format_ports
 from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import Settings
 from deploy.display.status import create_progress_display
+from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import AGENT_DOWNGRADE_WARNING, cache_release, load_cached_release
 from deploy.release.published_secrets import review_secrets
-from deploy.release.signing import find_signing_key, read_login_key, read_public_key
-from deploy.state_dir import apply_saved_region, compute_key_fingerprint, get_state_dir
+from deploy.release.signing import (
+    compute_key_fingerprint,
+    find_signing_key,
+    read_login_key,
+    read_public_key,
+)
+from deploy.state_dir import apply_saved_region, get_state_dir
 from deploy.util.environment import get_program_command
 
 PERMANENT_STATUS_CODES = (400, 401, 403, 404)
@@ -142,6 +149,7 @@ def generate_template(target: AzureTarget, settings: Settings) -> tuple[Body, Pa
     state_dir = get_state_dir(plan.settings.name)
     release = load_cached_release(state_dir.path)
     if release:
+        validate_key_is_current(release, state_dir.key_file)
         allowed_signers = release.allowed_signers
     else:
         allowed_signers = state_dir.ensure_initial_signers(public_signing_key)
@@ -275,6 +283,15 @@ def connect_from_endpoints(endpoints: Mapping[str, str]) -> AzureClient:
     authority = endpoints["authority"] or None
     target = AzureTarget(endpoints["subscription"], endpoints["arm_endpoint"], authority)
     return connect_to_azure(target, endpoints["resource_group"])
+
+
+def discover_endpoints(
+    target: AzureTarget, name: str, cluster_port: int, web_site: str
+) -> tuple[dict[str, str], str]:
+    """Return the content of a running cluster's `endpoints.json`, and the cluster's region."""
+    client = connect_to_azure(target, name)
+    with client.translate_errors("Azure"):
+        return discover_cluster(client, cluster_port, web_site)
 
 
 def set_node_power(endpoints: Mapping[str, str], name: str, *, is_on: bool) -> None:
@@ -440,5 +457,4 @@ def print_cluster_summary(cluster: AzureCluster, console: Console) -> None:
     if is_http and not is_internal:
         console.print(f"  curl {url}/")
     console.print(f"  {get_program_command()} status --cluster {cluster.settings.name}")
-    first_node = cluster.get_current_plan().nodes[0]
-    console.print(f"  ssh {ADMIN_USERNAME}@{first_node.public_ip}")
+    console.print(f"  {get_program_command()} shell active --cluster {cluster.settings.name}")

@@ -25,6 +25,7 @@ from deploy.cluster.settings import Settings, load_settings
 from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
 from deploy.operations.apply_release import OperatorSession
 from deploy.operations.publish import publish_to_directory
+from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
@@ -68,6 +69,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
     release = publish_to_directory(
         session, DirectorySite(state.site_dir), state.path, nodes_file, config
     )
+    validate_key_is_current(release, state.key_file)  # The scripts contain the key.
     state.write_cluster_files(nodes, endpoints)
     state.write_settings(settings)
 

@@ -67,8 +67,8 @@ def preview_patching(session: ClusterSession) -> None:
         request_update_lists,
         is_fulfilled=lambda view, _: print_update_lists(session, now, view, printed_nodes),
         unfulfilled_message=(
-            "Some nodes have not reported their available updates yet. To see why, run `sudo"
-            " journalctl -u patch` on those nodes."
+            "Some nodes have not reported their available updates yet. To see why, run"
+            " `active-passive logs`."
         ),
     )
     execute_request(session, request)

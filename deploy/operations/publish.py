@@ -50,7 +50,7 @@ from deploy.release.edit import (
 )
 from deploy.release.publish import SITE_DIR_NAME, DirectorySite, fetch_and_cache_release
 from deploy.release.published_secrets import compare_applications, review_secrets
-from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import (
     ClusterView,
@@ -67,7 +67,7 @@ from deploy.util.files import write_json
 MISSING_CLUSTER_KEY_WARNING = (
     "warning: the application in `setup` was not published, because encrypting it requires the"
     " cluster key. The nodes keep their current version. To publish the application, select the"
-    " cluster's state directory with --cluster."
+    f" cluster's state directory with --cluster. {RECOVER_HINT}"
 )
 DEFAULT_REQUEST = ChangeRequest()
 # Some settings are left out until every node has a newer agent. Such a request is never fulfilled,
@@ -166,12 +166,12 @@ def apply_config_file(
     if "notify" in settings.explicit_names and not has_key:
         raise CommandError(
             "The cluster key is required to encrypt the `notify` setting. Select the cluster's"
-            " state directory with --cluster."
+            f" state directory with --cluster. {RECOVER_HINT}"
         )
     if settings.secrets and not has_key:
         raise CommandError(
             "The cluster key is required to encrypt the files in the `secrets` setting. Select the"
-            " cluster's state directory with --cluster."
+            f" cluster's state directory with --cluster. {RECOVER_HINT}"
         )
     if "setup" in settings.explicit_names and settings.setup and not has_key:
         settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
@@ -323,6 +323,11 @@ def prepare_first_release_for_running_nodes(
     is_lab = (state.path / SITE_DIR_NAME).is_dir()
     cluster_name = LAB_NAME if is_lab else state.read_azure_endpoints()["resource_group"]
     view = fetch_cluster_view(load_cluster_endpoints(state.path))
+    if any(node.release and node.release.current_generation for node in view.nodes):
+        raise CommandError(
+            "The nodes have a release, but neither the web site nor this computer has it. A first"
+            f" release would give the cluster a new ID. {RECOVER_HINT}"
+        )
     validate_timing_matches_nodes(view, settings)
     return prepare_first_release(settings, nodes_info or state.nodes_file, cluster_name, key)
 

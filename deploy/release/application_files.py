@@ -99,22 +99,13 @@ def format_secrets(secrets: SecretFiles) -> str:
     return json.dumps(encoded, sort_keys=True)
 
 
-def reencrypt_application(
-    application: Application, old_key_file: Path, new_key_file: Path
-) -> Application:
-    """Return the application entry with its checksums and secrets encrypted with a new key.
-
-    A part that the old key does not decrypt stays as it is, until the files are published again.
-    """
-
-    def reencrypt(ciphertext: str, pattern: bytes) -> str:
-        text = decrypt_text(ciphertext, old_key_file, pattern) if ciphertext else None
-        return encrypt_text(text, new_key_file) if text else ciphertext
-
-    return application._replace(
-        encrypted_checksums=reencrypt(application.encrypted_checksums, CHECKSUM_LIST_PATTERN),
-        encrypted_secrets=reencrypt(application.encrypted_secrets, SECRETS_PATTERN),
-    )
+def renew_salt(application: Application, key_file: Path) -> Application:
+    """Return the application entry with a salt for later versions that derives from this key."""
+    _, checksums = decrypt_checksums(application, key_file)
+    if not checksums:
+        return application
+    encrypted = encrypt_checksums(derive_salt(key_file), checksums, key_file)
+    return application._replace(encrypted_checksums=encrypted)
 
 
 def compute_hmac(key: str, text: str) -> str:

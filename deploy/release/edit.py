@@ -40,22 +40,28 @@ from deploy.cluster.settings import (
 )
 from deploy.cluster.setup_files import SetupFiles
 from deploy.release.application_files import (
+    CHECKSUM_LIST_PATTERN,
+    SECRETS_PATTERN,
     build_application,
     encrypt_application_files,
-    reencrypt_application,
 )
 from deploy.release.bundle import bundle_modules
 from deploy.release.published_secrets import load_secrets
 from deploy.release.signing import (
+    RECOVER_HINT,
     SIGNER_LINE_PATTERN,
+    compute_key_fingerprint,
     decrypt_text,
     encrypt_text,
     format_allowed_signers,
     is_same_key,
     parse_allowed_signers,
+    read_public_key,
+    reencrypt_text,
+    write_key_file,
 )
 from deploy.util.checkout import CHECKOUT_DIR
-from deploy.util.files import write_atomically
+from deploy.util.files import read_text_file
 
 SECONDS_PER_DAY = 24 * 3600
 MAX_DIRECTIVE_SECONDS = 7 * SECONDS_PER_DAY
@@ -322,6 +328,8 @@ def apply_settings(
     and its service settings.
     """
     changes = {name: getattr(settings, name) for name in RELEASE_SETTINGS if name in names}
+    if ("setup" in names and setup) or ("notify" in names and settings.notify):
+        validate_key_is_current(release, key_file)
     if "setup" in names and not setup:
         changes |= dict.fromkeys(SERVICE_SETTING_NAMES)
         release = release._replace(application=None)
@@ -436,20 +444,70 @@ def rotate_cluster_key(release: Release, new_key: str, key_file: Path) -> Releas
 
     The webhook URL and the application's checksums and secrets are re-encrypted with the new key.
     """
-    webhook_url = None
-    if release.encrypted_webhook_url:
-        webhook_url = decrypt_text(release.encrypted_webhook_url, key_file, WEBHOOK_URL_PATTERN)
-    application = release.application
+    validate_key_is_current(release, key_file)
     with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as directory:
         new_key_file = Path(directory) / "cluster.key"
-        write_atomically(new_key_file, f"{new_key}\n".encode(), mode=0o600)
-        encrypted_url = encrypt_text(webhook_url, new_key_file) if webhook_url else ""
-        if application:
-            application = reencrypt_application(application, key_file, new_key_file)
-    return release._replace(
-        cluster_key=encrypt_text(new_key, key_file),
-        encrypted_webhook_url=encrypted_url,
-        application=application,
+        write_key_file(new_key_file, new_key)
+        release, _ = reencrypt_release(release, [key_file], new_key_file)
+    if release.key_fingerprint:
+        release = release._replace(key_fingerprint=compute_key_fingerprint(new_key))
+    return release._replace(cluster_key=encrypt_text(new_key, key_file))
+
+
+def reencrypt_release(
+    release: Release, old_key_files: list[Path], new_key_file: Path
+) -> tuple[Release, list[str]]:
+    """Encrypt the webhook URL and the application's checksums and secrets with a new key.
+
+    A part that no old key decrypts stays as it is. Return the release and the names of such parts.
+    """
+    unreadable = []
+
+    def reencrypt(name: str, ciphertext: str, pattern: bytes) -> str:
+        if not ciphertext:
+            return ""
+        result = reencrypt_text(ciphertext, old_key_files, new_key_file, pattern)
+        if result is None:
+            unreadable.append(name)
+        return result or ciphertext
+
+    url = reencrypt("the web hook", release.encrypted_webhook_url, WEBHOOK_URL_PATTERN)
+    application = release.application
+    if application:
+        checksums = reencrypt(
+            "the file list", application.encrypted_checksums, CHECKSUM_LIST_PATTERN
+        )
+        secrets = reencrypt("the secrets", application.encrypted_secrets, SECRETS_PATTERN)
+        application = application._replace(encrypted_checksums=checksums, encrypted_secrets=secrets)
+    return release._replace(encrypted_webhook_url=url, application=application), unreadable
+
+
+def validate_key_is_current(release: Release, key_file: Path) -> None:
+    """Raise `CommandError` if `keys replace` has replaced the cluster key in `key_file`."""
+    if not release.key_fingerprint:
+        return
+    key = read_text_file(key_file).strip() if key_file.exists() else ""
+    if compute_key_fingerprint(key) != release.key_fingerprint:
+        raise CommandError(
+            f"{key_file} does not contain the current cluster key, because `keys replace` has"
+            f" replaced that key. {RECOVER_HINT}"
+        )
+
+
+def validate_may_sign(release: Release, key: Path) -> None:
+    """Raise `CommandError` unless a release allows an SSH key to sign the next release."""
+    public_key = read_public_key(key)
+    signers = parse_allowed_signers(release.allowed_signers)
+    if not any(is_same_key(signer, public_key) for signer in signers):
+        raise CommandError(format_signer_error(release.allowed_signers, key))
+
+
+def format_signer_error(allowed_signers: str, key: Path) -> str:
+    """Return the message for an SSH key that is not among the allowed signers."""
+    names = ", ".join(map(format_key_label, parse_allowed_signers(allowed_signers)))
+    return (
+        f"The key {key} is not allowed to sign releases for this cluster. Ask the owner of an"
+        f" allowed key ({names}) to run `keys add` with your public key."
     )
 
 
@@ -488,6 +546,18 @@ def remove_signer(release: Release, key: str) -> Release:
             " afterwards. Add another key with `keys add` first."
         )
     return set_signers(release, remaining)
+
+
+def find_signer(release: Release, label: str) -> str:
+    """Return the one allowed signing key that has this label, or raise `CommandError`."""
+    keys = parse_allowed_signers(release.allowed_signers)
+    matches = [key for key in keys if format_key_label(key) == label]
+    if len(matches) != 1:
+        raise CommandError(
+            f"{label} is neither a file nor the name of exactly one signing key. The signing keys"
+            f" are: {', '.join(map(format_key_label, keys))}."
+        )
+    return matches[0]
 
 
 def set_signers(release: Release, keys: list[str], identity: str = "") -> Release:
@@ -542,6 +612,7 @@ def describe_release(release: Release) -> dict[str, str]:
     parts["operators"] = ", ".join(map(format_key_label, signers))
     if release.cluster_key:
         parts["cluster key"] = "replaced with a new key"
+    parts["cluster key fingerprint"] = release.key_fingerprint or UNSET_LABEL
     parts["notify"] = UNSET_LABEL
     if release.encrypted_webhook_url:
         parts["notify"] = f"webhook (encrypted URL ...{release.encrypted_webhook_url[-8:]})"

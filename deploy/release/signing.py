@@ -16,6 +16,7 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Iterable
+from hashlib import sha256
 from pathlib import Path
 
 from deploy import PROJECT_NAME, CommandError
@@ -44,8 +45,8 @@ MAX_OUTPUT_LINE_CHARS = 300
 OPENSSL_SALT_BYTES = 8
 
 RECOVER_HINT = (
-    "To rebuild the cluster's state directory from a running node, run `active-passive recover"
-    " ADDRESS` with that node's address."
+    "To rebuild the state directory of a running cluster, run `active-passive recover ADDRESS`"
+    " with the address of one of its nodes."
 )
 PUBLIC_KEY_HINT = "Use the key's .pub file, which has one line such as `ssh-ed25519 AAAA...`."
 PUBLIC_KEY_PATTERN = re.compile(r"(?P<key>[a-z0-9@.-]+ [A-Za-z0-9+/]+={0,2})(?: (?P<comment>.*))?")
@@ -291,6 +292,16 @@ def get_last_output_line(result: "subprocess.CompletedProcess[bytes]") -> str:
 # ---- Encryption with the cluster key
 
 
+def compute_key_fingerprint(key: str) -> str:
+    """Return a short hash that identifies a cluster key without revealing it."""
+    return sha256(f"fingerprint of {key}".encode()).hexdigest()[:16]
+
+
+def write_key_file(path: Path, key: str) -> None:
+    """Save a cluster key in a file that only its owner can read."""
+    write_atomically(path, f"{key}\n".encode(), mode=0o600, directory_mode=0o700)
+
+
 def encrypt_text(line: str, key_file: Path) -> str:
     """Encrypt text with the cluster key and return it as base64.
 
@@ -333,6 +344,16 @@ def decrypt_text(
         return None
     match = re.fullmatch(rb"(" + expected_pattern + rb")\n", result.stdout)
     return match[1].decode() if match and not result.returncode else None
+
+
+def reencrypt_text(
+    text: str, old_key_files: Iterable[Path], new_key_file: Path, expected_pattern: bytes
+) -> str | None:
+    """Return encrypted text as encrypted with a new key, or None if no old key decrypts it."""
+    for key_file in old_key_files:
+        if plaintext := decrypt_text(text, key_file, expected_pattern):
+            return encrypt_text(plaintext, new_key_file)
+    return None
 
 
 def run_openssl_enc(

@@ -10,6 +10,7 @@ from tests.azure.support.fake_azure.az import EXPIRED
 from tests.azure.support.fake_azure.azure import TENANT
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.operator import NAME
+from tests.azure.support.fake_nodes import boot_nodes, install_ssh
 from tests.azure.support.hints import follow_hints_until_created
 from tests.azure.support.matchers import match_put
 from tests.azure.support.scenarios import IDENTITY, SUBNET, add_existing_network
@@ -168,9 +169,8 @@ def change_immutable_settings(operator):
 
 def delete_cluster_key(operator):
     follow_hints_until_created(operator)
-    ssh = operator.folder / "bin" / "ssh"
-    ssh.write_text(f"#!/bin/sh\necho {operator.key}\n")
-    ssh.chmod(0o755)
+    boot_nodes(operator.azure, operator.folder / "disks")
+    install_ssh(operator, operator.folder / "disks")
     (operator.state / "cluster.key").unlink()
 
 

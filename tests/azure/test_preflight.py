@@ -172,7 +172,7 @@ REFUSALS = [
     (create_cluster, "--region=swedencentral`", "--region", "northeurope"),
     (
         delete_cluster_key,
-        "cluster.key is missing. To copy the key from a node, run `ssh azureuser@",
+        "cluster.key is missing. To get the key from a node, run `active-passive recover ",
     ),
     (replace_cluster_key, "cluster.key belongs to another cluster"),
     (use_private_key_as_public, "id.pub is not an SSH public key. Use the key's .pub file"),

@@ -354,7 +354,6 @@ def test_ctrl_c_while_waiting_for_rollout_does_not_cancel_it(app):
 
 
 def test_publish_command_reencrypts_application_after_manual_key_change(app):
-    """The key was replaced manually after a leak, as docs/security.md describes."""
     app.publish()
     (app.cluster.state / "cluster.key").write_text("7a" * 32 + "\n")
     output = app.cluster.run("keys", "rotate").output

@@ -139,12 +139,11 @@ CLUSTER_COMMANDS = [["status"], ["watch"], ["publish"], ["drain", "node1"], ["ke
 
 
 @pytest.mark.parametrize("words", CLUSTER_COMMANDS)
-def test_missing_state_dir_suggests_copying_it(create_scenario, words):
+def test_missing_state_dir_suggests_recovering_it(create_scenario, words):
     create_scenario(Scenario())
     result = CliRunner().invoke(root_command, [*words, "--cluster", SHOP])
-    folder = get_state_dir(SHOP).path.parent
-    expected = f"'shop' is not known on this computer. Copy its state directory into {folder} from"
-    assert expected in str(result.exception)
+    assert "'shop' is not known on this computer" in str(result.exception)
+    assert "`active-passive recover ADDRESS`" in str(result.exception)
 
 
 def test_declining_cluster_confirmation_aborts(create_scenario, monkeypatch):

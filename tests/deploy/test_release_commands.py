@@ -612,3 +612,13 @@ def test_watch_command_shows_which_nodes_applied_new_cluster_config(cluster):
         "node3: rejected a release: generation 2: too warm",
     ]
     assert cluster_view.describe_view_changes(after, after) == []
+
+
+@pytest.mark.parametrize("lost_files", ["bootstrap/release.json", "bootstrap"])
+def test_publish_without_any_release_does_not_give_running_cluster_new_id(cluster, lost_files):
+    release = cluster.read_release()
+    cluster.read_release = lambda: release  # The nodes keep it.
+    (cluster.state / "release.json").unlink()
+    (cluster.state / "site" / lost_files).rename(cluster.state / "lost")
+    assert "active-passive recover" in str(cluster.run("publish").exception)
+    assert not (cluster.state / "site/bootstrap/release.json").exists()

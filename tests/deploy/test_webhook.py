@@ -58,6 +58,13 @@ def test_key_rotation_reencrypts_webhook_url(key):
     assert decrypt_text("no base64", key) is None
 
 
+def test_key_rotation_keeps_webhook_url_that_it_cannot_decrypt(key):
+    release = set_webhook(RELEASE_WITHOUT_WEBHOOK, WEBHOOK_URL, key)
+    key.write_text("cd" * 32 + "\n")
+    rotated = rotate_cluster_key(release, "ab" * 32, key)
+    assert rotated.encrypted_webhook_url == release.encrypted_webhook_url
+
+
 def test_plan_command_does_not_print_webhook_url():
     result = CliRunner().invoke(plan_command, ["--json", f"--notify={WEBHOOK_URL}"])
     assert result.exit_code == 0

@@ -73,6 +73,8 @@ def follow_hint(operator, refused, up_argv, alternative):
             else:
                 operator.deploy(*azure_argv, typed=f"{NAME}\n").expect_success()
                 outcome = None
+        elif argv[0] == "active-passive":
+            operator.deploy(*argv[1:]).expect_success()
         else:
             done = subprocess.run(
                 ["sh", "-c", command],  # Hints may use shell syntax.

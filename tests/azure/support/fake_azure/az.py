@@ -40,6 +40,8 @@ COMMANDS = {
     # azure-cli 2.76 rejects --subscription for this command.
     "policy exemption create": "--name --exemption-category --policy-assignment --scope"
     " --policy-definition-reference-ids",
+    "storage account update": "--name --resource-group --public-network-access --default-action"
+    " --subscription",
     "network vnet list": "--query --output --subscription",
     "vm image terms accept": "--publisher --offer --plan --subscription",
     "group wait": "--name --deleted --subscription",
@@ -131,6 +133,15 @@ class Az:
         return f"e30.{body}.az"
 
     # ------------------------------------------------------------ commands suggested in hints
+
+    def storage_account_update(self, azure, args):
+        """Change the network rules of a storage account."""
+        body = azure.get_resource("storageAccounts", args.name)
+        assert f"/resourceGroups/{args.resource_group}/" in body["id"]
+        body["properties"]["publicNetworkAccess"] = args.public_network_access
+        body["properties"]["networkAcls"]["defaultAction"] = args.default_action
+        azure.update_account(body)
+        return "{}"
 
     def role_assignment_create(self, azure, args):
         """Assign a role to the operator."""

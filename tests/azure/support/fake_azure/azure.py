@@ -143,6 +143,8 @@ class FakeAzure:
     role_seconds: float = 0.0  # The delay until an assigned role takes effect.
     role_at: float = math.inf  # The monotonic time at which the blob role takes effect.
     required_tags: tuple[str, ...] = ()  # Policy: required tags, as "name" or "name=value".
+    # Policy with the effect Modify: the properties that it sets on every storage account.
+    storage_overrides: dict[str, object] = field(default_factory=dict)
     forbidden: str = ""  # Policy: "public addresses on interfaces" or "public addresses".
     storage_closed: bool = False  # Policy: storage accounts must not be public.
     requires_encryption: bool = False  # Policy: VMs must use encryption at host.
@@ -920,8 +922,16 @@ class FakeAzure:
         if "privateEndpoints" in body["type"]:
             self.connect_private_endpoint(body)
         if "storageAccounts" in body["type"]:
-            account = self.accounts.setdefault(body["name"], Account(body["name"]))
-            account.is_public = body["properties"].get("publicNetworkAccess") != "Disabled"
+            self.update_account(body)
+
+    def update_account(self, body):
+        """Apply the Modify policies to a storage account, and then its network rules."""
+        properties = body["properties"]
+        properties |= self.storage_overrides
+        is_disabled = properties.get("publicNetworkAccess") == "Disabled"
+        is_denied = properties.get("networkAcls", {}).get("defaultAction") == "Deny"
+        account = self.accounts.setdefault(body["name"], Account(body["name"]))
+        account.is_public = not is_disabled and not is_denied
 
     def connect_private_endpoint(self, endpoint):
         """Create a private endpoint's untagged interface, and open its storage service."""

@@ -1,0 +1,83 @@
+"""The `shell` and `logs` commands, which reach the nodes of any cluster."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+
+from deploy import CommandError
+from deploy.cli.cluster_selection import cluster_option
+from deploy.cli.options import DURATION_TYPE
+from deploy.operations.logs import print_logs
+from deploy.operations.node_access import (
+    EXIT_SSH_FAILED,
+    NodeAccessError,
+    open_node_access,
+    select_nodes,
+)
+
+
+@click.command("shell")
+@click.argument("selector", metavar="NODE")
+@click.argument("command", metavar="[-- COMMAND...]", nargs=-1, type=click.UNPROCESSED)
+@cluster_option
+def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> None:
+    """Open a root shell or run a command on a node.
+
+    NODE is a node's name, or `active` for the active node. With `all`, COMMAND runs on one node
+    after another, without input.
+
+    No shell interprets COMMAND on the node. For a pipe or a wildcard, ask for one, as in
+    `shell node1 -- sh -c 'ps ax | head'`.
+
+    `shell` uses your own `ssh` and ~/.ssh/config, and then `sudo`. On a cluster that `azure up`
+    created, the default user is azureuser. The exit code is that of COMMAND, the highest one for
+    `all`, or 255 if a node cannot be reached.
+    """
+    access = open_node_access(state_dir)
+    names = select_nodes(state_dir, access, selector)
+    is_single = len(names) == 1
+    if not is_single and not command:
+        raise CommandError("`shell all` needs a command, as in `shell all -- uptime`.")
+    use_terminal = is_single and sys.stdin.isatty() and sys.stdout.isatty()
+    exit_codes = []
+    for name in names:
+        if not is_single:
+            click.echo(f"{name}:")
+        try:
+            exit_code = access.run(
+                name,
+                command or ("bash", "--login"),
+                use_terminal=use_terminal,
+                stdin=None if is_single else subprocess.DEVNULL,
+            )
+        except NodeAccessError as error:
+            click.echo(str(error), err=True)
+            exit_code = EXIT_SSH_FAILED
+        # Python reports death by a signal as a negative number.
+        exit_codes.append(exit_code if exit_code >= 0 else 128 - exit_code)
+    click.get_current_context().exit(max(exit_codes))
+
+
+@click.command("logs")
+@click.argument("selector", metavar="[NODE]", default="all")
+@cluster_option
+@click.option(
+    "--since",
+    "seconds",
+    type=DURATION_TYPE,
+    default="1h",
+    show_default=True,
+    help="How far back to go, such as 10m or 2d.",
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep running and print new entries.")
+def logs_command(selector: str, state_dir: Path, seconds: int, *, follow: bool) -> None:
+    """Show the journal of your service and of the cluster.
+
+    `logs` merges the entries of all nodes by time, which it prints in UTC. To see only one node,
+    give its name, or `active`. A node that cannot be reached is named, and the others are still
+    shown. `logs` reaches the nodes in the same way as `shell`.
+    """
+    access = open_node_access(state_dir)
+    print_logs(access, select_nodes(state_dir, access, selector), seconds, follow=follow)

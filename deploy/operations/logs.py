@@ -1,0 +1,201 @@
+"""Read the journals of several nodes at once, and merge their entries by time."""
+
+import json
+import queue
+import subprocess
+import tempfile
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from datetime import datetime, timezone
+from functools import partial
+from threading import Thread
+from typing import IO, NamedTuple
+
+import click
+
+from deploy import CommandError
+from deploy.operations import node_program
+from deploy.operations.node_access import (
+    EXIT_SSH_FAILED,
+    PROGRAM_ARGV,
+    NodeAccess,
+    NodeAccessError,
+    encode_call,
+)
+from deploy.status.fetch import PARSE_ERRORS
+
+MAX_ENTRIES_PER_NODE = 50_000
+MAX_ENTRY_BYTES = 1 << 20
+READ_TIMEOUT_SECONDS = 120
+MERGE_SECONDS = 0.5
+"""With --follow, entries are held back this long, so that those of other nodes can be sorted in."""
+
+PROMPT_HINT = (
+    " To confirm the nodes' host keys, run `active-passive shell all -- true`. To use a key that"
+    " has a passphrase, run `ssh-add`."
+)
+
+
+class JournalEntry(NamedTuple):
+    """One entry of a node's journal. Entries sort by time."""
+
+    time: datetime
+    node: str
+    source: str
+    message: str
+    cursor: str
+
+
+class JournalEnd(NamedTuple):
+    """The end of a node's output, with the reason if that is a failure."""
+
+    node: str
+    error: str
+
+
+def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow: bool) -> None:
+    """Print the nodes' entries of the last `seconds`, and with `follow` all further ones.
+
+    A node that fails is named on standard error. Raise `CommandError` if no node is left.
+    """
+    since = f"--since=-{seconds}s"
+    entries_by_node = read_past_entries(access, names, since)
+    print_entries([entry for entries in entries_by_node.values() for entry in entries])
+    if not entries_by_node:
+        raise CommandError("The journal of no node could be read.")
+    if not follow:
+        return
+    options = {}
+    for name, entries in entries_by_node.items():
+        start = f"--after-cursor={entries[-1].cursor}" if entries else since
+        options[name] = ["--follow", "--no-tail", start]
+    for batch in read_journals(access, options):
+        print_entries([event for event in batch if isinstance(event, JournalEntry)])
+        for event in batch:
+            if isinstance(event, JournalEnd):
+                click.echo(event.error or f"The journal of {event.node} has ended.", err=True)
+    raise CommandError("No node's journal is left to follow.")
+
+
+def read_past_entries(
+    access: NodeAccess, names: Sequence[str], since: str
+) -> dict[str, deque[JournalEntry]]:
+    """Return the entries of each node whose journal could be read, and name the other nodes."""
+    entries = {name: deque[JournalEntry](maxlen=MAX_ENTRIES_PER_NODE) for name in names}
+    unfinished = set(names)
+    deadline = time.monotonic() + READ_TIMEOUT_SECONDS
+    for batch in read_journals(access, {name: [since] for name in names}):
+        for event in batch:
+            if isinstance(event, JournalEntry):
+                entries[event.node].append(event)
+                continue
+            unfinished.remove(event.node)
+            if event.error:
+                click.echo(event.error, err=True)
+                del entries[event.node]
+        if time.monotonic() > deadline:
+            break
+    for name in sorted(unfinished):
+        click.echo(f"{name} did not send its journal within {READ_TIMEOUT_SECONDS} s.", err=True)
+        del entries[name]
+    for name, kept in entries.items():
+        if len(kept) == MAX_ENTRIES_PER_NODE:
+            click.echo(f"Only the last {len(kept)} entries of {name} are shown.", err=True)
+    return entries
+
+
+def read_journals(
+    access: NodeAccess, options_by_node: Mapping[str, list[str]]
+) -> Iterator[list[JournalEntry | JournalEnd]]:
+    """Run `journalctl` on several nodes, and yield their output in batches until all have ended."""
+    events: queue.SimpleQueue[JournalEntry | JournalEnd] = queue.SimpleQueue()
+    # Several ssh processes cannot share the terminal for their questions.
+    ssh_options = ["-T", "-oBatchMode=yes"] if len(options_by_node) > 1 else ["-T"]
+    with ExitStack() as cleanup:
+        for name, options in options_by_node.items():
+            try:
+                command = access.build_command(name, PROGRAM_ARGV, ssh_options)
+            except NodeAccessError as error:
+                events.put(JournalEnd(name, str(error)))
+                continue
+            request = cleanup.enter_context(tempfile.TemporaryFile())
+            request.write(encode_call(node_program.print_journal, options))
+            request.seek(0)
+            errors = cleanup.enter_context(tempfile.TemporaryFile())
+            process = subprocess.Popen(
+                command, stdin=request, stdout=subprocess.PIPE, stderr=errors
+            )
+            arguments = (access, name, process, errors, events)
+            thread = Thread(target=forward_entries, args=arguments, daemon=True)
+            thread.start()
+            cleanup.callback(thread.join, MERGE_SECONDS)
+            cleanup.callback(process.terminate)
+        running_count = len(options_by_node)
+        while running_count:
+            time.sleep(MERGE_SECONDS)
+            batch = [events.get() for _ in range(events.qsize())]
+            running_count -= sum(isinstance(event, JournalEnd) for event in batch)
+            yield batch
+
+
+def forward_entries(
+    access: NodeAccess,
+    name: str,
+    process: "subprocess.Popen[bytes]",
+    errors: IO[bytes],
+    events: "queue.SimpleQueue[JournalEntry | JournalEnd]",
+) -> None:
+    """Put each entry that a process prints into a queue, followed by a `JournalEnd`."""
+    with process:
+        lines = (
+            iter(partial(process.stdout.readline, MAX_ENTRY_BYTES), b"") if process.stdout else ()
+        )
+        for line in lines:
+            with suppress(*PARSE_ERRORS, OSError):  # A login script may print other lines.
+                events.put(parse_entry(name, line))
+    if errors.closed:  # The command is ending, and has terminated the process.
+        return
+    error = access.explain_failure(name, process.returncode, errors) if process.returncode else ""
+    if process.returncode == EXIT_SSH_FAILED:
+        error += PROMPT_HINT
+    events.put(JournalEnd(name, error))
+
+
+def parse_entry(node: str, line: bytes) -> JournalEntry:
+    """Parse a line of `journalctl --output=json`. Raise one of `PARSE_ERRORS` if it is invalid."""
+    fields = dict(json.loads(line))
+    message = fields.get("MESSAGE") or ""
+    if isinstance(message, list) and all(isinstance(item, int) for item in message):
+        # journalctl prints a message with control characters as an array of bytes.
+        message = bytes(message).decode(errors="replace")
+    # Programs are often named sh or python3, so their unit says more. systemd runs in init.scope.
+    source = fields.get("_SYSTEMD_UNIT")
+    if source in (None, "init.scope"):
+        source = fields.get("SYSLOG_IDENTIFIER", "")
+    return JournalEntry(
+        datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, timezone.utc),
+        node,
+        str(source),
+        str(message),
+        str(fields["__CURSOR"]),
+    )
+
+
+def print_entries(entries: list[JournalEntry]) -> None:
+    """Print entries in order of time, keeping the order of those that have the same time."""
+    for entry in sorted(entries, key=lambda entry: entry.time):
+        click.echo(format_entry(entry))
+
+
+def format_entry(entry: JournalEntry) -> str:
+    """Format an entry so that its text can neither control the terminal nor pass for another."""
+    timestamp = entry.time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    lines = [
+        f"{timestamp} {entry.node} {entry.source}: {line.expandtabs()}"
+        for line in entry.message.splitlines() or [""]
+    ]
+    return "\n".join(
+        "".join(char if char.isprintable() else "?" for char in line) for line in lines
+    )

@@ -1,0 +1,223 @@
+"""Run commands as root on a cluster's nodes: directly in the lab, and otherwise with `ssh`.
+
+The operator's own `ssh` and its configuration decide about keys, jump hosts and host key checks.
+"""
+
+import getpass
+import json
+import shlex
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any
+
+from agent.util.json_codec import from_json
+from deploy import CommandError
+from deploy.azure.resources import ADMIN_USERNAME
+from deploy.cluster.nodes_info import read_nodes_info
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.node import build_exec_command
+from deploy.lab.state import require_lab
+from deploy.operations import node_program
+from deploy.state_dir import StateDir
+from deploy.status.cluster_view import fetch_cluster_view
+from deploy.status.fetch import PARSE_ERRORS, load_cluster_endpoints, sanitize_text
+
+EXIT_SSH_FAILED = 255
+CALL_TIMEOUT_SECONDS = 120  # This leaves time to confirm a host key or to type a passphrase.
+MAX_OUTPUT_BYTES = 1 << 20
+SSH_TIMEOUT_OPTIONS = ("-oConnectTimeout=10", "-oServerAliveInterval=10", "-oServerAliveCountMax=3")
+
+AS_ROOT_SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec "$@"; fi; exec sudo -- "$@"'
+PROGRAM_ARGV = (
+    "python3",
+    "-I",
+    "-c",
+    "import json, sys; text, name, arguments = json.load(sys.stdin); exec(text);"
+    " print(); print(json.dumps(globals()[name](*arguments)))",
+)
+"""Runs a function of `node_program`. Its result is the last line, after any login banner."""
+
+
+class NodeAccessError(CommandError):
+    """Raised if one node cannot be reached, or cannot run a command."""
+
+
+@dataclass(frozen=True)
+class NodeAccess:
+    """The way onto the nodes of one cluster."""
+
+    nodes: Mapping[str, Mapping[str, str]]  # These are the entries of `nodes_info.json`.
+    is_lab: bool = False
+    is_on_azure: bool = False
+    user: str = ""  # If this is empty, the operator's SSH configuration chooses the user.
+
+    def require_node(self, name: str) -> str:
+        """Return `name` if it is a node of the cluster, and raise `CommandError` otherwise."""
+        if name not in self.nodes:
+            raise CommandError(
+                f"The cluster has no node named {name!r}. Its nodes are {', '.join(self.nodes)}."
+            )
+        return name
+
+    def build_command(
+        self, name: str, argv: Sequence[str], ssh_options: Sequence[str] = ("-T",)
+    ) -> list[str]:
+        """Return the local command line that runs `argv`, word for word, as root on a node."""
+        if self.is_lab:
+            lab = require_lab()
+            try:
+                return build_exec_command(lab.get_node(name), argv)
+            except CommandError as error:
+                raise NodeAccessError(str(error)) from error
+        address = self.nodes[name]["public_ip"]
+        user = self.user
+        if self.is_on_azure and not user and not has_configured_user(address):
+            user = ADMIN_USERNAME
+        login = ["-l", user] if user else []
+        # sshd hands its command to a shell, so each word is quoted.
+        remote_command = shlex.join(["sh", "-c", AS_ROOT_SCRIPT, "sh", *argv])
+        return ["ssh", *SSH_TIMEOUT_OPTIONS, *ssh_options, *login, "--", address, remote_command]
+
+    def run(
+        self, name: str, argv: Sequence[str], *, use_terminal: bool = False, **options: Any
+    ) -> int:
+        """Run a command on a node with this process's streams, and return its exit code.
+
+        `options` are those of `subprocess.run`. Raise `NodeAccessError` if the node is unreachable.
+        """
+        command = self.build_command(name, argv, ["-t" if use_terminal else "-T"])
+        try:
+            exit_code = subprocess.run(command, check=False, **options).returncode
+        except subprocess.TimeoutExpired as error:
+            raise NodeAccessError(f"{name} did not answer within {error.timeout:g} s.") from error
+        if exit_code == EXIT_SSH_FAILED and not self.is_lab:
+            raise NodeAccessError(self.explain_failure(name, exit_code, options.get("stderr")))
+        return exit_code
+
+    def call(self, name: str, function: Callable[..., Any], *arguments: object) -> Any:
+        """Run a function of `node_program` on a node, and return its result.
+
+        Raise `NodeAccessError` if that fails, or if the result does not have the declared type.
+        """
+        with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+            exit_code = self.run(
+                name,
+                PROGRAM_ARGV,
+                input=encode_call(function, *arguments),
+                stdout=output,
+                stderr=errors,
+                timeout=CALL_TIMEOUT_SECONDS,
+            )
+            if exit_code:
+                raise NodeAccessError(self.explain_failure(name, exit_code, errors))
+            result_type = function.__annotations__["return"] or type(None)
+            try:
+                return from_json(result_type, json.loads(read_last_line(output)))
+            except PARSE_ERRORS as error:
+                raise NodeAccessError(f"{name} sent an answer that cannot be read.") from error
+
+    def explain_failure(self, name: str, exit_code: int, errors: IO[bytes] | None) -> str:
+        """Return why a command failed on a node, given the file with its error output, if any."""
+        last_line = sanitize_text(read_last_line(errors)).rstrip(".") if errors else ""
+        detail = last_line or f"exit code {exit_code}"
+        if exit_code != EXIT_SSH_FAILED:
+            return f"Could not run a command as root on {name} ({detail})."
+        entry = self.nodes[name]
+        if entry["public_ip"] == entry["private_ip"]:
+            route = (
+                "The node has no public address, so connect from its network, or set ProxyJump in"
+                " ~/.ssh/config."
+            )
+        else:
+            route = "The node may be down, or `ssh_from` may not include your current address."
+        return (
+            f"Could not reach {name} at {entry['public_ip']} over SSH ({detail}). {route} If the"
+            " login was refused, set User and IdentityFile for that address in ~/.ssh/config."
+        )
+
+
+def open_node_access(state_dir: Path) -> NodeAccess:
+    """Return the way onto the nodes of the cluster with this state directory."""
+    state = StateDir(state_dir)
+    is_on_azure = state.is_on_azure
+    nodes = read_nodes_info(state.nodes_file)
+    return NodeAccess(nodes, is_lab=state_dir == LAB_STATE_DIR, is_on_azure=is_on_azure)
+
+
+def call_nodes(
+    report: Callable[[str], None],
+    access: NodeAccess,
+    names: Iterable[str],
+    function: Callable[..., Any],
+    *arguments: object,
+) -> dict[str, Any]:
+    """Run a function of `node_program` on each node, and return the results by node name.
+
+    A node that fails is reported and left out.
+    """
+    results = {}
+    for name in names:
+        try:
+            results[name] = access.call(name, function, *arguments)
+        except NodeAccessError as error:
+            report(str(error))
+    return results
+
+
+def has_configured_user(address: str) -> bool:
+    """Return whether the operator's SSH configuration names a user for an address."""
+    result = subprocess.run(
+        ["ssh", "-G", "--", address],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=CALL_TIMEOUT_SECONDS,
+        check=False,
+    )
+    # Without such a line, ssh reports the local user's name. It may add a Windows domain.
+    lines = result.stdout.decode(errors="replace").lower().splitlines()
+    users = [line.removeprefix("user ") for line in lines if line.startswith("user ")]
+    return any(user.rpartition("\\")[2] != getpass.getuser().lower() for user in users)
+
+
+def encode_call(function: Callable[..., Any], *arguments: object) -> bytes:
+    """Return the input with which `PROGRAM_ARGV` runs a function of `node_program`."""
+    program = Path(node_program.__file__).read_text(encoding="utf-8")
+    return json.dumps([program, function.__name__, arguments]).encode()
+
+
+def read_last_line(file: IO[bytes]) -> str:
+    """Return the last line that a process has written to a file."""
+    file.seek(0)
+    return file.read(MAX_OUTPUT_BYTES).decode(errors="replace").strip().rpartition("\n")[2]
+
+
+def find_active_node(state_dir: Path, access: NodeAccess) -> str:
+    """Return the name of the active node, or raise `CommandError` if there is none.
+
+    Nodes behind a jump host cannot be asked for their status over HTTP, so they are asked over SSH.
+    """
+    view = fetch_cluster_view(load_cluster_endpoints(state_dir))
+    if view.active:
+        return view.active
+    if view.is_reachable:
+        raise CommandError(view.summary)
+    problems = []
+    for name in access.nodes:
+        try:
+            if access.call(name, node_program.is_active):
+                return name
+        except NodeAccessError as error:
+            problems.append(str(error))
+    raise CommandError("\n".join(["No active node was found.", *problems]))
+
+
+def select_nodes(state_dir: Path, access: NodeAccess, selector: str) -> list[str]:
+    """Return the nodes that an argument stands for: a node's name, `active` or `all`."""
+    if selector == "all" and selector not in access.nodes:
+        return list(access.nodes)
+    if selector == "active" and selector not in access.nodes:
+        return [find_active_node(state_dir, access)]
+    return [access.require_node(selector)]

@@ -1,0 +1,193 @@
+"""Replace a leaked cluster key with one that only SSH carries to the nodes.
+
+Nodes sign their heartbeats with all of their keys, and accept any. The cluster therefore keeps its
+quorum if a majority signs with the new key before any node deletes the old ones.
+"""
+
+import secrets
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.config.release import Release
+from agent.protocol.marker import compute_key_id
+from deploy import PROJECT_NAME, CommandError
+from deploy.operations import node_program
+from deploy.operations.apply_release import (
+    APPLY_SLACK_SECONDS,
+    APPLY_TIMEOUT_PERIODS,
+    ClusterSession,
+    announce_and_publish,
+    open_release_site,
+    require_latest_release,
+    require_root_for_lab,
+    resolve_signing_key,
+)
+from deploy.operations.azure_import import import_azure_operations
+from deploy.operations.node_access import NodeAccess, call_nodes, open_node_access
+from deploy.release.application_files import encrypt_application_files, renew_salt
+from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
+from deploy.release.publish import ReleaseSite, download_application_files
+from deploy.release.signing import compute_key_fingerprint, write_key_file
+from deploy.state_dir import StateDir
+
+POLL_SECONDS = 2.0
+REPEAT_HINT = "run `active-passive keys replace` again"
+
+
+class KeyReplacement(NamedTuple):
+    """The result of replacing the cluster key."""
+
+    release: Release
+    problems: dict[str, str]  # This says what is left to do for a node, by its name.
+
+
+def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
+    """Give the reachable nodes a new key, encrypt everything with it, and delete their old keys.
+
+    Raise `CommandError` unless a majority of the nodes takes part.
+    """
+    require_root_for_lab(session.state_dir)
+    state = StateDir(session.state_dir)
+    access = open_node_access(state.path)
+    signing_key = resolve_signing_key(session.signing_key, state.path)
+    with open_release_site(state.path) as site:
+        previous = require_latest_release(site, state.path, signing_key)
+        validate_may_sign(previous.release, signing_key)
+        answers = call_nodes(session.echo, access, access.nodes, node_program.read_configuration)
+        keys_by_node = {name: answer["keys"] for name, answer in answers.items()}
+        validate_nodes_can_serve(previous.release, keys_by_node, "can be reached")
+
+        new_key = ensure_pending_key(state)
+        old_keys = [key for keys in keys_by_node.values() for key in keys]
+        old_keys.extend(filter(None, [state.read_key()]))
+        with write_temporary_keys([new_key, *old_keys]) as key_files:
+            release = drop_expired_directives(previous.release, session.now())
+            release, files = reencrypt_everything(session, site, release, key_files)
+        release = release._replace(key_fingerprint=compute_key_fingerprint(new_key))
+
+        # Every key makes the heartbeats larger, so only those that a node may depend on are kept.
+        keys_in_use = [key for keys in keys_by_node.values() for key in keys[-1:]]
+        names = call_nodes(
+            session.echo, access, answers, node_program.install_key, new_key, keys_in_use
+        )
+        validate_nodes_can_serve(release, names, "have received the new key")
+        session.echo(f"Added the new cluster key to {', '.join(names)}.")
+        publication = announce_and_publish(
+            session, site, previous, release, key=signing_key, folder=state.path, files=files
+        )
+    release = publication.after.release
+    write_key_file(state.key_file, new_key)
+    if state.is_on_azure:
+        import_azure_operations().update_key_tag(state.read_azure_endpoints(), new_key)
+
+    progress = wait_for_new_key(session, access, names, release, new_key)
+    signing_nodes = [name for name, answer in progress.items() if answer["signs"]]
+    validate_nodes_can_serve(release, signing_nodes, "use the new key")
+    finished = call_nodes(session.echo, access, progress, node_program.install_key, new_key, [])
+    state.pending_key_file.unlink()
+    session.echo(f"Removed the old cluster keys from {', '.join(finished)}.")
+    return KeyReplacement(release, list_problems(release, finished, progress))
+
+
+def validate_nodes_can_serve(release: Release, names: Iterable[str], condition: str) -> None:
+    """Raise `CommandError` unless the nodes that meet `condition` can elect one of them."""
+    available = set(names)
+    majority = len(release.nodes) // 2 + 1
+    if len(available) < majority:
+        raise CommandError(
+            f"The old cluster key is still valid, because only {len(available)} of"
+            f" {len(release.nodes)} nodes {condition}, and a majority is required. Repair the"
+            f" other nodes, and {REPEAT_HINT}."
+        )
+    if available <= set(release.drained):
+        raise CommandError(
+            f"The old cluster key is still valid, because all nodes that {condition} are drained."
+            f" Undrain one of them, and {REPEAT_HINT}."
+        )
+
+
+def ensure_pending_key(state: StateDir) -> str:
+    """Return the key of an interrupted replacement, or else generate and save a new one."""
+    key = state.read_key(state.pending_key_file)
+    if key is None:
+        key = secrets.token_hex(32)
+        write_key_file(state.pending_key_file, key)
+    return key
+
+
+@contextmanager
+def write_temporary_keys(keys: list[str]) -> Iterator[list[Path]]:
+    """Yield a private file for each distinct key, because `openssl` reads keys from files."""
+    with tempfile.TemporaryDirectory(prefix=PROJECT_NAME) as directory:
+        files = []
+        for index, key in enumerate(dict.fromkeys(keys)):
+            files.append(Path(directory, f"{index}.key"))
+            write_key_file(files[-1], key)
+        yield files
+
+
+def reencrypt_everything(
+    session: ClusterSession, site: ReleaseSite, release: Release, key_files: list[Path]
+) -> tuple[Release, dict[str, bytes]]:
+    """Return the release and the application's files, encrypted with the first of the keys."""
+    new_key_file = key_files[0]
+    release, unreadable = reencrypt_release(release, key_files, new_key_file)
+    files = {}
+    if release.application:
+        # With the old salt, a holder of the old key could test guesses against later versions.
+        application = renew_salt(release.application, new_key_file)
+        release = release._replace(application=application)
+        setup = download_application_files(site, application, key_files)
+        files = encrypt_application_files(setup, application, new_key_file)
+        if not files:
+            unreadable.append("the application's files")
+    if unreadable:
+        session.echo(
+            f"warning: could not encrypt {' and '.join(unreadable)} with the new key, because no"
+            " known key decrypts the published copy. Afterwards, run `active-passive publish"
+            " --config cluster.toml`."
+        )
+    return release, files
+
+
+def wait_for_new_key(
+    session: ClusterSession, access: NodeAccess, names: Iterable[str], release: Release, key: str
+) -> dict[str, Any]:
+    """Wait until the nodes sign with a key and have the release, and return their progress."""
+    session.echo(f"Waiting for the nodes to use the new key and release {release.generation}.")
+    timeout_seconds = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
+    deadline = time.monotonic() + timeout_seconds
+    arguments = (list(release.nodes), compute_key_id(bytes.fromhex(key)))
+    while True:
+        progress = call_nodes(session.echo, access, names, node_program.read_progress, *arguments)
+        is_ready = all(
+            answer["signs"] and answer["generation"] >= release.generation
+            for answer in progress.values()
+        )
+        if is_ready or time.monotonic() > deadline:
+            return progress
+        names = list(progress)
+        time.sleep(POLL_SECONDS)
+
+
+def list_problems(
+    release: Release, finished: Iterable[str], progress: dict[str, Any]
+) -> dict[str, str]:
+    """Return what is left to do for each node on which the replacement is incomplete."""
+    problems = {}
+    for name in release.nodes:
+        if name not in finished:
+            problems[name] = (
+                f"{name} still has the old key, and the other nodes no longer accept that key. When"
+                f" {name} can be reached, {REPEAT_HINT}."
+            )
+        elif progress[name]["generation"] < release.generation:
+            problems[name] = (
+                f"{name} has the new key, but not yet release {release.generation}. Check it with"
+                " `active-passive status`."
+            )
+    return problems
