@@ -61,6 +61,13 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.instance }} cannot become active"
 
+      - alert: NodeWarning
+        expr: active_passive_warning{notify="true"} == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.instance }} has the warning {{ $labels.code }}"
+
       - alert: RoleFlaps
         # The term (election number) increases whenever a node becomes active, so each change of
         # the term is one move of the active role.

@@ -18,6 +18,7 @@ from agent.config.nodes_info import (
 )
 from agent.config.release import load_current_release
 from agent.util.background import BackgroundWorker
+from agent.util.containment import contain
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import http_request
 from agent.util.http_types import RequestError
@@ -133,7 +134,9 @@ def fetch_identity(session: requests.Session) -> Identity:
             "the Azure metadata service returned an invalid IP address:"
             f" {identity.private_ip[:80]!r}"
         )
-    public_ip = fetch_frontend_ip(session, identity.private_ip)
+    public_ip = ""
+    with contain("public_address"):
+        public_ip = fetch_frontend_ip(session, identity.private_ip)
     return identity._replace(public_ip=public_ip or identity.public_ip)
 
 

@@ -3,13 +3,14 @@
 import contextlib
 import stat
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import requests
 
 from agent.config.timing import Timing
+from agent.protocol.compat_0_8 import STORED_LEASE_IGNORED_TEXT
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
@@ -21,19 +22,17 @@ from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
+from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
-from agent.util.reason import Reason, parse_reason
+from agent.util.reason import Reason, format_reason
 
-LEASE_IGNORED_REASON = Reason(
+LEASE_IGNORED_WARNING = NodeWarning(
     "lease_ignored",
-    "Apache would keep passing the health probe after the lease has expired; check that the"
-    " cluster's apache.conf is installed and not overridden, and that Apache's time zone is UTC",
+    "Apache would keep passing the health probe after the lease has expired",
+    "check that the cluster's apache.conf is installed and not overridden, and that Apache's time"
+    " zone is UTC",
 )
-STORED_LEASE_IGNORED_TEXT = (
-    "Apache would serve probe.html after its lease: apache.conf is overridden or missing, or its"
-    " time zone is not UTC"
-)
-"""This stands for `LEASE_IGNORED_REASON` in the state file. Other agent versions compare it."""
+LEASE_IGNORED_REASON = Reason("lease_ignored", str(LEASE_IGNORED_WARNING))
 
 # These are the usual causes of each unexpected HTTP status. docs/operate.md has the fixes.
 APACHE_HINT_BY_STATUS = {
@@ -88,7 +87,7 @@ def extract_page_timestamp(page: str) -> str:
 class ApacheCheckResult(NamedTuple):
     """The outcome of a check in which Apache answered."""
 
-    problem: str | None  # The first problem with how it serves the agent's pages.
+    problem: Reason | None  # The first problem with how it serves the agent's pages.
 
 
 class ApacheCheckFeature(Feature):
@@ -101,10 +100,8 @@ class ApacheCheckFeature(Feature):
 
     def start_run(self) -> None:
         """Prepare to check Apache in the background, and load the last known problem."""
-        self.base_url = format_node_url(
-            self.executor.identity.private_ip, self.settings.cluster_port
-        )
-        self.checker: BackgroundWorker[ApacheCheckResult] = self.background.create_worker()
+        self.base_url = format_node_url(self.node.identity.private_ip, self.settings.cluster_port)
+        self.checker: BackgroundWorker[ApacheCheckResult] = self.create_worker()
         self.state_path = self.paths.runtime_dir / "unserved"
         self.confirmed_problem = self.load_problem()
         # Whether Apache refuses the load balancer's probe once the lease has expired.
@@ -113,18 +110,19 @@ class ApacheCheckFeature(Feature):
         # The role phase at the last check, or None if another check is due.
         self.checked_role: RolePhase | str | None = None
 
-    def load_problem(self) -> str | None:
+    def load_problem(self) -> Reason | None:
         """Return the problem with Apache that was last saved, or None if there was none."""
         text = read_optional_text(self.state_path)
         if text == STORED_LEASE_IGNORED_TEXT:
-            return LEASE_IGNORED_REASON.message
-        return text or None
+            return LEASE_IGNORED_REASON
+        return Reason("pages_unserved", text) if text else None
 
-    def save_problem(self, problem: str | None) -> None:
+    def save_problem(self, problem: Reason | None) -> None:
         """Save the current problem with Apache, so that it is still known after a restart."""
-        if problem == LEASE_IGNORED_REASON.message:
-            problem = STORED_LEASE_IGNORED_TEXT
-        try_write_atomic(self.state_path, problem or "")
+        text = (
+            STORED_LEASE_IGNORED_TEXT if problem is LEASE_IGNORED_REASON else format_reason(problem)
+        )
+        try_write_atomic(self.state_path, text)
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Start a check of Apache if one is due, and add the last known problem to the context.
@@ -132,18 +130,17 @@ class ApacheCheckFeature(Feature):
         The pages that Apache must serve depend on the node's role. `after_cycle` reads the result
         of the check, and sets `confirmed_problem`.
         """
-        is_check_due = self.executor.role != self.checked_role
+        is_check_due = self.node.role != self.checked_role
         if is_check_due and not self.checker.is_pending:
-            self.checked_role = self.executor.role
+            self.checked_role = self.node.role
             self.checker.submit(self.check_pages_and_index)
         problems = context.problems
-        if self.confirmed_problem == LEASE_IGNORED_REASON.message:
+        if self.confirmed_problem is LEASE_IGNORED_REASON:
             # Apache serves clients, but would not fail the health probe by itself if the agent
             # hung. The node may still be active, but elections prefer another one.
             problems = problems._replace(avoid_reason=problems.avoid_reason or LEASE_IGNORED_REASON)
         elif self.confirmed_problem and not problems.unreachable_reason:
-            reason = Reason("pages_unserved", self.confirmed_problem)
-            problems = problems._replace(unreachable_reason=reason)
+            problems = problems._replace(unreachable_reason=self.confirmed_problem)
         return context._replace(problems=problems)
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
@@ -165,8 +162,12 @@ class ApacheCheckFeature(Feature):
         if isinstance(result, RequestError) or (result and result.problem):
             # `before_cycle` starts a check whenever this differs from the node's role.
             self.checked_role = None
-        self.warning = LEASE_IGNORED_REASON.message if self.probe_expires is False else ""
         return {"probe_expires": self.probe_expires}
+
+    def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
+        """Yield a warning if Apache did not refuse an expired probe in its last check."""
+        if self.probe_expires is False:
+            yield LEASE_IGNORED_WARNING
 
     def finish_run(self) -> bool:
         """Return False if an update of Apache's configuration has yet to pass the lease test.
@@ -179,12 +180,13 @@ class ApacheCheckFeature(Feature):
         files_on_trial = read_optional_text(self.paths.rollback_list) or ""
         return "apache2" not in files_on_trial
 
-    def find_problem(self) -> Reason | None:
-        """Check Apache immediately, and return what is wrong with it, or None."""
+    def find_problems(self) -> Iterator[Reason | str]:
+        """Check Apache immediately, and yield what is wrong with it."""
         try:
-            return parse_reason(self.check_pages(create_session()))
+            if problem := self.check_pages(create_session()):
+                yield problem
         except RequestError as error:
-            return Reason(None, f"a request to the node's Apache failed: {error}")
+            yield f"a request to the node's Apache failed: {error}"
 
     def check_pages_and_index(self, session: requests.Session) -> ApacheCheckResult:
         """Check how Apache serves the agent's pages, and write an index page if there is none."""
@@ -197,7 +199,7 @@ class ApacheCheckFeature(Feature):
                 write_index_page(self.paths)
         return ApacheCheckResult(problem)
 
-    def check_pages(self, session: requests.Session) -> str | None:
+    def check_pages(self, session: requests.Session) -> Reason | None:
         """Request the agent's pages from Apache, and describe the first problem, or return None.
 
         The pages are `status.json`, one marker (the heartbeat page for a peer) and the load
@@ -210,7 +212,7 @@ class ApacheCheckFeature(Feature):
         # that.
         self.probe_expires = is_expired_probe_refused(session, self.base_url, timing)
         session.headers["Cache-Control"] = "no-cache"  # Peers send this header too.
-        peers = sorted(self.executor.peer_client.peers_with_marker)
+        peers = sorted(self.node.peers_with_marker)
         markers = [paths.document_root / f"{name}.html" for name in peers[:1]]
         for path in (paths.status, *markers, paths.probe):
             expected = read_expected_page(paths, path)
@@ -224,9 +226,11 @@ class ApacheCheckFeature(Feature):
                 continue
             # The page may have been removed during the request.
             if read_expected_page(paths, path) is not None:
-                return self.describe_bad_response(response.status, path.name)
+                return Reason(
+                    "pages_unserved", self.describe_bad_response(response.status, path.name)
+                )
         # All pages are fine. The only problem left is an Apache that ignores the lease's expiry.
-        return None if self.probe_expires else LEASE_IGNORED_REASON.message
+        return None if self.probe_expires else LEASE_IGNORED_REASON
 
     def describe_bad_response(self, status: int, page_name: str) -> str:
         """Return a message about Apache's unexpected response for a page, with its usual cause."""

@@ -5,18 +5,19 @@ Such a unit may have been saving its data. stop.sh lists it, and this feature pa
 """
 
 import contextlib
-import json
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.context import ClusterContext
+from agent.reporting.history import record_history_event
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.util.clocks import format_utc
-from agent.util.files import read_optional_text, write_atomic
-from agent.util.json_codec import read_json, to_json
+from agent.util.files import read_optional_text
+from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason
+from agent.util.state_file import StateFile
 
 KILLED_STOP_WARNING_SECONDS = 86_400
 KILLED_STOP_NOTIFICATION_SECONDS = 3600
@@ -83,12 +84,15 @@ class KilledStopFeature(Feature):
 
     def start_run(self) -> None:
         """Load the saved report."""
-        self.report: KilledStop | None = read_json(self.paths.killed_stop_report, KilledStop)
+        self.saved: StateFile[KilledStop | None] = StateFile(
+            self.paths.killed_stop_report, None, KilledStop
+        )
 
     def find_recent_report(self, max_age_seconds: float) -> Reason | None:
         """Return the last killed stop, or None if there was none within the given time."""
-        if self.report and abs(time.time() - self.report.killed_at) < max_age_seconds:
-            return self.report.to_reason()
+        report = self.saved.value
+        if report and abs(time.time() - report.killed_at) < max_age_seconds:
+            return report.to_reason()
         return None
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
@@ -97,17 +101,22 @@ class KilledStopFeature(Feature):
         return context._replace(alerts=context.alerts._replace(killed_stop=reason))
 
     def after_cycle(self, _result: CycleResult) -> Mapping[str, Any]:
-        """Warn for a day if units had to be killed when the service was last stopped.
+        """Report for a day if units had to be killed when the service was last stopped.
 
         stop.sh kills the service's units that do not shut down in time, and lists them in a file.
         Usually it kills none, so the file is missing.
         """
         if not self.paths.stopping_flag.exists():
-            with contextlib.suppress(OSError):  # Normally, stop.sh has left no list.
+            with contextlib.suppress(FileNotFoundError):  # Normally, stop.sh has left no list.
                 self.collect_report()
         reason = self.find_recent_report(KILLED_STOP_WARNING_SECONDS)
-        self.warning = reason.message if reason else ""
         return {"killed_stop": reason} if reason else {}
+
+    def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
+        """Yield a warning for a day after a killed stop. The web hook is told separately."""
+        if reason := self.find_recent_report(KILLED_STOP_WARNING_SECONDS):
+            remedy = "check the service's data"
+            yield NodeWarning("stop_killed", reason.message, remedy, should_notify=False)
 
     def collect_report(self) -> None:
         """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""
@@ -115,8 +124,8 @@ class KilledStopFeature(Feature):
         text = read_optional_text(self.paths.overrun_units) or ""
         report = parse_killed_stop(text, killed_at, self.settings.stop_seconds)
         if report:
-            if report != self.report:
-                self.report = report
-                self.executor.history.record_event("killed", killed_at, report.to_reason())
-            write_atomic(self.paths.killed_stop_report, json.dumps(to_json(report)), sync=True)
+            if report != self.saved.value:
+                self.saved.value = report  # Operators must learn of it even if the disk is full.
+                record_history_event(self.paths, "killed", killed_at, report.to_reason())
+            self.saved.commit(report)
         self.paths.overrun_units.unlink()

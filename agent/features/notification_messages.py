@@ -4,7 +4,7 @@ Each message has a topic, which is a key that identifies the condition, such as 
 notification_state.py uses the topics to send each message only once.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain
 
 from agent.protocol.context import ClusterContext
@@ -13,12 +13,14 @@ from agent.protocol.rank import Tier
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.explain import format_node_outages
+from agent.util.node_warning import NodeWarning
 
 # Topics are stored in the state file, so their values must not change.
 OUTAGE_TOPIC = "outage"
 NO_REDUNDANCY_TOPIC = "weak"
 UNPATCHED_TOPIC = "unpatched"
 KILLED_STOP_TOPIC_PREFIX = "killed: "
+WARNING_TOPIC_PREFIX = "warning: "
 
 MessagesByTopic = dict[str, str | None]
 """The text for each condition that applies. It is None while the message is being held back."""
@@ -101,6 +103,15 @@ def describe_killed_units(result: CycleResult) -> MessagesByTopic:
     if result.cluster_outage:
         return {topic: None}
     return {topic: f"On {result.context.node_name}, {kill_report}."}
+
+
+def describe_warnings(node_name: str, warnings: Iterable[NodeWarning]) -> dict[str, str]:
+    """Return a message for each of this node's warnings that needs a person, by topic."""
+    return {
+        f"{WARNING_TOPIC_PREFIX}{warning.message}": f"On {node_name}, {warning}."
+        for warning in warnings
+        if warning.should_notify
+    }
 
 
 def build_active_node_messages(result: CycleResult, previous_active_node: str) -> MessagesByTopic:

@@ -5,7 +5,7 @@ enough, and is sent only once for as long as the condition applies.
 """
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, NamedTuple
 
 from agent.features.notification_messages import (
@@ -13,17 +13,23 @@ from agent.features.notification_messages import (
     NO_REDUNDANCY_TOPIC,
     OUTAGE_TOPIC,
     UNPATCHED_TOPIC,
+    WARNING_TOPIC_PREFIX,
     MessagesByTopic,
     build_notification_messages,
+    describe_warnings,
     format_takeover_topic,
 )
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Markers
 from agent.rules.effects import CycleResult
+from agent.util.json_codec import OMIT_IF_DEFAULT
+from agent.util.node_warning import NodeWarning
 
 ALERT_DELAY_SECONDS = 60.0  # A failover or a reboot is over within this time.
 WEBHOOK_BACKOFF_FACTOR = 4.0
 MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0
+MAX_WEBHOOK_BACKOFF_STEPS = 10  # This reaches the longest backoff, and cannot overflow a float.
+WARNING_REPEAT_SECONDS = 600.0  # A warning that returns within this time is not sent again.
 
 
 class NotificationState(NamedTuple):
@@ -44,6 +50,8 @@ class NotificationState(NamedTuple):
     last_outage_at: Annotated[float, "outage_seconds"] = 0.0
     # The webhook to which this state belongs.
     encrypted_webhook_url: Annotated[str, "hook"] = ""
+    # The warnings that were sent and have recently ended, and when each did.
+    warning_ended_at: Annotated[Mapping[str, float], "ended", OMIT_IF_DEFAULT] = {}
 
 
 def create_notification_state(
@@ -121,7 +129,8 @@ def drop_active_node_messages(messages: MessagesByTopic) -> MessagesByTopic:
     return {
         topic: text
         for topic, text in messages.items()
-        if topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC) or topic.startswith(KILLED_STOP_TOPIC_PREFIX)
+        if topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC)
+        or topic.startswith((KILLED_STOP_TOPIC_PREFIX, WARNING_TOPIC_PREFIX))
     }
 
 
@@ -169,8 +178,30 @@ def select_due_messages(
     return unsent
 
 
+def track_warnings(
+    state: NotificationState, result: CycleResult, warnings: Iterable[NodeWarning], now: float
+) -> tuple[NotificationState, MessagesByTopic]:
+    """Return the state with the ends of warnings recorded, and the alerts about the warnings.
+
+    A warning is held back until it has lasted, and during an outage. Unsent alerts are delivered in
+    one batch, so it would otherwise trigger an outage alert in the middle of an ordinary failover.
+    """
+    texts = describe_warnings(result.context.node_name, warnings)
+    ended_at = {}
+    for topic in state.notified_topics:
+        if topic.startswith(WARNING_TOPIC_PREFIX) and topic not in texts:
+            since = state.warning_ended_at.get(topic, now)
+            if 0 <= now - since < WARNING_REPEAT_SECONDS:
+                ended_at[topic] = since
+    messages: MessagesByTopic = dict.fromkeys(ended_at)
+    for topic, text in texts.items():
+        has_lasted = now - state.first_seen_at.get(topic, now) >= ALERT_DELAY_SECONDS
+        messages[topic] = text if has_lasted and not result.cluster_outage else None
+    return state._replace(warning_ended_at=ended_at), messages
+
+
 def update_notification_state(
-    state: NotificationState, result: CycleResult, now: float
+    state: NotificationState, result: CycleResult, warnings: Iterable[NodeWarning], now: float
 ) -> NotificationState:
     """Return the web hook's state after an election cycle, with the alerts that are due.
 
@@ -178,6 +209,8 @@ def update_notification_state(
     """
     heartbeats = result.view.markers
     messages = build_notification_messages(result, state.last_active_node)
+    state, warning_messages = track_warnings(state, result, warnings, now)
+    messages |= warning_messages
     if OUTAGE_TOPIC in messages:
         state = state._replace(last_outage_at=now)
     elif was_outage_recent(state, now):
@@ -217,7 +250,8 @@ def schedule_notification_retry(
     The delay grows exponentially. That limits duplicates from a web hook that delivers a message
     but does not confirm it.
     """
-    delay_seconds = period_seconds * (WEBHOOK_BACKOFF_FACTOR**state.failure_count - 1)
+    steps = min(state.failure_count, MAX_WEBHOOK_BACKOFF_STEPS)
+    delay_seconds = period_seconds * (WEBHOOK_BACKOFF_FACTOR**steps - 1)
     return state._replace(
         failed_messages=state.pending_messages,
         failure_count=state.failure_count + 1,
@@ -226,14 +260,18 @@ def schedule_notification_retry(
 
 
 def requeue_delivered_messages(state: NotificationState) -> NotificationState:
-    """Return the state in which earlier alerts are due again, except for an outage alert.
+    """Return the state in which earlier alerts are due again, except for an outage and warnings.
 
     Use this after a failed delivery. Only a successful delivery shows that the web hook works
     again, but the failed alert may be obsolete by then. An earlier one, such as "node1 is active",
     gives the retry something to send.
     """
-    outage_only = [topic for topic in state.notified_topics if topic == OUTAGE_TOPIC]
-    return state._replace(notified_topics=outage_only)
+    kept = [
+        topic
+        for topic in state.notified_topics
+        if topic == OUTAGE_TOPIC or topic.startswith(WARNING_TOPIC_PREFIX)
+    ]
+    return state._replace(notified_topics=kept)
 
 
 def is_waiting_to_retry(state: NotificationState) -> bool:

@@ -4,12 +4,10 @@ notification_messages.py words the messages, and notification_state.py decides w
 This module delivers them.
 """
 
-import json
 import logging
 import re
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Sequence
 
 import requests
 
@@ -30,25 +28,30 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundWorker
-from agent.util.files import write_atomic
 from agent.util.http_client import request_with_proxy_fallback
 from agent.util.http_types import RequestError
-from agent.util.json_codec import read_json, to_json
+from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
+from agent.util.state_file import StateFile
 
 WEBHOOK_TIMEOUT_SECONDS = 4.0
 TIMEOUTS_PER_DELIVERY = 4  # A delivery connects and reads, both with and without a proxy.
 WEBHOOK_URL_PATTERN = re.compile(r"https?://\S+")
 
 
+def prepare_request(encrypted_url: str, paths: Paths, text: str) -> tuple[str, str]:
+    """Return the web hook's URL and the request body for a message. Raises `RequestError`."""
+    url = decrypt_with_keys(encrypted_url, read_keys(paths), WEBHOOK_URL_PATTERN)
+    if not url:
+        raise RequestError("the web hook URL cannot be decrypted with the node's cluster key")
+    return url, format_webhook_payload(url, text)
+
+
 def send_notification(
     session: requests.Session, encrypted_url: str, paths: Paths, text: str, timeout_seconds: float
 ) -> bool:
     """Send a message to the web hook and return True. Raises `RequestError` if not delivered."""
-    url = decrypt_with_keys(encrypted_url, read_keys(paths), WEBHOOK_URL_PATTERN)
-    if not url:
-        raise RequestError("the web hook URL cannot be decrypted with the node's cluster key")
-    content = format_webhook_payload(url, text)
+    url, content = prepare_request(encrypted_url, paths, text)
     request_with_proxy_fallback(
         session, url, lambda: post_to_webhook(session, url, content, timeout_seconds)
     )
@@ -72,28 +75,40 @@ class NotificationFeature(Feature):
 
     def start_run(self) -> None:
         """Load the saved notification state, and send any messages that are still undelivered."""
-        self.state_path = self.paths.notification_state
-        saved_state = read_json(self.state_path, NotificationState)
-        self.state: NotificationState = saved_state or create_notification_state()
-        self.sender: BackgroundWorker[bool] = self.background.create_worker()
+        self.saved = StateFile(self.paths.notification_state, create_notification_state())
+        self.sender: BackgroundWorker[bool] = self.create_worker()
         self.topics_in_flight: list[str] = []  # These identify the messages being delivered.
         self.has_failed_in_this_period = False
         self.send_pending()
+        self.rehearse_delivery()
+
+    @property
+    def state(self) -> NotificationState:
+        """Return which notifications were sent, and which are pending."""
+        return self.saved.value
+
+    def rehearse_delivery(self) -> None:
+        """Prepare a message without sending it, so that an agent that cannot fails its trial."""
+        release = self.node.release
+        if release and release.encrypted_webhook_url and self.node.context.software.on_trial:
+            encrypted_url = release.encrypted_webhook_url
+            self.create_worker().submit(
+                lambda _: prepare_request(encrypted_url, self.paths, "test")
+            )
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Record in the context whether an outage alert was sent, so that no peer repeats it."""
         was_sent = OUTAGE_TOPIC in self.state.notified_topics
         return context._replace(alerts=context.alerts._replace(outage_alert_sent=was_sent))
 
-    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Start sending the notifications that are due. Add nothing to `status.json`."""
-        release = self.executor.release
+    def announce_cycle(self, result: CycleResult, warnings: Sequence[NodeWarning]) -> None:
+        """Start sending the notifications that are due."""
+        release = self.node.release
         if release and release.encrypted_webhook_url:
             self.collect_delivery_result(timeout_seconds=0)
             self.reset_if_webhook_changed(release.encrypted_webhook_url)
-            self.save_state(update_notification_state(self.state, result, time.time()))
+            self.saved.save(update_notification_state(self.state, result, warnings, time.time()))
             self.send_pending()
-        return {}
 
     def finish_run(self) -> bool:
         """Wait for a delivery in progress, because the agent may be about to exit.
@@ -112,7 +127,7 @@ class NotificationFeature(Feature):
         if self.topics_in_flight:
             # Let the delivery to the old web hook end, or it would be credited to the new one.
             return
-        self.state = create_notification_state(self.state.last_active_node, encrypted_url)
+        self.saved.save(create_notification_state(self.state.last_active_node, encrypted_url))
 
     def is_delivery_due(self) -> bool:
         """Return whether messages are pending, and no earlier delivery or failure holds them up."""
@@ -122,7 +137,7 @@ class NotificationFeature(Feature):
 
     def send_pending(self) -> None:
         """Start delivering the pending messages to the web hook as one text, if they are due."""
-        release = self.executor.release
+        release = self.node.release
         if not (release and release.encrypted_webhook_url and self.is_delivery_due()):
             return
         remaining_seconds = self.run_deadline - time.monotonic()
@@ -145,19 +160,9 @@ class NotificationFeature(Feature):
         if isinstance(result, RequestError):
             self.has_failed_in_this_period = True
             state = schedule_notification_retry(self.state, self.settings.timing.period_seconds)
-            self.save_state(requeue_delivered_messages(state))
+            self.saved.save(requeue_delivered_messages(state))
             logging.warning("Could not send a notification to the web hook: %s", result)
         else:
-            self.save_state(record_delivery(self.state, self.topics_in_flight))
+            self.saved.save(record_delivery(self.state, self.topics_in_flight))
             logging.info("Sent a notification to the web hook")
         self.topics_in_flight = []
-
-    def save_state(self, state: NotificationState) -> None:
-        """Write the notification state to its file if it has changed, and log any error."""
-        if state == self.state:
-            return
-        self.state = state
-        try:
-            write_atomic(self.state_path, json.dumps(to_json(state)))
-        except OSError as error:
-            logging.error("Could not write %s: %s", error.filename, error.strerror)

@@ -1,6 +1,5 @@
 """Reports recurring tasks, such as OS patching, that have been failing for too long."""
 
-import json
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -8,15 +7,16 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent.config.release import PATCH_WINDOW_SECONDS
+from agent.features.notification_state import NotificationState
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
-from agent.runtime.executor import EffectExecutor
-from agent.runtime.feature import Feature
-from agent.runtime.os_patching import PatchStep, read_patch_progress
-from agent.update.release_client import RELEASE_REFETCH_SECONDS
+from agent.runtime.feature import Feature, NodeFacts
+from agent.update.os_patching import PatchStep, read_patch_progress
+from agent.update.release_client import RELEASE_REFETCH_SECONDS, read_last_release_check
 from agent.util.clocks import format_utc
-from agent.util.files import read_optional_text, try_write_atomic
-from agent.util.json_codec import json_array, read_json, to_json
+from agent.util.files import read_optional_text
+from agent.util.json_codec import json_array, read_json
+from agent.util.state_file import StateFile
 
 HOUR_SECONDS = 3600.0
 DAY_SECONDS = 86_400.0
@@ -46,61 +46,59 @@ class RecurringTask(NamedTuple):
     """A task that should succeed regularly, and how to report that it does not."""
 
     # This also returns False if the task is not expected on this node.
-    is_failing: Callable[[EffectExecutor], bool]
+    is_failing: Callable[[NodeFacts], bool]
     # How long the task may fail before it is reported as overdue.
     grace_days: float
     # The problem and its fix. `{date}` stands for the date of the first failure.
     message_template: str
 
 
-def is_release_check_stale(executor: EffectExecutor) -> bool:
+def is_release_check_stale(node: NodeFacts) -> bool:
     """Return whether the web site that hosts releases has not answered recently.
 
     This is False on a node without a release, because the site may not have one.
     """
-    last_check = read_json(executor.paths.last_release_check) or {}
-    is_recent = 0 <= time.time() - last_check.get("at", 0) < 2 * RELEASE_REFETCH_SECONDS
-    return bool(executor.settings.bootstrap_url and executor.release) and not is_recent
+    checked_at = read_last_release_check(node.paths).checked_at
+    is_recent = 0 <= time.time() - checked_at < 2 * RELEASE_REFETCH_SECONDS
+    return bool(node.settings.bootstrap_url and node.release) and not is_recent
 
 
-def has_undelivered_notifications(executor: EffectExecutor) -> bool:
+def has_undelivered_notifications(node: NodeFacts) -> bool:
     """Return whether notifications are waiting that the webhook has not accepted."""
-    # NotificationFeature writes this file. "due" holds its pending messages.
-    notifications = read_json(executor.paths.notification_state) or {}
-    return bool(
-        executor.release and executor.release.encrypted_webhook_url and notifications.get("due")
-    )
+    state: NotificationState | None = read_json(node.paths.notification_state, NotificationState)
+    has_webhook = node.release and node.release.encrypted_webhook_url
+    return bool(has_webhook and state and state.pending_messages)
 
 
-def expects_weekly_patching(executor: EffectExecutor) -> bool:
+def expects_weekly_patching(node: NodeFacts) -> bool:
     """Return whether a weekly patch window is configured and this node is not drained."""
-    release = executor.release
+    release = node.release
     if not (release and release.settings.patch_window):
         return False
-    return executor.context.node_name not in release.drained
+    return node.context.node_name not in release.drained
 
 
-def has_missed_patch_window(executor: EffectExecutor) -> bool:
+def has_missed_patch_window(node: NodeFacts) -> bool:
     """Return whether the last weekly patch window passed without a completed OS update."""
-    last = read_patch_progress(executor.paths).last_install
+    last = read_patch_progress(node.paths).last_install
     # The next round of updates should be over a week and one window after the last was due.
     late_seconds = time.time() - last.due_at - 7 * DAY_SECONDS - PATCH_WINDOW_SECONDS
-    return expects_weekly_patching(executor) and (last.step != PatchStep.DONE or late_seconds > 0)
+    return expects_weekly_patching(node) and (last.step != PatchStep.DONE or late_seconds > 0)
 
 
-def has_kept_back_packages(executor: EffectExecutor) -> bool:
+def has_kept_back_packages(node: NodeFacts) -> bool:
     """Return whether weekly patching skipped updates for which apt would remove packages."""
-    return expects_weekly_patching(executor) and (executor.paths.config_dir / "kept_back").exists()
+    return expects_weekly_patching(node) and (node.paths.config_dir / "kept_back").exists()
 
 
-def is_os_unsupported(executor: EffectExecutor) -> bool:
+def is_os_unsupported(node: NodeFacts) -> bool:
     """Return whether this operating system release has stopped getting security updates."""
-    os_release = read_optional_text(Path(executor.paths.root, "etc/os-release")) or ""
+    os_release = read_optional_text(Path(node.paths.root, "etc/os-release")) or ""
     codename = re.search(r"^VERSION_CODENAME=\W*(\w+)", os_release, re.MULTILINE)
     if not codename or codename[1] not in OS_END_OF_SUPPORT:
         return False
     end_date = OS_END_OF_SUPPORT[codename[1]]
-    if Path(executor.paths.root, UBUNTU_PRO_ATTACHMENT_PATH).exists():
+    if Path(node.paths.root, UBUNTU_PRO_ATTACHMENT_PATH).exists():
         year, month_and_day = end_date.split("-", 1)
         end_date = f"{int(year) + UBUNTU_PRO_EXTRA_YEARS}-{month_and_day}"
     today = format_utc(time.time())[:10]
@@ -167,17 +165,13 @@ class OverdueTasksFeature(Feature):
         The runtime directory has the newest record. After a reboot, the hourly copy on disk is
         used. A task is overdue once it has been failing for its `grace_days`.
         """
-        self.state_path = self.paths.runtime_dir / "overdue.json"
-        self.persisted_failures: TaskFailures = (
-            read_json(self.paths.overdue_state, TaskFailures) or TaskFailures()
-        )
-        self.failures: TaskFailures = (
-            read_json(self.state_path, TaskFailures) or self.persisted_failures
-        )
+        self.persisted = StateFile(self.paths.overdue_state, TaskFailures())
+        self.newest = StateFile(self.paths.runtime_dir / "overdue.json", self.persisted.value)
+        failures = self.newest.value
         self.messages = dict.fromkeys(RECURRING_TASKS, "")
         for name, task in RECURRING_TASKS.items():
-            since = self.failures.failing_since.get(name, self.failures.checked_at)
-            if self.failures.checked_at - since >= task.grace_days * DAY_SECONDS:
+            since = failures.failing_since.get(name, failures.checked_at)
+            if failures.checked_at - since >= task.grace_days * DAY_SECONDS:
                 self.messages[name] = task.message_template.format(date=format_utc(since)[:10])
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
@@ -193,12 +187,14 @@ class OverdueTasksFeature(Feature):
         """Save which recurring tasks, such as the check for new releases, are failing.
 
         The result is always True, because a failing task is no reason to roll back an agent update.
-        The copy in the runtime directory is written every time, and the persistent one once an
-        hour.
+        The copy in the runtime directory is written every time. The persistent one is written once
+        an hour, and only while it has something to say.
         """
-        names = [name for name, task in RECURRING_TASKS.items() if task.is_failing(self.executor)]
-        failing = update_task_failures(self.failures, names, time.time())
-        try_write_atomic(self.state_path, json.dumps(to_json(failing)))
-        if not 0 <= failing.checked_at - self.persisted_failures.checked_at < HOUR_SECONDS:
-            try_write_atomic(self.paths.overdue_state, json.dumps(to_json(failing)))
+        names = [name for name, task in RECURRING_TASKS.items() if task.is_failing(self.node)]
+        failures = update_task_failures(self.newest.value, names, time.time())
+        self.newest.save(failures)
+        persisted = self.persisted.value
+        is_recent = 0 <= failures.checked_at - persisted.checked_at < HOUR_SECONDS
+        if (failures.failing_since or persisted.failing_since) and not is_recent:
+            self.persisted.save(failures)
         return True

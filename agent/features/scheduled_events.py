@@ -15,12 +15,12 @@ from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.util.background import BackgroundWorker
-from agent.util.files import try_write_atomic, write_atomic
 from agent.util.http_types import RequestError
-from agent.util.json_codec import from_json, read_json
+from agent.util.json_codec import from_json
 from agent.util.log import log_to_journal
 from agent.util.paths import Paths
 from agent.util.reason import Reason
+from agent.util.state_file import StateFile
 
 SCHEDULED_EVENTS_PATH = "scheduledevents?api-version=2020-07-01"
 DISRUPTIVE_EVENT_TYPES = ("Freeze", "Reboot", "Redeploy", "Preempt", "Terminate")
@@ -61,9 +61,8 @@ def approve_scheduled_events(
     session: requests.Session, events: list[ScheduledEvent], reason: str, paths: Paths
 ) -> None:
     """Tell Azure to start scheduled events right away, skipping those already approved."""
-    approved_path = paths.runtime_dir / "approved.json"
-    approved_ids: list[str] = read_json(approved_path) or []
-    new_ids = [event.EventId for event in events if event.EventId not in approved_ids]
+    approved: StateFile[list[str]] = StateFile(paths.runtime_dir / "approved.json", [], list[str])
+    new_ids = [event.EventId for event in events if event.EventId not in approved.value]
     event_types = ", ".join(event.EventType for event in events)
     if not new_ids:
         return
@@ -71,7 +70,7 @@ def approve_scheduled_events(
     try:
         fetch_metadata(session, SCHEDULED_EVENTS_PATH, 2, content)
         # Only the newest IDs are kept, so that the file cannot grow without limit.
-        write_atomic(approved_path, json.dumps([*approved_ids, *new_ids][-100:]))
+        approved.save([*approved.value, *new_ids][-100:])
         logging.warning("Approved Azure's scheduled %s event because %s", event_types, reason)
         log_to_journal(f"Approved Azure's scheduled {event_types} event because {reason}")
     except (RequestError, OSError) as error:
@@ -88,16 +87,16 @@ class ScheduledEventsFeature(Feature):
 
         Azure may answer late, so the event types from its last answer apply until it does.
         """
-        self.fetcher: BackgroundWorker[list[ScheduledEvent]] = self.background.create_worker()
+        self.fetcher: BackgroundWorker[list[ScheduledEvent]] = self.create_worker()
         # This worker tells Azure that it may start an event early.
-        self.approver: BackgroundWorker[None] = self.background.create_worker()
-        self.was_active = self.executor.role != RolePhase.PASSIVE
+        self.approver: BackgroundWorker[None] = self.create_worker()
+        self.was_active = self.node.role != RolePhase.PASSIVE
         self.events: list[ScheduledEvent] = []
-        self.state_path = self.paths.runtime_dir / "announced.json"
+        self.announced = StateFile(self.paths.runtime_dir / "announced.json", "")
         self.event_types = ""
         is_read_only = not self.run_deadline  # `loader.py check` sets no deadline.
         if self.settings.scheduled_events and not is_read_only:
-            self.event_types = str(read_json(self.state_path) or "")
+            self.event_types = self.announced.value
             self.fetcher.submit(fetch_scheduled_events)
             self.collect_events(self.settings.timing.optional_wait_seconds)
 
@@ -107,17 +106,17 @@ class ScheduledEventsFeature(Feature):
         if isinstance(events, RequestError):
             logging.info("Could not read Azure's scheduled events: %s", events)
         elif events is not None:
-            node_name = self.executor.context.node_name
+            node_name = self.node.context.node_name
             self.events = [
                 event for event in events if node_name in self.find_affected_nodes([event])
             ]
             self.event_types = ", ".join(sorted({event.EventType for event in self.events}))
-            try_write_atomic(self.state_path, json.dumps(self.event_types))
+            self.announced.save(self.event_types)
 
     def find_affected_nodes(self, events: list[ScheduledEvent]) -> set[str]:
         """Return the names of the nodes whose VMs the scheduled events will interrupt."""
         vm_names = [name for event in events for name in event.Resources]
-        return {find_node_by_vm_name(self.executor.nodes, name) for name in vm_names}
+        return {find_node_by_vm_name(self.node.nodes, name) for name in vm_names}
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Lower this node's election rank while Azure has an event scheduled for its VM."""

@@ -6,40 +6,22 @@ The agent's sandbox has no access to the disk, so `disk.py` does the checking (a
 import contextlib
 import shlex
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator
 
-from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import DISK_UNIT, show_units
 from agent.util.commands import run_command
-from agent.util.files import read_optional_text, write_atomic
+from agent.util.files import read_optional_text
 from agent.util.http_types import RequestError
+from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
-from agent.util.reason import Reason
 from agent.util.systemctl import run_systemd_command
 
 DISK_WARNINGS_NAME = "disk_warnings"  # `disk.py refresh` writes one warning per line.
-SERVICE_HAS_RUN_NAME = "service-has-run"
 DISK_REFRESH_SECONDS = 60
 DISK_CHECK_TIMEOUT_SECONDS = 90
-
-
-def is_service_running_in_cluster(result: CycleResult) -> bool:
-    """Return whether the active node, which may be a peer, runs a service for clients.
-
-    The unit that only mounts the shared disk does not count as a service.
-    """
-    unit_lists = [
-        marker.enabled_units
-        for marker in result.view.markers.values()
-        if marker.is_active and marker.is_serving
-    ]
-    if result.state.role == RolePhase.SERVING:
-        unit_lists.append(result.context.service.enabled_units)
-    return any(unit != DISK_UNIT for units in unit_lists for unit in units)
 
 
 def read_disk_binds(paths: Paths, unit_name: str) -> set[str]:
@@ -77,42 +59,22 @@ def describe_ineffective_binds(paths: Paths, unit_names: Iterable[str]) -> Itera
 
 
 class SharedDiskFeature(Feature):
-    """Publishes the warnings of `disk.py`, and records that the cluster has run a service."""
+    """Has `disk.py` check the shared disk, and publishes its warnings."""
 
     def start_run(self) -> None:
-        """Find out whether this node uses the shared disk, and whether a service has ever run.
-
-        Once a service has run, this node's local data may be stale, and `disk.py` refuses to copy
-        it to the shared disk.
-        """
+        """Find out whether this node uses the shared disk."""
         self.has_disk = DISK_UNIT in linked_units(self.paths)
         self.warnings_path = self.paths.runtime_dir / DISK_WARNINGS_NAME
-        self.service_has_run_flag = self.paths.config_dir / SERVICE_HAS_RUN_NAME
-        # The file `joined` marks a machine that existed before it became a node. Such a machine may
-        # have old data, so it always counts as having run a service.
-        is_joined = (self.paths.config_dir / "joined").exists()
-        self.has_service_run = is_joined or self.service_has_run_flag.exists()
         self.disk_program = ["/usr/bin/python3", "-B", str(self.paths.config_dir / "disk.py")]
 
-    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Exchange state with `disk.py`, the script that mounts the shared disk, through two files.
-
-        Write a flag file once any node has run the service. This node's local data may then be
-        stale, and the flag keeps `disk.py` from copying it to the shared disk. The flag is written
-        even without a disk, because the cluster may get one later.
-
-        Read the file in which `disk.py` saves its warnings, so that `status` can show them.
-
-        Return the entries that this feature adds to status.json, which are none.
-        """
-        if not self.has_service_run and is_service_running_in_cluster(result):
-            with contextlib.suppress(OSError):  # The next cycle tries again.
-                write_atomic(self.service_has_run_flag, "", sync=True)
-                self.has_service_run = True
+    def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
+        """Yield the warnings that `disk.py` has saved."""
         if self.has_disk:
-            warnings = read_optional_text(self.warnings_path) or ""
-            self.warning = "; ".join(warnings.splitlines())
-        return {}
+            for line in (read_optional_text(self.warnings_path) or "").splitlines():
+                remedy = (
+                    "run `sudo python3 /etc/bootstrap/disk.py check` on the node after a repair"
+                )
+                yield NodeWarning("disk_problem", line, remedy)
 
     def finish_run(self) -> bool:
         """Start a background check of the shared disk if one is due, and return True.
@@ -122,11 +84,11 @@ class SharedDiskFeature(Feature):
         newly updated agent.
         """
         # An outdated disk.py may not have that command.
-        if not self.has_disk or self.executor.outdated_files:
+        if not self.has_disk or self.node.has_outdated_files:
             return True
         with contextlib.suppress(OSError):
             age_seconds = abs(time.time() - self.warnings_path.stat().st_mtime)
-            if age_seconds < DISK_REFRESH_SECONDS and not self.warning:
+            if age_seconds < DISK_REFRESH_SECONDS and not self.warnings_path.read_bytes():
                 return True
         options = [
             "--unit=disk-refresh.service",
@@ -140,14 +102,14 @@ class SharedDiskFeature(Feature):
             run_systemd_command(*command, *self.disk_program, "refresh")
         return True
 
-    def find_problem(self) -> Reason | None:
-        """Check the shared disk immediately, and return why this node can't use it, or None."""
+    def find_problems(self) -> list[str]:
+        """Check the shared disk immediately, and return why this node can't use it."""
         if not self.has_disk:
-            return None
+            return []
         problems = []
         try:
             # While this node's files await an update, its disk.py may lack the command `check`.
-            if not self.executor.outdated_files:
+            if not self.node.has_outdated_files:
                 command = [*self.disk_program, "check"]
                 _, output = run_command(command, timeout_seconds=DISK_CHECK_TIMEOUT_SECONDS)
                 problems += output.splitlines()
@@ -155,4 +117,4 @@ class SharedDiskFeature(Feature):
             problems += describe_ineffective_binds(self.paths, known_units(self.paths))
         except (RequestError, OSError) as error:
             problems.append(f"Could not check the shared disk: {error}")
-        return Reason(None, "; ".join(problems)) if problems else None
+        return problems

@@ -41,3 +41,9 @@ def decode_node_outage(text: str) -> Reason | None:
 
 
 NODE_OUTAGE = JsonConversion(encode_node_outage, decode_node_outage)
+
+STORED_LEASE_IGNORED_TEXT = (
+    "Apache would serve probe.html after its lease: apache.conf is overridden or missing, or its"
+    " time zone is not UTC"
+)
+"""This stands for the code `lease_ignored` in the file `unserved`. Older agents compare it."""

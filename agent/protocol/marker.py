@@ -5,7 +5,7 @@ import hashlib
 import hmac
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -19,10 +19,14 @@ from agent.protocol.rollout_reason import OPTIONAL_ROLLOUT_REASON, RolloutReason
 from agent.util.files import open_regular_file, remove_path
 from agent.util.http_types import HttpResponse
 from agent.util.json_codec import SPACE_SEPARATED, from_json, json_array, to_json
-from agent.util.reason import Reason
+from agent.util.reason import Reason, format_reason, parse_reason
 
 MARKER_OPEN_TAG = '<script type="application/json" id="marker">'
 MARKER_CLOSE_TAG = "</script>"
+MAX_MARKER_BYTES = 8192  # Agents of all versions refuse a larger page.
+MAX_SHORT_TEXT_CHARS = 100
+MIN_MARKER_UNITS = 2  # One unit besides the shared disk's shows that the sender has a service.
+SHORTENED_MARKER_KEY = "shortened"
 
 
 @json_array
@@ -129,25 +133,78 @@ def compute_members_digest(context: ClusterContext) -> str:
     return hashlib.sha256("\n".join(sorted(context.order)).encode()).hexdigest()[:16]
 
 
+def shorten_marker(marker: Marker, max_units: int) -> Marker:
+    """Return a marker with short texts, and with at most `max_units` entries in each list.
+
+    The election needs none of what is left out. Peers may overlook a missing unit or a missed job.
+    """
+    outage = parse_reason(format_reason(marker.node_outage)[:MAX_SHORT_TEXT_CHARS])
+    step = marker.rollout_step
+    return marker._replace(
+        node_outage=outage,
+        application_error=_shorten_rollout_reason(marker.application_error),
+        rollout_step=step._replace(reason=_shorten_rollout_reason(step.reason)),
+        enabled_units=marker.enabled_units[:max_units],
+        job_due_times=dict(list(marker.job_due_times.items())[:max_units]),
+    )
+
+
+def _shorten_rollout_reason(reason: RolloutReason | None) -> RolloutReason | None:
+    # Only a plain string is a message of any length. The other kinds are compared by peers.
+    return reason[:MAX_SHORT_TEXT_CHARS] if type(reason) is str else reason
+
+
+def format_signed_copy(key: bytes, marker: Marker, extra_fields: Mapping[str, Any]) -> str:
+    """Return the line of a marker page that has the marker's fields, signed with one key."""
+    # The key's ID tells the peer which key has signed this copy.
+    fields = to_json(marker) | {**extra_fields, "cluster": compute_key_id(key)}
+    text = json.dumps(fields | {"mac": _compute_mac(key, _encode_canonical_json(fields))})
+    return f"{MARKER_OPEN_TAG}{text}{MARKER_CLOSE_TAG}\n"
+
+
+def iter_signed_copies(
+    keys: Sequence[bytes], marker: Marker, extra_fields: Mapping[str, Any]
+) -> Iterator[list[str]]:
+    """Yield the signed copies for a marker page, first complete and then ever smaller.
+
+    Peers read the copy of the newest key that they have, so the older copies are shortened first.
+    As a last resort, copies are left out. That of the oldest key stays, because a peer that was
+    down during all the rotations has only that key.
+    """
+    yield [format_signed_copy(key, marker, extra_fields) for key in keys]
+    *older_keys, newest_key = keys
+    shortest = shorten_marker(marker, MIN_MARKER_UNITS)
+    copies = [format_signed_copy(key, shortest, extra_fields) for key in older_keys]
+    yield [*copies, format_signed_copy(newest_key, marker, extra_fields)]
+    extra_fields = {**extra_fields, SHORTENED_MARKER_KEY: True}
+    for max_units in (64, 16, MIN_MARKER_UNITS):
+        newest_copy = format_signed_copy(
+            newest_key, shorten_marker(marker, max_units), extra_fields
+        )
+        yield [*copies, newest_copy]
+    while len(copies) > 1:
+        del copies[1]
+        yield [*copies, newest_copy]
+
+
 def format_marker(context: ClusterContext, marker: Marker, extra_fields: Mapping[str, Any]) -> str:
     """Render a marker, this node's heartbeat for one peer, as a signed HTML page.
 
     The page has a sentence for people, and the fields as JSON for the peer. The JSON appears once
-    for each cluster key, so that during a key rotation a peer can verify it with either key.
+    for each cluster key, so that during a key rotation a peer can verify it with either key. The
+    page is shortened if the peer would refuse it otherwise.
     """
-    fields = to_json(marker)
     # Peers compare this hash of the node names, to be sure that they count the same majority.
-    fields |= {**extra_fields, "members": compute_members_digest(context)}
+    extra_fields = {**extra_fields, "members": compute_members_digest(context)}
     votes = f" and votes for {marker.vote.candidate}" if marker.vote else " and votes for nobody"
-    page = (
+    heading = (
         f"<!doctype html><title>{marker.sender} sees {marker.receiver}</title>\n"
         f"<p>{marker.sender} sees {marker.receiver}{votes}.</p>\n"
     )
-    for key in context.keys:
-        # This tells the peer which key has signed this copy.
-        fields["cluster"] = compute_key_id(key)
-        text = json.dumps(fields | {"mac": _compute_mac(key, _encode_canonical_json(fields))})
-        page += f"{MARKER_OPEN_TAG}{text}{MARKER_CLOSE_TAG}\n"
+    for copies in iter_signed_copies(context.keys, marker, extra_fields):
+        page = heading + "".join(copies)
+        if len(page) <= MAX_MARKER_BYTES:
+            break
     return page
 
 
@@ -161,12 +218,13 @@ def extract_verified_fields(context: ClusterContext, page: str) -> dict[str, Any
     for part in reversed(page.split(MARKER_OPEN_TAG)[1:]):
         try:
             fields: dict[str, Any] = json.loads(part.partition(MARKER_CLOSE_TAG)[0])
-            mac = str(fields.pop("mac"))
+            # `compare_digest` accepts text only if it is ASCII.
+            mac = str(fields.pop("mac")).encode()
             text = _encode_canonical_json(fields)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             problem = "the peer's heartbeat is truncated or malformed"
             continue
-        if any(hmac.compare_digest(_compute_mac(key, text), mac) for key in context.keys):
+        if any(hmac.compare_digest(_compute_mac(key, text).encode(), mac) for key in context.keys):
             return fields
         problem = "the peer's heartbeat is not signed with this cluster's key"
     raise ConfigError(problem)
@@ -198,7 +256,7 @@ def parse_marker(context: ClusterContext, sender: str, response: HttpResponse) -
     try:
         fields = upgrade_legacy_marker_fields(fields, context.order.index(sender))
         marker: Marker = from_json(Marker, fields)
-    except (TypeError, KeyError, ValueError) as error:
+    except (TypeError, KeyError, ValueError, RecursionError) as error:
         message = f"the peer's heartbeat is from an incompatible agent version: {error}"
         raise ConfigError(message) from error
     return marker

@@ -9,6 +9,7 @@ from agent.config.timing import MAX_PROMISE_SECONDS, Timing
 from agent.protocol.marker import Term
 from agent.protocol.state import Backoff, ElectionState, create_initial_state
 from agent.util.clocks import read_raw_clock
+from agent.util.containment import contain
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import (
     EMBEDDED,
@@ -42,12 +43,17 @@ def save_promise_duration(paths: Paths, state: ElectionState, timing: Timing, no
     This must succeed before a vote is cast. Raise `OSError` if the file cannot be written.
     """
     saved_seconds = load_promise_duration(paths)
-    promise_seconds = timing.promise_seconds
+    # The comparison needs the rounded value, or the file would be rewritten in every pass.
+    text = f"{timing.promise_seconds:g}"
+    promise_seconds = float(text)
     # The stored time may be lowered only once no longer promise can still be binding.
     has_longer_vote = state.vote is not None and state.vote.expires_at > now + promise_seconds
     may_lower = not has_longer_vote and not state.is_in_vote_holdoff(now)
-    if saved_seconds < promise_seconds or (saved_seconds > promise_seconds and may_lower):
-        write_atomic(paths.promise_duration, f"{promise_seconds:g}", sync=True)
+    if saved_seconds < promise_seconds:
+        write_atomic(paths.promise_duration, text, sync=True)
+    elif saved_seconds > promise_seconds and may_lower:
+        with contain("save_promise_seconds"):  # A time that is too long only delays a vote.
+            write_atomic(paths.promise_duration, text, sync=True)
 
 
 def load_highest_voted_term(paths: Paths) -> Term:

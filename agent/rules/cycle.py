@@ -59,6 +59,8 @@ from agent.rules.update_order import find_peer_with_newer_release
 from agent.rules.votes import relinquish_votes
 from agent.service.status import ServiceState, ServiceStatus
 from agent.util.clocks import format_utc
+from agent.util.containment import contain
+from agent.util.http_types import HttpResponse
 from agent.util.reason import Reason, parse_reason
 
 # These reasons have no public code.
@@ -67,6 +69,7 @@ PROBE_NOT_REMOVED_REASON = Reason(
     None, "the agent could not delete the health probe file, so Apache blocks the probe instead"
 )
 UNFINISHED_CYCLE_REASON = Reason(None, "the agent's last election cycle did not finish")
+UNEXPLAINED_ROLE_REASON = Reason(None, "the agent could not explain the role of the node")
 SERVICE_STARTING_REASON = Reason(None, "the service is not ready yet")
 
 MIN_CLOCK_STEP_SECONDS = 0.05  # The wall clock must gain more than this to indicate a VM pause.
@@ -100,6 +103,20 @@ def build_outgoing_markers(
     return outgoing
 
 
+def parse_peer_response(context: ClusterContext, name: str, response: HttpResponse) -> Marker:
+    """Return the marker in a peer's response. Raise `ConfigError` for any failure, even a bug.
+
+    All nodes read the same peer, so an error that demoted this node would demote them all.
+    """
+    problem = ConfigError("the peer's heartbeat could not be read")
+    with contain(f"poll_{name}"):
+        try:
+            return parse_marker(context, name, response)
+        except ConfigError as error:
+            problem = error
+    raise problem
+
+
 def process_poll_responses(
     context: ClusterContext, state: ElectionState, view: CycleView, observation: Observation
 ) -> tuple[ElectionState, CycleView]:
@@ -118,7 +135,7 @@ def process_poll_responses(
     responses = observation.effect_result.responses
     for name, response in responses.items():
         try:
-            marker = parse_marker(context, name, response)
+            marker = parse_peer_response(context, name, response)
         except ConfigError as error:
             markers.pop(name, None)
             # The peer answered without a valid marker. Its earlier vote is dropped only the second
@@ -356,7 +373,9 @@ def run_cycle(
             context = refresh_job_due_times(context, view.observation)
         decision = decide_role(context, state, view)
         view = view._replace(had_quorum=view.had_quorum or decision.has_quorum)
-        reason = explain_role(context, view, decision)
+        reason = UNEXPLAINED_ROLE_REASON
+        with contain("role_explanation"):
+            reason = explain_role(context, view, decision)
         # If the probe file can't be removed, this node still gets traffic. It must not free its
         # voters to elect another node, so the decision is discarded.
         if decision.should_demote and not (yield from try_demote(decision.demotion_reason)):

@@ -1,1 +1,1 @@
-"""Carry out the election's decisions on the node, and report them to operators."""
+"""Carry out the decisions of the election on the node. An error here demotes the node."""

@@ -8,15 +8,12 @@ import contextlib
 import json
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
-from agent import ConfigError
 from agent.config.identity import Identity
-from agent.config.nodes_info import Nodes, find_node_by_vm_name, read_nodes
 from agent.config.release import Release
 from agent.config.settings import AgentSettings
-from agent.protocol.context import ClusterContext, apply_release_directives
 from agent.protocol.marker import format_marker
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.protocol.state_store import load_highest_voted_term, load_state
@@ -38,7 +35,6 @@ from agent.rules.effects import (
     StartService,
 )
 from agent.rules.observation import EffectResult, Observation
-from agent.runtime.history import HistoryRecorder, ProbeCreation, ProbeRemoval
 from agent.runtime.keeper import (
     demote_node,
     ensure_keeper,
@@ -48,21 +44,16 @@ from agent.runtime.keeper import (
     write_probe_expiry,
 )
 from agent.runtime.local_context import (
-    load_cluster_context,
-    plan_agent_update,
     read_frozen_disk_term,
-    refresh_local_service,
-    should_hand_over_for_shutdown,
 )
-from agent.runtime.os_patching import apply_patch_progress, read_patch_progress
+from agent.runtime.local_node import LocalNode, load_local_node
 from agent.runtime.peer_client import PeerClient, format_node_url
 from agent.service.controller import ServiceController
 from agent.service.status import ServiceState
-from agent.update.install import find_outdated_files
-from agent.update.manifest import find_edited_file_warning
-from agent.update.trial import find_build_rejection
-from agent.util.background import BackgroundTasks
+from agent.update.trial import RELEASE_CHECK_TASK
+from agent.util.background import BackgroundWorker
 from agent.util.clocks import read_raw_clock
+from agent.util.containment import contain
 from agent.util.files import remove_path, write_atomic
 from agent.util.http_types import HttpResponse
 from agent.util.json_codec import to_json
@@ -73,103 +64,48 @@ from agent.util.systemctl import notify_watchdog
 PREFETCH_LEAD_SECONDS = 0.5  # The release site normally responds within this time.
 
 
+class ProbeCreation(NamedTuple):
+    """The moment at which this node began to serve the probe."""
+
+    created_at: float  # By the wall clock.
+    term: int
+
+
+class ProbeRemoval(NamedTuple):
+    """The moment at which this node gave up or lost the active role."""
+
+    removed_at: float | None  # By the wall clock; None if the probe was gone already.
+    reason: Reason
+
+
 class EffectExecutor:
     """Reads and changes the local node on behalf of the election rules."""
 
-    def __init__(
-        self,
-        identity: Identity,
-        context: ClusterContext,
-        settings: AgentSettings,
-        paths: Paths,
-        state: ElectionState,
-        *,
-        nodes: Nodes,
-    ) -> None:
-        self.identity = identity
-        self.context = context
-        self.settings = settings
-        self.paths = paths
-        self.nodes = nodes
-        self.history = HistoryRecorder(paths, state)
-        self.release: Release | None = None
-        self.outdated_files: Mapping[Path, str] = {}  # These files differ from the release.
-        self.edited_file_warning: str | None = None  # It names files whose edits will be lost.
-        self.build_rejection: str | None = None  # It says why the release is not tried again.
-        self.peer_client = PeerClient(context, state)
+    def __init__(self, node: LocalNode, state: ElectionState) -> None:
+        self.node = node
+        self.context = node.context
+        self.paths = node.paths
+        self.peer_client = PeerClient(self.context, state)
         # This is called shortly before a cycle, to request data that the cycle should use.
         self.prefetch: Callable[[], None] = lambda: None
+        # These changes have yet to be recorded in the history.
+        self.probe_changes: list[ProbeCreation | ProbeRemoval] = []
         # These four attributes mirror the most recently saved election state.
         self.term = 0
         self.role = state.role
         self.voted_for = ""
-        self.highest_voted_term = load_highest_voted_term(paths)
-        self.systemd_tasks = BackgroundTasks()
-        units = context.service.units
+        self.highest_voted_term = load_highest_voted_term(self.paths)
         self.service = ServiceController(
-            paths, units, context.timing, self.systemd_tasks.create_worker()
+            self.paths,
+            self.context.service.units,
+            self.context.timing,
+            BackgroundWorker("service_status"),
         )
 
-    @property
-    def addresses(self) -> dict[str, str]:
-        """The IP address at which this node reaches each node, by node name."""
-        key = f"{self.settings.peer_address}_ip"
-        return {name: entry[key] for name, entry in self.nodes.items()}
-
-    def apply_release(self, release: Release | None) -> None:
-        """Adopt the cluster configuration (release) that the operator has published, if any."""
-        if not release:
-            return
-        self.release = release
-        self.nodes = release.nodes
-        self._compare_installed_files(release)
-        # This says why the release's agent must not be installed here, such as an earlier rollback.
-        self.build_rejection = find_build_rejection(self.paths, release.build)
-        software = self.context.software._replace(is_proven=not self._is_mid_update())
-        self.context = self.context._replace(software=software, generation=release.generation)
-
-    def _compare_installed_files(self, release: Release) -> None:
-        """Record which of the agent's installed files differ from the published release."""
-        if not self.paths.installed_flag.exists():
-            return  # The first installation has not finished, so there is nothing to compare.
-        self.outdated_files = find_outdated_files(self.paths, self.settings, release)
-        self.edited_file_warning = find_edited_file_warning(self.paths)
-
-    def _is_mid_update(self) -> bool:
-        """Return whether an agent or OS update is unfinished here, so that peers delay theirs."""
-        is_patching = read_patch_progress(self.paths).is_in_progress
-        may_be_rolled_back = self.context.software.on_trial
-        return is_patching or may_be_rolled_back or bool(self.outdated_files)
-
-    def build_context(self) -> ClusterContext:
-        """Return the input of the next election cycle: local status and the operator's commands."""
-        service = refresh_local_service(self.paths, self.context.service)
-        stop_seconds = self.settings.timing.stop_seconds
-        is_leaving = should_hand_over_for_shutdown(self.paths, service, stop_seconds)
-        context = self.context._replace(service=service, is_leaving=is_leaving)
-        if not self.release:
-            return context  # The operator has not published any updates or commands yet.
-        context = self._add_pending_update(context, self.release)
-        return apply_release_directives(self.release, context, time.time())
-
-    def _add_pending_update(self, context: ClusterContext, release: Release) -> ClusterContext:
-        """Return the context with the agent update or OS update that this node should do next.
-
-        An agent update takes priority over OS updates, unless those have already begun.
-        """
-        patch_progress = read_patch_progress(self.paths)
-        context = apply_patch_progress(context, patch_progress, release)
-        if patch_progress.is_in_progress or not self._needs_agent_update(release):
-            return context
-        changes_settings = self.paths.loader_conf in self.outdated_files
-        update = plan_agent_update(release, changes_settings=changes_settings)
-        return context._replace(software=context.software._replace(pending_update=update))
-
-    def _needs_agent_update(self, release: Release) -> bool:
-        """Return whether this node should install the published agent version or its files."""
-        if self.build_rejection:
-            return False  # That version was rolled back here, and is not tried again.
-        return bool(self.outdated_files) or release.build != self.context.software.build
+    def shutdown(self) -> None:
+        """End the threads that poll the peers and systemd."""
+        self.peer_client.tasks.shutdown()
+        self.service.query_worker.shutdown()
 
     def observe(self) -> Observation:
         """Read the clocks and the local node's state, as input for the election rules."""
@@ -284,7 +220,7 @@ class EffectExecutor:
         self.service.invalidate_status()
         if reason:
             removed_at = time.time() if self.paths.probe.exists() else None
-            self.history.probe_changes.append(ProbeRemoval(removed_at, reason))
+            self.probe_changes.append(ProbeRemoval(removed_at, reason))
         return demote_node(self.paths)
 
     def sleep(self, seconds: float) -> None:
@@ -297,7 +233,8 @@ class EffectExecutor:
         wake_at = time.monotonic() + seconds
         if seconds > PREFETCH_LEAD_SECONDS:
             time.sleep(seconds - PREFETCH_LEAD_SECONDS)
-            self.prefetch()
+            with contain(RELEASE_CHECK_TASK):
+                self.prefetch()
         time.sleep(max(0.0, wake_at - time.monotonic()))
 
     def poll_peers(
@@ -309,9 +246,9 @@ class EffectExecutor:
         election cycle may poll several times, and `is_first_poll` is true for the first of them.
         """
         self.service.submit_status_query(is_first_poll=is_first_poll)
-        port = self.settings.cluster_port
+        port = self.node.settings.cluster_port
         base_urls = {
-            name: format_node_url(address, port) for name, address in self.addresses.items()
+            name: format_node_url(address, port) for name, address in self.node.addresses.items()
         }
         responses = self.peer_client.poll(base_urls, wait_for)
         self.service.collect_status(has_role=self.role != RolePhase.PASSIVE)
@@ -402,7 +339,7 @@ class EffectExecutor:
         if not self.create_probe(fence_at):
             return False
         self._clean_up_after_service_start()
-        self.history.probe_changes.append(ProbeCreation(time.time(), self.term))
+        self.probe_changes.append(ProbeCreation(time.time(), self.term))
         return True
 
     def _clean_up_after_service_start(self) -> None:
@@ -502,20 +439,6 @@ def create_executor(
     The executor performs the I/O that the election rules ask for. Raises `ConfigError` if the
     configuration is invalid or does not list this node.
     """
-    nodes = release.nodes if release else read_nodes(paths)
-    logging.info("List of nodes in cluster: %s", list(nodes))
-    node_name = find_node_by_vm_name(nodes, identity.name)
-    if not node_name:
-        raise ConfigError(
-            f"{paths.nodes_info}: the node list has no entry for this VM. Add {identity.name!r}.",
-            path=paths.nodes_info,
-        )
-    logging.info("There are total: %d nodes in the cluster", len(nodes))
-    context = load_cluster_context(paths, settings, nodes, node_name)
-    logging.info(
-        "Require minimum %d majority nodes to vote who's the active node", context.majority
-    )
+    node = load_local_node(identity, settings, release, paths)
     state = load_state(paths, settings.timing)
-    executor = EffectExecutor(identity, context, settings, paths, state, nodes=nodes)
-    executor.apply_release(release)
-    return executor, state
+    return EffectExecutor(node, state), state

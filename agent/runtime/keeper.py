@@ -132,11 +132,16 @@ def demote_node(paths: Paths) -> bool:
             logging.warning("Stopping the service, which may run only on the active node")
     except OSError as error:
         logging.error("Could not revoke the lease or stop the service: %s", error)
-    # The staged probe is a copy that waits to be renamed once the service runs.
+    finally:
+        remove_probe(paths)
+    return not os.path.lexists(paths.probe)
+
+
+def remove_probe(paths: Paths) -> None:
+    """Delete the probe page, and the staged copy that waits to be renamed once the service runs."""
     for path in (paths.probe, paths.staged_probe):
         try:
             if remove_path(path) and path == paths.probe:
                 logging.info("Removing %s", path)
         except OSError as error:
             logging.error("Could not remove %s: %s", path, error.strerror)
-    return not os.path.lexists(paths.probe)

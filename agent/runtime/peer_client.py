@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import requests
 
 from agent.protocol.context import ClusterContext
+from agent.protocol.marker import MAX_MARKER_BYTES
 from agent.protocol.state import ElectionState
 from agent.util.background import BackgroundTasks, BackgroundWorker
 from agent.util.http_client import http_request
@@ -34,7 +35,7 @@ class PeerClient:
         self.timing = context.timing
         self.tasks = BackgroundTasks()
         self.fetchers: dict[str, BackgroundWorker[HttpResponse]] = {
-            name: self.tasks.create_worker() for name in context.peers
+            name: self.tasks.create_worker(f"poll_{name}") for name in context.peers
         }
         self.last_errors: dict[str, str] = {}  # A peer's entry is "" after a successful request.
         self.round_trip_seconds: dict[str, float] = {}  # This is each peer's fastest so far.
@@ -118,10 +119,14 @@ class PeerClient:
             round_trips = 1
         started_at = time.monotonic()
         try:
-            response = http_request(session, url, timeout_seconds=timeout)
+            response = http_request(
+                session, url, timeout_seconds=timeout, max_body_bytes=MAX_MARKER_BYTES
+            )
         except ConnectionClosedError:
             # The peer closed the idle connection, so retry on a new one.
-            response = http_request(session, url, timeout_seconds=timeout)
+            response = http_request(
+                session, url, timeout_seconds=timeout, max_body_bytes=MAX_MARKER_BYTES
+            )
         seconds = (time.monotonic() - started_at) / round_trips
         # status.json shows the fastest request, because it best reflects the network's own latency.
         self.round_trip_seconds[name] = min(seconds, self.round_trip_seconds.get(name, seconds))

@@ -1,5 +1,5 @@
 # Runs the operator's checks in /etc/bootstrap/health.d once, in the order of their names, up to the first failure.
-# health.service runs it as root, without arguments. The agent also runs a copy (agent/features/health_checks.py).
+# health.service runs it as root, without arguments. The agent also runs a copy (agent/fitness/health_checks.py).
 #
 # The result file has two lines, which the agent publishes:
 #

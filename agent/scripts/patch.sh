@@ -1,7 +1,7 @@
 # Lists or installs the operating system's updates. patch.service runs it as root, without arguments, and the output
 # goes to the journal. It is safe to interrupt at any line: the next start repeats the whole step.
 #
-# The agent (agent/runtime/os_patching.py) writes the request into /etc/bootstrap/patched, as "REQUEST STEP [DETAIL]".
+# The agent (agent/update/os_patching.py) writes the request into /etc/bootstrap/patched, as "REQUEST STEP [DETAIL]".
 # This script replaces the step with its result:
 #
 #     lists       Check for updates. The result is `waits` if there are any, or else `done`.

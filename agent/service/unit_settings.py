@@ -3,6 +3,7 @@
 `systemctl show` prints "[unprintable]" for some settings, such as `LoadCredential=`.
 """
 
+import os
 import re
 from pathlib import Path
 
@@ -17,7 +18,8 @@ def list_unit_files(paths: Paths, unit_name: str) -> list[Path]:
     directories = list_unit_directories(paths)
     names = dict.fromkeys((unit_name, template_name))
     candidates = [directory / name for name in names for directory in directories]
-    main_files = [path for path in candidates if path.exists()]
+    # `Path.exists` raises an error for a link to a network share that is down.
+    main_files = [path for path in candidates if os.path.exists(path)]  # noqa: PTH110 - See above.
     drop_ins: dict[str, Path] = {}
     for candidate in candidates:
         for path in candidate.with_name(f"{candidate.name}.d").glob("*.conf"):

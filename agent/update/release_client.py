@@ -9,9 +9,9 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import requests
 
@@ -31,6 +31,7 @@ from agent.config.release import (
     parse_unverified_generation,
 )
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS, run_command
+from agent.util.containment import contain
 from agent.util.files import (
     hash_file,
     read_optional_text,
@@ -40,7 +41,7 @@ from agent.util.files import (
 )
 from agent.util.http_client import http_request, request_with_proxy_fallback
 from agent.util.http_types import HttpResponse, RequestError
-from agent.util.json_codec import read_json
+from agent.util.json_codec import read_json, to_json
 from agent.util.log import log_to_journal
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, format_reason
@@ -73,6 +74,18 @@ class ReleaseRefusal(NamedTuple):
 
     reason: Reason
     is_final: bool  # False if a request failed, so that the next run tries again.
+
+
+class ReleaseCheck(NamedTuple):
+    """The saved result of the last request for a release."""
+
+    refused: Annotated[str, "refused"] = ""  # Why the newest release was not accepted.
+    checked_at: Annotated[float, "at"] = 0  # This is a Unix time.
+    etag: Annotated[str, "etag"] = ""  # It is "" if the same release should be tried again.
+    codes: Annotated[Mapping[str, Any], "codes"] = {}  # The reason code of `refused`.
+    # The ETag and the SHA-256 of the unsigned loader.py on the web site, and the warning about it.
+    unsigned_agent: Annotated[tuple[str, str], "agent"] = ("", "")
+    ignored: Annotated[str, "ignored"] = ""
 
 
 class VerifiedRelease(NamedTuple):
@@ -390,6 +403,22 @@ class ReleaseClient(NamedTuple):
                 f"the node is catching up on missed releases, and has reached {release.generation}"
             )
 
+    def rehearse_acceptance(self) -> None:
+        """Verify the stored release again, to expose a bug that would block the next update.
+
+        The verdict does not matter. The web site may be down, and a release may have revoked the
+        key that signed it.
+        """
+        current = load_current_release(self.paths)
+        if not current:
+            return
+        data = (self.paths.releases_dir / str(current.generation) / "release.json").read_bytes()
+        with contextlib.suppress(ConfigError, RequestError):
+            release = self.fetch_release_chain(data, current)[-1].release
+            validate_same_nodes(release, current, self.paths)
+            describe_release_changes(release, current, time.time())
+            self.fetch_checked_agent(release)
+
     def try_accept(self, latest_json: bytes) -> ReleaseRefusal | None:
         """Store a release and return None, or return why it was refused. Raises `OSError`.
 
@@ -425,10 +454,10 @@ def fetch_latest_release(session: requests.Session, url: str, etag: str) -> Http
     return response
 
 
-def read_last_release_check(paths: Paths) -> dict[str, Any]:
-    """Return the saved result of the last request for a release."""
-    # Agents from before signed releases wrote this file without these keys.
-    return {"refused": "", "at": 0} | (read_json(paths.last_release_check) or {})
+def read_last_release_check(paths: Paths) -> ReleaseCheck:
+    """Return the saved result of the last request for a release, or an empty one."""
+    saved: ReleaseCheck | None = read_json(paths.last_release_check, ReleaseCheck)
+    return saved or ReleaseCheck()
 
 
 def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths) -> None:
@@ -438,7 +467,7 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
     `RequestError` or `OSError`.
     """
     last_check = read_last_release_check(paths)
-    etag, digest = last_check.get("agent") or ("", "")
+    etag, digest = last_check.unsigned_agent
     # A digest without an ETag means that an earlier download got no ETag from the site.
     if digest and not etag:  # Without ETags, every run would download the whole file.
         return
@@ -455,16 +484,14 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
     current = load_current_release(paths)
     # Without an ETag the file is never downloaded again, so a warning could never be cleared.
     is_unsigned = current and etag and digest != current.agent_file.sha256
-    result = last_check | {
-        "agent": [etag, digest],
-        # status.json shows this text.
-        "ignored": UNSIGNED_AGENT_WARNING if is_unsigned else "",
-    }
+    result = last_check._replace(
+        unsigned_agent=(etag, digest), ignored=UNSIGNED_AGENT_WARNING if is_unsigned else ""
+    )
     if result != last_check:
-        write_atomic(paths.last_release_check, json.dumps(result))
+        write_atomic(paths.last_release_check, json.dumps(to_json(result)))
     if is_unsigned:
         logging.warning("%s", UNSIGNED_AGENT_WARNING)
-        if not last_check.get("ignored"):
+        if not last_check.ignored:
             log_to_journal(UNSIGNED_AGENT_WARNING, warning=True)
 
 
@@ -489,9 +516,8 @@ def fetch_new_release(
     """
     last = read_last_release_check(paths)
     now = time.time()
-    # The saved ETag expires, in case the response that carried it did not come from the web site. A
-    # test of agent updates matches this line by text.
-    known = last.get("etag", "") if 0 <= now - last["at"] < RELEASE_REFETCH_SECONDS else ""
+    # The saved ETag expires, in case the response that carried it did not come from the web site.
+    known = last.etag if 0 <= now - last.checked_at < RELEASE_REFETCH_SECONDS else ""
     with log_release_errors():
         response = request_with_proxy_fallback(
             session, url, lambda: fetch_latest_release(session, url, known)
@@ -499,20 +525,20 @@ def fetch_new_release(
         if response.status == 304:
             return ReleaseSyncResult.NOT_MODIFIED
         digest = hashlib.sha256(response.body).hexdigest()
-        etag = response.headers.get("ETag", f'"{digest}"')  # Some web servers send no ETag.
+        etag = response.headers.get("ETag") or f'"{digest}"'  # Some web servers send none.
         if etag == known:
             return ReleaseSyncResult.RESENT
         refusal = ReleaseClient(session, url, paths, run_deadline).try_accept(response.body)
         refused = refusal.reason if refusal else None
         is_final = refusal is None or refusal.is_final
-        result = last | {
-            "etag": etag if is_final else "",
-            "refused": format_reason(refused),
-            "at": now,
-        }
-        result["codes"] = collect_reason_fields({"refused": refused})
-        write_atomic(paths.last_release_check, json.dumps(result))
-        if refused and refused.message != last["refused"]:
+        result = last._replace(
+            etag=etag if is_final else "",
+            refused=format_reason(refused),
+            checked_at=now,
+            codes=collect_reason_fields({"refused": refused}),
+        )
+        write_atomic(paths.last_release_check, json.dumps(to_json(result)))
+        if refused and refused.message != last.refused:
             logging.error("Rejected a release: %s", refused)
             log_to_journal(f"rejected a release: {refused}", warning=True)
         if is_final:
@@ -532,8 +558,8 @@ def sync_release(
     if result not in (ReleaseSyncResult.NOT_MODIFIED, ReleaseSyncResult.RESENT):
         return result
     logging.info("No new release: release.json on the release web site is unchanged.")
-    with log_release_errors():
+    with contain("unsigned_agent_check"), log_release_errors():
         warn_about_unsigned_agent(session, url, paths)
         return result
-    # This is reached only if `log_release_errors` suppressed an error.
+    # This is reached only after an error.
     return ReleaseSyncResult.FAILED

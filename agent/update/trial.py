@@ -5,6 +5,7 @@ crash, rollback.service does so at once.
 """
 
 import contextlib
+import json
 import logging
 import os
 import shutil
@@ -14,12 +15,16 @@ from pathlib import Path
 
 from agent.config.release import Release
 from agent.update.manifest import TRIAL_FILES_UNTIL_0_5_0, find_file_conflict, update_manifest
-from agent.util.files import read_optional_text, write_atomic
+from agent.util.containment import TASK_ERRORS, TaskErrors, read_task_errors
+from agent.util.files import hash_file, read_optional_text, write_atomic
+from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command, try_systemctl
 
 MAX_TRIAL_ATTEMPTS = 3  # A node tries the same agent build this many times.
 PEER_CONTACT_TIMEOUT_SECONDS = 600  # A trial waits this long for contact with a peer.
+RELEASE_CHECK_TASK = "release_check"
+UPDATE_TASK = "update"
 
 
 def find_build_rejection(paths: Paths, build: str) -> str | None:
@@ -74,6 +79,8 @@ def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, buil
     # rollback.sh starts a rollback when the agent keeps crashing. This ID lets it ignore a crash of
     # the current process, which still runs the code from before the update.
     write_atomic(paths.rollback_dir / "brought_by", os.environ.get("INVOCATION_ID", "") + "\n")
+    errors = read_task_errors(paths.task_errors, hash_file(paths.agent_file)[:12])
+    write_atomic(paths.errors_before_trial, json.dumps(to_json(errors)))
     os.sync()
     write_atomic(paths.rollback_list, "".join(f"{name}\n" for name in names), sync=True)
 
@@ -104,6 +111,24 @@ def read_trial_id(paths: Paths) -> str:
         return read_optional_text(paths.rollback_dir / "build") or ""
     # An agent of 0.5.0 or older that installed this one has recorded the trial in its own file.
     return read_optional_text(paths.legacy_trial) or ""
+
+
+def has_new_task_errors(paths: Paths) -> bool:
+    """Return whether a task has recently failed in a way that the update on trial may have caused.
+
+    An error that the previous agent had too is the node's own fault, and must not block all
+    updates. The release check is never excused, because without it no later fix could arrive.
+    """
+    earlier: TaskErrors | None = read_json(paths.errors_before_trial, TaskErrors)
+    for task, error in TASK_ERRORS.recent.items():
+        if earlier is None:
+            # Agents up to 0.9.0 record no errors. A fault of the node shows as an `OSError`.
+            is_old = error.kind == "OSError"
+        else:
+            is_old = task in earlier and earlier[task].kind == error.kind
+        if task == RELEASE_CHECK_TASK or not is_old:
+            return True
+    return False
 
 
 def extend_trial(trial: str, paths: Paths) -> None:

@@ -1,13 +1,13 @@
 """Run slow tasks in background threads, so that they cannot delay the election."""
 
 import queue
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 import requests
 
+from agent.util.containment import contain
 from agent.util.http_client import create_session
 from agent.util.http_types import RequestError
 
@@ -17,10 +17,13 @@ TaskResult = TypeVar("TaskResult")
 class BackgroundWorker(Generic[TaskResult]):
     """A thread that runs one task at a time, with an HTTP session that stays open between them."""
 
-    def __init__(self) -> None:
+    def __init__(self, task_name: str) -> None:
+        self.task_name = task_name  # A warning has this name if a task fails unexpectedly.
         self.is_pending = False  # A task was submitted, and its result has not been collected.
         self._has_thread = False
-        self._tasks: queue.SimpleQueue[Callable[[requests.Session], TaskResult]] = (
+        self._session: requests.Session | None = None
+        # None tells the thread to end.
+        self._tasks: queue.SimpleQueue[Callable[[requests.Session], TaskResult] | None] = (
             queue.SimpleQueue()
         )
         self._results: queue.SimpleQueue[TaskResult | RequestError] = queue.SimpleQueue()
@@ -49,17 +52,27 @@ class BackgroundWorker(Generic[TaskResult]):
 
     def shutdown(self) -> None:
         """End the thread once it has finished the tasks that were submitted."""
-        self._tasks.put(lambda _: sys.exit())
+        self._tasks.put(None)
 
     def _run_tasks(self) -> None:
-        """Run the submitted tasks in turn, and queue each result or `RequestError` for `result`."""
-        with create_session() as session:
-            while True:
-                task = self._tasks.get()
-                try:
-                    self._results.put(task(session))
-                except RequestError as error:
-                    self._results.put(error)
+        """Run the submitted tasks in turn. Each gets a result, however it ends."""
+        while task := self._tasks.get():
+            result: TaskResult | RequestError = RequestError("the agent had an internal error")
+            with contain(self.task_name):
+                result = self._run_task(task)
+            self._results.put(result)
+        if self._session:
+            self._session.close()
+
+    def _run_task(
+        self, task: Callable[[requests.Session], TaskResult]
+    ) -> TaskResult | RequestError:
+        """Return the result of a task, or the `RequestError` that it raised."""
+        self._session = self._session or create_session()
+        try:
+            return task(self._session)
+        except RequestError as error:
+            return error
 
 
 class BackgroundTasks:
@@ -68,9 +81,9 @@ class BackgroundTasks:
     def __init__(self) -> None:
         self._workers: list[BackgroundWorker[Any]] = []
 
-    def create_worker(self) -> BackgroundWorker[Any]:
+    def create_worker(self, task_name: str) -> BackgroundWorker[Any]:
         """Add a worker to the group. Its thread starts with its first task."""
-        worker: BackgroundWorker[Any] = BackgroundWorker()
+        worker: BackgroundWorker[Any] = BackgroundWorker(task_name)
         self._workers.append(worker)
         return worker
 

@@ -19,3 +19,8 @@ def read_boot_clock() -> float:
 def format_utc(wall_seconds: float) -> str:
     """Format a Unix timestamp as an ISO 8601 time in UTC, to the second."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_seconds))
+
+
+def format_utc_ms(wall_seconds: float) -> str:
+    """Format a Unix timestamp as an ISO 8601 time in UTC, with milliseconds."""
+    return f"{format_utc(wall_seconds)[:-1]}.{int(wall_seconds % 1 * 1000):03}Z"

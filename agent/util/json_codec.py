@@ -283,7 +283,7 @@ def _matches_type(annotation: Any, value: Any) -> bool:
 
 def read_json(path: Path, annotation: Any = Any) -> Any:
     """Read a JSON file as the given type. Return None if it is missing or invalid."""
-    with contextlib.suppress(ValueError, KeyError, TypeError):
+    with contextlib.suppress(ValueError, KeyError, TypeError, RecursionError):
         return from_json(annotation, json.loads(read_optional_text(path) or ""))
     return None
 

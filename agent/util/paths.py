@@ -41,6 +41,8 @@ class Paths:
         self.history = log_dir / "history.jsonl"
         self.last_logged_role = self.runtime_dir / "role"
         self.last_journal_line = self.runtime_dir / "told"
+        # This file lists the tasks that failed in the last pass of the agent's main loop.
+        self.task_errors = self.runtime_dir / "errors.json"
 
     def _define_web_paths(self) -> None:
         """Set the paths of the pages that Apache serves."""
@@ -102,6 +104,8 @@ class Paths:
         self.rollback_list = self.rollback_dir / "list"
         # This flag exists once the update is completely installed.
         self.rollback_ready_flag = self.rollback_dir / "ready"
+        # This file lists the tasks that already failed before the update.
+        self.errors_before_trial = self.rollback_dir / "errors.json"
         # Each rollback adds a line with the ID of the agent version that failed.
         self.rolled_back_builds = self.config_dir / "files.refused"
 
@@ -183,8 +187,5 @@ class Paths:
         self.overdue_state = self.config_dir / "overdue.json"
         # This file records which scheduled jobs are due or were missed.
         self.schedule_state = self.config_dir / "schedule.json"
-
-    @property
-    def notification_state(self) -> Path:
-        """The file of pending notifications. The check for overdue tasks reads its key `due`."""
-        return self.runtime_dir / "news.json"
+        # This file holds the notifications that were sent or are pending.
+        self.notification_state = self.runtime_dir / "news.json"

@@ -16,6 +16,8 @@ from deploy.release.edit import (
 )
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir
+from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.heartbeat_size import validate_room_for_key
 
 
 @click.group("keys")
@@ -68,6 +70,7 @@ def keys_rotate_command(session: ClusterSession) -> None:
             f"The cluster key file {state.key_file} does not exist. Copy it from the computer on"
             " which the cluster was created."
         )
+    validate_room_for_key(load_cluster_endpoints(session.state_dir))
 
     new_key = secrets.token_hex(32)
     execute_request(

@@ -34,7 +34,7 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         new_active = Text(change.new_active) if change.new_active else Text("none", "bold red")
         table.add_row(
             format_utc(change.at),
-            change.old_active or "-",
+            Text(change.old_active or "-"),
             new_active,
             format_outage_duration(change),
             reason,

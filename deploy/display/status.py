@@ -188,8 +188,8 @@ def _describe_node_faults(view: ClusterView) -> StyledLines:
             yield _add_hint(message, view, node, "setup"), "bold yellow"
         elif node.unfit:
             yield _add_hint(f"{node.node}: {node.unfit}", view, node, "unfit"), "bold yellow"
-        if node.warning:
-            yield _add_hint(f"{node.node}: {node.warning}", view, node, "warning"), "yellow"
+        for warning in node.warnings:
+            yield f"{node.node}: {warning}.", "yellow"
     if check := find_check_failing_on_passives(view):
         message = (
             f"The health check {check} fails on all passive nodes, which prevents a failback."

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import groupby, pairwise
 from typing import Annotated, NamedTuple
 
-from agent.runtime.history import format_utc_ms
+from agent.util.clocks import format_utc_ms
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import ClusterEndpoints, fetch_url
 from deploy.status.port_probe import PortProbe, is_untestable_port

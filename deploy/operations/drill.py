@@ -9,7 +9,7 @@ from itertools import chain
 from agent import __version__
 from agent.config.release import Release
 from agent.config.timing import compute_max_failover_seconds, derive_timing
-from agent.runtime.history import format_utc_ms
+from agent.util.clocks import format_utc_ms
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.apply_release import (

@@ -275,7 +275,7 @@ def _compute_verdict(
     active = next(node for node in view.nodes if node.node == view.active)
     if active.outage:
         outage = active.get_reason_fields("outage")
-        is_covered = is_covered_by_warning(outage, active.warning)
+        is_covered = is_covered_by_warning(outage, active.warnings)
         hint = "" if is_covered else format_hint(outage, active.node)
         return Verdict.UNSERVED, f"Clients are not served. {active.outage}{hint}."
     if cluster.is_dns_frontend:

@@ -30,7 +30,7 @@ DISCONNECT_WAIT_SECONDS = 0.7
 CLOCK_SKEW_WARNING_SECONDS = 60.0
 """The operator is warned about clocks that differ by more than this."""
 MAX_RESPONSE_BYTES = 65_536  # The status of a node with a hundred peers is about 10 KB.
-MAX_TEXT_CHARS = 300
+MAX_TEXT_CHARS = 2000  # The agent cuts the texts in its status to this length too.
 MAX_PLAUSIBLE_NUMBER = 1e11  # As a Unix time, this is thousands of years away.
 MAX_PORT = 65_535
 

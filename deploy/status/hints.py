@@ -5,9 +5,11 @@ The codes are listed in docs/monitoring.md.
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
+
+from agent.util.node_warning import NodeWarning
 
 ReasonFields = Mapping[str, Any]
 """A machine-readable reason: a "code", its string fields, and optionally a nested "cause"."""
@@ -56,10 +58,6 @@ HINT_BY_CODE = {
     "health_check_failed": (
         "To see the health check's last line of output, run this on {node_name}:"
         " `sudo cat /run/bootstrap/health.said`"
-    ),
-    "health_check_not_run": (
-        "To enable the health check, run this on {node_name}:"
-        " `sudo chmod 755 /etc/bootstrap/health.d/{check}`"
     ),
     "health_checks_silent": (
         "To see whether a health check hangs, run this on {node_name}:"
@@ -183,13 +181,13 @@ def format_hint(reason: ReasonFields, node_name: str | None = None) -> str:
     return f". {hint}" if hint else ""
 
 
-def is_covered_by_warning(reason: ReasonFields, warning: str | None) -> bool:
+def is_covered_by_warning(reason: ReasonFields, warnings: Iterable[NodeWarning]) -> bool:
     """Return whether a node's warning already has the command to start a stopped service.
 
     That command is better than the hint's, because it names all units that an operator stopped.
     The reason names only one.
     """
-    has_start_command = "`sudo systemctl start " in (warning or "")
+    has_start_command = any(warning.code == "stopped_by_hand" for warning in warnings)
     has_service_ended = any(cause["code"] == "service_ended" for cause in walk_causes(reason))
     return has_service_ended and has_start_command
 

@@ -16,6 +16,7 @@ from agent.util.json_codec import from_json, values_by_key
 from deploy import CommandError
 from deploy.status.compat_0_6 import infer_reason_codes
 from deploy.status.fetch import (
+    MAX_PLAUSIBLE_NUMBER,
     PARSE_ERRORS,
     ClusterEndpoints,
     fetch_from_all_nodes,
@@ -32,7 +33,7 @@ HISTORY_TIMEOUT_SECONDS = 10.0
 
 
 class HistoryEntry(NamedTuple):
-    """One line of a node's event log, as written by agent/runtime/history.py."""
+    """One line of a node's event log, as written by agent/reporting/history.py."""
 
     at: Annotated[str, "at"]
     # One of "role", "fence" (the lease expired), "killed" (units did not stop in time), "release",
@@ -59,8 +60,11 @@ class HistoryEntry(NamedTuple):
 
 
 def parse_timestamp(at: str) -> float:
-    """Convert an ISO 8601 timestamp to Unix time. Raise `ValueError` if it is malformed."""
-    return datetime.fromisoformat(at.replace("Z", "+00:00")).timestamp()
+    """Convert an ISO 8601 timestamp to Unix time. Raise `ValueError` if it is implausible."""
+    moment = datetime.fromisoformat(at.replace("Z", "+00:00"))
+    if moment.tzinfo is None or not 0 < moment.timestamp() < MAX_PLAUSIBLE_NUMBER:
+        raise ValueError(f"{at} is not a time that an agent writes")
+    return moment.timestamp()
 
 
 class ObservedTerm(NamedTuple):
@@ -151,9 +155,10 @@ def parse_history_entries(body: bytes) -> Iterator[HistoryEntry]:
     """Yield the entries in a node's `history.jsonl`, skipping malformed lines."""
     for line in body.decode("utf-8", "replace").splitlines():
         try:
-            entry: HistoryEntry = from_json(HistoryEntry, parse_json_object(line))
-            if not entry.timestamp:  # Reading the property also validates the timestamp.
-                continue
+            # Numbers are not bounded, because a clock step can be negative.
+            entry: HistoryEntry = from_json(HistoryEntry, parse_json_object(line), bounded=False)
+            parse_timestamp(entry.at)
+            parse_timestamp(entry.seen_at or entry.at)
             codes = entry.codes or infer_reason_codes(values_by_key(entry))
             valid_codes = {key: reason for key, reason in codes.items() if is_valid_reason(reason)}
         except PARSE_ERRORS:
@@ -284,9 +289,11 @@ def build_role_change(
     )
     if is_planned_handover(end.entry.codes.get("reason", {})):
         # Search the releases that arrived during the old term, newest first.
-        for generation in range(end.entry.release, old_start.release, -1):
-            entry = directives.get(generation)
-            if entry and could_cause_role_change(entry, change.old_active, change.new_active):
+        for generation, entry in sorted(directives.items(), reverse=True):
+            is_in_old_term = old_start.release < generation <= end.entry.release
+            if is_in_old_term and could_cause_role_change(
+                entry, change.old_active, change.new_active
+            ):
                 return replace(change, directive=entry.directive, signed_by=entry.signed_by)
     return change
 

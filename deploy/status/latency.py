@@ -9,6 +9,8 @@ from deploy.status.node_view import NodeView
 MAX_ROUND_TRIP_FRACTION = 0.75
 """Requests often time out if a round trip takes more than this fraction of their timeout."""
 
+MAX_PERIOD_SECONDS = 60  # A node's status could claim any period.
+
 KEEP_ALIVE_SECONDS = 5
 """Apache closes a connection that has been idle for this long."""
 
@@ -35,7 +37,7 @@ def format_latency_warning(nodes: Iterable[NodeView]) -> str:
 
 def find_sufficient_look_seconds(node: NodeView, round_trip_seconds: float) -> int | None:
     """Return the shortest election cycle that tolerates a round-trip time, or None if none does."""
-    for look_seconds in range(2, int(node.period_seconds) + 1):
+    for look_seconds in range(2, int(min(node.period_seconds, MAX_PERIOD_SECONDS)) + 1):
         if node.period_seconds % look_seconds != 0:
             continue
         if round_trip_seconds <= compute_max_round_trip_seconds(node, look_seconds):

@@ -14,7 +14,7 @@ from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.status.cluster_view import ClusterView, Verdict, format_name_list
 from deploy.status.fetch import FETCH_TIMEOUT_SECONDS
 from deploy.status.hints import CONFIG_CHECK_HINT, find_hint, is_covered_by_warning
-from deploy.status.node_view import CONNECTION_REFUSED_REASON, PEER_RESPONDS, NodeView
+from deploy.status.node_view import PEER_RESPONDS, NodeView
 
 FAILOVER_PROGRESS_CODES = {"just_booted", "starting", "stopping", "waits_for_votes"}
 """The reason codes of a failover that is expected to finish without help."""
@@ -35,7 +35,7 @@ def list_next_steps(view: ClusterView, *, is_lab: bool) -> Iterator[str]:
             yield _advise_on_missing_status(view, node, is_lab=is_lab)
         elif node.role == "unknown":
             yield _advise_on_unknown_role(node)
-        elif hint and not is_covered_by_warning(reason, node.warning):
+        elif hint and not is_covered_by_warning(reason, node.warnings):
             yield f"{hint}."
         if node.get_reason_fields("updates").get("code") == "updates_failed":
             yield (
@@ -60,7 +60,7 @@ def _advise_on_missing_status(view: ClusterView, node: NodeView, *, is_lab: bool
             f"{name} is running, because other nodes can reach it. Check the network and the"
             f" firewall between this computer and {name}."
         )
-    if node.reason.startswith(CONNECTION_REFUSED_REASON):  # The peers' reports follow it.
+    if node.is_refusing_connections:
         return (
             f"{name} is running, but its Apache is not. To see why, run this on {name}:"
             " `sudo systemctl status 'apache2*'`. Then start the unit that is not running."

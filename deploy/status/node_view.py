@@ -9,9 +9,11 @@ from typing import Annotated, Any, NamedTuple
 
 from agent.util.clocks import format_utc
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json, json_fields, keys_to_attributes
+from agent.util.node_warning import NodeWarning
 from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
 from deploy.status.compat_0_6 import infer_legacy_outage, infer_reason_codes
+from deploy.status.compat_0_9 import infer_warnings
 from deploy.status.fetch import PARSE_ERRORS, FetchResult, parse_json_object
 from deploy.status.hints import (
     LONG_TERM_PASSIVE_CODES,
@@ -26,7 +28,6 @@ MIN_STATUS_AGE_SECONDS = -2
 """A Date header has whole seconds, so a slightly negative age is normal."""
 LEGACY_FRESH_PERIODS = 1.45
 """A status without `fresh_seconds` is stale after this many periods."""
-CONNECTION_REFUSED_REASON = "the node refuses connections, so Apache is probably not running"
 PEER_RESPONDS = "it answers"
 """The value in `answers` of `status --json` for a peer that responds. It is not displayed."""
 
@@ -74,6 +75,7 @@ class NodeView(NamedTuple):
     private_ip: Annotated[str, "private_ip"]
     role: Annotated[str, "role"]  # One of "active", "passive" and "unknown".
     reason: Annotated[str, "reason"]  # Why the node has that role, or why the role is unknown.
+    is_refusing_connections: Annotated[bool, "refuses_connections", OMIT_IF_DEFAULT] = False
     probe_code: Annotated[int | None, "probe_code"] = None
     age_seconds: Annotated[float | None, "age_seconds"] = None  # The age of the status.
     clock_seconds: Annotated[float | None, "clock_seconds"] = None  # The node's Unix time.
@@ -103,7 +105,9 @@ class NodeView(NamedTuple):
     health_check: Annotated[str | None, "health_check"] = None
     setup: Annotated[str | None, "setup"] = None  # Why the application is not installed yet.
     unfit: Annotated[str | None, "unfit"] = None  # Why the node cannot become active.
-    warning: Annotated[str | None, "warning"] = None  # A problem that does not affect the role yet.
+    # The problems that do not affect the role yet, as one text and as records.
+    warning: Annotated[str | None, "warning"] = None
+    warnings: Annotated[tuple[NodeWarning, ...], "warnings"] = ()
     # The units that the node killed within the last day because they did not stop in time.
     killed_stop: Annotated[str | None, "killed_stop", OMIT_IF_DEFAULT] = None
     outage: Annotated[str | None, "outage"] = None  # Why clients are not served, if the node knows.
@@ -192,6 +196,7 @@ def build_node_view(node: Node, probe: FetchResult, status: FetchResult) -> Node
         "public_ip": node.public_ip or "-",
         "private_ip": node.private_ip,
         "probe_code": probe.status_code,
+        "refuses_connections": status.is_refused,
     }
 
     passes_probe = probe.status_code == HTTPStatus.OK
@@ -214,7 +219,7 @@ def build_node_view(node: Node, probe: FetchResult, status: FetchResult) -> Node
 def describe_failed_status_request(response: FetchResult) -> str:
     """Return the reason to show for a node that did not return its `status.json`."""
     if response.is_refused:
-        return CONNECTION_REFUSED_REASON
+        return "the node refuses connections, so Apache is probably not running"
     if response.error:
         return f"the node is unreachable: {response.error}"
     return f"the request for the node's status.json returned HTTP status {response.status_code}"
@@ -271,6 +276,7 @@ def summarize_peers(peers: Mapping[str, PeerStatus]) -> dict[str, Any]:
 def add_fields_missing_from_old_agents(fields: dict[str, Any]) -> None:
     """Infer the status fields that older agents do not report, and add them to `fields`."""
     fields.setdefault("role_stays", infer_legacy_pin_reason(fields))
+    fields.setdefault("warnings", infer_warnings(fields.get("warning")))
     if "codes" not in fields:
         refused = fields["release"].refused if "release" in fields else ""
         fields["codes"] = infer_reason_codes(fields | {"refused": refused})

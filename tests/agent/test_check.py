@@ -132,7 +132,8 @@ def test_check_command_fails_if_apache_would_run_only_on_active_node(node):
     result = node.run("check")
     reason = "apache2.service keeps running on passive nodes, because the cluster needs the unit"
     assert result.code == 2
-    assert result.errors == f"loader.py: {reason}\n"
+    assert result.errors.startswith(f"loader.py: {reason}; ")
+    assert result.errors.count("\n") == 1
 
 
 def test_check_command_reports_all_problems_at_once(node):
@@ -155,14 +156,15 @@ def test_check_command_reports_all_problems_at_once(node):
             "the service failed: writer.service",
             "the health check disk failed (exit code 3)",
             "Apache would keep passing the health probe",
+            "Apache would fail to restart",
             "writer.service: Command /opt/write is not executable",
-            "the Apache configuration is invalid; run `sudo APACHE_CONFDIR=/etc/apache2 apache2ctl",
             f"the disk at {node.paths.document_root} is full",
         ),
         lines,
         strict=True,
     ):
         assert line.startswith(f"loader.py: {wrong}")
+    assert "`sudo APACHE_CONFDIR=/etc/apache2 apache2ctl" in result.errors
     assert "hunter2" not in result.errors + result.journal
 
 

@@ -107,7 +107,7 @@ def test_units_not_shipped_by_application_are_not_reported_as_disabled(world, fi
 
 def test_canary_fails_if_new_version_ships_unit_that_nothing_starts(world, find_forgotten):
     find_forgotten()
-    background = SimpleNamespace(create_worker=ImmediateWorker)
+    background = SimpleNamespace(create_worker=lambda _: ImmediateWorker())
     executor = SimpleNamespace(paths=world.paths, settings=loader.AgentSettings())
     feature = loader.ApplicationUpdateFeature(executor, background, 0)
     starting = loader.ApplicationState("2", proven_version="")

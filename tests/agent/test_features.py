@@ -5,6 +5,7 @@ import shutil
 
 from deploy.release.bundle import bundle_modules
 from deploy.util.checkout import CHECKOUT_DIR
+from tests.agent.support import loader
 
 AWAY_FEATURE = '''"""An administrator works on this machine."""
 
@@ -30,10 +31,10 @@ def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_pat
         shutil.copytree(CHECKOUT_DIR / directory, tmp_path / directory)
     program = tmp_path / "agent/loader.py"
     text = program.read_text()
-    features = re.findall(r"^from agent\.features\.(\w+) import (\w+)\n", text, re.M)
+    features = re.findall(r"^from agent\.(features|fitness)\.(\w+) import (\w+)\n", text, re.M)
     assert len(features) > 3
-    for module, name in features:
-        (tmp_path / f"agent/features/{module}.py").unlink()
+    for package, module, name in features:
+        (tmp_path / f"agent/{package}/{module}.py").unlink()
         text, lines = re.subn(rf"^(from .* import |    ){name},?\n", "", text, flags=re.M)
         assert lines == 2
     (tmp_path / "agent/features/away.py").write_text(AWAY_FEATURE)
@@ -48,3 +49,18 @@ def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_pat
     assert world.run().code == 0
     reason = "node1 stays passive because somebody works on it; node2 is active"
     assert world.read_status()["reason"] == reason
+
+
+def test_every_feature_is_listed_in_the_loader():
+    """A module that `loader.py` does not import is not bundled, so its feature would never run."""
+    sources = [*CHECKOUT_DIR.glob("agent/features/*.py"), *CHECKOUT_DIR.glob("agent/fitness/*.py")]
+    pattern = r"^class (\w+)\((?:Feature|FitnessCheck|PeriodicCheck)\):"
+    defined = {name for path in sources for name in re.findall(pattern, path.read_text(), re.M)}
+    listed = {feature.__name__ for feature in loader.FEATURES}
+    assert defined - {"PeriodicCheck"} == listed, "list each feature in FEATURES in agent/loader.py"
+
+
+def test_only_features_in_fitness_package_can_demote_the_node():
+    fitness = "".join(path.read_text() for path in CHECKOUT_DIR.glob("agent/fitness/*.py"))
+    for feature in loader.FEATURES:
+        assert issubclass(feature, loader.FitnessCheck) == (f"class {feature.__name__}(" in fitness)

@@ -82,10 +82,10 @@ def paths(tmp_path):
 def machine(paths):
     """Return node1, which holds the example release."""
     members = make_members("node1")
-    machine = loader.EffectExecutor(
-        examples.IDENTITY, members, examples.SETTINGS, paths, examples.STATE, nodes=examples.NODES
-    )
-    machine.apply_release(examples.RELEASE)
+    node = loader.LocalNode(examples.IDENTITY, members, examples.SETTINGS, paths, examples.NODES)
+    node.apply_release(examples.RELEASE)
+    machine = loader.EffectExecutor(node, examples.STATE)
+    machine.reporter = loader.CycleReporter(machine, examples.STATE)
     return machine
 
 
@@ -112,12 +112,12 @@ def make_outcome(machine, state, markers):
         observation=machine.observe(), markers=markers, responding_peers=frozenset(markers)
     )
     reason = loader.Reason("active", "the reason for the role")
-    return loader.CycleResult(state=state, context=machine.context, view=view, reason=reason)
+    return loader.CycleResult(state=state, context=machine.node.context, view=view, reason=reason)
 
 
 def make_feature(feature_class, machine):
     """Return a feature that has read its files and has no time left to send requests."""
-    return feature_class(machine, loader.BackgroundTasks(), 0)
+    return feature_class(loader.collect_node_facts(machine), loader.BackgroundTasks(), 0)
 
 
 # Markers
@@ -301,7 +301,7 @@ def test_agent_settings_from_cluster_config_are_written_as_in_golden_file(paths)
 
 
 def test_cached_vm_identity_is_written_as_in_golden_file(paths):
-    fetcher = loader.BackgroundWorker()
+    fetcher = loader.BackgroundWorker("identity")
     fetcher.submit(lambda _: examples.IDENTITY)
     loader.resolve_identity(fetcher, paths, 1, time.monotonic() + 60)
     assert_recorded("identity.json", paths.identity.read_bytes())
@@ -309,11 +309,14 @@ def test_cached_vm_identity_is_written_as_in_golden_file(paths):
 
 def test_cached_vm_identity_is_parsed_from_golden_file(paths):
     install_recording("identity.json", paths.identity)
-    assert loader.resolve_identity(loader.BackgroundWorker(), paths, 0, 0) == examples.IDENTITY
+    assert (
+        loader.resolve_identity(loader.BackgroundWorker("identity"), paths, 0, 0)
+        == examples.IDENTITY
+    )
 
 
 def test_application_update_state_is_written_as_in_golden_file(machine, paths):
-    make_feature(loader.ApplicationUpdateFeature, machine).save_state(examples.APPLICATION)
+    make_feature(loader.ApplicationUpdateFeature, machine).saved.commit(examples.APPLICATION)
     assert_recorded("application.json", paths.application_state.read_bytes())
 
 
@@ -323,7 +326,7 @@ def test_application_update_state_is_parsed_from_golden_file(machine, paths):
 
 
 def test_webhook_delivery_state_is_written_as_in_golden_file(machine, paths):
-    make_feature(loader.NotificationFeature, machine).save_state(examples.NEWS)
+    make_feature(loader.NotificationFeature, machine).saved.commit(examples.NEWS)
     assert_recorded("news.json", (paths.runtime_dir / "news.json").read_bytes())
 
 
@@ -334,20 +337,20 @@ def test_webhook_delivery_state_is_parsed_from_golden_file(machine, paths):
 
 def test_timer_job_schedule_is_written_as_in_golden_file(machine, paths):
     feature = make_feature(loader.MissedJobsFeature, machine)
-    feature.schedule = loader.TimerSchedule(missed_jobs=examples.SCHEDULE.missed_jobs)
+    feature.saved.value = loader.TimerSchedule(missed_jobs=examples.SCHEDULE.missed_jobs)
     feature.after_cycle(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
     assert_recorded("schedule.json", paths.schedule_state.read_bytes())
 
 
 def test_timer_job_schedule_is_parsed_from_golden_file(machine, paths):
     install_recording("schedule.json", paths.schedule_state)
-    assert make_feature(loader.MissedJobsFeature, machine).schedule == examples.SCHEDULE
+    assert make_feature(loader.MissedJobsFeature, machine).saved.value == examples.SCHEDULE
 
 
 def test_failures_of_recurring_tasks_are_written_as_in_golden_file(machine, paths):
     install_recording("news.json", paths.runtime_dir / "news.json")
     feature = make_feature(loader.OverdueTasksFeature, machine)
-    feature.failures = examples.OVERDUE
+    feature.newest.value = examples.OVERDUE
     feature.finish_run()
     assert_recorded("overdue.json", paths.overdue_state.read_bytes())
     assert_recorded("overdue.json", (paths.runtime_dir / "overdue.json").read_bytes())
@@ -355,7 +358,7 @@ def test_failures_of_recurring_tasks_are_written_as_in_golden_file(machine, path
 
 def test_failures_of_recurring_tasks_are_parsed_from_golden_file(machine, paths):
     install_recording("overdue.json", paths.overdue_state)
-    assert make_feature(loader.OverdueTasksFeature, machine).failures == examples.OVERDUE
+    assert make_feature(loader.OverdueTasksFeature, machine).newest.value == examples.OVERDUE
 
 
 def test_ignored_lease_is_stored_in_the_words_that_released_agents_compare(machine, paths):
@@ -363,7 +366,7 @@ def test_ignored_lease_is_stored_in_the_words_that_released_agents_compare(machi
         "Apache would serve probe.html after its lease: apache.conf is overridden or missing, or"
         " its time zone is not UTC"
     )
-    message = loader.LEASE_IGNORED_REASON.message
+    message = loader.LEASE_IGNORED_REASON
     make_feature(loader.ApacheCheckFeature, machine).save_problem(message)
     assert (paths.runtime_dir / "unserved").read_text() == stored
     assert make_feature(loader.ApacheCheckFeature, machine).confirmed_problem == message
@@ -384,8 +387,9 @@ def test_os_patching_progress_is_parsed_from_golden_file(paths):
 
 def report_cycle(machine, state, markers):
     outcome = make_outcome(machine, state, markers)
-    from_features = {"warning": "a warning", "overdue": {"orders": "no orders", "updates": ""}}
-    loader.report_cycle(machine, outcome, from_features, None)
+    from_features = {"overdue": {"orders": "no orders", "updates": ""}}
+    warnings = [loader.NodeWarning("unit_failed", "a warning", "")]
+    machine.reporter.report_cycle(outcome, from_features, warnings)
 
 
 @pytest.fixture
@@ -399,7 +403,7 @@ def busy_machine(machine, paths, monkeypatch):
     (paths.releases_dir / "17").mkdir(parents=True)
     request = {"asked": "drain node3", "signed_by": "alice"}
     (paths.releases_dir / "17/request.json").write_text(json.dumps(request))
-    machine.edited_file_warning = "somebody edited loader.service"
+    machine.node.edited_file_warning = "somebody edited loader.service"
     machine.peer_client.last_errors["node3"] = "status 403"
     machine.peer_client.round_trip_seconds["node2"] = 0.012
     return machine
@@ -427,7 +431,7 @@ def test_status_and_metrics_match_golden_files_after_agent_failure(paths):
 def test_failover_history_matches_golden_file(busy_machine, paths):
     report_cycle(busy_machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
     # The wall clock is set, a release arrives, and node1 takes over from the silent node2.
-    busy_machine.context = busy_machine.context._replace(generation=18)
+    busy_machine.node.context = busy_machine.node.context._replace(generation=18)
     state = dataclasses.replace(examples.STATE, wall_offset_seconds=1_789_994_900.25)
     report_cycle(busy_machine, state, {})
     # The lease of node1 expires.
@@ -436,10 +440,11 @@ def test_failover_history_matches_golden_file(busy_machine, paths):
     assert paths.history_page.read_bytes() == paths.history.read_bytes()
 
 
-def test_history_entry_matches_golden_file():
+def test_history_entry_matches_golden_file(paths):
     line = loader.format_history_line("check", examples.WALL_SECONDS, examples.HISTORY_ENTRY)
     assert_recorded("history-entry.jsonl", line.encode())
-    assert loader.parse_last_history_context(line) == examples.HISTORY_ENTRY
+    paths.history.write_text(line)
+    assert loader.read_history_context(paths) == examples.HISTORY_ENTRY
 
 
 # Requests to other services

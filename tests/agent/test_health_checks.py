@@ -185,11 +185,13 @@ def test_non_executable_health_check_only_causes_warning(world):
     (checks / "disk").chmod(0o644)
     (checks / "notes").write_text("what the checks are for\n")
     world.run()
-    output_file = "the health check disk is not executable; run `chmod 755` on the file"
+    world.run()
     assert world.is_active
     assert world.read_status()["unfit"] == ""
-    assert world.read_status()["warning"] == output_file
-    assert output_file in world.run("check").errors
+    (warning,) = world.read_status()["warnings"]
+    assert warning["code"] == "health_check_not_run"
+    assert f"chmod 755 {checks / 'disk'}" in warning["remedy"]
+    assert warning["remedy"] in world.run("check").errors
 
 
 @pytest.mark.parametrize(("unhealthy", "stays"), [("stay", True), ("stop", False)])

@@ -126,7 +126,7 @@ def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
 
 def test_history_is_trimmed_without_losing_recent_role_changes(world):
     world.run()
-    context = loader.parse_last_history_context(world.paths.history.read_text())._replace(
+    context = loader.read_history_context(world.paths)._replace(
         unfit_reason=loader.parse_reason("x" * 300)
     )
     now = loader.time.time()
@@ -149,10 +149,10 @@ def test_agent_tolerates_corrupt_history_file(world, content):
 def test_history_records_every_role_change_within_one_election_round(world):
     world.run()
     state = loader.load_state(world.paths, world.timing)
-    context = loader.parse_last_history_context(world.paths.history.read_text())
+    context = loader.read_history_context(world.paths)
     history = loader.HistoryRecorder(world.paths, state)
     now = loader.time.time()
-    history.probe_changes = [
+    probe_changes = [
         loader.ProbeRemoval(now, loader.parse_reason("node2 ranks higher in the election")),
         loader.ProbeCreation(now + 1, 99),
         loader.ProbeRemoval(now + 2, loader.parse_reason("it")),
@@ -163,7 +163,9 @@ def test_history_records_every_role_change_within_one_election_round(world):
         loader.CycleView(None),
         loader.parse_reason("it is passive"),
     )
-    history.record_cycle(world.read_status() | {"role": "passive", "active": ""}, outcome)
+    history.record_cycle(
+        world.read_status() | {"role": "passive", "active": ""}, outcome, probe_changes
+    )
     assert [(line["active"], line["term"]) for line in read_history(world)[1:]] == [
         ("", context.term),
         ("node1", 99),

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.node_warnings import list_codes
 
 WEB = "web.service"
 TIMER = "nightly.timer"
@@ -59,7 +60,8 @@ def test_queued_start_of_blocked_job_is_cancelled_before_unblocking(world, monke
 def test_failed_timer_job_only_causes_warning():
     status = evaluate(timer={"Requires": JOB}, job={"ActiveState": "failed"})
     assert status.failed_units == ()
-    assert status.warnings == (f"{JOB} has failed",)
+    assert list_codes(status) == ["unit_failed"]
+    assert JOB in status.warnings[0].message
 
 
 WORKING = {

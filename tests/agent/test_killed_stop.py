@@ -6,6 +6,7 @@ import os
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 
 KILLED_REDIS = "active.slice stop_seconds\nredis.service stop_seconds\nredis.service lease\n"
@@ -35,7 +36,7 @@ def test_status_warns_about_killed_unit_for_one_day(node):
     message = report_kill(node)
     run_periods(node, 2)
     status = node.read_status()
-    assert status["warning"] == status["killed_stop"] == message
+    assert read_warnings(node)["stop_killed"]["message"] == status["killed_stop"] == message
     assert status["codes"]["killed_stop"] == {"code": "stop_killed", "unit": "redis.service"}
     lines = map(json.loads, node.paths.history_page.read_text().splitlines())
     assert [line["reason"] for line in lines if line["event"] == "killed"] == [message]

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
+from agent.application import manifest
 from agent.config.decryption import decrypt_bytes
 from agent.config.release import Application
-from agent.features.application import manifest
 from agent.util.background import BackgroundTasks
 from agent.util.commands import CommandTimeoutError
 from agent.util.paths import Paths

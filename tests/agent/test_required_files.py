@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE, has_outdated_secrets
-from agent.features.required_files import describe_missing_files, list_required_files
+from agent.features.required_files import find_missing_files
 from agent.util.paths import Paths
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.test_apache_restart import run_until_warning_changes
@@ -24,10 +24,8 @@ def write_files(root, files):
 def find_missing_paths(root, files):
     write_files(root, {f"{WANTS}/billing@eu.service": "", **files})
     paths = Paths(str(root))
-    message = describe_missing_files(paths, *list_required_files(paths))
-    if message is None:
-        return []
-    return [word.rstrip(",") for word in message.split() if word.startswith("/")]
+    words = [word for warning in find_missing_files(paths) for word in warning.message.split()]
+    return [word.rstrip(",") for word in words if word.startswith("/")]
 
 
 @pytest.mark.parametrize(

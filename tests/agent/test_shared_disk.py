@@ -51,7 +51,10 @@ def test_shared_disk_warnings_are_shown_to_operator(world, monkeypatch):
     world.join_unit(loader.DISK_UNIT)
     (world.root / DISK_WARNINGS_PATH.relative_to("/")).write_text("shop is 543\ndrop is 547\n")
     world.run()
-    assert world.read_status()["warning"] == "shop is 543; drop is 547"
+    assert [each["message"] for each in world.read_status()["warnings"]] == [
+        "shop is 543",
+        "drop is 547",
+    ]
     assert refreshes == ["refresh"]
 
     write_program(world.bin_dir / "apache2ctl", "exit 0")

@@ -5,6 +5,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.agent.support import loader
+from tests.agent.support.node_warnings import list_codes
 
 FRAGMENTS = ["\n", "\n\n", "\r\n", "=", " ; ", " }", "{ path=", "Id=other.service", "\u2028"]
 FRAGMENTS += ["\nActiveState=failed\n", "ExecStart=", " ; pid=0"]
@@ -51,7 +52,7 @@ def test_unparsable_systemctl_output_gives_unknown_state_and_warning(world, monk
     monkeypatch.setattr(loader, "run_systemd_command", lambda *_: output)
     status = loader.refresh_service_status(world.paths, ("web.service",))
     assert status.state == "unknown"
-    assert status.warning_text == "the output of `systemctl show` could not be parsed"
+    assert list_codes(status) == ["systemd_unparsable"]
 
 
 @pytest.mark.parametrize(

@@ -101,22 +101,37 @@ def test_stopped_service_gets_start_command_and_no_firewall_advice(cluster):
     assert "firewall" not in output
 
 
-def test_manually_stopped_service_gets_one_start_command_and_no_log_advice(cluster):
+@pytest.mark.parametrize("is_old_agent", [False, True])
+def test_manually_stopped_service_gets_one_start_command_and_no_log_advice(cluster, is_old_agent):
     cause = {"code": "service_ended", "unit": "shop.service"}
     codes = {
         "outage": {"code": "unserved", "node": "node1", "cause": cause},
         "reason": {"code": "active", "cause": cause},
     }
     warning = describe_manual_stop(["mail.service", "shop.service"])
-    cluster.set_status("node1", "active", outage="some text", warning=warning, codes=codes)
+    fields = {"warning": str(warning)} if is_old_agent else {"warnings": [to_json(warning)]}
+    cluster.set_status("node1", "active", outage="some text", codes=codes, **fields)
     output = read_status(cluster)
     assert "`sudo systemctl start mail.service shop.service`" in output
     assert output.count("systemctl start") == 1
     assert "journalctl" not in output
 
 
+def test_each_warning_is_shown_whole_with_its_remedy(cluster):
+    warnings = [
+        {"code": "unit_failed", "message": f"{name} {'failed ' * 60}", "remedy": f"repair {name}"}
+        for name in ("mail.service", "shop.service")
+    ]
+    cluster.set_status("node2", "passive", warning="both as one text", warnings=warnings)
+    output = read_status(cluster)
+    assert "repair mail.service" in output
+    assert "repair shop.service" in output
+    assert "both as one text" not in output
+    assert len(cluster.fetch_view()["nodes"][1]["warnings"]) == 2
+
+
 def test_every_hint_is_for_a_documented_code_and_uses_its_documented_fields():
-    manual = (CHECKOUT_DIR / "docs/monitoring.md").read_text()
+    manual = (CHECKOUT_DIR / "docs/monitoring.md").read_text().partition("## Reason codes")[2]
     rows = dict(re.findall(r"^\| `(\w+)` \|([^|]*)\|", manual, re.MULTILINE))
     for code in HINT_BY_CODE:
         fields = dict.fromkeys(set(re.findall(r"\w+", rows[code])) - {"cause"}, "x")

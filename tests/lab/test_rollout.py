@@ -82,9 +82,7 @@ class Rollout:
         for path in CHECKOUT_DIR.glob("*.*"):
             if path.is_file():
                 shutil.copy(path, self.checkout)
-        self.edit(
-            self.checkout / "agent/features/application/trial.py", "100.0", f"{TRIAL_SECONDS}.0"
-        )
+        self.edit(self.checkout / "agent/application/trial.py", "100.0", f"{TRIAL_SECONDS}.0")
         unit = self.folder / "billing-answers.service"
         for default, quick in (("--max-time 5", "--max-time 1"), ("sleep 5", "sleep 1")):
             self.edit(unit, default, quick)

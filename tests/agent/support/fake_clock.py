@@ -108,29 +108,17 @@ def without_timeout(run_command):
     return lambda *args, **options: run_command(*args, **(options | {"timeout_seconds": LONG}))
 
 
-def track_request(task, clock, error_type):
-    """Wrap a task so that it stops counting as pending if it kills its thread."""
-
-    def run_task(session):
-        try:
-            return task(session)
-        except error_type:
-            raise
-        except BaseException:
-            clock.add_pending_requests(-1)
-            raise
-
-    return run_task
-
-
-def make_queue_class(clock, error_type):
+def make_queue_class(clock):
     """Return a `SimpleQueue` class for tasks and results that times out on `clock`."""
 
     class Queue(queue.SimpleQueue):
         def put(self, item):
-            if callable(item):
+            # The main thread sends None to end a worker. A worker may return it as a result.
+            if item is None and threading.current_thread() is threading.main_thread():
+                super().put(item)
+            elif callable(item):
                 clock.add_pending_requests(1)
-                super().put(track_request(item, clock, error_type))
+                super().put(item)
             else:
                 super().put(item)
                 clock.add_pending_requests(-1)
@@ -162,6 +150,4 @@ def install_clock(agent, clock):
     patched.time = clock
     patched.run_command = without_timeout(agent.run_command)
     patched.decrypt_bytes = without_timeout(agent.decrypt_bytes)
-    patched.queue = SimpleNamespace(
-        SimpleQueue=make_queue_class(clock, agent.RequestError), Empty=queue.Empty
-    )
+    patched.queue = SimpleNamespace(SimpleQueue=make_queue_class(clock), Empty=queue.Empty)

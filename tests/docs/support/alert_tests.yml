@@ -177,3 +177,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, instance: "1" }
             exp_annotations: { summary: "c: the shared disk is 91 % full" }
+
+  - name: NodeWarning fires only for a warning that needs a person
+    interval: 1m
+    input_series:
+      - { series: 'active_passive_warning{cluster="c", instance="1", code="task_failed", notify="true"}', values: "1x20" }
+      - { series: 'active_passive_warning{cluster="c", instance="2", code="stopped_by_hand", notify="false"}', values: "1x20" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: NodeWarning }
+      - eval_time: 15m
+        alertname: NodeWarning
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, instance: "1", code: task_failed, notify: "true" }
+            exp_annotations: { summary: "c: 1 has the warning task_failed" }

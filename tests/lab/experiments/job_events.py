@@ -57,7 +57,7 @@ def observe_jobs(term, has_successor):
     return {
         "state": service.state,
         "faults": [*service.failed_units, *service.stopped_units],
-        "warnings": [text for text in service.warnings if "was interrupted" not in text],
+        "warnings": [each.code for each in service.warnings if each.code != "job_interrupted"],
         "running": service.running_jobs,
         "awaited": job_wait.jobs if job_wait else [],
         "missed": missed,

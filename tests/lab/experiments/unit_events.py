@@ -69,7 +69,8 @@ def run_cycle(role):
     units = loader.query_units(known, start_allowed=paths.start_allowed_flag.exists())
     record = loader.read_service_record(paths)
     service = loader.evaluate_service(units, record)
-    readiness = loader.ServiceReadinessFeature(executor, loader.BackgroundTasks(), 0.0)
+    facts = loader.collect_node_facts(executor)
+    readiness = loader.ServiceReadinessFeature(facts, loader.BackgroundTasks(), 0.0)
     readiness.unguarded_reason = None
     readiness.save_managed_units(service.managed_units)
     readiness.reloader.result(20)

@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo
 
 from agent.config.settings import AgentSettings
 from agent.config.timing import compute_max_failover_seconds, derive_timing
-from agent.runtime.history import MAX_HISTORY_BYTES
+from agent.reporting.history import MAX_HISTORY_BYTES
 from agent.util.clocks import format_utc
 from deploy.cli.lab import lab_command
 from deploy.cluster.settings import Settings

@@ -28,6 +28,8 @@ class Executor(SystemdQueries):
         """Take the time to write status.json, and end the excuse for an overlap after a pause."""
         node = process.node
         process.cycle_result = cycle_result
+        # On a node, these errors would only be warnings. No simulated fault may cause one.
+        assert not self.agent.TASK_ERRORS.current
         # Without a quorum, the node cannot learn what it has missed.
         node.cycles_since_pause += cycle_result.view.had_quorum
         # One complete cycle has passed since the pause.

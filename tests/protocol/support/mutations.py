@@ -968,7 +968,7 @@ EXECUTOR = by_name(
         name="a demotion leaves Apache's deadline",
     ),
     Mutation(
-        "demote_node",
+        "remove_probe",
         "(paths.probe, paths.staged_probe)",
         "(paths.probe,)",
         name="a demotion leaves the staged probe",

@@ -282,7 +282,7 @@ class Agent05:
             "job": next(iter(status.running_jobs), ""),
             "restarted": ", ".join(status.restarted_units),
             "restarts": status.restart_count,
-            "warning": status.warning_text,
+            "warning": "; ".join(map(str, status.warnings)),
             "units": None if managed is None else "".join(f"{u.to_line()}\n" for u in managed),
             "by_hand": " ".join(status.manually_stopped_units),
             "timed": " ".join(status.eager_job_units),

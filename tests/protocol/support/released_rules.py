@@ -127,7 +127,7 @@ class ReleasedApplications:
     def __init__(self, rules, machine, until):
         self.rules = rules
         self.adapter = rules.adapter
-        self.executor = machine
+        self.node = machine
         self.old_machine = namespace(
             {
                 "paths": rules.old_paths(machine.paths),
@@ -148,8 +148,8 @@ class ReleasedApplications:
 
     def call_old(self, name, *args):
         """Call a method of the feature, with the machine as the simulator has left it."""
-        release = self.rules.old_release(self.executor.release)
-        vars(self.old_machine).update({"release": release, "role": self.executor.role})
+        release = self.rules.old_release(self.node.release)
+        vars(self.old_machine).update({"release": release, "role": self.node.role})
         return get(self.feature, name)(*args)
 
     @property

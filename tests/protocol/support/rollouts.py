@@ -118,11 +118,11 @@ class RolloutCluster(PatchingCluster):
             facts = {"release": node.current_release, "context": self.contexts[node.name]}
             facts["settings"] = AGENT.AgentSettings()
             machine = SimpleNamespace(paths=self.paths[node.name], **facts)
-            background = SimpleNamespace(create_worker=ImmediateWorker)
+            background = SimpleNamespace(create_worker=lambda _: ImmediateWorker())
             until = time.monotonic() + 60
             feature = self.get_rules(node.name).ApplicationUpdateFeature(machine, background, until)
             cached = self.features[node.name] = node.run, feature
-        cached[1].executor.role = node.state.role if node.state else ""
+        cached[1].node.role = node.state.role if node.state else ""
         return cached[1]
 
     def _build_context(self, node):
@@ -132,7 +132,7 @@ class RolloutCluster(PatchingCluster):
         context = with_status(
             context, unfit_reason=unfit, is_canary=False, rollout_step=AGENT.RolloutStep()
         )
-        self.get_feature(node).executor.release = node.current_release
+        self.get_feature(node).node.release = node.current_release
         self.contexts[node.name] = self.get_feature(node).before_cycle(context)
         return self.contexts[node.name]
 

@@ -1,45 +1,22 @@
 """Keeps a node passive until its application is installed and can only run while active."""
 
 import contextlib
-import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
+from agent.application.setup_result import find_setup_problem
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
-from agent.runtime.feature import Feature
+from agent.runtime.feature import FitnessCheck
 from agent.service.records import find_unguarded_unit, known_units, linked_units
 from agent.service.status import ManagedUnit
 from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic
-from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.systemctl import try_systemctl
 
 
-def find_setup_problem(paths: Paths) -> Reason | None:
-    """Return why setup.sh has not finished installing the application, or None if all is well.
-
-    If the setup failed, the reason's field `file` names the application file that caused it.
-    """
-    has_application = (paths.config_dir / "setup.sha256").exists()
-    if not has_application or (paths.config_dir / "setup.done").exists():
-        return None
-    reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
-    if reason.startswith(SECRETS_FAILURE_PREFIX):
-        return Reason("setup_failed", reason, file=SECRET_NAMES_FILE)
-    # Old versions of setup.sh wrote program output to this file, and that may contain secrets. The
-    # reason is published, so accept only the known format.
-    failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
-    if not failure:
-        return Reason("setup_unfinished", "the setup script has not succeeded yet")
-    if failure[2] in ("3", "7"):  # `systemctl is-active` and `curl` exit so if a service is down.
-        reason += "; the script must not expect the service to run, as it is off on passive nodes"
-    return Reason("setup_failed", reason, file=failure[1])
-
-
-class ServiceReadinessFeature(Feature):
+class ServiceReadinessFeature(FitnessCheck):
     """Marks this node as unfit for the active role while its application is not ready."""
 
     has_reloaded = False  # Whether this main loop pass has requested a daemon-reload.
@@ -51,15 +28,15 @@ class ServiceReadinessFeature(Feature):
 
     def start_run(self) -> None:
         """Create the worker that runs `systemctl daemon-reload`."""
-        self.reloader: BackgroundWorker[None] = self.executor.systemd_tasks.create_worker()
+        self.reloader: BackgroundWorker[None] = self.create_worker()
 
-    def find_problem(self) -> Reason | None:
+    def find_readiness_problem(self) -> Reason | None:
         """Return why the application is not ready to run on this node, or None if it is.
 
         The setup script must have finished, and every unit of the service must be guarded, which
         means that it cannot start on a passive node.
         """
-        service_units = self.executor.context.service.units
+        service_units = self.node.context.service.units
         # The reason starts out as "not known yet", so the first call always checks. The check is
         # repeated until it passes, because a reload of systemd may fix the problem.
         if self.unguarded_reason:
@@ -75,9 +52,14 @@ class ServiceReadinessFeature(Feature):
         message = f"{unit} was just added to the service, and the agent has not loaded it yet"
         return Reason("unit_is_new", message, unit=unit)
 
+    def find_problems(self) -> Iterator[Reason]:
+        """Yield why the application is not ready to run on this node, if it is not."""
+        if reason := self.find_readiness_problem():
+            yield reason
+
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Mark this node as unfit if its application is not ready."""
-        reason = context.problems.unfit_reason or self.find_problem()
+        reason = context.problems.unfit_reason or self.find_readiness_problem()
         return context._replace(problems=context.problems._replace(unfit_reason=reason))
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
@@ -88,7 +70,6 @@ class ServiceReadinessFeature(Feature):
         result holds the `setup` entry of status.json.
         """
         service = result.view.observation.service
-        self.warning = service.warning_text
         # None means that systemd has not reported the units.
         if service.managed_units is not None:
             with contextlib.suppress(OSError):  # The next cycle tries again.
@@ -127,7 +108,7 @@ class ServiceReadinessFeature(Feature):
         request to make it active) clears the list.
         """
         context = result.context
-        release = self.executor.release
+        release = self.node.release
         # The file holds the expiry time of the last switchover, followed by the unit names. The
         # time tells a new switchover from one that was already in effect when the units were
         # stopped.

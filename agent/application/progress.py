@@ -1,8 +1,8 @@
 """Describe a node's progress with a new application version, for its status page."""
 
+from agent.application.installation import find_version_setup_problem, is_version_installed
+from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.release import Application
-from agent.features.application.installation import find_version_setup_problem, is_version_installed
-from agent.features.application.state import ApplicationStage, ApplicationState
 from agent.protocol.context import ClusterContext
 from agent.protocol.rollout import RolloutState, RolloutStep
 from agent.protocol.rollout_reason import describe_rollout_reason

@@ -2,22 +2,25 @@
 
 import contextlib
 import json
-import logging
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.state import ElectionState
 from agent.rules.effects import CycleResult
 from agent.rules.votes import compute_lease_expiry
-from agent.util.clocks import format_utc
-from agent.util.files import read_optional_text, write_atomic
+from agent.runtime.executor import ProbeCreation, ProbeRemoval
+from agent.util.clocks import format_utc_ms
+from agent.util.files import write_atomic
 from agent.util.json_codec import OPTIONAL_REASON, from_json, to_json, values_by_key
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields
 
 HISTORY_RETENTION_SECONDS = 90 * 86_400
 MAX_HISTORY_BYTES = 500_000
+# The agent writes only ASCII. A line may follow other bytes, such as the zeros of a power cut.
+HISTORY_LINE_PATTERN = re.compile(rb'\{"at": "[ -~]*\}(?=\r?$)', re.MULTILINE)
 
 
 class HistoryContext(NamedTuple):
@@ -31,25 +34,6 @@ class HistoryContext(NamedTuple):
     refusal_reason: Annotated[Reason | None, "refused", OPTIONAL_REASON] = None
     # This says why the node cannot take the active role.
     unfit_reason: Annotated[Reason | None, "unfit", OPTIONAL_REASON] = None
-
-
-class ProbeCreation(NamedTuple):
-    """The moment at which this node began to serve the probe."""
-
-    created_at: float  # By the wall clock.
-    term: int
-
-
-class ProbeRemoval(NamedTuple):
-    """The moment at which this node gave up or lost the active role."""
-
-    removed_at: float | None  # By the wall clock; None if the probe was gone already.
-    reason: Reason
-
-
-def format_utc_ms(wall_seconds: float) -> str:
-    """Format a Unix timestamp as an ISO 8601 time in UTC, with milliseconds."""
-    return f"{format_utc(wall_seconds)[:-1]}.{int(wall_seconds % 1 * 1000):03}Z"
 
 
 def trim_history(lines: list[str]) -> list[str]:
@@ -69,11 +53,24 @@ def trim_history(lines: list[str]) -> list[str]:
     return kept[::-1]
 
 
-def parse_last_history_context(text: str) -> HistoryContext:
-    """Return the state in the last line of a history, or an empty state if it cannot be parsed."""
-    with contextlib.suppress(ValueError, TypeError, KeyError, IndexError):
-        context: HistoryContext = from_json(HistoryContext, json.loads(text.splitlines()[-1]))
-        return context
+def read_history_lines(paths: Paths) -> list[str]:
+    """Return the lines of the history file, without any that a crash or a bad disk has damaged.
+
+    Raises `OSError` if the file exists but cannot be read, so that it is not overwritten.
+    """
+    try:
+        data = paths.history.read_bytes()
+    except FileNotFoundError:
+        return []
+    return [line.decode() + "\n" for line in HISTORY_LINE_PATTERN.findall(data)]
+
+
+def read_history_context(paths: Paths) -> HistoryContext:
+    """Return the state in the last intact line of the history, or an empty state."""
+    for line in reversed(read_history_lines(paths)):
+        with contextlib.suppress(ValueError, TypeError, KeyError, RecursionError):
+            context: HistoryContext = from_json(HistoryContext, json.loads(line))
+            return context
     return HistoryContext()
 
 
@@ -83,10 +80,14 @@ class HistoryRecorder:
     def __init__(self, paths: Paths, state: ElectionState) -> None:
         self._paths = paths
         self._last_state = state
-        self._context = parse_last_history_context(read_optional_text(paths.history) or "")
-        self.probe_changes: list[ProbeCreation | ProbeRemoval] = []  # In the current cycle.
+        self._context = read_history_context(paths)
 
-    def record_cycle(self, status: dict[str, Any], result: CycleResult) -> None:
+    def record_cycle(
+        self,
+        status: dict[str, Any],
+        result: CycleResult,
+        probe_changes: Iterable[ProbeCreation | ProbeRemoval],
+    ) -> None:
         """Append a history line for each change since the previous election cycle.
 
         `status` is the content of `status.json`. Role and release lines are written only if the
@@ -95,19 +96,13 @@ class HistoryRecorder:
         current = self._build_context(status, result)
         lines = list(self._report_clock_step(current, result.state))
         if current != self._context:
-            lines.extend(self._report_role_changes(current, status, result))
+            lines.extend(self._report_role_changes(current, status, result, probe_changes))
             lines.extend(self._report_release_and_fitness(current, status["release"]))
         self._last_state = result.state
         self._context = current
-        self.probe_changes = []
         # Another program may have deleted the published copy from the document root.
         if lines or not self._paths.history_page.exists():
             append_history(self._paths, lines)
-
-    def record_event(self, event: str, timestamp: float, reason: Reason) -> None:
-        """Append a history line for an event that does not change the node's state."""
-        line = format_history_line(event, timestamp, self._context, {"reason": reason})
-        append_history(self._paths, [line])
 
     def _build_context(self, status: dict[str, Any], result: CycleResult) -> HistoryContext:
         """Extract the state that the history tracks from the content of `status.json`."""
@@ -139,7 +134,11 @@ class HistoryRecorder:
             )
 
     def _report_role_changes(
-        self, current: HistoryContext, status: dict[str, Any], result: CycleResult
+        self,
+        current: HistoryContext,
+        status: dict[str, Any],
+        result: CycleResult,
+        probe_changes: Iterable[ProbeCreation | ProbeRemoval],
     ) -> Iterator[str]:
         """Yield a history line for each time that a node became active or stopped being active.
 
@@ -153,7 +152,7 @@ class HistoryRecorder:
         previous = self._context
         node_name = current.node
         votes = {name: status[name] for name in ("reachable", "needed", "lease_seconds")}
-        for change in self.probe_changes:
+        for change in probe_changes:
             # This node stopped being active.
             if isinstance(change, ProbeRemoval):
                 yield from self._report_term_end(
@@ -306,23 +305,28 @@ def format_history_line(
 
 
 def append_history(paths: Paths, lines: list[str]) -> None:
-    """Append lines to the history file and its published copy, and drop the oldest lines."""
+    """Append lines to the history file and its published copy, and drop the oldest lines.
+
+    Raises `OSError`.
+    """
     # Every line starts with its time in ISO 8601, so comparing lines as text compares their times.
     cutoff = '{"at": "' + format_utc_ms(time.time() - HISTORY_RETENTION_SECONDS)
-    stored_lines = (read_optional_text(paths.history) or "").splitlines(keepends=True)
-    recent_lines = [line for line in stored_lines if line >= cutoff]
+    recent_lines = [line for line in read_history_lines(paths) if line >= cutoff]
     text = "".join(trim_history(recent_lines + lines))
-    try:
-        if lines:
-            write_atomic(paths.history, text, sync=True)
-        write_atomic(paths.history_page, text)
-    except OSError as error:
-        logging.error("Could not write %s: %s", error.filename, error.strerror)
+    if lines:
+        write_atomic(paths.history, text, sync=True)
+    write_atomic(paths.history_page, text)
+
+
+def record_history_event(paths: Paths, event: str, timestamp: float, reason: Reason) -> None:
+    """Append a history line for an event that does not change the node's state."""
+    line = format_history_line(event, timestamp, read_history_context(paths), {"reason": reason})
+    append_history(paths, [line])
 
 
 def record_run_failure(paths: Paths, error_message: str) -> None:
     """Record in the history that an error ended this node's active term, if it was active."""
-    context = parse_last_history_context(read_optional_text(paths.history) or "")
+    context = read_history_context(paths)
     # The last history line shows whether this node was active. An empty history names no node.
     if not context.node or context.node != context.active_node:
         return

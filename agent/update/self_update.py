@@ -4,33 +4,38 @@ An update is on trial at first: it is rolled back unless the agent completes two
 """
 
 import contextlib
-import logging
 import shutil
 import time
-from functools import partial
+
+import requests
 
 from agent.config.keys import read_keys, write_keys
 from agent.config.release import Release, load_current_release
 from agent.protocol.local_status import UpdateKind
 from agent.protocol.marker import compute_key_id
-from agent.rules.effects import CycleResult
+from agent.rules.effects import CycleResult, find_unfit_reason
 from agent.rules.update_order import find_update_due_reason
-from agent.runtime.executor import EffectExecutor
-from agent.runtime.os_patching import advance_patching, read_patch_progress
-from agent.runtime.status_page import find_unfit_reason
 from agent.update.install import start_installer
-from agent.update.release_client import ReleaseSyncResult, fetch_new_release, sync_release
+from agent.update.os_patching import advance_patching
+from agent.update.release_client import (
+    ReleaseClient,
+    ReleaseSyncResult,
+    fetch_new_release,
+    sync_release,
+)
 from agent.update.trial import (
+    RELEASE_CHECK_TASK,
+    UPDATE_TASK,
     extend_trial,
-    fail_trial_on_file_conflict,
     find_build_rejection,
+    has_new_task_errors,
     read_trial_id,
     record_good_trial_run,
     replace_agent,
 )
 from agent.util.background import BackgroundTasks, BackgroundWorker
-from agent.util.clocks import read_raw_clock
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS
+from agent.util.containment import TASK_ERRORS
 from agent.util.files import hash_file, read_optional_text
 from agent.util.paths import Paths
 
@@ -46,23 +51,36 @@ class SelfUpdater:
         self, paths: Paths, url: str, background: BackgroundTasks, run_deadline: float
     ) -> None:
         self.paths = paths
-        self.background = background
+        self.url = url
         self.run_deadline = run_deadline  # This is a value of `time.monotonic()`.
         self.can_poll = False  # The last request succeeded, and no other one is pending.
+        self.trial_id = ""
+        self.last_good_trial_id: str | None = None
+        self.initial_release: Release | None = None
+        self.first_request: BackgroundWorker[ReleaseSyncResult] = background.create_worker(
+            RELEASE_CHECK_TASK
+        )
+        self.later_requests: BackgroundWorker[ReleaseSyncResult] = background.create_worker(
+            RELEASE_CHECK_TASK
+        )
+
+    def start_run(self) -> None:
+        """Load the state of any trial, and start the run's first check for a new release."""
+        paths = self.paths
         self.trial_id = read_trial_id(paths)
         self.last_good_trial_id = read_optional_text(paths.trial_good_run)
         # Only a successful main loop pass writes this file again.
         paths.trial_good_run.unlink(missing_ok=True)
         self.initial_release = load_current_release(paths)
-        self.first_request: BackgroundWorker[ReleaseSyncResult] = background.create_worker()
-        self.later_requests: BackgroundWorker[ReleaseSyncResult] = background.create_worker()
-        self.fetch_new_release = partial(
-            fetch_new_release, url=url, paths=paths, run_deadline=run_deadline
-        )
-        if url:
-            self.first_request.submit(
-                partial(sync_release, url=url, paths=paths, run_deadline=run_deadline)
-            )
+        if self.url:
+            self.first_request.submit(self._check_first_release)
+
+    def _check_first_release(self, session: requests.Session) -> ReleaseSyncResult:
+        """Check for a new release. An agent on trial also shows that it could accept one."""
+        result = sync_release(session, self.url, self.paths, self.run_deadline)
+        if self.trial_id:
+            ReleaseClient(session, self.url, self.paths, self.run_deadline).rehearse_acceptance()
+        return result
 
     def may_have_new_release(self) -> bool:
         """Return whether a background check may have stored a new release since the last call."""
@@ -76,7 +94,9 @@ class SelfUpdater:
         """Check for a newer release in the background, unless this main loop pass is ending."""
         if self.can_poll and time.monotonic() + cycle_seconds < self.run_deadline:
             self.can_poll = False
-            self.later_requests.submit(self.fetch_new_release)
+            self.later_requests.submit(
+                lambda session: fetch_new_release(session, self.url, self.paths, self.run_deadline)
+            )
 
     def wait_for_release(self) -> None:
         """Wait briefly for the first check for a new release, which may be testing a new agent."""
@@ -91,15 +111,30 @@ class SelfUpdater:
         on a peer.
         """
         self.wait_for_release()
+        if load_current_release(self.paths) != self.initial_release:
+            self.install_current_agent()
+
+    def bypass_broken_update(self, result: CycleResult) -> None:
+        """Install the published agent directly if a bug in this one stops the normal update.
+
+        The node still waits for its turn, unless the bug also hides that an update is pending.
+        """
+        error = TASK_ERRORS.current.get(UPDATE_TASK)
+        if error is None or error.kind == "OSError" or result.state.has_role:
+            return
+        is_due = find_update_due_reason(result.context, result.view.markers, is_active=False)
+        if is_due or not result.context.software.pending_update:
+            self.install_current_agent()
+
+    def install_current_agent(self) -> None:
+        """Replace the agent with that of the stored release, if it differs. Raises `OSError`."""
         release = load_current_release(self.paths)
-        installed_build = hash_file(self.paths.agent_file)[:12]
-        if not release or release == self.initial_release or release.build == installed_build:
+        if not release or release.build == hash_file(self.paths.agent_file)[:12]:
             return
         # An update that is on trial is rolled back instead, and a rejected agent is not retried.
         if self.trial_id or find_build_rejection(self.paths, release.build):
             return
-        with contextlib.suppress(OSError):
-            replace_agent(release, self.paths)
+        replace_agent(release, self.paths)
 
     def record_trial_progress(self, *, saw_majority: bool, features_succeeded: bool) -> None:
         """Count this main loop pass towards keeping a newly installed agent, if it succeeded.
@@ -109,7 +144,8 @@ class SelfUpdater:
         (features).
         """
         self.wait_for_release()
-        if not self.trial_id:
+        # After an error, the trial is neither advanced nor extended, so it ends in a rollback.
+        if not self.trial_id or has_new_task_errors(self.paths):
             return
         with contextlib.suppress(OSError):
             has_checked_for_release = not self.first_request.is_pending
@@ -121,81 +157,41 @@ class SelfUpdater:
                 record_good_trial_run(self.trial_id, self.last_good_trial_id, self.paths)
 
 
-def rehearse_lease_expiry(executor: EffectExecutor) -> None:
-    """Test, after an agent or OS update, that this node would still be fenced if its agent hung.
-
-    Fencing is the job of the keeper, a separate process that deletes the load balancer's probe file
-    when the node's lease on the active role expires. The test takes a very short lease, which only
-    stages that file under another name, so no client is sent here. It raises `OSError` unless the
-    keeper deletes the staged file. Nothing is done unless an update is on trial (not yet
-    confirmed).
-    """
-    paths = executor.paths
-    if executor.context.software.on_trial:
-        # The new agent also fails its trial if its files would overwrite somebody else's.
-        fail_trial_on_file_conflict(paths, executor.outdated_files)
-    elif not read_patch_progress(paths).is_on_trial:
-        return
-    paths.keeper.unlink(missing_ok=True)  # The previous rehearsal may have left this file.
-    lease_seconds = 0.5
-    timeout_seconds = 3
-    executor.renew_lease(read_raw_clock() + lease_seconds, time.time() + lease_seconds)
-    deadline = time.monotonic() + timeout_seconds
-    while paths.staged_probe.exists():
-        if time.monotonic() > deadline:
-            raise OSError("the fencing test failed: the watchdog (keeper) ignored an expired lease")
-        time.sleep(0.05)
+def delete_old_releases(paths: Paths, generation: int) -> None:
+    """Delete the stored releases whose number is below `generation`. Raises `OSError`."""
+    for directory in paths.releases_dir.glob("*"):
+        if directory.name.isdecimal() and int(directory.name) < generation:
+            shutil.rmtree(directory)
 
 
-def prepare_next_run(executor: EffectExecutor, result: CycleResult) -> None:
-    """Retire old cluster keys, advance a pending agent or OS update, and delete old releases.
-
-    An `OSError` is logged, and the remaining steps are skipped.
-    """
-    paths = executor.paths
-    try:
-        retire_old_keys(executor, result)
-    except OSError as error:
-        logging.error("Could not delete the old cluster keys: %s", error)
-        return
-    try:
-        if executor.release:
-            pending = result.context.software.pending_update
-            if pending and pending.kind == UpdateKind.AGENT:
-                update_agent_if_due(executor, executor.release, result)
-            else:
-                advance_patching(paths, executor.release, result, find_unfit_reason(result))
-    except OSError as error:
-        logging.error("Could not update the agent or the operating system: %s", error)
-        return
-    try:
-        # Each stored release is in a directory that is named after its number (generation).
-        for directory in paths.releases_dir.glob("*"):
-            if directory.name.isdecimal() and int(directory.name) < executor.context.generation:
-                shutil.rmtree(directory)
-    except OSError as error:
-        logging.error("Could not delete old releases: %s", error)
-
-
-def retire_old_keys(executor: EffectExecutor, result: CycleResult) -> None:
+def retire_old_keys(paths: Paths, result: CycleResult) -> None:
     """Delete the older cluster keys once every peer reports that it has the newest key.
 
     There are several keys only during a key rotation. Each peer's marker (heartbeat) names the key
     that it is signed with. All peers must be reachable, because an absent one may have only an old
     key.
     """
-    keys = executor.context.keys
+    keys = result.context.keys
     markers = result.view.markers
-    if len(keys) < 2 or len(markers) != len(executor.context.peers):
+    if len(keys) < 2 or len(markers) != len(result.context.peers):
         return
     newest_key = keys[-1]
     if {marker.key_id for marker in markers.values()} == {compute_key_id(newest_key)}:
         # The keys are read again, because a new release may have added one.
-        stored_keys = read_keys(executor.paths)
-        write_keys(stored_keys[stored_keys.index(newest_key) :], executor.paths)
+        stored_keys = read_keys(paths)
+        write_keys(stored_keys[stored_keys.index(newest_key) :], paths)
 
 
-def update_agent_if_due(executor: EffectExecutor, release: Release, result: CycleResult) -> None:
+def advance_updates(paths: Paths, release: Release, result: CycleResult) -> None:
+    """Do the next step of a pending agent update, or else of the OS updates. Raises `OSError`."""
+    pending = result.context.software.pending_update
+    if pending and pending.kind == UpdateKind.AGENT:
+        update_agent_if_due(paths, release, result)
+    else:
+        advance_patching(paths, release, result, find_unfit_reason(result))
+
+
+def update_agent_if_due(paths: Paths, release: Release, result: CycleResult) -> None:
     """Do the next step of an agent update, if this node is passive and it is its turn.
 
     The first step replaces loader.py. A later call starts the installer, which updates the agent's
@@ -205,10 +201,9 @@ def update_agent_if_due(executor: EffectExecutor, release: Release, result: Cycl
         return
     if not find_update_due_reason(result.context, result.view.markers, is_active=False):
         return
-    paths = executor.paths
     # The agent is replaced only once the timer that would roll it back has been installed.
     rollback_timer = paths.agent_unit.parent / "undo.timer"
-    if release.build != executor.context.software.build and rollback_timer.exists():
+    if release.build != result.context.software.build and rollback_timer.exists():
         replace_agent(release, paths)
     else:
         start_installer(paths)

@@ -1,5 +1,6 @@
 """Publish the numbers from `status.json` as the page `metrics`, in the OpenMetrics text format."""
 
+import json
 import re
 from collections.abc import Mapping
 from datetime import datetime
@@ -8,6 +9,7 @@ from typing import Any
 
 from agent.protocol.marker import read_page
 from agent.util.files import write_atomic
+from agent.util.json_codec import to_json
 
 ROLE_METRICS_PATTERN = re.compile(
     r"^active_passive_(?:active|role_changes_total) (\d{1,9})$", re.MULTILINE
@@ -27,6 +29,7 @@ METRIC_HELP = {
     "served": "1 if this node sees an active node with a working service, otherwise 0",
     "updates_failed": "1 if OS updates failed on this node, otherwise 0. status.json has details",
     "overdue": "1 if a recurring task keeps failing, otherwise 0. status.json has details",
+    "warning": "1 for each code among this node's current warnings. status.json has the remedies",
     "disk_used_percent": "Used space on the shared disk in percent, reported by the active node",
     "role_changes": "Number of times that this node became active or passive since it booted",
 }
@@ -41,6 +44,11 @@ def count_role_changes(previous_page: str, *, is_active: bool) -> int:
         return 0
     was_active, changes = map(int, values)
     return changes if was_active == is_active else changes + 1
+
+
+def format_warning_labels(warning: Mapping[str, Any]) -> str:
+    """Return the labels of a warning's metric. `notify` says whether a person has to act."""
+    return f'{{code="{warning["code"]}",notify="{json.dumps(warning["notify"])}"}}'
 
 
 def compute_metrics(status: Mapping[str, Any], previous_page: str) -> dict[str, Any]:
@@ -70,6 +78,7 @@ def compute_metrics(status: Mapping[str, Any], previous_page: str) -> dict[str, 
         "served": not status.get("outage"),
         "updates_failed": status.get("updates_failed", False),
         "overdue": {f'{{what="{task}"}}': bool(message) for task, message in overdue.items()},
+        "warning": {format_warning_labels(each): 1 for each in to_json(status.get("warnings", []))},
     }
     if status.get("disk_used_percent") is not None:
         metrics["disk_used_percent"] = status["disk_used_percent"]

@@ -5,10 +5,10 @@ succeeded. So the nodes of such a cluster install a corrected version by themsel
 still untested afterwards, and gets its trial on the first node that becomes active.
 """
 
+from agent.application.installation import has_setup_started_recently, is_version_selected
+from agent.application.setup_result import find_setup_problem
+from agent.application.state import UNKNOWN_VERSION, ApplicationState
 from agent.config.release import Release
-from agent.features.application.installation import has_setup_started_recently, is_version_selected
-from agent.features.application.state import UNKNOWN_VERSION, ApplicationState
-from agent.features.service_readiness import find_setup_problem
 from agent.rules.application_rollout import find_newest_rollout_step
 from agent.rules.effects import CycleResult
 from agent.util.paths import Paths

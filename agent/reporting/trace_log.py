@@ -71,7 +71,7 @@ def format_role_verdict(local_name: str, result: CycleResult) -> str:
 def log_cycle_trace(executor: EffectExecutor, result: CycleResult) -> None:
     """Log each peer's connectivity, the quorum and the resulting role for one election cycle."""
     context = executor.context
-    addresses = executor.addresses
+    addresses = executor.node.addresses
     majority = context.majority
     for name, address in addresses.items():
         if name == context.node_name:
@@ -84,7 +84,7 @@ def log_cycle_trace(executor: EffectExecutor, result: CycleResult) -> None:
     count = len(reachable)
     comparison = "more than or equal to" if count >= majority else "less than"
     logging.info("Total reachable nodes %d is %s majority nodes %d", count, comparison, majority)
-    reachable_entries = [(name, dict(executor.nodes[name])) for name in reachable]
+    reachable_entries = [(name, dict(executor.node.nodes[name])) for name in reachable]
     logging.info("Filtered reachable ordered nodes %s", reachable_entries)
     logging.info("%s", format_role_verdict(context.node_name, result))
     logging.info("%s", result.reason)

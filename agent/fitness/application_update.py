@@ -3,20 +3,16 @@
 The active node coordinates: it issues rollout steps that say which node installs a version and
 which one, the canary, serves with it first (agent/rules/application_rollout.py). Each node follows
 these steps, and reports its own version and failures. This module connects the parts in
-agent/features/application/ to the agent's main loop.
+agent/application/ to the agent's main loop.
 """
 
 import contextlib
-import json
 import time
 from collections.abc import Mapping
 from typing import Any
 
-from agent.config.installed_secrets import read_setup_checksums
-from agent.config.release import Application, Release
-from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
-from agent.features.application.election import adjust_rank_for_application
-from agent.features.application.installation import (
+from agent.application.election import adjust_rank_for_application
+from agent.application.installation import (
     clear_application_failures,
     describe_forgotten_unit,
     find_application_error,
@@ -25,10 +21,10 @@ from agent.features.application.installation import (
     record_manual_installation,
     start_application_setup,
 )
-from agent.features.application.manifest import ManifestDecrypter
-from agent.features.application.progress import describe_rollout_progress
-from agent.features.application.recovery import should_replace_failed_first_version
-from agent.features.application.state import (
+from agent.application.manifest import ManifestDecrypter
+from agent.application.progress import describe_rollout_progress
+from agent.application.recovery import should_replace_failed_first_version
+from agent.application.state import (
     ApplicationStage,
     ApplicationState,
     accept_rollout_verdict,
@@ -37,11 +33,14 @@ from agent.features.application.state import (
     begin_trial_if_requested,
     init_application_state,
 )
-from agent.features.application.trial import (
+from agent.application.trial import (
     evaluate_application_trial,
     reset_application_trial,
     should_monitor_application,
 )
+from agent.config.installed_secrets import read_setup_checksums
+from agent.config.release import Application, Release
+from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
 from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import ApplicationStatus
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutState, RolloutStep
@@ -54,12 +53,14 @@ from agent.rules.application_rollout import (
 from agent.rules.effects import CycleResult
 from agent.rules.rollout_context import RolloutContext
 from agent.rules.update_order import find_peer_with_newer_release
-from agent.runtime.feature import Feature
+from agent.runtime.feature import FitnessCheck
 from agent.service.forgotten_units import find_forgotten_units
 from agent.util.background import BackgroundWorker
-from agent.util.files import write_atomic
-from agent.util.json_codec import read_json, to_json
+from agent.util.containment import contain
 from agent.util.reason import Reason
+from agent.util.state_file import StateFile
+
+ROLLOUT_TASK = "application_rollout"
 
 
 def get_active_term(result: CycleResult) -> int:
@@ -90,34 +91,32 @@ def choose_current_rollout_step(
     return decide_rollout_step(RolloutContext(step, blocked_seconds, release, application, result))
 
 
-class ApplicationUpdateFeature(Feature):
+class ApplicationUpdateFeature(FitnessCheck):
     """Follows the steps of an application rollout, and issues them while this node is active."""
 
     def start_run(self) -> None:
         """Load this node's rollout progress from application.json."""
-        saved_state = read_json(self.paths.application_state, ApplicationState)
-        self.state: ApplicationState = saved_state or ApplicationState()
+        self.saved = StateFile(self.paths.application_state, ApplicationState())
         self.decrypter = ManifestDecrypter(self.paths, self.background, self.run_deadline)
-        self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.background.create_worker()
+        self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.create_worker()
         self.has_scanned_units = False
         self.last_result: CycleResult | None = None
 
     @property
+    def state(self) -> ApplicationState:
+        """Return this node's rollout progress."""
+        return self.saved.value
+
+    @property
     def node_name(self) -> str:
         """Return the name of this node."""
-        return self.executor.context.node_name
+        return self.node.context.node_name
 
     @property
     def published_application(self) -> Application | None:
         """Return the application that the current release asks for, or None if it has none."""
-        release = self.executor.release
+        release = self.node.release
         return release.application if release else None
-
-    def save_state(self, state: ApplicationState) -> None:
-        """Write the rollout progress durably to disk if it has changed. Raises `OSError`."""
-        if state != self.state:
-            write_atomic(self.paths.application_state, json.dumps(to_json(state)), sync=True)
-            self.state = state
 
     def track_version(self, application: Application, timeout_seconds: float) -> None:
         """Switch the saved state to a newly published application version. Raises `OSError`.
@@ -137,7 +136,7 @@ class ApplicationUpdateFeature(Feature):
             # The operator installed this version by hand, so it needs neither setup nor a trial.
             record_manual_installation(self.paths, checksums)
             state = state._replace(proven_version=version)
-        self.save_state(state)
+        self.saved.commit(state)
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Return the context with this node's progress in installing the published application.
@@ -148,13 +147,13 @@ class ApplicationUpdateFeature(Feature):
         application = self.published_application
         if application is None:
             return context
-        with contextlib.suppress(OSError):  # The next cycle tries again.
+        with contain(ROLLOUT_TASK):
             self.track_version(application, timeout_seconds=0)
         status = self.update_application_status(context.application, application.version)
         context = context._replace(application=status)
         if self.state.version != application.version:
             return context  # The state is still about the previous version.
-        return adjust_rank_for_application(context, self.state, is_active=bool(self.executor.role))
+        return adjust_rank_for_application(context, self.state, is_active=bool(self.node.role))
 
     def update_application_status(
         self, status: ApplicationStatus, published_version: str
@@ -181,18 +180,19 @@ class ApplicationUpdateFeature(Feature):
         another version, `application_due` describes the progress towards it.
         """
         self.last_result = result
-        release = self.executor.release
+        release = self.node.release
         if release is None or release.application is None:
             return {"application": None, "application_due": ""}
         application = release.application
-        with contextlib.suppress(OSError):  # The next cycle tries again.
+        # The steps come from peers, so an error in following them must not demote this node.
+        with contain(ROLLOUT_TASK):
             self.track_version(application, timeout_seconds=0)
             if self.state.version == application.version:
                 self.advance_rollout(result, release, application)
-        return {
-            "application": self.state.proven_version or "",
-            "application_due": self.describe_progress(application, result) or "",
-        }
+        progress = None
+        with contain(ROLLOUT_TASK):
+            progress = self.describe_progress(application, result)
+        return {"application": self.state.proven_version or "", "application_due": progress or ""}
 
     def advance_rollout(
         self, result: CycleResult, release: Release, application: Application
@@ -217,7 +217,7 @@ class ApplicationUpdateFeature(Feature):
         has_verdict = step.state in (RolloutState.PROVEN, RolloutState.FAILED)
         if has_verdict and is_version_installed(self.paths, state):
             state = accept_rollout_verdict(state)
-        self.save_state(state)
+        self.saved.commit(state)
 
     @property
     def health_warmup_seconds(self) -> float:
@@ -278,7 +278,7 @@ class ApplicationUpdateFeature(Feature):
         The attempt is saved before setup.sh starts, so that the node resumes it after a crash.
         """
         if self.may_begin_attempt(result) or self.may_replace_first_version(result):
-            self.save_state(begin_installation_attempt(self.state))
+            self.saved.commit(begin_installation_attempt(self.state))
             clear_application_failures(self.paths)
         if self.should_start_setup():
             start_application_setup(self.paths, self.state)
@@ -297,7 +297,7 @@ class ApplicationUpdateFeature(Feature):
 
     def may_replace_first_version(self, result: CycleResult) -> bool:
         """Return whether this node may install the application unasked, as its first one failed."""
-        release = self.executor.release
+        release = self.node.release
         if release is None:
             return False
         return should_replace_failed_first_version(self.paths, self.state, release, result)

@@ -1,6 +1,6 @@
 """Let a node's application version influence whether the node is elected as the active node."""
 
-from agent.features.application.state import ApplicationStage, ApplicationState
+from agent.application.state import ApplicationStage, ApplicationState
 from agent.protocol.context import ClusterContext
 from agent.protocol.rollout import RolloutState
 from agent.protocol.rollout_reason import describe_rollout_reason

@@ -1,6 +1,6 @@
 """Judge a new application version by how its service behaves while it serves clients."""
 
-from agent.features.application.state import ApplicationStage, ApplicationState
+from agent.application.state import ApplicationStage, ApplicationState
 from agent.protocol.rollout import RolloutState
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.rules.effects import CycleResult

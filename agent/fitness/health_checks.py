@@ -3,21 +3,22 @@
 `health.sh` runs the checks and writes their result to a file, which this module reads.
 """
 
-import os
 import re
+import stat
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from agent.config.settings import AgentSettings
 from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
 from agent.protocol.context import ClusterContext
-from agent.runtime.feature import Feature
+from agent.runtime.feature import FitnessCheck
 from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.clocks import read_boot_clock
 from agent.util.commands import run_command
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
-from agent.util.reason import Reason, format_reason
+from agent.util.reason import Reason
 
 # systemd and health.sh ignore such files too.
 BACKUP_FILE_PATTERN = re.compile(r"~$|\.(bak|old|new|swp|(dpkg|ucf|rpm).*)$")
@@ -25,26 +26,26 @@ HEALTH_SERVICE_TIMEOUT_SECONDS = 1200  # health.service allows this long for a r
 
 
 def list_health_checks(paths: Paths) -> list[Path]:
-    """Return the files in health.d, except for hidden files and backups."""
+    """Return the entries of health.d, except for hidden files and backups."""
     files = sorted(paths.config_dir.glob("health.d/[!.]*"))
-    return [path for path in files if path.is_file() and not BACKUP_FILE_PATTERN.search(path.name)]
+    return [path for path in files if not BACKUP_FILE_PATTERN.search(path.name)]
 
 
-def find_non_executable_check(paths: Paths) -> Reason | None:
-    """Return a warning about a health check script that is not executable, or None.
+def may_be_health_check(path: Path) -> bool:
+    """Return whether a path is an executable file, or a link that may lead to one.
 
-    Only files with a shebang count, because the directory may also contain notes.
+    A link is not followed, because a network share that is down would block the election.
     """
-    for path in list_health_checks(paths):
-        if not os.access(path, os.X_OK) and (read_optional_text(path) or "").startswith("#!"):
-            reason = f"the health check {path.name} is not executable; run `chmod 755` on the file"
-            return Reason("health_check_not_run", reason, check=path.name)
-    return None
+    try:
+        mode = path.lstat().st_mode
+    except OSError:
+        return False
+    return stat.S_ISLNK(mode) or (stat.S_ISREG(mode) and bool(mode & 0o111))
 
 
 def find_health_failure(paths: Paths, settings: AgentSettings) -> Reason | None:
     """Return why the last result of health.sh makes this node unhealthy, or None if it doesn't."""
-    check_count = sum(os.access(path, os.X_OK) for path in list_health_checks(paths))
+    check_count = sum(map(may_be_health_check, list_health_checks(paths)))
     if not check_count:
         return None
     # The first line has the seconds since boot, two counters, and 1 if the node is unhealthy. The
@@ -82,17 +83,16 @@ def parse_health_failure(failure: str) -> Reason:
     return Reason("health_check_failed", message, check=check_name)
 
 
-class HealthCheckFeature(Feature):
+class HealthCheckFeature(FitnessCheck):
     """Marks this node as unhealthy while the operator's health checks fail."""
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Add the failing health check, if there is one, to this node's problems."""
-        self.warning = format_reason(find_non_executable_check(self.paths))
         reason = context.problems.unhealthy_reason or find_health_failure(self.paths, self.settings)
         return context._replace(problems=context.problems._replace(unhealthy_reason=reason))
 
-    def find_problem(self) -> Reason | None:
-        """Run all health checks once, and return the failure, or None. Raises `RequestError`."""
+    def find_problems(self) -> Iterator[Reason]:
+        """Run all health checks once, and yield the failure, if any. Raises `RequestError`."""
         with tempfile.TemporaryDirectory() as folder:
             health = Path(folder, "health")
             # The fields are the time, the counts of failures and successes, and the unhealthy flag.
@@ -104,4 +104,5 @@ class HealthCheckFeature(Feature):
             run_command(["/bin/sh", "-c", script], timeout_seconds=HEALTH_SERVICE_TIMEOUT_SECONDS)
             paths = Paths(self.paths.root)
             paths.health = health
-            return find_health_failure(paths, self.settings) or find_non_executable_check(paths)
+            if failure := find_health_failure(paths, self.settings):
+                yield failure

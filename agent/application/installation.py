@@ -11,10 +11,10 @@ setup.service runs `setup.sh`, which exchanges these files with the agent:
 import re
 import time
 
+from agent.application.manifest import list_application_files
+from agent.application.setup_result import find_setup_problem
+from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.installed_secrets import read_setup_checksums
-from agent.features.application.manifest import list_application_files
-from agent.features.application.state import ApplicationStage, ApplicationState
-from agent.features.service_readiness import find_setup_problem
 from agent.protocol.rollout_reason import RolloutReason
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import ACTIVE_TARGET

@@ -18,15 +18,15 @@ from agent.config.settings import AgentSettings, read_agent_settings
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import format_marker
 from agent.protocol.state import ElectionState, create_initial_state
+from agent.reporting.trace_log import log_cycle_trace
 from agent.rules.cycle import build_outgoing_markers, process_poll_responses
-from agent.rules.effects import CycleResult
+from agent.rules.effects import CycleResult, find_unfit_reason
 from agent.rules.explain import explain_role
 from agent.rules.observation import CycleView, EffectResult, Observation
 from agent.rules.role import decide_role
 from agent.runtime.executor import EffectExecutor, create_executor
 from agent.runtime.feature import Feature
-from agent.runtime.status_page import find_unfit_reason
-from agent.runtime.trace_log import log_cycle_trace
+from agent.runtime.feature_runner import collect_node_facts
 from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status
 from agent.service.records import (
@@ -39,18 +39,17 @@ from agent.service.show_output import parse_show_output
 from agent.service.stop_timeouts import describe_long_stop_timeouts
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
-from agent.update.install import find_apache_config_error
 from agent.update.release_client import SELF_CHECK_PASSED_MESSAGE
 from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import run_command
+from agent.util.containment import TASK_ERRORS
 from agent.util.disk_usage import find_full_disk
 from agent.util.files import read_optional_text
 from agent.util.http_client import create_session
 from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
-from agent.util.reason import Reason
 
 READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")
 DOCKER_RESTART_POLICY_PATTERN = re.compile(
@@ -86,7 +85,7 @@ def poll_and_evaluate(
         raise ConfigError(f"could not read the Azure instance metadata service: {error}") from error
     executor, state = create_executor(identity, settings, release, paths)
     responses = executor.poll_peers(frozenset(executor.context.peers))
-    context = executor.build_context()
+    context = executor.node.build_context()
     observation = executor.observe()._replace(effect_result=EffectResult(responses=responses))
     return executor, evaluate_responses(context, state, observation)
 
@@ -116,21 +115,25 @@ def check_node(
     """Run all diagnostics on this node. Raise `ConfigError` with one line for each problem."""
     run_self_check(paths)
     executor, result = poll_and_evaluate(paths, settings, release)
-    problems: list[Reason | str | None] = [
+    facts = collect_node_facts(executor)
+    problems: list[object] = [
         diagnose_missing_quorum(executor, result),
         find_unfit_reason(result),
-        *(feature(executor, BackgroundTasks(), 0.0).find_problem() for feature in features),
+    ]
+    for feature_class in features:
+        problems += feature_class(facts, BackgroundTasks(), 0.0).find_problems()
+    problems += [
         *diagnose_unenabled_units(paths),
         *verify_unit_files(paths),
         *diagnose_docker_restart_policies(paths),
-        refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warning_text,
+        *refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warnings,
+        *TASK_ERRORS.list_warnings(),
     ]
-    if executor.outdated_files:
-        file_names = ", ".join(map(str, executor.outdated_files))
+    if executor.node.outdated_files:
+        file_names = ", ".join(map(str, executor.node.outdated_files))
         problems.append(
             f"the agent will replace these files, which differ from the release: {file_names}"
         )
-    problems.append(find_apache_config_error(settings))
     full_disk = find_full_disk(paths)
     if full_disk:
         problems.append(f"the disk at {full_disk} is full")

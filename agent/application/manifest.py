@@ -58,7 +58,7 @@ class ManifestDecrypter:
     def ensure_decryption_started(self, ciphertext: str) -> BackgroundWorker[str]:
         """Start decrypting `ciphertext` in the background unless under way; return the worker."""
         if ciphertext not in self.workers:
-            self.workers[ciphertext] = self.background.create_worker()
+            self.workers[ciphertext] = self.background.create_worker("application_decryption")
         worker = self.workers[ciphertext]
         if not worker.is_pending:
             keys = read_keys(self.paths)

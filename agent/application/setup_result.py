@@ -1,0 +1,29 @@
+"""Read how the last run of the application's setup script has ended."""
+
+import re
+
+from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
+from agent.util.files import read_optional_text
+from agent.util.paths import Paths
+from agent.util.reason import Reason
+
+
+def find_setup_problem(paths: Paths) -> Reason | None:
+    """Return why setup.sh has not finished installing the application, or None if all is well.
+
+    If the setup failed, the reason's field `file` names the application file that caused it.
+    """
+    has_application = (paths.config_dir / "setup.sha256").exists()
+    if not has_application or (paths.config_dir / "setup.done").exists():
+        return None
+    reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
+    if reason.startswith(SECRETS_FAILURE_PREFIX):
+        return Reason("setup_failed", reason, file=SECRET_NAMES_FILE)
+    # Old versions of setup.sh wrote program output to this file, and that may contain secrets. The
+    # reason is published, so accept only the known format.
+    failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
+    if not failure:
+        return Reason("setup_unfinished", "the setup script has not succeeded yet")
+    if failure[2] in ("3", "7"):  # `systemctl is-active` and `curl` exit so if a service is down.
+        reason += "; the script must not expect the service to run, as it is off on passive nodes"
+    return Reason("setup_failed", reason, file=failure[1])

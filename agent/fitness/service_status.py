@@ -1,0 +1,70 @@
+"""Lets another node serve while this one cannot find out whether its service runs."""
+
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, NamedTuple
+
+from agent.protocol.context import ClusterContext
+from agent.rules.effects import CycleResult
+from agent.runtime.feature import FitnessCheck
+from agent.service.records import read_service_record
+from agent.service.status import ServiceState
+from agent.util.clocks import read_raw_clock
+from agent.util.node_warning import NodeWarning
+from agent.util.reason import Reason
+from agent.util.state_file import StateFile
+
+MIN_UNKNOWN_SECONDS = 10  # A busy systemd may miss a query or two, such as during a reload.
+MAX_UNKNOWN_SECONDS = 30
+SERVICE_UNKNOWN_REASON = Reason(
+    "service_unknown", "the agent cannot find out whether the service runs"
+)
+
+
+class UnknownSpell(NamedTuple):
+    """Since when, on the raw monotonic clock, the state of the service has been unknown."""
+
+    began_at: Annotated[float | None, "since"] = None
+
+
+class ServiceStatusFeature(FitnessCheck):
+    """Publishes the warnings about the service's units, and notices an unknown state."""
+
+    def start_run(self) -> None:
+        """Load since when the state has been unknown."""
+        self.spell = StateFile(self.paths.runtime_dir / "service_unknown.json", UnknownSpell())
+
+    def is_unknown_for_too_long(self) -> bool:
+        """Return whether it is time to act. Half of `start_seconds` is left for the handover."""
+        began_at = self.spell.value.began_at
+        limit = min(max(self.settings.start_seconds / 2, MIN_UNKNOWN_SECONDS), MAX_UNKNOWN_SECONDS)
+        return began_at is not None and read_raw_clock() - began_at >= limit
+
+    def before_cycle(self, context: ClusterContext) -> ClusterContext:
+        """Make this node a last resort, so that it keeps serving only if no other node is fit."""
+        if context.problems.avoid_reason or not self.is_unknown_for_too_long():
+            return context
+        # An operator who has stopped the service may be restoring its data.
+        if read_service_record(self.paths).manually_stopped_units:
+            return context
+        problems = context.problems._replace(avoid_reason=SERVICE_UNKNOWN_REASON)
+        return context._replace(problems=problems)
+
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Record when the state of the service becomes unknown, or known again."""
+        observation = result.view.observation
+        if observation.service.state != ServiceState.UNKNOWN:
+            self.spell.save(UnknownSpell())
+        elif self.spell.value.began_at is None:
+            self.spell.save(UnknownSpell(observation.now_seconds))
+        return {}
+
+    def list_warnings(self, result: CycleResult) -> Iterator[NodeWarning]:
+        """Yield the warnings about the service's units, or that their state is unknown."""
+        yield from result.view.observation.service.warnings
+        if self.is_unknown_for_too_long():
+            yield NodeWarning(
+                "service_unknown",
+                SERVICE_UNKNOWN_REASON.message,
+                "check that `systemctl status active.target` responds on the node, and read"
+                " /var/log/bootstrap/logfile.log there",
+            )

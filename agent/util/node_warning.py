@@ -1,0 +1,21 @@
+"""Define the record in which a node tells the operator of a problem."""
+
+from typing import Annotated, NamedTuple
+
+
+class NodeWarning(NamedTuple):
+    """A problem that does not decide the node's role. docs/monitoring.md lists all codes.
+
+    The message and the remedy begin in lower case and have no final period. Both are published, so
+    they must not quote the output of another program. The message must stay the same for as long as
+    the problem does, because the web hook gets each distinct message once.
+    """
+
+    code: Annotated[str, "code"]
+    message: Annotated[str, "message"]
+    remedy: Annotated[str, "remedy"]
+    # This is False if the operator has caused the condition on purpose, or is told in another way.
+    should_notify: Annotated[bool, "notify"] = True
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.remedy}" if self.remedy else self.message

@@ -1,0 +1,292 @@
+"""Test what an error outside the safety path costs, for a serving node and for an update."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.agent_source import insert_after_definition
+from tests.agent.support.loader import SOURCE
+from tests.agent.support.node_warnings import read_warnings
+from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.agent.test_self_update import (
+    RESTARTED,
+    passes_trial,
+    replace_function,
+    run_like_systemd,
+    run_unit_script,
+    run_until_installed,
+    update_to,
+)
+from tests.support.http_server import Page
+
+UNIT = "shop.service"
+
+
+@pytest.fixture
+def node3(open_node):
+    """Return node3, which is the first to update, while node1 is active."""
+    node = open_node(me="node3")
+    node.set_peer_active("node1")
+    return node
+
+
+def break_function(world, name, statement="raise KeyError('secret')"):
+    world.paths.agent_file.write_text(replace_function(world, name, statement))
+
+
+# ---- A serving node
+
+
+def test_garbled_heartbeat_of_one_peer_does_not_demote(world):
+    world.start_as_active()
+    page = world.sign_marker(world.make_marker("node3"))
+    world.serve_marker("node3", Page(page.replace('"mac": "', '"mac": "é')))
+    run_periods(world, 2)
+    assert world.is_active
+    assert world.read_status()["reachable"] == ["node1", "node2"]
+    assert read_warnings(world) == {}
+
+
+def test_bug_in_reading_one_peer_costs_only_that_peer(world):
+    code = """real_parse_marker = parse_marker
+def parse_marker(context, sender, response):
+    if sender == "node3":
+        raise TypeError
+    return real_parse_marker(context, sender, response)"""
+    agent = insert_after_definition(world.localize_agent(SOURCE), "parse_marker", code)
+    world.paths.agent_file.write_text(agent)
+    world.start_as_active()
+    run_periods(world)
+    assert world.is_active
+    assert world.read_status()["reachable"] == ["node1", "node2"]
+    assert "poll_node3" in read_warnings(world)["task_failed"]["message"]
+
+
+def test_broken_status_page_still_shows_role_and_warning_but_no_secret(world):
+    break_function(world, "build_status_page")
+    world.start_as_active()
+    run_periods(world, 2)
+    assert world.read_status()["role"] == "active"
+    assert "status_page" in read_warnings(world)["task_failed"]["message"]
+    assert "secret" not in world.paths.status.read_text()
+
+
+def test_error_in_measuring_disk_does_not_hide_failed_service(world):
+    break_function(world, "measure_disk_usage_percent", "raise OSError(5, 'secret')")
+    world.join_unit(UNIT)
+    run_periods(world)
+    assert world.is_active
+    world.systemd.units[UNIT] = "failed"
+    run_periods(world)
+    assert '"service_failed"' in world.paths.history.read_text()
+
+
+def test_links_to_dead_share_only_cause_warning(world):
+    """A name that is too long fails like a stale NFS handle: not with "No such file"."""
+    world.join_unit(UNIT)
+    run_periods(world)
+    dead = Path("/", "x" * 300)
+    (world.paths.config_dir / "health.d").mkdir(exist_ok=True)
+    (world.paths.config_dir / "health.d/share").symlink_to(dead)
+    world.paths.health.write_text(f"{loader.read_boot_clock():.2f} 0 5 0\n\n")
+    world.paths.agent_unit.with_name(UNIT).symlink_to(dead)
+    (world.paths.runtime_dir / "SkippedHealthChecksFeature.json").unlink()
+    run_periods(world, 2)
+    assert world.is_active
+    assert world.read_status()["unfit"] == ""
+    assert [*read_warnings(world)] == ["health_check_not_run"]
+
+
+@pytest.mark.slow
+def test_check_that_hangs_causes_warning(world):
+    break_function(world, "find_missing_files", "time.wait(float('inf'))")
+    run_periods(world)
+    world.advance_clock(loader.MAX_CHECK_SECONDS)
+    run_periods(world)
+    assert "RequiredFilesFeature" in read_warnings(world)["task_hangs"]["message"]
+
+
+# ---- A service whose state is unknown
+
+
+def lose_sight_of_service(world):
+    """Make an active node's queries of systemd fail for as long as it may take to hand over."""
+    world.write_settings(start_seconds=30)
+    world.join_unit(UNIT)
+    run_periods(world)
+    assert world.is_active
+    break_function(world, "query_units", "raise ArithmeticError")
+    run_periods(world, 2)
+    assert world.read_marker_for("node2").rank.tier == loader.Tier.NORMAL
+    run_periods(world, 3)
+
+
+@pytest.mark.slow
+def test_node_that_cannot_query_service_hands_over_to_fit_peer(world):
+    lose_sight_of_service(world)
+    assert world.read_marker_for("node2").rank.tier == loader.Tier.LAST_RESORT_ACTIVE
+    world.set_peer_voting("node2", is_candidate=True)
+    run_periods(world, 2)
+    assert not world.is_active
+
+
+@pytest.mark.slow
+def test_node_that_cannot_query_service_keeps_serving_without_fit_peer(world):
+    for peer in world.peers:
+        world.set_peer_voting(peer, unfit=True)
+    lose_sight_of_service(world)
+    run_periods(world, 4)
+    assert world.is_active
+    assert read_warnings(world).keys() == {"service_unknown", "task_failed"}
+
+
+@pytest.mark.slow
+def test_unknown_state_does_not_move_service_that_operator_has_stopped(world):
+    world.join_unit(UNIT)
+    run_periods(world)
+    world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
+    break_function(world, "query_units", "raise ArithmeticError")
+    run_periods(world, 10)
+    assert "service_unknown" in read_warnings(world)
+    assert world.read_marker_for("node2").rank.tier == loader.Tier.NORMAL
+
+
+# ---- Updates
+
+RARELY_USED = ("format_webhook_payload", "validate_same_nodes", "find_apache_config_error")
+ALWAYS_USED = ("build_status_page", "update_notification_state", "sync_release", "advance_updates")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RARELY_USED + ALWAYS_USED)
+def test_new_agent_with_contained_error_fails_each_trial(node3, name):
+    configure_webhook(node3)
+    old = node3.paths.agent_file.read_text()
+    faulty = replace_function(node3, name, "raise KeyError")
+    webhook = loader.load_current_release(node3.paths).encrypted_webhook_url
+    node3.publish(node3.make_release(faulty, notify=webhook))
+    for _ in range(2):  # The errors of the first attempt must not excuse those of the second.
+        run_until_installed(node3, faulty)
+        node3.systemd.calls.clear()
+        assert [run_like_systemd(node3) for _ in range(3)] == [0, 0, 0]
+        assert node3.paths.rollback_list.exists()
+        assert RESTARTED not in [call for call, _ in node3.systemd.calls]
+        run_unit_script(node3, "undo.sh")
+        assert node3.paths.agent_file.read_text() == old
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["0.10.0", "0.9.0"])
+def test_lasting_local_fault_does_not_block_update(node3, is_recorded):
+    node3.paths.history.mkdir(parents=True)
+    run_periods(node3, 2)
+    assert "history" in read_warnings(node3)["task_failed"]["message"]
+    update_to(node3, node3.localize_agent(SOURCE) + "# newer\n")
+    if not is_recorded:
+        node3.paths.errors_before_trial.unlink()
+    assert passes_trial(node3)
+
+
+@pytest.mark.slow
+def test_agent_whose_updates_are_broken_still_installs_fix(node3):
+    fixed = node3.localize_agent(SOURCE)
+    break_function(node3, "advance_updates")
+    update_to(node3, fixed)
+    assert passes_trial(node3)
+
+
+# ---- Warnings
+
+
+def add_skipped_check(world):
+    check = world.paths.config_dir / "health.d/disk"
+    check.parent.mkdir(exist_ok=True)
+    check.write_text("#!/bin/sh\n")
+    (world.paths.runtime_dir / "SkippedHealthChecksFeature.json").unlink(missing_ok=True)
+    return check
+
+
+def test_warning_reaches_status_and_metrics(world):
+    add_skipped_check(world)
+    run_periods(world, 2)
+    (warning,) = world.read_status()["warnings"]
+    assert warning.keys() == {"code", "message", "remedy", "notify"}
+    assert world.read_status()["warning"] == f"{warning['message']}; {warning['remedy']}"
+    sample = 'active_passive_warning{code="health_check_not_run",notify="true"} 1'
+    assert sample in world.paths.metrics.read_text().splitlines()
+
+
+@pytest.mark.slow
+def test_warning_of_passive_node_reaches_webhook_once_even_if_it_flickers(node2):
+    configure_webhook(node2)
+    check = add_skipped_check(node2)
+    run_periods(node2, 2)
+    assert list_messages(node2) == []
+    for _ in range(2):
+        node2.advance_clock(loader.ALERT_DELAY_SECONDS)
+        run_periods(node2, 3)
+        remedy = read_warnings(node2)["health_check_not_run"]["remedy"]
+        check.unlink()
+        run_periods(node2, 2)
+        assert read_warnings(node2) == {}
+        add_skipped_check(node2)
+        run_periods(node2, 2)
+    (message,) = list_messages(node2)
+    assert "node2" in message
+    assert remedy in message
+
+
+def test_webhook_backoff_does_not_overflow():
+    state = loader.create_notification_state()._replace(failure_count=10**6)
+    delay_seconds = loader.schedule_notification_retry(state, 20).retry_at - loader.time.time()
+    assert delay_seconds == pytest.approx(loader.MAX_WEBHOOK_BACKOFF_SECONDS, abs=60)
+
+
+# ---- Files
+
+
+def test_steady_agent_writes_nothing_to_etc(world):
+    world.join_unit(UNIT)
+    world.adopt_release(world.make_release())
+    run_periods(world, 2)
+    assert world.is_active
+
+    def snapshot_etc():
+        return {name: stat for name, stat in world.snapshot_files().items() if "/etc/" in name}
+
+    before = snapshot_etc()
+    run_periods(world, 2)
+    assert snapshot_etc() == before
+    assert not world.paths.overdue_state.exists()
+
+
+@pytest.mark.parametrize("stop_seconds", range(1, 60, 7))
+def test_unchanged_promise_duration_is_not_written_again(world, stop_seconds):
+    timing = loader.derive_timing(20, 2, 5, stop_seconds)
+    state = loader.create_initial_state("boot", 0, timing)
+    loader.save_promise_duration(world.paths, state, timing, 1000)
+    os.utime(world.paths.promise_duration, (0, 0))
+    loader.save_promise_duration(world.paths, state, timing, 1000)
+    assert world.paths.promise_duration.stat().st_mtime == 0
+
+
+def test_invalid_byte_in_history_loses_only_its_line(world):
+    world.paths.history.parent.mkdir(parents=True)
+    for _ in range(3):
+        loader.record_history_event(world.paths, "killed", loader.time.time(), "why")
+    first, second, third = world.paths.history.read_bytes().splitlines(keepends=True)
+    world.paths.history.write_bytes(first + second.replace(b"why", b"w\xe9y") + b"\0\0" + third)
+    run_periods(world)
+    lines = world.paths.history.read_text().splitlines()
+    assert [json.loads(line)["event"] for line in lines] == ["killed", "killed", "role"]
+
+
+def test_release_is_accepted_from_site_with_empty_etag(world):
+    release = world.make_release()
+    world.publish(release)
+    world.serve_release_file("release.json", Page(json.dumps(release), headers={"ETag": ""}))
+    run_periods(world)
+    assert loader.load_current_release(world.paths).generation == 1

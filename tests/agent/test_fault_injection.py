@@ -1,0 +1,93 @@
+"""Make each function that an active node calls raise in turn, and check what that costs."""
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.busy_node import open_busy_node
+
+pytestmark = pytest.mark.slow
+
+CONTAINED = ("features/", "reporting/", "update/", "rules/explain.py", "service/diagnostics.py")
+"""The code outside the safety path. Helpers in util/ are as safe as their caller."""
+
+NEEDED_FOR_STATUS_PAGE = (
+    "reporting/cycle_reporter.py:CycleReporter.__init__",
+    "reporting/cycle_reporter.py:CycleReporter.report_cycle",
+    "reporting/cycle_reporter.py:CycleReporter._publish_status",
+    "reporting/status_page.py:shorten_json",
+    "reporting/status_page.py:write_status_page",
+)
+"""Without these functions, only the journal can tell of an error. `status` shows a stale page."""
+
+NEEDED_FOR_DEMOTION = ()
+"""Without these functions, the agent cannot demote the node. The lease then expires by itself."""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with open_busy_node(tmp_path_factory.mktemp("busy") / "root") as opened:
+        yield opened
+
+
+def make_rare_tasks_due(node):
+    """Make the next pass send a message, run each periodic check and download the release."""
+    node.restore()
+    runtime_dir = node.paths.runtime_dir
+    for path in [*runtime_dir.glob("*Feature.json"), node.paths.notification_state]:
+        path.unlink()
+    node.paths.last_release_check.unlink()
+
+
+def list_called_functions(node):
+    make_rare_tasks_due(node)
+    node.called.clear()
+    assert [node.run(), node.run()] == [0, 0]
+    return sorted(node.called)
+
+
+def test_error_outside_safety_path_keeps_role_and_is_reported(node):
+    functions = [name for name in list_called_functions(node) if name.startswith(CONTAINED)]
+    assert len(functions) > 150
+    demoting = []
+    silent = []
+    for function in functions:
+        make_rare_tasks_due(node)
+        node.broken = function
+        if [node.run(), node.run()] != [0, 0] or not node.passes_probe:
+            demoting.append(function)
+        is_on_page = "task_failed" in node.list_warning_codes()
+        if "InjectedError" not in node.journal or is_on_page == (
+            function in NEEDED_FOR_STATUS_PAGE
+        ):
+            silent.append(function)
+    assert demoting == []
+    assert silent == []
+
+
+def test_error_in_safety_path_never_leaves_probe_without_lease(node):
+    functions = [name for name in list_called_functions(node) if not name.startswith(CONTAINED)]
+    assert len(functions) > 300
+    demoting = []
+    for function in functions:
+        make_rare_tasks_due(node)
+        node.broken = function
+        if node.run() != 0:
+            demoting.append(function)
+            assert not node.passes_probe or function in NEEDED_FOR_DEMOTION, function
+        # Without votes, nothing may keep the probe alive, whatever else has failed.
+        node.world.take_offline(*node.world.peers)
+        node.world.advance_clock(node.world.timing.lease_seconds)
+        node.run()
+        assert not node.passes_probe, function
+        assert node.world.read_lease_end() < loader.read_boot_clock(), function
+    for essential in ("cast_vote", "ensure_keeper", "find_health_failure", "find_unguarded_unit"):
+        assert any(name.endswith(f":{essential}") for name in demoting)
+
+
+@pytest.mark.parametrize("name", ["rules/role.py:decide_role", "runtime/keeper.py:ensure_keeper"])
+def test_error_in_safety_path_demotes_at_once(node, name):
+    node.restore()
+    node.broken = name
+    assert node.run() == 1
+    assert not node.world.is_active
+    assert node.paths.lease_until.read_text() == "0"
