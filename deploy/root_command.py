@@ -14,7 +14,6 @@ from deploy.cli.patch import patch_command
 from deploy.cli.plan import plan_command
 from deploy.cli.publish import publish_command
 from deploy.cli.recover import recover_command
-from deploy.cli.replace_key import keys_replace_command
 from deploy.cli.roles import (
     drain_command,
     failback_command,
@@ -82,4 +81,3 @@ def root_command() -> None:
 
 
 azure_command.add_command(prove_command)
-keys_command.add_command(keys_replace_command)

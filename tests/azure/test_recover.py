@@ -52,7 +52,7 @@ def test_recovered_computer_controls_the_same_cluster(operator, settings):
     assert new.key == operator.key
     assert (new.state / "cluster.key").stat().st_mode & 0o077 == 0
 
-    run_on_cluster(new, "keys", "remove", str(operator.folder / ".ssh/id_ed25519.pub"))
+    run_on_cluster(new, "keys", "remove", "me@home")
     assert new.run("plan").code == 0
     after = read_release(new)
     assert parse_cluster_id(after["allowed_signers"]) == parse_cluster_id(before["allowed_signers"])

@@ -2,10 +2,12 @@
 
 import base64
 import json
+import os
+import pty
 import shutil
 import signal
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -88,6 +90,23 @@ def assert_site_is_restored(site_dir):
         assert (site_dir / path).read_bytes() == (LAB_SITE_DIR / path).read_bytes()
 
 
+def type_into_shell(computer, node, line):
+    """Open a shell on a terminal, type a line, and return what the terminal shows."""
+    keyboard, terminal = pty.openpty()
+    process = computer.start("shell", node, stdin=terminal, stdout=terminal)
+    os.close(terminal)
+    shown = b""
+    with os.fdopen(keyboard, "r+b", buffering=0) as file, suppress(OSError):  # EIO ends the output.
+        while not shown.endswith(b"# "):
+            shown += file.read(1)
+        file.write(f"{line}\n".encode())
+        shown = b""
+        while chunk := file.read(4096):
+            shown += chunk
+    assert process.wait(60) == 0, shown
+    return shown.decode()
+
+
 def read_until(process, text):
     """Return a running command's output up to the line that contains a text."""
     output = ""
@@ -109,6 +128,7 @@ def test_shell_logs_and_check_work_over_ssh_with_one_node_down(tmp_path):
         )
         alice.run("shell", "node3", "--", "sh", "-c", "exit 7", code=7)
         assert run_cli("shell", "all", "--", "hostname").endswith("node3:\nnode3\n")
+        assert "root on node2" in type_into_shell(alice, "node2", "echo $USER on $(hostname); exit")
         alice.run("check")
         run_cli("check")
 

@@ -82,14 +82,14 @@ class Computer:
     def read_release(self):
         return json.loads((self.state / "release.json").read_text())
 
-    def start(self, *args, stdin=subprocess.DEVNULL):
+    def start(self, *args, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE):
         """Start a command, and return its process."""
         return subprocess.Popen(
             [sys.executable, "-m", "deploy", *map(str, args)],
             cwd=self.folder,
             env=self.environment,
             stdin=stdin,
-            stdout=subprocess.PIPE,
+            stdout=stdout,
             stderr=subprocess.STDOUT,
             text=True,
         )
