@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from agent.util.files import write_atomic
@@ -15,10 +15,16 @@ MAX_OUTPUT_LINE_BYTES = 1 << 16
 OUTPUT_DESCRIPTORS = (1, 2)
 
 
-def run_program(*argv: str, cwd: Path | None = None, timeout_seconds: float | None = None) -> int:
+def run_program(
+    *argv: str,
+    cwd: Path | None = None,
+    timeout_seconds: float | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> int:
     """Run a program with our output, and return its exit code as a shell would report it."""
+    env = {**os.environ, **(variables or {})}
     try:
-        exit_code = subprocess.run(argv, cwd=cwd, timeout=timeout_seconds, check=False).returncode
+        exit_code = subprocess.call(argv, cwd=cwd, env=env, timeout=timeout_seconds)
     except subprocess.TimeoutExpired:
         print(f"`{' '.join(argv)}` did not finish within {timeout_seconds} s.", flush=True)
         return 124  # This is the exit code of timeout(1).

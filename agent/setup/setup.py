@@ -3,8 +3,10 @@
 setup.service runs this program as root. To see its output, run `journalctl -u setup.service`.
 
 Usage:
-    setup.py            Install the version that /etc/bootstrap/setup.sha256 lists.
-    setup.py secrets    Install only that version's secrets.
+    setup.py                Install the version that /etc/bootstrap/setup.sha256 lists.
+    setup.py secrets        Install only that version's secrets.
+    setup.py before-dpkg    apt runs these two while the setup script installs packages.
+    setup.py after-dpkg
 """
 
 import os
@@ -13,6 +15,12 @@ import time
 from collections.abc import Callable
 
 from agent.setup.application_files import prepare_work_dir
+from agent.setup.change_tracking import (
+    begin_tracking,
+    end_tracking,
+    report_changes_of_version,
+    track_changes,
+)
 from agent.setup.compat_0_8 import record_links_of_older_agent
 from agent.setup.credentials import install_secrets
 from agent.setup.programs import run_program, run_tool, save_last_output_line
@@ -32,10 +40,12 @@ MAX_RETRY_SECONDS = 600
 
 def run_setup_script(paths: SetupPaths, script: str) -> None:
     """Run the setup script, and keep only the units that it enables."""
-    set_enabled_links_aside(paths)
     # The shell explains why a script cannot be started, and gives that the usual exit code.
-    exit_code = run_program("/bin/sh", "-c", '"./$1"', "sh", script, cwd=paths.work_dir)
-    record_new_links(paths)
+    command = ("/bin/sh", "-c", '"./$1"', "sh", script)
+    with track_changes(paths) as variables:
+        set_enabled_links_aside(paths)
+        exit_code = run_program(*command, cwd=paths.work_dir, variables=variables)
+        record_new_links(paths)
     if exit_code != 0:
         try:
             restore_enabled_links(paths)
@@ -44,6 +54,7 @@ def run_setup_script(paths: SetupPaths, script: str) -> None:
             print(error, flush=True)
         raise SetupError(f"{script} failed (exit code {exit_code})")
     finish_link_changes(paths)
+    report_changes_of_version(paths)
     if paths.earlier_checksums.exists():
         run_tool("systemctl", "daemon-reload")
         paths.earlier_checksums.unlink()
@@ -63,7 +74,7 @@ def install_version(paths: SetupPaths, script: str) -> None:
         install_secrets(paths)
         # A reboot during an earlier attempt may have left a package half configured. apt then
         # refuses to install others. Interrupting dpkg would do the same, so it has no timeout.
-        run_program("env", "DEBIAN_FRONTEND=noninteractive", "dpkg", "--configure", "-a")
+        run_program("dpkg", "--configure", "-a", variables={"DEBIAN_FRONTEND": "noninteractive"})
         run_setup_script(paths, script)
     finally:
         # However far the attempt got, the record must be as recent as the work directory.
@@ -108,7 +119,7 @@ def install_until_done(paths: SetupPaths) -> None:
 
 
 def main() -> None:
-    """Run the installation that the command line names."""
+    """Run the step that the command line names."""
     os.umask(0o022)
     paths = SetupPaths()
     match sys.argv[1:]:
@@ -116,6 +127,10 @@ def main() -> None:
             install_until_done(paths)
         case ["secrets"]:
             sys.exit(0 if try_setup_step(paths, lambda: install_secrets(paths)) else 1)
+        case ["before-dpkg"]:
+            end_tracking(paths)
+        case ["after-dpkg"]:
+            begin_tracking(paths)
         case _:
             print(__doc__, file=sys.stderr)
             sys.exit(2)

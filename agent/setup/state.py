@@ -49,6 +49,10 @@ class SetupPaths(Paths):
         # A package enables its units only when it is first installed. Debian records the links.
         self.package_links_dir = Path(root, "var/lib/systemd/deb-systemd-helper-enabled")
 
+        # The state of the shared directories before the script ran, and apt's hooks that renew it.
+        self.directory_scans = self.config_dir / "setup.scans"
+        self.apt_hooks = self.config_dir / "setup.apt"
+
         # systemd's `LoadCredential=` looks for secrets in this directory.
         self.credential_dir = Path(root, "etc/credstore")
         # These name the secrets that belong to the cluster, and their version once all are stored.

@@ -53,7 +53,8 @@ TRIAL_FILES_UNTIL_0_5_0 = "loader.trial loader.previous.py loader.refused loader
 SCRIPT_STATE_FILES = """
     before first-boot has_patch_window join.log joined kept_back patched patched.tmp __pycache__
     setup setup.before setup.done setup.failed setup.run setup.said setup.secret setup.tries
-    setup.enabled setup.lines setup.others setup.version secrets.names secrets.version
+    setup.apt setup.enabled setup.hidden setup.lines setup.others setup.scans setup.version
+    secrets.names secrets.version
 """
 """The scripts and setup.py keep these files in /etc/bootstrap, next to the agent's own."""
 

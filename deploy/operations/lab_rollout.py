@@ -5,6 +5,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 
+from deploy.operations.rollout_progress import describe_hidden_changes
 from deploy.status.cluster_view import ClusterView, Verdict, format_name_list
 from deploy.status.hints import (
     APPLICATION_FAILURE_CODES,
@@ -90,6 +91,7 @@ def follow_rollout(
     started_at = time.monotonic()
     last_progress_at = started_at
     last_messages: dict[str, str] = {}
+    hidden_changes = None
     for view in views:
         now = time.monotonic()
         for node in view.nodes:
@@ -98,6 +100,8 @@ def follow_rollout(
             if message and last_messages.get(node.node) != without_durations:
                 echo(f"{now - started_at:6.1f} s  {node.node}: {message}")
                 last_messages[node.node] = without_durations
+            if node.application == version:
+                hidden_changes = describe_hidden_changes(node) or hidden_changes
         if is_rollout_complete(view, version):
             break
         grace_seconds = choose_grace_seconds(view, version)
@@ -105,6 +109,8 @@ def follow_rollout(
             last_progress_at = now
         elif now - last_progress_at >= grace_seconds:
             break
+    if hidden_changes:
+        echo(hidden_changes)
     return view
 
 

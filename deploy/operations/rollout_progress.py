@@ -22,6 +22,7 @@ class RolloutMonitor:
         self.started_at = time.monotonic()
         self.last_messages: dict[str, str] = {}
         self.is_on_all_nodes = False
+        self.has_printed_hidden_changes = False
         # This stays None if the load balancer cannot be reached from this computer.
         self.last_served_at: float | None = None
 
@@ -54,11 +55,18 @@ class RolloutMonitor:
                 continue
             if node.application == version:
                 self.print_progress(node.node, f"application version {version} is installed")
+                self.print_hidden_changes(node)
                 continue
             self.print_progress(node.node, node.application_due or "")
             if not node.drained:
                 self.is_on_all_nodes = False
         return self.is_on_all_nodes and (is_served or self.last_served_at is None)
+
+    def print_hidden_changes(self, node: NodeView) -> None:
+        """Print once that the shared disk hides changes of the version that a node has."""
+        if not self.has_printed_hidden_changes and (message := describe_hidden_changes(node)):
+            self.session.echo(message)
+            self.has_printed_hidden_changes = True
 
     def print_progress(self, name: str, message: str) -> None:
         """Print a node's progress message, unless it repeats the last one apart from durations."""
@@ -87,6 +95,14 @@ class RolloutMonitor:
                 self.print_progress(node.node, node.application_due or "")
                 return True
         return False
+
+
+def describe_hidden_changes(node: NodeView) -> str | None:
+    """Return a node's warning that the shared disk hides changes of the setup script, or None."""
+    for warning in node.warnings:
+        if warning.code == "setup_changes_hidden":
+            return f"warning: {warning}."
+    return None
 
 
 def has_version_failed(node: NodeView, application: Application | None) -> bool:

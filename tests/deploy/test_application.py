@@ -8,6 +8,8 @@ import signal
 import pytest
 
 from agent import __version__
+from agent.features.hidden_files import describe_hidden_files
+from agent.util.json_codec import to_json
 from agent.util.reason import Reason, collect_reason_fields
 from deploy.cluster.settings import SERVICE_SETTING_NAMES
 from deploy.operations import rollout_progress
@@ -215,6 +217,18 @@ def test_publish_command_shows_rollout_progress_per_node(app):
         f"node3: application version {version} is installed",
     ]
     assert f" s  node1: application version {version} is installed\n" in output
+
+
+def test_publish_and_status_name_the_files_that_the_shared_disk_hides(app):
+    warning = describe_hidden_files(["/var/lib/tomcat10/webapps/shop.war"])
+    app.cluster.extra_status = lambda name: (
+        app.get_node_status(name) | {"warnings": [to_json(warning)]}
+    )
+    app.due["node3"] = ["sets it up"] * 3 + [""]
+    assert app.publish().count(f"warning: {warning}.\n") == 1
+    status = " ".join(app.cluster.run_checked("status").split())
+    assert warning.message in status
+    assert warning.remedy.lower() in status.lower()
 
 
 def test_failed_rollout_can_be_retried_by_publishing_again(app):

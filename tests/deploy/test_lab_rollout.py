@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.features.hidden_files import describe_hidden_files
 from deploy.operations import lab_rollout
 from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
 from deploy.status.cluster_view import ClusterView
@@ -40,6 +41,18 @@ def test_rollout_progress_is_printed_once_per_change():
         "   1.0 s  node2: tries v2, 9 s left",
         "   3.0 s  node2: version v2 is installed",
     ]
+
+
+def test_hidden_changes_of_the_new_version_are_named_even_if_the_role_moves_at_the_end():
+    old, new = (describe_hidden_files([path]) for path in ("/data/old", "/data/new"))
+    views = [
+        make_view(application="v1", warnings=(old,)),
+        make_view("unserved", application="v2", warnings=(new,)),
+        make_view(application="v2"),
+    ]
+    lines = []
+    follow_rollout(views, "v2", lines.append)
+    assert [line for line in lines if "/data/" in line] == [f"warning: {new}."]
 
 
 def test_rollout_failure_is_reported_with_troubleshooting_hint():

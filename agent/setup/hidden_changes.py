@@ -1,0 +1,85 @@
+"""The record of what a setup script has changed in the local copies of shared directories.
+
+The service uses the copies on the shared disk, so such a change has no effect. setup.py writes the
+record, and the agent compares it with the disk while the node is active.
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.util.files import open_regular_file, read_optional_text, write_atomic
+from agent.util.paths import Paths
+
+HIDDEN_CHANGES_FILE = "setup.hidden"
+MAX_HIDDEN_CHANGES = 1000  # The active node checks all of them in every pass.
+MAX_HASHED_BYTES = 16 << 20  # No file of an application is larger.
+FILE_PROPERTIES = ("content", "owner", "mode")
+
+FileState = dict[str, str]
+"""The values of `FILE_PROPERTIES`, and the time of the last change. A missing file has none."""
+
+
+class HiddenChange(NamedTuple):
+    """One property of a file that a setup script has changed. A missing file's value is ""."""
+
+    path: str
+    file_property: str
+    original: str
+    wanted: str
+    version: str  # The last version of the application whose script has touched the file.
+
+
+def list_stored_directories(paths: Paths) -> list[Path]:
+    """Return the shared directories whose local copies are out of use on this node."""
+    # agent/disk/declarations.py writes this file.
+    drop_in = paths.agent_unit.parent / "active-disk.service.d/directories.conf"
+    names = re.findall(r"^X-Stored=/(.+)$", read_optional_text(drop_in) or "", re.MULTILINE)
+    return [Path(paths.root, name) for name in names]
+
+
+def describe_content(path: Path, status: os.stat_result) -> str:
+    """Return a short text that differs if two files have different types or contents."""
+    if stat.S_ISLNK(status.st_mode):
+        return f"link to {path.readlink()}"
+    if not stat.S_ISREG(status.st_mode):
+        return f"type {stat.filemode(status.st_mode)[0]}"
+    with os.fdopen(open_regular_file(path, os.O_RDONLY), "rb") as file:
+        return f"{status.st_size} bytes {hashlib.sha256(file.read(MAX_HASHED_BYTES)).hexdigest()}"
+
+
+def read_file_state(path: Path, *, with_content: bool = True) -> FileState:
+    """Return the state of a file, a link or a directory. It is empty if there is none to read."""
+    try:
+        status = path.lstat()
+        return {
+            "content": describe_content(path, status) if with_content else "",
+            "owner": f"{status.st_uid}:{status.st_gid}",
+            "mode": f"{stat.S_IMODE(status.st_mode):o}",
+            "changed_ns": str(status.st_ctime_ns),
+        }
+    except OSError:
+        return {}
+
+
+def load_hidden_changes(paths: Paths) -> list[HiddenChange]:
+    """Return the recorded changes, or none if the record is missing or damaged."""
+    with contextlib.suppress(ValueError, TypeError):
+        rows = json.loads(read_optional_text(paths.config_dir / HIDDEN_CHANGES_FILE) or "[]")
+        return [HiddenChange(*map(str, row)) for row in rows]
+    return []
+
+
+def save_hidden_changes(paths: Paths, changes: Iterable[HiddenChange]) -> None:
+    """Replace the record. Only root can read it, because a checksum can reveal a password."""
+    record = paths.config_dir / HIDDEN_CHANGES_FILE
+    if rows := sorted(changes)[:MAX_HIDDEN_CHANGES]:
+        write_atomic(record, json.dumps(rows), sync=True, mode=0o600)
+    else:
+        record.unlink(missing_ok=True)
