@@ -1,6 +1,6 @@
 """Start the installation of an application version on this node, and inspect its result.
 
-setup.service runs `setup.sh`, which exchanges these files with the agent:
+setup.service runs `setup.py`, which exchanges these files with the agent:
 
 - `setup.sha256` lists the files of the version to install, and `setup.version` has their hash.
 - `setup.before` lists the files of earlier versions, which the script removes.
@@ -24,28 +24,28 @@ from agent.util.reason import Reason
 from agent.util.systemctl import run_systemd_command, try_systemctl
 
 SETUP_GRACE_SECONDS = 600.0
-"""How long `setup.sh` may continue for another version. Stopping apt leaves broken packages."""
+"""How long `setup.py` may continue for another version. Stopping apt leaves broken packages."""
 VERSION_HASH_DIGITS = 8  # A version's name ends with this many hex digits that identify its files.
 
 
 def is_version_selected(paths: Paths, state: ApplicationState) -> bool:
-    """Return whether setup.sh has been given the file list of the wanted application version."""
+    """Return whether setup.py has been given the file list of the wanted application version."""
     checksums = read_setup_checksums(paths, state.version)
     return bool(checksums) and checksums == state.checksums
 
 
 def is_version_installed(paths: Paths, state: ApplicationState) -> bool:
-    """Return whether setup.sh has successfully installed the wanted application version."""
+    """Return whether setup.py has successfully installed the wanted application version."""
     return is_version_selected(paths, state) and not find_setup_problem(paths)
 
 
 def is_setup_retrying(paths: Paths, state: ApplicationState) -> bool:
-    """Return whether setup.sh has failed with the wanted version, so that systemd retries it."""
+    """Return whether setup.py has failed with the wanted version, and retries it."""
     return is_version_selected(paths, state) and (paths.config_dir / "setup.failed").exists()
 
 
 def find_version_setup_problem(paths: Paths, state: ApplicationState) -> Reason | None:
-    """Return why setup.sh has not finished installing the wanted version, or None.
+    """Return why setup.py has not finished installing the wanted version, or None.
 
     The result is also None if the script has not been given that version yet.
     """
@@ -96,13 +96,13 @@ def is_part_of_active_target(paths: Paths, unit: str) -> bool:
 
 
 def record_manual_installation(paths: Paths, checksums: str) -> None:
-    """Mark the listed application files as installed, so that setup.sh does not run for them."""
+    """Mark the listed application files as installed, so that setup.py does not run for them."""
     (paths.config_dir / "setup.done").touch()
     write_atomic(paths.setup_checksums, checksums, sync=True)
 
 
 def clear_application_failures(paths: Paths) -> None:
-    """Reset a failed setup.sh and failed units, so that they don't count against a new version."""
+    """Reset a failed setup.py and failed units, so that they don't count against a new version."""
     (paths.config_dir / "setup.failed").unlink(missing_ok=True)
     if units := known_units(paths):
         try_systemctl("reset-failed", *units)
@@ -123,7 +123,7 @@ def start_application_setup(paths: Paths, state: ApplicationState) -> None:
 
 
 def has_setup_started_recently(paths: Paths) -> bool:
-    """Return whether setup.sh is running, and started too recently to be interrupted."""
+    """Return whether setup.py is running, and started too recently to be interrupted."""
     running_flag = paths.config_dir / "setup.tries"
     if not running_flag.exists():
         return False
@@ -132,7 +132,7 @@ def has_setup_started_recently(paths: Paths) -> bool:
 
 
 def schedule_removal_of_old_files(paths: Paths) -> None:
-    """Add the current application's files to the list of old files that setup.sh removes."""
+    """Add the current application's files to the list of old files that setup.py removes."""
     removal_list = paths.config_dir / "setup.before"
     older_files = read_optional_text(removal_list) or ""
     current_files = read_optional_text(paths.setup_checksums) or ""
@@ -140,7 +140,7 @@ def schedule_removal_of_old_files(paths: Paths) -> None:
 
 
 def select_application_version(paths: Paths, state: ApplicationState) -> None:
-    """Give setup.sh the file list of the wanted version, and delete the script's last result."""
+    """Give setup.py the file list of the wanted version, and delete the script's last result."""
     # Delete an installed version's list before the result files. Otherwise a reboot between the
     # deletions would install that version again. The list of an unfinished setup stays until it is
     # replaced, because a node without any list counts as ready to become active.

@@ -7,11 +7,14 @@ from agent.config.keys import read_keys
 from agent.config.release import Application
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundTasks, BackgroundWorker
+from agent.util.clocks import read_raw_clock
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS, CommandTimeoutError
 from agent.util.paths import Paths
+from agent.util.state_file import StateFile
 
 SETUP_MANIFEST_PATTERN = re.compile(r"# \S+(\n[0-9a-f]{64}  [\w.@+~-]+)+")
 SETUP_FILE_NAME_COLUMN = 66  # `sha256sum` prints 64 digits and two spaces before the name.
+MAX_DECRYPTION_SECONDS = 180  # This leaves a busy node several runs.
 
 
 def list_application_files(checksums: str) -> list[str]:
@@ -30,6 +33,15 @@ class ManifestDecrypter:
         # Each encrypted file list has its own worker, so a late result can't pass for a newer list.
         self.workers: dict[str, BackgroundWorker[str]] = {}
         self.undecryptable_application: Application | None = None
+        # This maps the version that is not decrypted yet to the time of the first attempt.
+        self.pending_since: StateFile[dict[str, float]] = StateFile(
+            paths.runtime_dir / "decryption.json", {}, dict[str, float]
+        )
+
+    def is_overdue(self, application: Application) -> bool:
+        """Return whether the attempts to decrypt this application's file list keep timing out."""
+        now = read_raw_clock()
+        return now - self.pending_since.value.get(application.version, now) > MAX_DECRYPTION_SECONDS
 
     def has_failed(self, application: Application) -> bool:
         """Return whether an attempt to decrypt this application's file list has failed."""
@@ -44,10 +56,12 @@ class ManifestDecrypter:
             return None
         worker = self.ensure_decryption_started(application.encrypted_checksums)
         plaintext = worker.result(timeout_seconds)
-        if plaintext is None:
-            return None  # The worker is still running.
-        if isinstance(plaintext, CommandTimeoutError):
-            return None  # The node is busy, so the next call tries again.
+        if plaintext is None or isinstance(plaintext, CommandTimeoutError):
+            # The worker is still running, or the node is busy and the next call tries again.
+            if application.version not in self.pending_since.value:
+                self.pending_since.save({application.version: read_raw_clock()})
+            return None
+        self.pending_since.save({})
         # The worker returns an exception if it failed, and "" if none of this node's keys fits.
         if not isinstance(plaintext, str) or not plaintext:
             self.undecryptable_application = application

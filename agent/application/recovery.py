@@ -51,5 +51,5 @@ def has_first_setup_failed(paths: Paths, state: ApplicationState) -> bool:
     if state.proven_version not in (None, UNKNOWN_VERSION):
         return False
     if is_version_selected(paths, state):
-        return False  # setup.sh already has the published version, and retries it by itself.
+        return False  # setup.py already has the published version, and retries it by itself.
     return find_setup_problem(paths) is not None and not has_setup_started_recently(paths)

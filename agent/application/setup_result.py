@@ -9,7 +9,7 @@ from agent.util.reason import Reason
 
 
 def find_setup_problem(paths: Paths) -> Reason | None:
-    """Return why setup.sh has not finished installing the application, or None if all is well.
+    """Return why setup.py has not finished installing the application, or None if all is well.
 
     If the setup failed, the reason's field `file` names the application file that caused it.
     """

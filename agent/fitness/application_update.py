@@ -251,6 +251,9 @@ class ApplicationUpdateFeature(FitnessCheck):
         if self.decrypter.has_failed(application):
             message = f"the file list of version {version} could not be decrypted"
             return Reason("application_unreadable", message, version=version)
+        if self.decrypter.is_overdue(application):
+            message = f"the decryption of the file list of version {version} keeps timing out"
+            return Reason("application_unreadable", message, version=version)
         if self.state.version != version:
             message = f"version {version} was published, and the node is decrypting its file list"
             return Reason("application_heard_of", message)
@@ -275,7 +278,7 @@ class ApplicationUpdateFeature(FitnessCheck):
     def install_if_due(self, result: CycleResult) -> None:
         """Begin or resume installing the new application version, if it is due. Raises `OSError`.
 
-        The attempt is saved before setup.sh starts, so that the node resumes it after a crash.
+        The attempt is saved before setup.py starts, so that the node resumes it after a crash.
         """
         if self.may_begin_attempt(result) or self.may_replace_first_version(result):
             self.saved.commit(begin_installation_attempt(self.state))
@@ -303,7 +306,7 @@ class ApplicationUpdateFeature(FitnessCheck):
         return should_replace_failed_first_version(self.paths, self.state, release, result)
 
     def should_start_setup(self) -> bool:
-        """Return whether this node has begun an application update that still needs setup.sh."""
+        """Return whether this node has begun an application update that still needs setup.py."""
         state = self.state
         if state.stage != ApplicationStage.IN_PROGRESS:
             return False

@@ -50,8 +50,8 @@ FAILED_VERSION_HINT = (
 HINT_BY_CODE = {
     "application_failed": JOURNAL_HINT,
     "application_unreadable": (
-        "Check that this computer and {node_name} have the same cluster key, and publish the"
-        " application again: `active-passive publish --config cluster.toml`"
+        "Check that {node_name} is not overloaded and has the same cluster key as this computer,"
+        " and publish the application again: `active-passive publish --config cluster.toml`"
     ),
     "drained": "To let {node_name} be active again, run: `active-passive undrain {node_argument}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.

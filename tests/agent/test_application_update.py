@@ -189,3 +189,24 @@ def test_assumed_gap_between_health_check_rounds_covers_interval_of_timer():
     timer = (CHECKOUT_DIR / "systemd/health.timer").read_text()
     interval_seconds = int(re.search(r"^OnUnitInactiveSec=(\d+)$", timer, re.MULTILINE)[1])
     assert interval_seconds < loader.HEALTH_ROUND_GAP_SECONDS
+
+
+def time_out_decryption():
+    """Make every decryption in a run's process time out."""
+
+    def time_out(*_, **__):
+        raise loader.CommandTimeoutError("openssl timed out")
+
+    loader.decrypt_bytes = time_out
+
+
+def test_decryption_that_always_times_out_is_reported_and_still_retried(world):
+    adopt_application(world, NEW)
+    codes = []
+    for _ in range(2):
+        world.run(prepare=[time_out_decryption])
+        codes.append(world.read_status()["codes"]["application_due"]["code"])
+        world.advance_clock(loader.MAX_DECRYPTION_SECONDS)
+    assert codes == ["application_heard_of", "application_unreadable"]
+    world.run()
+    assert run_and_read_progress(world)[1] == INSTALLING

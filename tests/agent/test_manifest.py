@@ -25,6 +25,7 @@ def decrypter(tmp_path, monkeypatch):
     monkeypatch.setattr(manifest, "COMMAND_TIMEOUT_SECONDS", 0.01)
     paths = Paths(str(tmp_path))
     paths.config_dir.mkdir(parents=True)
+    paths.runtime_dir.mkdir(parents=True)
     paths.cluster_key.write_text("5e" * 32)
     return manifest.ManifestDecrypter(paths, BackgroundTasks(), time.monotonic() + WAIT_SECONDS)
 
