@@ -1,4 +1,4 @@
-"""The stored and wire formats of the agent, compared with files that release 0.8.0 wrote.
+"""The stored and wire formats of the agent, compared with files that released versions wrote.
 
 Nodes of different releases exchange these files, and a node reads its own after an upgrade or a
 rollback. Never edit a recording to make a test pass: see `recorded/README.md`.
@@ -18,9 +18,9 @@ import urllib3
 from deploy.release import edit
 from tests.agent import format_examples as examples
 from tests.agent.support import loader
-from tests.support.recordings import assert_keeps_recorded_values, find_changes
+from tests.support.recordings import find_changes, for_versions_with, make_recordings_fixture
 
-RECORDED = Path(__file__).parent / "recorded/0.8.0"
+RECORDED = Path(__file__).parent / "recorded"
 
 RELEASES = {
     "release.json": examples.RELEASE,
@@ -44,16 +44,7 @@ PASSIVE_STATE = dataclasses.replace(examples.STATE, is_candidate=False, role="")
 SERVING_MARKER = examples.MARKER._replace(is_serving=True)
 
 
-def read_recording(name):
-    return (RECORDED / name).read_bytes()
-
-
-def assert_recorded(name, written, *free_keys):
-    assert_keeps_recorded_values(RECORDED / name, written, free_keys)
-
-
-def install_recording(name, path):
-    path.write_bytes(read_recording(name))
+recorded = make_recordings_fixture(RECORDED)
 
 
 @pytest.fixture(autouse=True)
@@ -135,20 +126,20 @@ def read_marker(page):
     return loader.parse_marker(make_members("node1"), "node2", answer)
 
 
-def test_heartbeat_is_written_as_in_golden_file():
+def test_heartbeat_is_written_as_in_golden_file(recorded):
     page = write_marker(examples.MARKER)
-    assert_recorded("marker.html", page, "mac")
+    recorded.assert_kept("marker.html", page, "mac")
     assert read_marker(page) == examples.MARKER
 
 
-def test_heartbeat_is_parsed_from_golden_file():
-    assert read_marker(read_recording("marker.html")) == examples.MARKER
+def test_heartbeat_is_parsed_from_golden_file(recorded):
+    assert read_marker(recorded.read("marker.html")) == examples.MARKER
 
 
 @pytest.mark.parametrize("key", INVERTED_MARKERS)
-def test_each_boolean_in_heartbeat_maps_to_its_own_json_key(key):
+def test_each_boolean_in_heartbeat_maps_to_its_own_json_key(recorded, key):
     members = make_members("node1")
-    expected = loader.extract_verified_fields(members, read_recording("marker.html").decode())
+    expected = loader.extract_verified_fields(members, recorded.read("marker.html").decode())
     expected[key] = not expected[key]
     page = write_marker(INVERTED_MARKERS[key])
     written = loader.extract_verified_fields(members, page.decode())
@@ -156,7 +147,7 @@ def test_each_boolean_in_heartbeat_maps_to_its_own_json_key(key):
     assert read_marker(page) == INVERTED_MARKERS[key]
 
 
-def test_heartbeat_with_default_values_matches_golden_file():
+def test_heartbeat_with_default_values_matches_golden_file(recorded):
     marker = loader.Marker(
         sender="node2",
         receiver="node1",
@@ -172,54 +163,53 @@ def test_heartbeat_with_default_values_matches_golden_file():
         build="0123456789ab",
         key_id=examples.MARKER.key_id,
     )
-    assert_recorded("marker-defaults.html", write_marker(marker), "mac")
-    assert read_marker(read_recording("marker-defaults.html")) == marker
+    recorded.assert_kept("marker-defaults.html", write_marker(marker), "mac")
+    assert read_marker(recorded.read("marker-defaults.html")) == marker
 
 
 # Election state
 
 
-def test_election_state_and_term_are_written_as_in_golden_files(machine, paths):
+def test_election_state_and_term_are_written_as_in_golden_files(recorded, machine, paths):
     machine.save_state(examples.STATE)
-    assert_recorded("state.json", paths.state.read_bytes())
-    assert_recorded("term", paths.highest_voted_term.read_bytes())
+    recorded.assert_kept("state.json", paths.state.read_bytes())
+    recorded.assert_kept("term", paths.highest_voted_term.read_bytes())
 
 
-def test_election_state_gains_no_key(machine, paths):
+def test_election_state_gains_no_key(recorded, machine, paths):
     """After a rollback, an agent discards a state with an unknown key, and then may not vote."""
     machine.save_state(examples.STATE)
     assert (
-        json.loads(paths.state.read_text()).keys()
-        == json.loads(read_recording("state.json")).keys()
+        json.loads(paths.state.read_text()).keys() == json.loads(recorded.read("state.json")).keys()
     )
 
 
-def test_election_state_is_parsed_from_golden_file(paths):
-    install_recording("state.json", paths.state)
+def test_election_state_is_parsed_from_golden_file(recorded, paths):
+    recorded.install("state.json", paths.state)
     assert loader.load_state(paths, examples.SETTINGS.timing) == examples.STATE
 
 
-def test_state_file_records_that_handover_is_waiting_for_jobs(machine, paths):
+@for_versions_with(RECORDED, "state-job-wait.json")
+def test_state_file_records_that_handover_is_waiting_for_jobs(recorded, machine, paths):
     wait = loader.JobWait(started_at=1.5, needed_at=2.5, jobs=("backup.service",), is_closed=True)
     state = dataclasses.replace(examples.STATE, job_wait=wait)
     machine.save_state(state)
-    fields = {"since_seconds": 1.5, "needed_seconds": 2.5, "jobs": ["backup.service"]}
-    expected = json.loads(read_recording("state.json")) | {"job_wait": fields | {"closed": True}}
-    assert list(find_changes(json.loads(paths.state.read_text()), expected)) == []
+    recorded.assert_kept("state-job-wait.json", paths.state.read_bytes())
+    recorded.install("state-job-wait.json", paths.state)
     assert loader.load_state(paths, examples.SETTINGS.timing) == state
 
 
-def test_highest_voted_term_is_parsed_from_golden_file(paths):
-    install_recording("term", paths.highest_voted_term)
+def test_highest_voted_term_is_parsed_from_golden_file(recorded, paths):
+    recorded.install("term", paths.highest_voted_term)
     assert loader.load_highest_voted_term(paths) == examples.TERM
 
 
-def test_election_state_with_default_values_matches_golden_file(machine, paths):
+def test_election_state_with_default_values_matches_golden_file(recorded, machine, paths):
     state = loader.ElectionState(
         incarnation_id="epoch-of-boot", holdoff_ends_at=5003.5, boot_id="id-of-boot"
     )
     machine.save_state(state)
-    assert_recorded("state-defaults.json", paths.state.read_bytes())
+    recorded.assert_kept("state-defaults.json", paths.state.read_bytes())
     assert loader.load_state(paths, examples.SETTINGS.timing) == state
 
 
@@ -238,36 +228,43 @@ def test_unit_file_up_to_0_9_recognizes_idle_node_from_state_file(machine, paths
     assert ('"asks": false, "role": "",' in text) == is_idle
 
 
-def test_saved_vote_duration_matches_golden_file(paths):
+def test_saved_vote_duration_matches_golden_file(recorded, paths):
     times = examples.SETTINGS.timing._replace(promise_seconds=13.5)
     loader.save_promise_duration(paths, examples.STATE, times, examples.MONOTONIC_SECONDS)
-    assert_recorded("promise_seconds", paths.promise_duration.read_bytes())
+    recorded.assert_kept("promise_seconds", paths.promise_duration.read_bytes())
     assert loader.load_promise_duration(paths) == 13.5
 
 
-def test_lease_deadlines_are_written_as_in_golden_file(paths):
+def test_lease_deadlines_are_written_as_in_golden_file(recorded, paths):
     loader.write_lease_deadlines(paths, 46, 5007.5, 4.0)
-    assert_recorded("lease", paths.lease.read_bytes())
+    recorded.assert_kept("lease", paths.lease.read_bytes())
 
 
 # Releases and settings
 
 
 @pytest.mark.parametrize("name", RELEASES)
-def test_cluster_config_is_parsed_from_golden_file(name):
-    release = loader.parse_release(read_recording(name))
+def test_cluster_config_is_parsed_from_golden_file(recorded, name):
+    release = loader.parse_release(recorded.read(name))
     assert release == RELEASES[name]
     assert list(release.nodes) == ["node1", "node3", "node2"]
 
 
 @pytest.mark.parametrize("name", RELEASES)
-def test_cluster_config_is_written_as_in_golden_file(name):
-    release = edit.deserialize_release(read_recording(name), name)
-    assert_recorded(name, edit.serialize_release(release))
+def test_cluster_config_is_written_as_in_golden_file(recorded, name):
+    release = edit.deserialize_release(recorded.read(name), name)
+    recorded.assert_kept(name, edit.serialize_release(release))
 
 
-def test_agent_settings_are_parsed_from_golden_file(paths):
-    install_recording("loader.conf", paths.loader_conf)
+@for_versions_with(RECORDED, "release-secrets.json")
+def test_secrets_of_a_release_are_read_and_written_as_in_golden_file(recorded):
+    release = edit.deserialize_release(recorded.read("release-secrets.json"), "release.json")
+    assert release.application.encrypted_secrets == "c2VjcmV0cw=="
+    recorded.assert_kept("release-secrets.json", edit.serialize_release(release))
+
+
+def test_agent_settings_are_parsed_from_golden_file(recorded, paths):
+    recorded.install("loader.conf", paths.loader_conf)
     settings = loader.read_agent_settings(paths.loader_conf)
     assert settings == examples.SETTINGS
     assert settings.timing.period_seconds == 30
@@ -282,7 +279,7 @@ def test_boolean_settings_are_parsed_independently_of_each_other(paths):
     )
 
 
-def test_agent_settings_from_cluster_config_are_written_as_in_golden_file(paths):
+def test_agent_settings_from_cluster_config_are_written_as_in_golden_file(recorded, paths):
     paths.loader_conf.write_text(
         "[loader]\n"
         "bootstrap_url = https://releases.example/shop\n"
@@ -294,70 +291,70 @@ def test_agent_settings_from_cluster_config_are_written_as_in_golden_file(paths)
     files = loader.find_outdated_files(
         paths, loader.read_agent_settings(paths.loader_conf), examples.RELEASE
     )
-    assert_recorded("loader.conf", files[paths.loader_conf].encode())
+    recorded.assert_kept("loader.conf", files[paths.loader_conf].encode())
 
 
 # Files that one run leaves for the next
 
 
-def test_cached_vm_identity_is_written_as_in_golden_file(paths):
+def test_cached_vm_identity_is_written_as_in_golden_file(recorded, paths):
     fetcher = loader.BackgroundWorker("identity")
     fetcher.submit(lambda _: examples.IDENTITY)
     loader.resolve_identity(fetcher, paths, 1, time.monotonic() + 60)
-    assert_recorded("identity.json", paths.identity.read_bytes())
+    recorded.assert_kept("identity.json", paths.identity.read_bytes())
 
 
-def test_cached_vm_identity_is_parsed_from_golden_file(paths):
-    install_recording("identity.json", paths.identity)
+def test_cached_vm_identity_is_parsed_from_golden_file(recorded, paths):
+    recorded.install("identity.json", paths.identity)
     assert (
         loader.resolve_identity(loader.BackgroundWorker("identity"), paths, 0, 0)
         == examples.IDENTITY
     )
 
 
-def test_application_update_state_is_written_as_in_golden_file(machine, paths):
+def test_application_update_state_is_written_as_in_golden_file(recorded, machine, paths):
     make_feature(loader.ApplicationUpdateFeature, machine).saved.commit(examples.APPLICATION)
-    assert_recorded("application.json", paths.application_state.read_bytes())
+    recorded.assert_kept("application.json", paths.application_state.read_bytes())
 
 
-def test_application_update_state_is_parsed_from_golden_file(machine, paths):
-    install_recording("application.json", paths.application_state)
+def test_application_update_state_is_parsed_from_golden_file(recorded, machine, paths):
+    recorded.install("application.json", paths.application_state)
     assert make_feature(loader.ApplicationUpdateFeature, machine).state == examples.APPLICATION
 
 
-def test_webhook_delivery_state_is_written_as_in_golden_file(machine, paths):
+def test_webhook_delivery_state_is_written_as_in_golden_file(recorded, machine, paths):
     make_feature(loader.NotificationFeature, machine).saved.commit(examples.NEWS)
-    assert_recorded("news.json", (paths.runtime_dir / "news.json").read_bytes())
+    recorded.assert_kept("news.json", (paths.runtime_dir / "news.json").read_bytes())
 
 
-def test_webhook_delivery_state_is_parsed_from_golden_file(machine, paths):
-    install_recording("news.json", paths.runtime_dir / "news.json")
+def test_webhook_delivery_state_is_parsed_from_golden_file(recorded, machine, paths):
+    recorded.install("news.json", paths.runtime_dir / "news.json")
     assert make_feature(loader.NotificationFeature, machine).state == examples.NEWS
 
 
-def test_timer_job_schedule_is_written_as_in_golden_file(machine, paths):
+def test_timer_job_schedule_is_written_as_in_golden_file(recorded, machine, paths):
     feature = make_feature(loader.MissedJobsFeature, machine)
     feature.saved.value = loader.TimerSchedule(missed_jobs=examples.SCHEDULE.missed_jobs)
     feature.after_cycle(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
-    assert_recorded("schedule.json", paths.schedule_state.read_bytes())
+    recorded.assert_kept("schedule.json", paths.schedule_state.read_bytes())
 
 
-def test_timer_job_schedule_is_parsed_from_golden_file(machine, paths):
-    install_recording("schedule.json", paths.schedule_state)
+def test_timer_job_schedule_is_parsed_from_golden_file(recorded, machine, paths):
+    recorded.install("schedule.json", paths.schedule_state)
     assert make_feature(loader.MissedJobsFeature, machine).saved.value == examples.SCHEDULE
 
 
-def test_failures_of_recurring_tasks_are_written_as_in_golden_file(machine, paths):
-    install_recording("news.json", paths.runtime_dir / "news.json")
+def test_failures_of_recurring_tasks_are_written_as_in_golden_file(recorded, machine, paths):
+    recorded.install("news.json", paths.runtime_dir / "news.json")
     feature = make_feature(loader.OverdueTasksFeature, machine)
     feature.newest.value = examples.OVERDUE
     feature.finish_run()
-    assert_recorded("overdue.json", paths.overdue_state.read_bytes())
-    assert_recorded("overdue.json", (paths.runtime_dir / "overdue.json").read_bytes())
+    recorded.assert_kept("overdue.json", paths.overdue_state.read_bytes())
+    recorded.assert_kept("overdue.json", (paths.runtime_dir / "overdue.json").read_bytes())
 
 
-def test_failures_of_recurring_tasks_are_parsed_from_golden_file(machine, paths):
-    install_recording("overdue.json", paths.overdue_state)
+def test_failures_of_recurring_tasks_are_parsed_from_golden_file(recorded, machine, paths):
+    recorded.install("overdue.json", paths.overdue_state)
     assert make_feature(loader.OverdueTasksFeature, machine).newest.value == examples.OVERDUE
 
 
@@ -372,13 +369,22 @@ def test_ignored_lease_is_stored_in_the_words_that_released_agents_compare(machi
     assert make_feature(loader.ApacheCheckFeature, machine).confirmed_problem == message
 
 
-def test_os_patching_progress_is_written_as_in_golden_file(paths):
+@for_versions_with(RECORDED, "killed_stop.json")
+def test_report_of_a_killed_stop_is_read_and_written_as_in_golden_file(recorded, paths):
+    report = loader.parse_killed_stop("shop.service stop_seconds\n", 1_789_999_990, 11.0)
+    recorded.assert_kept("killed_stop.json", json.dumps(loader.to_json(report)), "message")
+    recorded.install("killed_stop.json", paths.killed_stop_report)
+    stored = loader.read_json(paths.killed_stop_report, loader.KilledStop)
+    assert stored._replace(message=report.message) == report
+
+
+def test_os_patching_progress_is_written_as_in_golden_file(recorded, paths):
     loader.save_patch_progress(paths, examples.PATCH_STATE)
-    assert_recorded("patched", (paths.config_dir / "patched").read_bytes())
+    recorded.assert_kept("patched", (paths.config_dir / "patched").read_bytes())
 
 
-def test_os_patching_progress_is_parsed_from_golden_file(paths):
-    install_recording("patched", paths.config_dir / "patched")
+def test_os_patching_progress_is_parsed_from_golden_file(recorded, paths):
+    recorded.install("patched", paths.config_dir / "patched")
     assert loader.read_patch_progress(paths) == examples.PATCH_STATE
 
 
@@ -393,13 +399,13 @@ def report_cycle(machine, state, markers):
 
 
 @pytest.fixture
-def busy_machine(machine, paths, monkeypatch):
+def busy_machine(recorded, machine, paths, monkeypatch):
     """Return a node that has something to say in every field of its status."""
     disk = os.statvfs_result((4096, 4096, 100, 63, 63, 100, 90, 90, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     monkeypatch.setattr(os.path, "ismount", lambda path: path == paths.shared_disk)
-    install_recording("patched", paths.config_dir / "patched")
-    install_recording("last-answer.json", paths.last_release_check)
+    recorded.install("patched", paths.config_dir / "patched")
+    recorded.install("last-answer.json", paths.last_release_check)
     (paths.releases_dir / "17").mkdir(parents=True)
     request = {"asked": "drain node3", "signed_by": "alice"}
     (paths.releases_dir / "17/request.json").write_text(json.dumps(request))
@@ -409,26 +415,28 @@ def busy_machine(machine, paths, monkeypatch):
     return machine
 
 
-def test_status_and_metrics_of_active_node_match_golden_files(busy_machine, paths):
+def test_status_and_metrics_of_active_node_match_golden_files(recorded, busy_machine, paths):
     report_cycle(busy_machine, examples.STATE, {"node2": examples.MARKER})
-    assert_recorded("status-active.json", paths.status.read_bytes(), "version", "updates")
-    assert_recorded("metrics", paths.metrics.read_bytes())
+    recorded.assert_kept("status-active.json", paths.status.read_bytes(), "version", "updates")
+    recorded.assert_kept("metrics", paths.metrics.read_bytes())
 
 
-def test_status_of_passive_node_matches_golden_file(machine, paths):
+def test_status_of_passive_node_matches_golden_file(recorded, machine, paths):
     report_cycle(machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
-    assert_recorded("status-passive.json", paths.status.read_bytes(), "version")
+    recorded.assert_kept("status-passive.json", paths.status.read_bytes(), "version")
 
 
-def test_status_and_metrics_match_golden_files_after_agent_failure(paths):
-    install_recording("status-active.json", paths.status)
-    install_recording("metrics", paths.metrics)
+def test_status_and_metrics_match_golden_files_after_agent_failure(recorded, paths):
+    recorded.install("status-active.json", paths.status)
+    recorded.install("metrics", paths.metrics)
     loader.write_failure_status(paths, ValueError())
-    assert_recorded("status-failed.json", paths.status.read_bytes(), "reason", "outage", "unfit")
-    assert_recorded("metrics-failed", paths.metrics.read_bytes())
+    recorded.assert_kept(
+        "status-failed.json", paths.status.read_bytes(), "reason", "outage", "unfit"
+    )
+    recorded.assert_kept("metrics-failed", paths.metrics.read_bytes())
 
 
-def test_failover_history_matches_golden_file(busy_machine, paths):
+def test_failover_history_matches_golden_file(recorded, busy_machine, paths):
     report_cycle(busy_machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
     # The wall clock is set, a release arrives, and node1 takes over from the silent node2.
     busy_machine.node.context = busy_machine.node.context._replace(generation=18)
@@ -436,13 +444,13 @@ def test_failover_history_matches_golden_file(busy_machine, paths):
     report_cycle(busy_machine, state, {})
     # The lease of node1 expires.
     report_cycle(busy_machine, dataclasses.replace(PASSIVE_STATE, cycle_started_at=5100.5), {})
-    assert_recorded("history.jsonl", paths.history.read_bytes(), "reason")
+    recorded.assert_kept("history.jsonl", paths.history.read_bytes(), "reason")
     assert paths.history_page.read_bytes() == paths.history.read_bytes()
 
 
-def test_history_entry_matches_golden_file(paths):
+def test_history_entry_matches_golden_file(recorded, paths):
     line = loader.format_history_line("check", examples.WALL_SECONDS, examples.HISTORY_ENTRY)
-    assert_recorded("history-entry.jsonl", line.encode())
+    recorded.assert_kept("history-entry.jsonl", line.encode())
     paths.history.write_text(line)
     assert loader.read_history_context(paths) == examples.HISTORY_ENTRY
 
@@ -468,28 +476,28 @@ class FakeServer(requests.adapters.HTTPAdapter):
         return self.build_response(request, response)
 
 
-def test_azure_scheduled_events_are_parsed_from_golden_file():
-    server = FakeServer(read_recording("scheduled-events.json"))
+def test_azure_scheduled_events_are_parsed_from_golden_file(recorded):
+    server = FakeServer(recorded.read("scheduled-events.json"))
     assert loader.fetch_scheduled_events(server.session) == [examples.SCHEDULED_EVENT]
 
 
-def test_approval_of_azure_scheduled_event_matches_golden_files(paths):
+def test_approval_of_azure_scheduled_event_matches_golden_files(recorded, paths):
     server = FakeServer(b"")
     for _ in range(2):
         loader.approve_scheduled_events(
             server.session, [examples.SCHEDULED_EVENT], "node2 is active", paths
         )
     (body,) = server.received
-    assert_recorded("approval-request.json", body)
-    assert_recorded("approved.json", (paths.runtime_dir / "approved.json").read_bytes())
+    recorded.assert_kept("approval-request.json", body)
+    recorded.assert_kept("approved.json", (paths.runtime_dir / "approved.json").read_bytes())
 
 
-def test_result_of_last_config_download_is_written_as_in_golden_file(paths):
+def test_result_of_last_config_download_is_written_as_in_golden_file(recorded, paths):
     server = FakeServer(b"{}")
     loader.sync_release(server.session, "http://releases.example", paths, time.monotonic() + 60)
     written = paths.last_release_check.read_bytes()
     assert json.loads(written)["refused"].startswith("generation ?: release.json: ")
-    assert_recorded("last-answer.json", written, "refused")
+    recorded.assert_kept("last-answer.json", written, "refused")
 
 
 @pytest.mark.parametrize(
@@ -499,5 +507,7 @@ def test_result_of_last_config_download_is_written_as_in_golden_file(paths):
         ("message-teams.json", "https://shop.webhook.office.com/shop"),
     ],
 )
-def test_webhook_payload_is_written_as_in_golden_file(name, address):
-    assert_recorded(name, loader.format_webhook_payload(address, "shop: node1 is active.").encode())
+def test_webhook_payload_is_written_as_in_golden_file(recorded, name, address):
+    recorded.assert_kept(
+        name, loader.format_webhook_payload(address, "shop: node1 is active.").encode()
+    )

@@ -1,6 +1,6 @@
-"""Compare what `deploy` prints, stores and reads with files that version 0.8.0 wrote.
+"""Compare what `deploy` prints, stores and reads with files that released versions wrote.
 
-The files in recorded/0.8.0 never change. Each field has a value of its own that is not its default,
+The files in recorded/ never change. Each field has a value of its own that is not its default,
 so a test fails if a key is renamed, dropped or swapped with another one. New keys are allowed.
 """
 
@@ -28,9 +28,9 @@ from deploy.status import history
 from deploy.status.cluster_view import ClusterView, DemoWrites, parse_demo_writes
 from deploy.status.fetch import ClusterEndpoints, FetchResult, load_cluster_endpoints
 from deploy.status.node_view import NodeView, ReleaseStatus, VoteView, build_node_view
-from tests.support.recordings import assert_keeps_recorded_values, find_changes
+from tests.support.recordings import find_changes, for_versions_with, make_recordings_fixture
 
-RECORDED = Path(__file__).parent / "recorded" / "0.8.0"
+RECORDED = Path(__file__).parent / "recorded"
 
 NODES = (
     Node(name="node1", zone=1, private_ip="10.0.0.4", public_ip="192.0.2.4", size="Standard_A"),
@@ -233,16 +233,11 @@ IMMUTABLE_SETTINGS = ImmutableSettings(
 LAB_FILES = ("settings.json", "nodes_info.json", "endpoints.json", "setup/setup.sh")
 
 
-def read_recorded(name):
-    return (RECORDED / name).read_text(encoding="utf-8")
+recorded = make_recordings_fixture(RECORDED)
 
 
-def assert_recorded(name, value):
-    assert_keeps_recorded_values(RECORDED / name, json.dumps(value))
-
-
-def make_release_result():
-    signers = StateDir(RECORDED / "state").ensure_initial_signers()
+def make_release_result(recorded):
+    signers = StateDir(recorded.directory / "state").ensure_initial_signers()
     release = build_first_release(
         Settings(), build_nodes_info(PLAN), b"agent", signers, cluster="shop"
     )
@@ -251,9 +246,9 @@ def make_release_result():
     return build_json_result(Publication(before, after, ()), CLUSTER_VIEW, done=True)
 
 
-def read_node_status(date):
+def read_node_status(recorded, date):
     """Return the view of a node whose status.json of 00:00:00 is served at that time."""
-    body = (RECORDED / "input/status.json").read_bytes()
+    body = recorded.read("input/status.json")
     status = FetchResult(status_code=200, date=f"Thu, 01 Jan 2026 {date} GMT", body=body)
     return build_node_view(NODES[0], FetchResult(status_code=200), status)
 
@@ -308,73 +303,81 @@ def lab_folder(tmp_path):
     lab_state.LAB_STATE_DIR = original
 
 
-def test_status_json_output_keeps_its_keys():
-    assert_recorded("status.json", to_json(CLUSTER_VIEW))
+def test_status_json_output_keeps_its_keys(recorded):
+    recorded.assert_kept("status.json", json.dumps(to_json(CLUSTER_VIEW)))
 
 
-def test_history_json_output_keeps_its_keys():
+@for_versions_with(RECORDED, "node_with_jobs.json")
+def test_status_json_output_keeps_the_keys_that_only_some_nodes_have(recorded):
+    view = NODE_VIEW._replace(
+        killed_stop="shop.service was killed", running_jobs=("backup.service",)
+    )
+    recorded.assert_kept("node_with_jobs.json", json.dumps(to_json(view)))
+
+
+def test_history_json_output_keeps_its_keys(recorded):
     events = (values_by_key(HISTORY_LINE),)
     result = history.RoleHistory(
         role_changes=(ROLE_CHANGE,), events=events, fetch_errors={"node3": "silent"}
     )
-    assert_recorded("history.json", to_json(result))
+    recorded.assert_kept("history.json", json.dumps(to_json(result)))
 
 
-def test_drill_json_output_keeps_its_keys():
-    assert_recorded("drill.json", DRILL_REPORT.as_json())
+def test_drill_json_output_keeps_its_keys(recorded):
+    recorded.assert_kept("drill.json", json.dumps(DRILL_REPORT.as_json()))
 
 
-def test_json_output_of_plan_command_keeps_its_keys():
-    assert_recorded("plan.json", PLAN.to_json())
+def test_json_output_of_plan_command_keeps_its_keys(recorded):
+    recorded.assert_kept("plan.json", json.dumps(PLAN.to_json()))
 
 
-def test_json_output_of_config_change_keeps_its_keys():
-    assert_recorded("release_result.json", make_release_result())
+def test_json_output_of_config_change_keeps_its_keys(recorded):
+    recorded.assert_kept("release_result.json", json.dumps(make_release_result(recorded)))
 
 
-def test_json_output_of_prove_command_keeps_its_keys():
-    recorded = json.loads(read_recorded("prove.json"))["checks"]
-    assert list(find_changes(to_json([PROVE_ROW]), recorded)) == []
+def test_json_output_of_prove_command_keeps_its_keys(recorded):
+    checks = json.loads(recorded.read("prove.json"))["checks"]
+    assert list(find_changes(to_json([PROVE_ROW]), checks)) == []
 
 
 @pytest.mark.parametrize(
     ("date", "name"), [("00:00:03", "fresh_node.json"), ("00:00:05", "stale_node.json")]
 )
-def test_every_field_of_a_node_status_is_read(date, name):
-    view = read_node_status(date)
+def test_every_field_of_a_node_status_is_read(recorded, date, name):
+    view = read_node_status(recorded, date)
     if view.role == "unknown":  # The command words this reason itself, and quotes the node's.
         assert "5 s" in view.reason
         assert "it has a majority" in view.reason
-        view = view._replace(reason=json.loads(read_recorded(name))["reason"])
-    assert_recorded(name, to_json(view))
+        view = view._replace(reason=json.loads(recorded.read(name))["reason"])
+    recorded.assert_kept(name, json.dumps(to_json(view)))
 
 
-def test_every_field_of_a_history_line_is_read():
-    body = (RECORDED / "input/history.jsonl").read_bytes()
+def test_every_field_of_a_history_line_is_read(recorded):
+    body = recorded.read("input/history.jsonl")
     assert list(history.parse_history_entries(body)) == [HISTORY_LINE]
 
 
-def test_every_field_of_example_service_summary_is_parsed():
-    body = json.dumps(json.loads(read_recorded("status.json"))["writes"]).encode()
+def test_every_field_of_example_service_summary_is_parsed(recorded):
+    body = json.dumps(json.loads(recorded.read("status.json"))["writes"]).encode()
     assert parse_demo_writes(FetchResult(status_code=200, body=body)) == WRITES
 
 
 @pytest.mark.parametrize("name", ["endpoints.json", "nodes_info.json", "region"])
-def test_azure_cluster_state_is_written_as_in_golden_files(tmp_path, name):
+def test_azure_cluster_state_is_written_as_in_golden_files(recorded, tmp_path, name):
     write_azure_state(tmp_path)
-    assert_keeps_recorded_values(RECORDED / "state" / name, (tmp_path / name).read_bytes())
+    recorded.assert_kept(f"state/{name}", (tmp_path / name).read_bytes())
 
 
-def test_immutable_settings_are_read_from_endpoints_json():
-    endpoints = StateDir(RECORDED / "state").read_endpoints_or_empty()
+def test_immutable_settings_are_read_from_endpoints_json(recorded):
+    endpoints = StateDir(recorded.directory / "state").read_endpoints_or_empty()
     assert (
         resolve_immutable_settings("northeurope", "other", endpoints, {}, "false")
         == IMMUTABLE_SETTINGS
     )
 
 
-def test_cluster_addresses_are_read_from_a_state_directory():
-    assert load_cluster_endpoints(RECORDED / "state") == ClusterEndpoints(
+def test_cluster_addresses_are_read_from_a_state_directory(recorded):
+    assert load_cluster_endpoints(recorded.directory / "state") == ClusterEndpoints(
         nodes=tuple(replace(node, size=Settings.size) for node in NODES),
         load_balancer="tcp://192.0.2.1:443",
         load_balancer_stats=None,
@@ -385,14 +388,14 @@ def test_cluster_addresses_are_read_from_a_state_directory():
 
 
 @pytest.mark.parametrize("name", LAB_FILES)
-def test_local_cluster_state_is_written_as_in_golden_files(lab_folder, name):
+def test_local_cluster_state_is_written_as_in_golden_files(recorded, lab_folder, name):
     lab_state.save_lab(make_lab())
     lab_state.save_endpoints(make_lab())
-    assert_keeps_recorded_values(RECORDED / "lab" / name, (lab_folder / name).read_bytes())
+    recorded.assert_kept(f"lab/{name}", (lab_folder / name).read_bytes())
 
 
-def test_every_field_of_local_cluster_state_file_is_read(lab_folder):
+def test_every_field_of_local_cluster_state_file_is_read(recorded, lab_folder):
     (lab_folder / "setup").mkdir()
     for name in LAB_FILES:
-        (lab_folder / name).write_bytes((RECORDED / "lab" / name).read_bytes())
+        (lab_folder / name).write_bytes(recorded.read(f"lab/{name}"))
     assert lab_state.load_running_lab() == make_lab()

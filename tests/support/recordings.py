@@ -9,6 +9,8 @@ import json
 import re
 from pathlib import PurePath
 
+import pytest
+
 
 def parse_file(name, content):
     """Return the values in a file. The name of the file decides which format it has."""
@@ -56,8 +58,38 @@ def is_text(value):
     return isinstance(value, str) and value != ""
 
 
-def assert_keeps_recorded_values(recording, written, free_keys=()):
-    """Assert that the written content has every value of the recording, which is a path."""
-    recorded = parse_file(recording, recording.read_bytes())
-    changes = list(find_changes(parse_file(recording, written), recorded, free_keys))
-    assert not changes, f"The format of {recording} has changed: {'; '.join(changes)}"
+class Recordings:
+    """The files that one released version wrote."""
+
+    def __init__(self, directory):
+        self.directory = directory
+
+    def read(self, name):
+        return (self.directory / name).read_bytes()
+
+    def install(self, name, path):
+        path.write_bytes(self.read(name))
+
+    def assert_kept(self, name, written, *free_keys):
+        """Assert that the written content has every value of the named file."""
+        recorded = parse_file(name, self.read(name))
+        changes = list(find_changes(parse_file(name, written), recorded, free_keys))
+        assert not changes, f"The format of {self.directory / name} has changed: {changes}"
+
+
+def for_versions_with(recorded_dir, name):
+    """Return a decorator that runs a test for the versions that wrote a file of this name."""
+    versions = sorted(path.parent.name for path in recorded_dir.glob(f"*/{name}"))
+    assert versions, f"no version has recorded {name}"
+    return pytest.mark.parametrize("recorded", versions, indirect=True)
+
+
+def make_recordings_fixture(recorded_dir):
+    """Return a fixture that runs a test with the `Recordings` of each version in a directory."""
+    versions = sorted(path.name for path in recorded_dir.iterdir() if path.is_dir())
+
+    @pytest.fixture(params=versions)
+    def recorded(request):
+        return Recordings(recorded_dir / request.param)
+
+    return recorded
