@@ -35,6 +35,7 @@ from agent.disk.service_units import (
     SYSTEMCTL_TIMEOUT_SECONDS,
     call_systemctl,
     find_dependency_units,
+    find_late_dependency_units,
     list_service_units,
     stop_units_alone,
 )
@@ -52,7 +53,6 @@ from agent.disk.store import (
 )
 from agent.disk.unmount import retry_while_busy
 from agent.disk.validation import (
-    SERVICE_HAS_RUN_PATH,  # noqa: F401
     SETUP_CHECKSUMS_PATH,
     find_mount_obstacles,
     list_needed_directories,
@@ -139,7 +139,7 @@ def retire_local_copy(directory: Path) -> Iterator[None]:
     with defer_signals():
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            update_declarations(stored=[directory], dependencies=find_dependency_units())
+            update_declarations(stored=[directory], dependencies=find_late_dependency_units())
             apply_covers()
             require_unused(directory)
             require_taken_disk()
@@ -287,6 +287,6 @@ def follow_store() -> None:
             added=added,
             stored=stored,
             removed=list_mistaken_declarations(store),
-            dependencies=find_dependency_units(),
+            dependencies=find_late_dependency_units(),
         )
     apply_covers()

@@ -7,13 +7,15 @@ import contextlib
 import ctypes
 import os
 import select
+import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from agent.disk.covers import is_covered
-from agent.disk.declarations import read_declarations
+from agent.disk.declarations import RefusalError, read_declarations
 from agent.disk.mounts import is_bound
 
 # These are from linux/sched.h, linux/mount.h and linux/fcntl.h.
@@ -72,17 +74,28 @@ def overlay_covers() -> None:
         os.close(tree_fd)
 
 
+def try_copy_namespace() -> bool:
+    """Move this process into a copy of its mount namespace, and return whether it was allowed."""
+    try:
+        call_libc("unshare", CLONE_NEWNS)
+    except PermissionError:  # Most packages can be upgraded without the local copies.
+        print("The local copies stay hidden, because only root may see them.", file=sys.stderr)
+        return False
+    return True
+
+
 def run_with_local_copies(argv: Sequence[str]) -> int:
     """Run a command that sees the local copies instead of the covers, and return its exit code.
 
     On the active node, the command sees the shared copies, until the node is demoted. Apart from
     the covers, its namespace follows the node's, and the node gets the mounts that it makes.
     """
-    if not read_declarations().directories:
+    if not shutil.which(argv[0]):
+        raise RefusalError(f"{argv[0]} was not found, or is not executable")
+    if not read_declarations().directories or not try_copy_namespace():
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these two.
             signal.signal(number, signal.SIG_DFL)
         os.execvp(argv[0], [*argv])  # noqa: S606
-    call_libc("unshare", CLONE_NEWNS)
     changes = select.poll()
     changes.register(os.open("/proc/self/mountinfo", os.O_RDONLY), select.POLLPRI)
     overlay_covers()

@@ -13,8 +13,10 @@ DISK_UNIT_NAME = "active-disk.service"
 SYSTEM_UNIT_DIR = Path("/etc/systemd/system")
 DISK_UNIT_LINK = SYSTEM_UNIT_DIR / "active.target.wants" / DISK_UNIT_NAME
 MANAGED_UNITS_PATH = Path("/etc/bootstrap/service")  # The agent lists the service's units here.
-# Nearly every unit depends on these targets, which stand for the operating system.
-SYSTEM_TARGETS = frozenset({"sysinit.target", "basic.target", "multi-user.target"})
+# Many units depend on these targets, which stand for the operating system.
+SYSTEM_TARGETS = ("sysinit.target", "basic.target", "multi-user.target", "network-online.target")
+# Any ordinary service may be ordered before these targets.
+LATE_TARGETS = ("multi-user.target", "graphical.target", "shutdown.target", "active.target")
 DEPENDENCY_PROPERTIES = ("Wants", "Requires", "BindsTo")
 SYSTEMCTL_TIMEOUT_SECONDS = 600
 
@@ -53,7 +55,9 @@ def list_service_units() -> set[str]:
     with contextlib.suppress(FileNotFoundError):
         lines = MANAGED_UNITS_PATH.read_text(encoding="utf-8").splitlines()
         units.update(line.split()[0] for line in lines if line.strip())
-    return {unit for unit in units - {DISK_UNIT_NAME} if not is_cluster_unit(unit)}
+    units.discard(DISK_UNIT_NAME)
+    # systemctl refuses the name of a template.
+    return {unit for unit in units if "@." not in unit and not is_cluster_unit(unit)}
 
 
 def is_cluster_unit(unit: str) -> bool:
@@ -69,18 +73,29 @@ def find_dependency_units() -> frozenset[str]:
     dependencies = set()
     while pending:
         related = set()
-        units = query_units(pending, "DefaultDependencies", *DEPENDENCY_PROPERTIES)
-        for name, unit in units.items():
-            if is_cluster_unit(name):
-                continue
-            # A service without default dependencies is a part of the early boot.
-            if name.endswith(".service") and unit["DefaultDependencies"] == "yes":
+        for name, unit in query_units(pending, *DEPENDENCY_PROPERTIES).items():
+            if not is_cluster_unit(name):
                 dependencies.add(name)
-            for key in DEPENDENCY_PROPERTIES:
-                related.update(unit[key].split())
+                for key in DEPENDENCY_PROPERTIES:
+                    related.update(unit.get(key, "").split())
         pending = {name for name in related - visited if name.endswith((".service", ".target"))}
         visited |= pending
-    return frozenset(dependencies - service_units)
+    return frozenset(name for name in dependencies - service_units if name.endswith(".service"))
+
+
+def find_late_dependency_units() -> frozenset[str]:
+    """Return the dependencies that can be ordered after the disk's unit.
+
+    The others, such as a DNS server, stop after the agent at a shutdown. The agent waits for the
+    disk's unit to stop, so that unit must not wait for them.
+    """
+    late_units = set()
+    for name, unit in query_units(find_dependency_units(), "DefaultDependencies", "Before").items():
+        later_units = set(unit.get("Before", "").split()).difference(LATE_TARGETS)
+        is_early = any(later.endswith(".target") or is_cluster_unit(later) for later in later_units)
+        if unit.get("DefaultDependencies") == "yes" and not is_early:
+            late_units.add(name)
+    return frozenset(late_units)
 
 
 def stop_units_alone(units: Collection[str], timeout_seconds: float) -> None:

@@ -182,7 +182,8 @@ def list_disk_findings() -> list[DiskFinding]:
         for directory in filter(store.is_claimed_here, store.claims):
             findings.append(describe_unfinished_move(directory, store.claims[directory]))
         for name in sorted(store.unknown_names):
-            message = f"{STORE_DIR}/{name} was not created by the cluster, and is ignored"
+            printable_name = name.encode(errors="replace").decode()
+            message = f"{STORE_DIR}/{printable_name} was not created by the cluster, and is ignored"
             remedy = f"Delete it, or move it to another place in {MOUNT_POINT}"
             findings.append(
                 DiskFinding("disk_unknown_name", message, remedy, PromotionFailure.NONE)

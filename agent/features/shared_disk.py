@@ -6,20 +6,20 @@ The agent's sandbox has no access to the disk, so `disk.py` does the checking (a
 import contextlib
 import shlex
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
+from agent.disk.findings import DISK_FINDINGS_NAME, read_disk_findings
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import DISK_UNIT, show_units
 from agent.util.commands import run_command
-from agent.util.files import read_optional_text
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 
-DISK_WARNINGS_NAME = "disk_warnings"  # `disk.py refresh` writes one warning per line.
 DISK_REFRESH_SECONDS = 60
 DISK_CHECK_TIMEOUT_SECONDS = 90
 
@@ -52,44 +52,63 @@ def describe_ineffective_binds(paths: Paths, unit_names: Iterable[str]) -> Itera
             for directory in sorted(directories - read_disk_binds(paths, server)):
                 yield (
                     f"{server} still stores {directory} on the local disk, because BindPaths= in"
-                    f" {name} does not apply to it. Remove that setting, stop the service on the"
-                    " active node, and run"
+                    f" {name} does not apply to it. Remove that setting, and on the active node run"
                     f" `python3 /etc/bootstrap/disk.py copy {shlex.quote(directory)}`"
                 )
 
 
+def lower_first_letter(text: str) -> str:
+    """Return a sentence of `disk.py` in the form that a warning has."""
+    return text[:1].lower() + text[1:]
+
+
 class SharedDiskFeature(Feature):
-    """Has `disk.py` check the shared disk, and publishes its warnings."""
+    """Has `disk.py` check the shared disk, and publishes its findings as warnings."""
 
     def start_run(self) -> None:
         """Find out whether this node uses the shared disk."""
         self.has_disk = DISK_UNIT in linked_units(self.paths)
-        self.warnings_path = self.paths.runtime_dir / DISK_WARNINGS_NAME
+        self.active_peer_has_disk = False
+        self.findings_path = self.paths.runtime_dir / DISK_FINDINGS_NAME
         self.disk_program = ["/usr/bin/python3", "-B", str(self.paths.config_dir / "disk.py")]
 
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Notice that the operator has run `disk.py enable` on the active node."""
+        self.active_peer_has_disk = any(
+            marker.is_active and DISK_UNIT in marker.enabled_units
+            for marker in result.view.markers.values()
+        )
+        return {}
+
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
-        """Yield the warnings that `disk.py` has saved."""
+        """Yield the findings that `disk.py` has saved."""
         if self.has_disk:
-            for line in (read_optional_text(self.warnings_path) or "").splitlines():
-                remedy = (
-                    "run `sudo python3 /etc/bootstrap/disk.py check` on the node after a repair"
-                )
-                yield NodeWarning("disk_problem", line, remedy)
+            for code, message, remedy, _failure in read_disk_findings(self.findings_path):
+                yield NodeWarning(code, lower_first_letter(message), lower_first_letter(remedy))
 
     def finish_run(self) -> bool:
-        """Start a background check of the shared disk if one is due, and return True.
+        """Start `disk.py` in the background if it has work to do, and return True.
 
-        The check is due once a minute. While the disk has a warning, it is due on every call, so
-        that a repair shows quickly. The result is always True, because False would count against a
-        newly updated agent.
+        The result is always True, because False would count against a newly updated agent.
         """
-        # An outdated disk.py may not have that command.
-        if not self.has_disk or self.node.has_outdated_files:
+        if self.node.has_outdated_files:  # An outdated disk.py may lack these commands.
             return True
-        with contextlib.suppress(OSError):
-            age_seconds = abs(time.time() - self.warnings_path.stat().st_mtime)
-            if age_seconds < DISK_REFRESH_SECONDS and not self.warnings_path.read_bytes():
-                return True
+        if self.has_disk and self.is_check_due():
+            self.start_disk_program("refresh")
+        elif not self.has_disk and self.active_peer_has_disk:
+            self.start_disk_program("link-unit")
+        return True
+
+    def is_check_due(self) -> bool:
+        """Return True once a minute, and always while there is a finding, to show a repair soon."""
+        try:
+            age_seconds = abs(time.time() - self.findings_path.stat().st_mtime)
+        except OSError:
+            return True
+        return age_seconds >= DISK_REFRESH_SECONDS or bool(read_disk_findings(self.findings_path))
+
+    def start_disk_program(self, subcommand: str) -> None:
+        """Run a subcommand of `disk.py` outside the agent's sandbox, without waiting for it."""
         options = [
             "--unit=disk-refresh.service",
             "--description=Cluster: check the shared disk",
@@ -99,8 +118,7 @@ class SharedDiskFeature(Feature):
         ]
         with contextlib.suppress(OSError):  # The previous check may still be running.
             command = ["systemd-run", "--quiet", "--collect", "--no-block", *options]
-            run_systemd_command(*command, *self.disk_program, "refresh")
-        return True
+            run_systemd_command(*command, *self.disk_program, subcommand)
 
     def find_problems(self) -> list[str]:
         """Check the shared disk immediately, and return why this node can't use it."""

@@ -2,8 +2,9 @@
 
 import pytest
 
-from agent.disk.directories import SERVICE_HAS_RUN_PATH
-from agent.disk.disk import DISK_WARNINGS_PATH
+from agent.disk.disk import DISK_FINDINGS_PATH
+from agent.disk.findings import DiskFinding, PromotionFailure, format_disk_findings
+from agent.disk.validation import SERVICE_HAS_RUN_PATH
 from agent.features import shared_disk
 from agent.service.systemd import Unit
 from agent.util.paths import Paths
@@ -20,6 +21,7 @@ from tests.agent.support.fake_systemd import write_program
     ],
     ids=["service runs", "service is starting", "only the disk"],
 )
+@pytest.mark.usefixtures("disk_calls")
 def test_passive_node_records_that_service_has_run_on_peer(world, units, is_serving, is_recorded):
     world.set_peer_active("node2", enabled_units=units, is_serving=is_serving)
     world.take_offline("node3")
@@ -34,28 +36,42 @@ def test_active_node_records_that_service_has_run(world):
     assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists()
 
 
-def test_shared_disk_warnings_are_shown_to_operator(world, monkeypatch):
-    refreshes = []
+@pytest.fixture
+def disk_calls(world, monkeypatch):
+    """Return the subcommands of disk.py that the agent starts in the background."""
+    calls = []
     run_unit = world.systemd._run_transient_unit
 
-    def record_refresh(argv):
+    def record_call(argv):
         if "--unit=disk-refresh.service" not in argv:
             return run_unit(argv)
-        refreshes.append(argv[-1])
+        calls.append(argv[-1])
         return ""
 
-    monkeypatch.setattr(world.systemd, "_run_transient_unit", record_refresh)
+    monkeypatch.setattr(world.systemd, "_run_transient_unit", record_call)
     world.install_all_files()
+    return calls
+
+
+def test_passive_node_enables_the_disk_when_the_active_node_has_it(world, disk_calls):
+    world.set_peer_active("node2", enabled_units=(loader.DISK_UNIT,))
+    world.take_offline("node3")
     world.run()
-    assert refreshes == []
+    assert disk_calls == ["link-unit"]
+
+
+def test_shared_disk_warnings_are_shown_to_operator(world, disk_calls):
+    world.run()
+    assert disk_calls == []
     world.join_unit(loader.DISK_UNIT)
-    (world.root / DISK_WARNINGS_PATH.relative_to("/")).write_text("shop is 543\ndrop is 547\n")
+    findings_path = world.root / DISK_FINDINGS_PATH.relative_to("/")
+    finding = DiskFinding("disk_owner_differs", "Shop is 543", "Fix it", PromotionFailure.LIKELY)
+    findings_path.write_text(format_disk_findings([finding]))
     world.run()
-    assert [each["message"] for each in world.read_status()["warnings"]] == [
-        "shop is 543",
-        "drop is 547",
+    assert world.read_status()["warnings"] == [
+        {"code": finding.code, "message": "shop is 543", "remedy": "fix it", "notify": True}
     ]
-    assert refreshes == ["refresh"]
+    assert disk_calls == ["refresh"]
 
     write_program(world.bin_dir / "apache2ctl", "exit 0")
     (world.paths.config_dir / "disk.py").write_text("print('mail is 9')")

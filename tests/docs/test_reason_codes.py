@@ -42,7 +42,8 @@ def read_table(heading):
 
 def test_documentation_lists_every_warning_code():
     """A code that is not a literal comes from another record, such as a finding of disk.py."""
-    codes = {call.args[0] for _, call in find_calls("NodeWarning")}
+    calls = [*find_calls("NodeWarning"), *find_calls("DiskFinding")]
+    codes = {call.args[0] for _, call in calls if call.args}
     raised = {code.value for code in codes if isinstance(code, ast.Constant)}
     documented = [code for code, _ in read_table("Warnings")]
     assert documented == sorted(raised), "update the table of warnings in docs/monitoring.md"

@@ -3,6 +3,7 @@
 tests/agent/scripts/test_disk_directories.py has the quick tests.
 """
 
+import re
 import smtplib
 from contextlib import suppress
 
@@ -11,7 +12,7 @@ import pytest
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.variants.old_release import extract_commit
 from tests.lab.prepare import DISK_USERS
-from tests.lab.support.cluster import run_cli, run_lab
+from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
 from tests.lab.support.disk_lab import (
     DISK,
     SLOW_SECONDS,
@@ -124,15 +125,15 @@ def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
         run_script(cluster, "node3", "groupmod --gid 600 postdrop")
         cluster.wait_for(
             "a warning on node3",
-            lambda: "postdrop is 600" in cluster.fetch_status("node3").get("warning", ""),
+            lambda: "postdrop has ID 600" in cluster.fetch_status("node3").get("warning", ""),
             SLOW_SECONDS,
         )
-        assert "postdrop is 600" in run_cli("status", "--json")
+        assert "postdrop has ID 600" in run_cli("status", "--json")
         drop_in = "/etc/systemd/system/postfix.service.d/cluster.conf"
         setting = "[Service]\\nBindPaths=-/srv/active/mail:/var/mail\\n"
         run_script(cluster, "node3", f"printf '{setting}' >> {drop_in}; systemctl daemon-reload")
         problems = run_script(cluster, "node3", "! python3 /etc/bootstrap/loader.py check")
-        assert "postdrop is 600" in problems
+        assert "postdrop has ID 600" in problems
         assert "postfix@-.service still stores" in problems
         assert "BindPaths= in postfix.service does not apply" in problems
 
@@ -255,3 +256,36 @@ def test_node_that_could_not_unmount_the_disk_does_not_serve_without_it(tmp_path
         cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
         run_script(cluster, "node1", "systemctl is-active active-disk.service")
         assert read_ledger(cluster, "node1")[-2:] == ["stop node2", "start node1"]
+
+
+@with_no_lab
+def test_sandboxed_unit_uses_the_disk_and_removed_agent_leaves_no_cover(tmp_path):
+    recipe = re.search("```ini\n(.*?)```", (CHECKOUT / "docs/disk.md").read_text(), re.DOTALL)[1]
+    script = f"""#!/bin/sh -eu
+mkdir -p /var/lib/ledger
+{DISK} bind /var/lib/ledger
+cat > /etc/systemd/system/mail.service <<'END'
+[Unit]
+PartOf=active.target
+[Service]
+User=mail
+ProtectSystem=strict
+ExecStart=/bin/sh -ec 'touch /srv/active/mail/inbox; exec sleep infinity'
+{recipe}[Install]
+WantedBy=active.target
+END
+systemctl enable mail.service
+"""
+    with boot_with_setup(tmp_path, script) as cluster:
+        run_script(cluster, "node1", "test -e /srv/active/mail/inbox")
+
+        wait_until_covered(cluster, "/var/lib/ledger", "node3")
+        remove = "python3 /etc/bootstrap/loader.py remove"
+        run_script(cluster, "node3", "touch /etc/bootstrap/joined; systemctl stop loader.timer")
+        assert "stale local data" in run_script(cluster, "node3", f"! {remove}")
+        run_script(
+            cluster, "node3", "rm /etc/systemd/system/active-disk.service.d/directories.conf"
+        )
+        run_script(cluster, "node3", f"systemctl disable mail; {remove}")
+        run_script(cluster, "node3", "touch /var/lib/ledger/log")
+        assert "bootstrap" not in run_script(cluster, "node3", "apt-config dump Dir::Bin::dpkg")

@@ -7,18 +7,21 @@ of the service. Both save each record as a file.
 import itertools
 import random
 import subprocess
+import sys
+import threading
 import time
 from contextlib import contextmanager
 
 import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
+from deploy.lab.disk import SHARED_DIR
 from deploy.lab.node import build_exec_command, get_container
 from deploy.lab.state import require_lab
 from deploy.lab.variants.old_release import extract_commit
 from deploy.status.fetch import fetch_url
 from tests.agent.support.disk_nodes import KILL_AT_STEP_SCRIPT
-from tests.lab.support.cluster import CHECKOUT, repeat_in_background, run_cli, run_lab
+from tests.lab.support.cluster import CHECKOUT, repeat_in_background, run_cli
 from tests.lab.support.disk_lab import (
     DISK,
     SLOW_SECONDS,
@@ -38,7 +41,7 @@ pytestmark = pytest.mark.long
 
 RELEASE_WITHOUT_COVERS = "8edd5820"
 RECORDS = "/var/lib/records"
-OPTIONS = ("--ports=8080", *WRITER_OPTIONS)
+OPTIONS = ("--ports=80", "--ports=8080", *WRITER_OPTIONS)
 SETUP = f"""#!/bin/sh
 set -eu
 if [ ! -e /usr/bin/php ]; then
@@ -83,13 +86,16 @@ class Clients:
     def writing(self, *urls):
         """Write to the URLs in turn until the block ends."""
         targets = itertools.cycle(urls)
+        has_saved = threading.Event()
 
         def save():
             number = next(self.numbers)
             if fetch_url(f"{next(targets)}?n={number}", timeout_seconds=1).body == b"saved":
                 self.confirmed.append(str(number))
+                has_saved.set()
 
         with repeat_in_background(save, 0.05):
+            assert has_saved.wait(SLOW_SECONDS), f"{urls} confirmed nothing"
             yield
 
     def assert_nothing_lost(self):
@@ -130,7 +136,8 @@ def test_writer_in_apache_loses_nothing_in_planned_moves(tmp_path):
             clients.assert_nothing_lost()
 
             (tmp_path / "setup.sh").write_text(f"{SETUP}{BIND_LINE}touch /etc/version-2\n")
-            run_lab("up", f"--setup={tmp_path}/setup.sh")
+            rollout = [sys.executable, "-m", "deploy", "lab", "up", f"--setup={tmp_path}/setup.sh"]
+            subprocess.run(rollout, timeout=3 * SLOW_SECONDS, check=True)
             for name in cluster.nodes:
                 mark = cluster.get_root(name) / "etc/version-2"
                 cluster.wait_for(f"version 2 on {name}", mark.exists, SLOW_SECONDS)
@@ -284,12 +291,13 @@ class RandomOperator:
 @with_no_lab
 @pytest.mark.parametrize(("seed", "steps"), [(1, 25), (2, 25)])
 def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, steps):
-    # The cluster starts as one whose disk has just been attached.
-    unlink = "rm /etc/systemd/system/active.target.wants/active-disk.service\n"
-    script = SETUP.replace("systemctl daemon-reload\n", f"{unlink}systemctl daemon-reload\n")
-    with boot_with_setup(tmp_path, script, *OPTIONS) as cluster:
+    with boot_with_setup(tmp_path, SETUP, *OPTIONS, disk_gib=0) as cluster:
+        # A container gets the lab's disk only when it boots.
+        cluster.power_off(*cluster.nodes)
+        SHARED_DIR.mkdir()
+        cluster.power_on(*cluster.nodes)
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
         offer_updates(cluster, "netbase", POSTINST)
-        cluster.wait_until_settled("node1")
         clients = Clients(cluster)
         operator = RandomOperator(cluster, clients, seed)
         with clients.writing(APACHE_URL), clients.writing(SERVICE_URL):

@@ -412,6 +412,13 @@ def test_only_the_given_command_sees_the_local_copy(sharing):
     assert node2.disk(f"with-local {' '.join(WITH_LOCAL)} sh -c 'cat {DATA}/*; exit 7'", 7) == "new"
 
 
+def test_command_without_the_right_to_mount_sees_the_cover(sharing):
+    _, node2 = sharing
+    command = f"setpriv --bounding-set=-sys_admin {' '.join(WITH_LOCAL)} cat {DATA}/table"
+    assert "No such file" in node2.shell(command, code=1)
+    assert "was not found" in node2.disk("with-local typo", code=2)
+
+
 def test_upgrade_can_go_on_while_the_role_moves(sharing):
     node1, node2 = sharing
     wait = f"timeout 20 sh -c 'until [ -e {DATA}/table ]; do sleep 0.05; done'"

@@ -13,10 +13,10 @@ WRITER_OPTIONS = tuple(f"--package={name}" for name in WRITER_PACKAGES)
 
 
 @contextmanager
-def boot_with_setup(directory, script, *options, checkout=CHECKOUT):
+def boot_with_setup(directory, script, *options, disk_gib=1, checkout=CHECKOUT):
     """Boot a lab with a shared disk and this setup script, and yield it once node1 is active."""
     (directory / "setup.sh").write_text(script)
-    options = "--disk-gib=1", f"--setup={directory}/setup.sh", *FAST_TIMING, *options
+    options = f"--disk-gib={disk_gib}", f"--setup={directory}/setup.sh", *FAST_TIMING, *options
     with boot_lock():
         run_cli("lab", "up", *options, checkout=checkout)
     cluster = BootedLab(3, 6, 2, demo=True)

@@ -53,6 +53,7 @@ def offer_updates(cluster, packages, postinst=""):
         for old in [*root.glob("etc/apt/sources.list*/*"), root / "etc/apt/sources.list"]:
             if old.is_file():
                 old.unlink()
+        (root / "etc/apt/apt.conf.d/99source").unlink(missing_ok=True)  # This is from --package.
         (root / "etc/apt/sources.list").write_text(f"deb [trusted=yes] file:/{SOURCE} ./\n")
 
 
