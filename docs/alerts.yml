@@ -61,6 +61,18 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.instance }} cannot become active"
 
+      - alert: NoFailover
+        expr: |
+          max by (cluster) (
+            active_passive_no_failover
+              and on (cluster, instance)
+            time() - active_passive_last_run_timestamp_seconds < 60
+          ) == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.cluster }}: no node could take over if the active node failed"
+
       - alert: NodeWarning
         expr: active_passive_warning{notify="true"} == 1
         for: 15m

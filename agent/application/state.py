@@ -3,11 +3,10 @@
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple
 
+from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON, encode_rollout_reason
 from agent.protocol.rollout import UNPROVEN_VERSION, RolloutState, RolloutStep
 from agent.protocol.rollout_reason import (
-    OPTIONAL_ROLLOUT_REASON,
     RolloutReason,
-    encode_rollout_reason,
 )
 from agent.util.json_codec import OPTIONAL_TEXT
 from agent.util.string_enum import StringEnum

@@ -9,10 +9,9 @@ from itertools import chain
 
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Markers
-from agent.protocol.rank import Tier
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
-from agent.rules.explain import format_node_outages
+from agent.rules.explain import find_no_failover_reason
 from agent.util.node_warning import NodeWarning
 
 # Topics are stored in the state file, so their values must not change.
@@ -43,21 +42,6 @@ def describe_takeover(node_name: str, previous_active_node: str) -> str:
     if previous_active_node in ("", node_name):
         return f"{node_name} is active."
     return f"{node_name} is active and has taken over from {previous_active_node}."
-
-
-def describe_lost_redundancy(context: ClusterContext, heartbeats: Markers) -> str | None:
-    """Return why no node could take over if this node failed, or None if one could.
-
-    `heartbeats` has an entry for each reachable peer. These peers must form a majority by
-    themselves, and one of them must be fit to serve.
-    """
-    if len(heartbeats) < context.majority:
-        unreachable_nodes = " and ".join(name for name in context.peers if name not in heartbeats)
-        return f"{context.node_name} cannot reach {unreachable_nodes}"
-    if any(peer.rank.tier < Tier.UNFIT and not peer.node_outage for peer in heartbeats.values()):
-        return None
-    outages = format_node_outages({name: peer.node_outage for name, peer in heartbeats.items()})
-    return outages or "no other node is able to become active"
 
 
 def describe_unpatched_nodes(context: ClusterContext, heartbeats: Markers) -> str | None:
@@ -122,8 +106,8 @@ def build_active_node_messages(result: CycleResult, previous_active_node: str) -
     messages: MessagesByTopic = {
         takeover_topic: describe_takeover(context.node_name, previous_active_node)
     }
-    if cause := describe_lost_redundancy(context, heartbeats):
-        messages[NO_REDUNDANCY_TOPIC] = f"The cluster would not survive another failure: {cause}."
+    if risk := find_no_failover_reason(context, heartbeats):
+        messages[NO_REDUNDANCY_TOPIC] = f"{risk}."
     if unpatched_message := describe_unpatched_nodes(context, heartbeats):
         messages[UNPATCHED_TOPIC] = unpatched_message
     return messages | describe_overdue_tasks(context, heartbeats)

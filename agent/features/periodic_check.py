@@ -3,8 +3,10 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
+from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.runtime.takeover import add_takeover_blocker
 from agent.util.background import BackgroundWorker
 from agent.util.clocks import read_raw_clock
 from agent.util.node_warning import NodeWarning
@@ -48,6 +50,10 @@ class PeriodicCheck(Feature):
             return True
         # A repair should show quickly, so a check with a warning does not wait.
         return bool(last.warnings) or read_raw_clock() - last.finished_at >= self.interval_seconds
+
+    def before_cycle(self, context: ClusterContext) -> ClusterContext:
+        """Keep this node out of planned moves if the last check has found that it cannot serve."""
+        return add_takeover_blocker(context, self.saved.value.warnings)
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
         """Start the check if it is due, and save its result once it has finished."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from agent.application.setup_result import find_setup_problem
 from agent.config.installed_secrets import has_outdated_secrets
 from agent.features.periodic_check import PeriodicCheck
-from agent.service.records import known_units
+from agent.service.records import enabled_units, known_units
 from agent.service.unit_settings import read_unit_settings
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
@@ -84,7 +84,11 @@ def find_missing_files(paths: Paths) -> list[NodeWarning]:
         if any(map(target.is_relative_to, unchecked)) or any(map(os.path.exists, candidates)):
             continue
         message = f"{unit} needs {locations[0]}, which is missing"
-        missing.append(NodeWarning("file_missing", message, "copy the file to the node"))
+        remedy = "copy the file to the node"
+        # The service can start without a job or another unit that it merely pulls in.
+        is_essential = unit in enabled_units(paths)
+        missing.append(NodeWarning("file_missing", message, remedy, blocks_takeover=is_essential))
+    missing.sort(key=lambda warning: not warning.blocks_takeover)
     return missing[:MAX_REPORTED_FILES]
 
 

@@ -9,9 +9,11 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from agent.disk.findings import DISK_FINDINGS_NAME, read_disk_findings
+from agent.disk.findings import DISK_FINDINGS_NAME, PromotionFailure, read_disk_findings
+from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import DISK_UNIT, show_units
 from agent.util.commands import run_command
@@ -80,11 +82,27 @@ class SharedDiskFeature(Feature):
         )
         return {}
 
+    def read_findings(self) -> Iterator[NodeWarning]:
+        """Yield the findings that `disk.py` has saved, as warnings."""
+        if not self.has_disk:
+            return
+        for code, message, remedy, failure in read_disk_findings(self.findings_path):
+            # An outdated disk.py does not update the file.
+            is_certain = failure == PromotionFailure.CERTAIN and not self.node.has_outdated_files
+            yield NodeWarning(
+                code,
+                lower_first_letter(message),
+                lower_first_letter(remedy),
+                blocks_takeover=is_certain,
+            )
+
+    def before_cycle(self, context: ClusterContext) -> ClusterContext:
+        """Keep this node out of planned moves if it is certain to fail in taking the disk."""
+        return add_takeover_blocker(context, self.read_findings())
+
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
         """Yield the findings that `disk.py` has saved."""
-        if self.has_disk:
-            for code, message, remedy, _failure in read_disk_findings(self.findings_path):
-                yield NodeWarning(code, lower_first_letter(message), lower_first_letter(remedy))
+        return self.read_findings()
 
     def finish_run(self) -> bool:
         """Start `disk.py` in the background if it has work to do, and return True.

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from agent.config.settings import AgentSettings
 from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
+from agent.fitness.compat_0_2 import remove_check_output
 from agent.protocol.context import ClusterContext
 from agent.runtime.feature import FitnessCheck
 from agent.update.embedded_files import EMBEDDED_FILES
@@ -70,13 +71,10 @@ def parse_health_failure(failure: str) -> Reason:
 
     The record reads "NAME failed (exit code N)", or "NAME failed (no end in N s)" for a timeout.
     """
-    # Old versions of health.sh wrote "NAME says: OUTPUT". The output must not be published.
-    summary, output_separator, _ = failure.partition(" says: ")
-    check_name, _, detail = summary.partition(" failed (")
-    timeout = re.fullmatch(r"no end in (\d+) s\)", detail)
-    if output_separator:
-        message = f"the health check {check_name} failed"
-    elif timeout:
+    summary = remove_check_output(failure)
+    check_name, _, detail = summary.partition(" failed")
+    timeout = re.fullmatch(r" \(no end in (\d+) s\)", detail)
+    if timeout:
         message = f"the health check {check_name} timed out after {timeout[1]} s"
     else:
         message = f"the health check {summary}"

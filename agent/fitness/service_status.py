@@ -6,6 +6,7 @@ from typing import Annotated, Any, NamedTuple
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import FitnessCheck
+from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import read_service_record
 from agent.service.status import ServiceState
 from agent.util.clocks import read_raw_clock
@@ -17,6 +18,13 @@ MIN_UNKNOWN_SECONDS = 10  # A busy systemd may miss a query or two, such as duri
 MAX_UNKNOWN_SECONDS = 30
 SERVICE_UNKNOWN_REASON = Reason(
     "service_unknown", "the agent cannot find out whether the service runs"
+)
+SERVICE_UNKNOWN_WARNING = NodeWarning(
+    "service_unknown",
+    SERVICE_UNKNOWN_REASON.message,
+    "check that `systemctl status active.target` responds on the node, and read"
+    " /var/log/bootstrap/logfile.log there",
+    blocks_takeover=True,  # A node asks for votes only if it knows that its service is stopped.
 )
 
 
@@ -41,10 +49,11 @@ class ServiceStatusFeature(FitnessCheck):
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Make this node a last resort, so that it keeps serving only if no other node is fit."""
-        if context.problems.avoid_reason or not self.is_unknown_for_too_long():
+        if not self.is_unknown_for_too_long():
             return context
+        context = add_takeover_blocker(context, [SERVICE_UNKNOWN_WARNING])
         # An operator who has stopped the service may be restoring its data.
-        if read_service_record(self.paths).manually_stopped_units:
+        if context.problems.avoid_reason or read_service_record(self.paths).manually_stopped_units:
             return context
         problems = context.problems._replace(avoid_reason=SERVICE_UNKNOWN_REASON)
         return context._replace(problems=problems)
@@ -62,9 +71,4 @@ class ServiceStatusFeature(FitnessCheck):
         """Yield the warnings about the service's units, or that their state is unknown."""
         yield from result.view.observation.service.warnings
         if self.is_unknown_for_too_long():
-            yield NodeWarning(
-                "service_unknown",
-                SERVICE_UNKNOWN_REASON.message,
-                "check that `systemctl status active.target` responds on the node, and read"
-                " /var/log/bootstrap/logfile.log there",
-            )
+            yield SERVICE_UNKNOWN_WARNING

@@ -4,7 +4,7 @@ A node that was off for months still runs that agent, and takes part in election
 node until it has updated itself.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agent.config.timing import MIN_READY_CYCLES
@@ -15,14 +15,16 @@ LEGACY_UNFIT_TEXT = "it could not serve"
 
 
 def build_legacy_marker_fields(
-    rank: Rank, good_cycles: int, *, is_candidate: bool, is_yielding: bool
+    rank: Rank, good_cycles: int, peer_ranks: Iterable[Rank], *, is_candidate: bool, has_role: bool
 ) -> dict[str, Any]:
     """Return the extra heartbeat fields for peers that run the oldest version of the agent.
 
     That agent knows no ranks. It judges a node by `quorum_runs`, its count of consecutive good
     election cycles, and by `unfit`. A node with a lowered rank therefore reports a count of 0.
-    `is_yielding` means that this node is active, but wants a healthier peer to take over.
     """
+    # That agent has to be told if this active node has a problem, and a healthy peer should serve.
+    is_penalized = has_role and rank.tier >= Tier.LAST_RESORT_ACTIVE
+    is_yielding = is_penalized and any(peer.tier <= Tier.NORMAL for peer in peer_ranks)
     return {
         # Those agents ask for votes only if no node ahead of them in the order does.
         "candidate": is_candidate and not is_yielding,

@@ -1,7 +1,7 @@
 """Send a failed health check to peers in the words that agents up to 0.8.0 use for it.
 
 After OS updates, a node compares its own fault with the faults in its peers' markers, to learn
-whether the updates caused it. Markers carry only the message, so all versions must agree on it.
+whether the updates caused it. Agents up to 0.9.0 compare the message, so it must stay the same.
 """
 
 import re

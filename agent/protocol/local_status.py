@@ -62,6 +62,7 @@ class LocalService(NamedTuple):
     start_seconds: float = 60  # How long the service may take to start.
     stop_when_unfit: bool = False  # If unfit, step down even when no other node can take over.
     has_unflushed_data: bool = False  # Much data has yet to be written to the shared disk.
+    ports: tuple[str, ...] = ()  # The running service listens on these, such as "443/tcp".
 
 
 class NodeProblems(NamedTuple):
@@ -71,6 +72,7 @@ class NodeProblems(NamedTuple):
     unhealthy_reason: Reason | None = None  # It has a fault, but serves if no other node can.
     avoid_reason: Reason | None = None  # It can serve, but another node should.
     unreachable_reason: Reason | None = None  # Clients could not reach it.
+    takeover_blocker: Reason | None = None  # It is passive, and its promotion is certain to fail.
 
 
 class AlertStatus(NamedTuple):

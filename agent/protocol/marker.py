@@ -11,14 +11,15 @@ from typing import Annotated, Any, NamedTuple
 
 from agent import ConfigError
 from agent.protocol.compat_0_2 import upgrade_legacy_marker_fields
+from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON
 from agent.protocol.compat_0_8 import NODE_OUTAGE
 from agent.protocol.context import ClusterContext
 from agent.protocol.rank import Rank
 from agent.protocol.rollout import RolloutStep
-from agent.protocol.rollout_reason import OPTIONAL_ROLLOUT_REASON, RolloutReason
+from agent.protocol.rollout_reason import RolloutReason
 from agent.util.files import open_regular_file, remove_path
 from agent.util.http_types import HttpResponse
-from agent.util.json_codec import SPACE_SEPARATED, from_json, json_array, to_json
+from agent.util.json_codec import OMIT_IF_DEFAULT, SPACE_SEPARATED, from_json, json_array, to_json
 from agent.util.reason import Reason, format_reason, parse_reason
 
 MARKER_OPEN_TAG = '<script type="application/json" id="marker">'
@@ -88,6 +89,8 @@ class Marker(NamedTuple):
     is_serving: Annotated[bool, "serving"] = True  # An active sender is not starting or stopping.
     # Why the sender does not serve clients, or could not if it were active.
     node_outage: Annotated[Reason | None, "outage", NODE_OUTAGE] = None
+    # The code and fields of `node_outage`, as in `Reason.key`. Agents up to 0.9.0 do not send it.
+    outage_key: Annotated[str, "outage_key", OMIT_IF_DEFAULT] = ""
 
     # Patching, units and recurring tasks. local_status.py describes these fields.
     patch_level: Annotated[int, "patched"] = 0
@@ -107,6 +110,8 @@ class Marker(NamedTuple):
     rollout_step: Annotated[RolloutStep, "step"] = RolloutStep()  # The newest step that it knows.
     # For each timer, the wall-clock time at which its unfinished job is due.
     job_due_times: Annotated[Mapping[str, int], "due"] = {}
+    # The ports on which an active sender's service listens, and nothing else does.
+    service_ports: Annotated[tuple[str, ...], "ports", SPACE_SEPARATED, OMIT_IF_DEFAULT] = ()
 
 
 Markers = Mapping[str, Marker]  # The keys are the senders' names.
@@ -142,9 +147,11 @@ def shorten_marker(marker: Marker, max_units: int) -> Marker:
     step = marker.rollout_step
     return marker._replace(
         node_outage=outage,
+        outage_key=marker.outage_key[:MAX_SHORT_TEXT_CHARS],
         application_error=_shorten_rollout_reason(marker.application_error),
         rollout_step=step._replace(reason=_shorten_rollout_reason(step.reason)),
         enabled_units=marker.enabled_units[:max_units],
+        service_ports=marker.service_ports[:max_units],
         job_due_times=dict(list(marker.job_due_times.items())[:max_units]),
     )
 

@@ -2,7 +2,8 @@
 
 from typing import Annotated, NamedTuple
 
-from agent.protocol.rollout_reason import OPTIONAL_ROLLOUT_REASON, RolloutReason
+from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON
+from agent.protocol.rollout_reason import RolloutReason
 from agent.util.json_codec import OPTIONAL_TEXT
 from agent.util.string_enum import StringEnum
 

@@ -1,27 +1,20 @@
-"""The reasons why an application rollout is delayed or has failed, and their wire format.
+"""The reasons why an application rollout is delayed or has failed.
 
-Markers (heartbeats) and `application.json` hold a reason as one string. Released agents base
-decisions on some of these strings, so those are protocol constants and must never be reworded.
-The rest of the agent uses the types below, and shows them with `describe_rollout_reason`.
+compat_0_7.py translates them to the strings in markers (heartbeats) and `application.json`.
 """
 
 from typing import NamedTuple
 
-from agent.util.json_codec import JsonConversion
 from agent.util.string_enum import StringEnum
-
-# These are protocol constants, not messages.
-WIRE_SKIPPED_NODES_PREFIX = "setup.sh has not ended on "
-WIRE_RUNNING_JOB_SUFFIX = " ends first"
 
 
 class CanaryProblem(StringEnum):
-    """A problem of the node that tries a version first. The values are protocol constants."""
+    """A problem of the node that tries a version first."""
 
-    UNREACHABLE = "it does not answer"
-    DRAINED = "it was drained before it had served with it"
-    DEMOTED = "it lost the role before it had served for long enough"
-    DEMOTED_TWICE = "it lost the role before it had served for long enough, twice"
+    UNREACHABLE = "canary_unreachable"
+    DRAINED = "canary_drained"
+    DEMOTED = "canary_demoted"
+    DEMOTED_TWICE = "canary_demoted_twice"
 
 
 class SkippedNodes(NamedTuple):
@@ -45,37 +38,6 @@ CANARY_PROBLEM_MESSAGES = {
     CanaryProblem.DEMOTED: "the canary node was demoted, so the new version's trial is repeated",
     CanaryProblem.DEMOTED_TWICE: "the canary node was demoted twice during the new version's trial",
 }
-
-
-def encode_rollout_reason(reason: RolloutReason | None) -> str:
-    """Return the string that stands for a rollout reason in JSON, which is "" for None."""
-    if reason is None:
-        return ""
-    if isinstance(reason, SkippedNodes):
-        return WIRE_SKIPPED_NODES_PREFIX + " ".join(reason.names)
-    if isinstance(reason, DelayingJob):
-        return reason.unit + WIRE_RUNNING_JOB_SUFFIX
-    return str(reason)
-
-
-def decode_rollout_reason(text: str) -> RolloutReason | None:
-    """Return the rollout reason that a JSON string stands for, or None for an empty string."""
-    if not text:
-        return None
-    if text in tuple(CanaryProblem):
-        return CanaryProblem(text)
-    if text.startswith(WIRE_SKIPPED_NODES_PREFIX):
-        names = text.removeprefix(WIRE_SKIPPED_NODES_PREFIX).split(" ")
-        return SkippedNodes(tuple(names))
-    unit = text.removesuffix(WIRE_RUNNING_JOB_SUFFIX)
-    # A unit name has no spaces. Older agents also send a plain message with the same suffix.
-    if text.endswith(WIRE_RUNNING_JOB_SUFFIX) and " " not in unit:
-        return DelayingJob(unit)
-    return text
-
-
-OPTIONAL_ROLLOUT_REASON = JsonConversion(encode_rollout_reason, decode_rollout_reason)
-"""Write a `RolloutReason | None` as one string."""
 
 
 def describe_rollout_reason(reason: RolloutReason | None) -> str:

@@ -219,6 +219,7 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
         application_error=context.application.application_error,
         rollout_step=context.application.rollout_step,
         job_due_times=context.service.job_due_times,
+        service_ports=context.service.ports,
     )
 
 

@@ -14,6 +14,7 @@ from agent.config.timing import (
 from agent.protocol.state import RolePhase
 from agent.reporting.trace_log import list_reachable_nodes
 from agent.rules.effects import CycleResult, find_unfit_reason
+from agent.rules.explain import find_no_failover_reason
 from agent.rules.votes import compute_lease_expiry
 from agent.runtime.executor import EffectExecutor
 from agent.update.os_patching import describe_patch_status
@@ -54,7 +55,6 @@ def build_release_status(
             executor.paths.install_blocker
         )
         if blocker:
-            # The operator's command looks for this prefix, so it must not change.
             message = f"generation {release.generation}: {blocker}"
             refused = Reason("release_refused", message, generation=str(release.generation))
         codes = collect_reason_fields({"refused": refused})
@@ -144,6 +144,9 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
     with contain("disk_usage"):
         if state.has_role and os.path.ismount(executor.paths.shared_disk):
             disk_used_percent = measure_disk_usage_percent(executor.paths.shared_disk)
+    no_failover = None
+    if state.role == RolePhase.SERVING:
+        no_failover = find_no_failover_reason(context, result.view.markers)
     return {
         "node": context.node_name,
         "zone": identity.zone,
@@ -159,6 +162,7 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "generation": context.software.build,  # Clients read the build under this key.
         "unfit": find_unfit_reason(result) or "",
         "outage": result.cluster_outage or "",
+        "no_failover": no_failover or "",
         "disk_used_percent": disk_used_percent,
         "private_ip": identity.private_ip,
         "public_ip": identity.public_ip,

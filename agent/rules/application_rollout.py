@@ -12,7 +12,7 @@ from agent.protocol.marker import Marker, Markers
 from agent.protocol.rollout import RolloutState, RolloutStep
 from agent.protocol.rollout_reason import CanaryProblem, DelayingJob, RolloutReason, SkippedNodes
 from agent.rules.job_wait import MAX_JOB_WAIT_SECONDS
-from agent.rules.rollout_canary import choose_canary, find_rollout_blocker
+from agent.rules.rollout_canary import choose_canary, find_rollout_blocker, is_declining_takeover
 from agent.rules.rollout_context import RolloutContext
 
 ROLLOUT_SETUP_TIMEOUT_SECONDS = 3600.0
@@ -248,14 +248,25 @@ def wait_for_handover_to_canary(rollout: RolloutContext) -> RolloutStep:
     if blocker := find_rollout_blocker(rollout, step.node):
         return rollout.make_step(RolloutState.WAITING, step.node, blocker)
     job = find_job_delaying_handover(rollout)
-    if should_replace_delay_reason(step, job):
-        return rollout.make_step(step.state, step.node, job)
+    refusal = describe_declining_canary(rollout)
+    if should_replace_delay_reason(step, refusal or job):
+        return rollout.make_step(step.state, step.node, refusal or job)
     timeout_seconds = ROLLOUT_ABSENCE_TIMEOUT_SECONDS
     if job:
         timeout_seconds += MAX_JOB_WAIT_SECONDS
     if rollout.blocked_seconds > timeout_seconds:
-        return rollout.make_failed_step(step.node, "the canary node did not become active in time")
+        return rollout.make_failed_step(
+            step.node, refusal or "the canary node did not become active in time"
+        )
     return step
+
+
+def describe_declining_canary(rollout: RolloutContext) -> str | None:
+    """Return why the canary node does not ask for the active role, or None if it has no reason."""
+    marker = rollout.get_marker(rollout.last_step.node)
+    if marker and is_declining_takeover(marker):
+        return f"{marker.sender} cannot take over, because {marker.node_outage}"
+    return None
 
 
 def wait_for_trial_result(rollout: RolloutContext) -> RolloutStep:
@@ -266,7 +277,7 @@ def wait_for_trial_result(rollout: RolloutContext) -> RolloutStep:
         return rollout.make_step(RolloutState.ON_TRIAL, step.node, step.reason)
     if rollout.has_term_changed:
         return retry_interrupted_trial(rollout, RolloutState.ON_TRIAL)
-    if should_replace_delay_reason(step, job=None):
+    if should_replace_delay_reason(step, delay=None):
         return rollout.make_step(RolloutState.ON_TRIAL, step.node, reason=None)
     if rollout.blocked_seconds > ROLLOUT_SETUP_TIMEOUT_SECONDS:
         message = "the new version did not stay healthy for a whole trial period"
@@ -280,14 +291,14 @@ def find_job_delaying_handover(rollout: RolloutContext) -> DelayingJob | None:
     return DelayingJob(running_jobs[0]) if running_jobs else None
 
 
-def should_replace_delay_reason(step: RolloutStep, job: DelayingJob | None) -> bool:
-    """Return whether a rollout step's reason is outdated, given the job that now delays it, if any.
+def should_replace_delay_reason(step: RolloutStep, delay: RolloutReason | None) -> bool:
+    """Return whether a rollout step's reason is outdated, given what now delays it, if anything.
 
     The reason matters because each reason has its own timer.
     """
     if step.reason == CanaryProblem.DEMOTED:
         return False  # This reason must stay, so that a second demotion is recognized.
-    return step.reason != job
+    return step.reason != delay
 
 
 def retry_interrupted_trial(rollout: RolloutContext, retry_state: RolloutState) -> RolloutStep:

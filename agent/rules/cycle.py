@@ -18,7 +18,6 @@ from agent.config.timing import (
 from agent.protocol.compat_0_2 import build_legacy_marker_fields
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Marker, Markers, parse_marker
-from agent.protocol.rank import Tier
 from agent.protocol.state import (
     STARTING_OR_SERVING,
     ElectionState,
@@ -84,17 +83,20 @@ def build_outgoing_markers(
     All markers carry the same state and vote. Each also echoes the timestamp of its receiver's
     newest vote request (`acked_ms`), which proves to the receiver that the marker is fresh.
     """
-    # The oldest version of the agent knows no ranks. It needs extra fields to learn that this
-    # active node has a problem, and wants a healthy peer to take over.
-    is_penalized = state.has_role and state.rank.tier >= Tier.LAST_RESORT_ACTIVE
-    has_healthy_peer = any(marker.rank.tier <= Tier.NORMAL for marker in markers.values())
-    is_yielding = is_penalized and has_healthy_peer
+    peer_ranks = [marker.rank for marker in markers.values()]
     extra_fields = build_legacy_marker_fields(
-        state.rank, state.good_cycles, is_candidate=state.is_candidate, is_yielding=is_yielding
+        state.rank,
+        state.good_cycles,
+        peer_ranks,
+        is_candidate=state.is_candidate,
+        has_role=state.has_role,
     )
     extra_fields["at"] = format_utc(observation.wall_seconds)
     template = build_local_marker(context, state, observation.now_seconds)
-    template = template._replace(node_outage=state.node_outage)
+    if state.node_outage:
+        template = template._replace(
+            node_outage=state.node_outage, outage_key=state.node_outage.key
+        )
     outgoing = {}
     for peer in context.peers:
         if peer in state.acked_ms:  # The peer has been responding.

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from agent.protocol.local_status import SoftwareStatus, UpdateKind
 from agent.protocol.marker import Marker
+from agent.protocol.rank import Tier
 from agent.rules.ranking import is_manually_stopped
 from agent.rules.rollout_context import RolloutContext
 
@@ -14,9 +15,16 @@ class CanaryCost(NamedTuple):
 
     replaces_previous_canary: bool
     has_working_version_to_lose: bool
+    # This cannot rule a node out, because the new version may be the repair.
+    cannot_take_over: bool
     # This cannot rule a node out: a health check that queries the service fails on passive nodes.
     is_unhealthy: bool
     position_in_order: int  # The last node in the operator's order may be a small witness VM.
+
+
+def is_declining_takeover(marker: Marker) -> bool:
+    """Return whether a passive peer has a fault because of which it does not ask for votes."""
+    return marker.rank.tier >= Tier.UNFIT and marker.node_outage is not None
 
 
 def choose_canary(rollout: RolloutContext) -> str | None:
@@ -29,6 +37,7 @@ def choose_canary(rollout: RolloutContext) -> str | None:
         return CanaryCost(
             replaces_previous_canary=name != previous_canary,
             has_working_version_to_lose=bool(peers[name].proven_version),
+            cannot_take_over=is_declining_takeover(peers[name]),
             is_unhealthy=peers[name].node_outage is not None,
             position_in_order=order.index(name),
         )

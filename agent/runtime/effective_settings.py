@@ -5,8 +5,8 @@ from dataclasses import replace
 from agent.config.release import Release
 from agent.config.settings import AgentSettings, Delivery, list_shared_settings, read_agent_settings
 from agent.config.timing import derive_timing
+from agent.runtime.compat_0_6 import has_oneshot_unit
 from agent.service.records import known_units
-from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 
 
@@ -27,9 +27,7 @@ def load_effective_settings(paths: Paths, release: Release | None) -> AgentSetti
     # The main loop repeats every `period_seconds`, with an election cycle every `look_seconds`.
     period_seconds = settings.timing.period_seconds
     cycle_seconds = settings.timing.look_seconds
-    if "Type=oneshot" in (read_optional_text(paths.agent_unit) or ""):
-        # The systemd unit of older releases kills the agent after a short time, so only one cycle
-        # fits into a pass of the loop.
+    if has_oneshot_unit(paths):
         cycle_seconds = period_seconds
     # A published application counts as a service even before it is installed here, because the
     # first node to run it needs votes that last long enough to stop it.

@@ -15,6 +15,7 @@ from agent.protocol.local_status import (
     UpdateKind,
 )
 from agent.service.records import enabled_units, known_units
+from agent.update.compat_0_5 import read_trial_of_0_5
 from agent.util.files import hash_file, read_optional_text
 from agent.util.paths import Paths
 from agent.util.reason import Reason
@@ -37,7 +38,7 @@ def list_startable_units(paths: Paths, settings: AgentSettings) -> tuple[str, ..
 def read_software_status(paths: Paths) -> SoftwareStatus:
     """Return the installed agent's ID, and whether its last update may still be rolled back."""
     # An update is on trial for as long as the files for its rollback exist.
-    on_trial = bool(read_optional_text(paths.legacy_trial)) or paths.rollback_list.exists()
+    on_trial = bool(read_trial_of_0_5(paths)) or paths.rollback_list.exists()
     build = hash_file(paths.agent_file)[:12]
     return SoftwareStatus(build=build, is_proven=not on_trial, on_trial=on_trial)
 

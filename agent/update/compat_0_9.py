@@ -1,4 +1,8 @@
-"""Keeps the paths that installed the application up to 0.9.0, and forwards them to setup.py."""
+"""Take over a node from an agent up to 0.9.0, and let it be rolled back to one."""
+
+from agent.protocol.marker import Marker
+from agent.util.containment import TaskError
+from agent.util.reason import Reason
 
 FORWARDING_SETUP_SCRIPTS = {
     "/etc/bootstrap/setup.sh": """\
@@ -11,3 +15,13 @@ import os, sys
 os.execl(sys.executable, sys.executable, "/etc/bootstrap/setup.py", "secrets")
 """,
 }
+
+
+def could_0_9_have_had(error: TaskError) -> bool:
+    """Return whether such an agent may have had an error too, because it is a fault of the node."""
+    return error.kind == "OSError"
+
+
+def has_same_fault_message(marker: Marker, fault: Reason) -> bool:
+    """Return whether a peer that sends no fault code reports a fault in the same words."""
+    return not marker.outage_key and marker.node_outage == fault

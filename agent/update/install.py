@@ -214,7 +214,8 @@ def try_begin_file_trial(
             "cannot update the agent's scripts and systemd units while the service is running"
         )
     apache, _ = get_apache_instance(settings)
-    blocker = find_file_conflict(paths, changed)
+    conflict = find_file_conflict(paths, changed)
+    blocker = str(conflict) if conflict else None
     if not blocker and apache in units:
         # A rollback would not bring back an Apache that can't restart.
         blocker = find_staged_apache_error(paths, settings, changed)

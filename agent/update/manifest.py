@@ -6,11 +6,17 @@ manifest has the format of `sha256sum`. A recently replaced file has two lines, 
 
 import hashlib
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
+from agent.update.compat_0_5 import TRIAL_FILES_UNTIL_0_5_0, list_files_of_0_5
 from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.paths import Paths
+
+MANIFEST_LINE_PATTERN = re.compile(r"^([0-9a-f]{64})  (/[!-~]{1,250})$", re.MULTILINE)
+"""A line of another form is damaged, and is ignored."""
 
 INSTALLER_FILES = (
     "/etc/bootstrap/download.py",
@@ -18,37 +24,6 @@ INSTALLER_FILES = (
     "/etc/systemd/system/install.service",
 )
 """cloud-init or join.sh writes these files to start the installation."""
-
-UNITS_UNTIL_0_5_0 = """
-    active-disk.service active.target bootup.service fence-clock.service fence-clock.timer
-    fence.service fence@.service handover.service health.path health.service health.timer
-    install.service loader.service loader.timer patch.service rollback.service rollback.timer
-    setup.service start-active.service stop-active.service undo.service undo.timer
-    apt-daily-upgrade.service.d/bootstrap.conf chrony.service.d/bootstrap.conf
-    handover.service.d/period.conf loader.service.d/period.conf loader.timer.d/period.conf
-    rollback.timer.d/period.conf undo.timer.d/period.conf
-"""
-FILES_UNTIL_0_5_0 = """
-    /etc/bootstrap/disk.py /etc/bootstrap/health.sh /etc/bootstrap/install.sh
-    /etc/bootstrap/patch.sh /etc/bootstrap/setup.sh /etc/bootstrap/stop.sh /etc/bootstrap/undo.sh
-    /etc/logrotate.d/bootstrap /etc/needrestart/conf.d/bootstrap.conf
-    /etc/systemd/system-generators/bootstrap
-"""
-SHARED_APACHE_FILES_UNTIL_0_5_0 = """
-    /etc/apache2/conf-available/bootstrap.conf
-    /etc/systemd/system/apache2.service.d/bootstrap.conf
-"""
-DEDICATED_APACHE_FILES_UNTIL_0_5_0 = """
-    /etc/apache2-bootstrap/apache2.conf /etc/apache2-bootstrap/bootstrap.conf
-    /etc/apache2-bootstrap/envvars /etc/bootstrap/guard.sh /etc/bootstrap/port.sh
-    /etc/systemd/system/apache2@bootstrap.service.d/bootstrap.conf
-    /etc/systemd/system/guard.service /etc/systemd/system/guard.timer
-    /etc/systemd/system/port.service
-"""
-"""Releases up to 0.5.0 installed the files above without a manifest. The lists must not change."""
-
-TRIAL_FILES_UNTIL_0_5_0 = "loader.trial loader.previous.py loader.refused loader.unheard"
-"""Only agents up to 0.5.0 wrote these files to /etc/bootstrap, to track the trial of an update."""
 
 SCRIPT_STATE_FILES = """
     before first-boot has_patch_window join.log joined kept_back patched patched.tmp __pycache__
@@ -62,6 +37,15 @@ FileDigests = dict[Path, set[str]]
 """The SHA-256 digests that the cluster wrote to each path. An empty set matches any content."""
 
 
+class FileConflict(NamedTuple):
+    """A file that an update would overwrite, although the cluster has not created it."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"{self.path} already exists and was not created by the cluster; rename the file"
+
+
 def read_owned_files(paths: Paths) -> FileDigests:
     """Return the files that the cluster has created on this node, with their known digests.
 
@@ -70,28 +54,16 @@ def read_owned_files(paths: Paths) -> FileDigests:
     """
     manifest = read_optional_text(paths.manifest)
     owned: FileDigests = {}
-    for line in (manifest or "").splitlines():
-        digest, _, name = line.partition("  ")
+    for digest, name in MANIFEST_LINE_PATTERN.findall(manifest or ""):
         owned.setdefault(Path(paths.root, name[1:]), set()).add(digest)
     # During the first installation, the installer's own files are not in the manifest yet.
     names = [] if paths.installed_flag.exists() else [*INSTALLER_FILES]
-    # Any of these files shows that some version of the agent has been installed on this machine.
-    was_node = any((paths.config_dir / name).exists() for name in ("installed", "joined", "before"))
-    # Agents up to 0.5.0 keep no manifest, so their files are added from fixed lists. Only those
-    # agents write `legacy_trial`, so that file shows that one has run even if a manifest exists.
-    if was_node and (manifest is None or paths.legacy_trial.exists()):
-        names += [f"/etc/systemd/system/{name}" for name in UNITS_UNTIL_0_5_0.split()]
-        apache_files = (
-            DEDICATED_APACHE_FILES_UNTIL_0_5_0
-            if paths.has_dedicated_apache
-            else SHARED_APACHE_FILES_UNTIL_0_5_0
-        )
-        names += (FILES_UNTIL_0_5_0 + apache_files).split()
+    names += list_files_of_0_5(paths, has_manifest=manifest is not None)
     return owned | {Path(paths.root, name[1:]): set() for name in names}
 
 
-def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> str | None:
-    """Return an error if writing would overwrite a file that the cluster didn't create, or None."""
+def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> FileConflict | None:
+    """Return the first of the files that the cluster may not overwrite, or None."""
     # loader.conf belongs to the operator, but a release may change single settings in it.
     writable = {*read_owned_files(paths), paths.loader_conf}
     for path, text in files.items():
@@ -99,8 +71,7 @@ def find_file_conflict(paths: Paths, files: Mapping[Path, str]) -> str | None:
             continue
         # A file with the right text is the cluster's: the manifest may be from an old backup.
         if read_optional_text(path) != text:
-            # `find_build_rejection` reads the path back from the start of this message.
-            return f"{path} already exists and was not created by the cluster; rename the file"
+            return FileConflict(path)
     return None
 
 

@@ -12,6 +12,7 @@ from agent.protocol.local_status import OS_PATCH_REASON, PendingUpdate, UpdateKi
 from agent.protocol.state_store import read_boot_id
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import describe_update_blocker, find_update_due_reason
+from agent.update.compat_0_9 import has_same_fault_message
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import from_json
 from agent.util.paths import Paths
@@ -198,9 +199,11 @@ def is_healthy_after_patching(
     if release.application and not result.context.application.proven_version:
         return True
     # A health check that queries the service fails on every passive node, updated or not. So ignore
-    # a fault that a passive peer also reports, in its `node_outage`.
+    # a fault that a passive peer also reports.
     passive_peers = [marker for marker in result.view.markers.values() if not marker.is_active]
-    return any(unfit_reason == peer.node_outage for peer in passive_peers)
+    if any(peer.outage_key and peer.outage_key == unfit_reason.key for peer in passive_peers):
+        return True
+    return any(has_same_fault_message(peer, unfit_reason) for peer in passive_peers)
 
 
 def is_turn_to_patch(result: CycleResult) -> bool:

@@ -6,6 +6,7 @@ An update is on trial at first: it is rolled back unless the agent completes two
 import contextlib
 import shutil
 import time
+from dataclasses import dataclass, field
 
 import requests
 
@@ -40,6 +41,7 @@ from agent.util.files import hash_file, read_optional_text
 from agent.util.paths import Paths
 
 
+@dataclass
 class SelfUpdater:
     """Checks for new releases, and confirms the last update once the agent has proved to work.
 
@@ -47,26 +49,22 @@ class SelfUpdater:
     long as it responds and supports conditional requests.
     """
 
-    def __init__(
-        self, paths: Paths, url: str, background: BackgroundTasks, run_deadline: float
-    ) -> None:
-        self.paths = paths
-        self.url = url
-        self.run_deadline = run_deadline  # This is a value of `time.monotonic()`.
-        self.can_poll = False  # The last request succeeded, and no other one is pending.
-        self.trial_id = ""
-        self.last_good_trial_id: str | None = None
-        self.initial_release: Release | None = None
-        self.first_request: BackgroundWorker[ReleaseSyncResult] = background.create_worker(
-            RELEASE_CHECK_TASK
-        )
-        self.later_requests: BackgroundWorker[ReleaseSyncResult] = background.create_worker(
-            RELEASE_CHECK_TASK
-        )
+    paths: Paths
+    url: str
+    background: BackgroundTasks
+    run_deadline: float  # This is a value of `time.monotonic()`.
+    can_poll: bool = False  # The last request succeeded, and no other one is pending.
+    trial_id: str = ""
+    last_good_trial_id: str | None = None
+    initial_release: Release | None = None
+    first_request: BackgroundWorker[ReleaseSyncResult] = field(init=False)
+    later_requests: BackgroundWorker[ReleaseSyncResult] = field(init=False)
 
     def start_run(self) -> None:
         """Load the state of any trial, and start the run's first check for a new release."""
         paths = self.paths
+        self.first_request = self.background.create_worker(RELEASE_CHECK_TASK)
+        self.later_requests = self.background.create_worker(RELEASE_CHECK_TASK)
         self.trial_id = read_trial_id(paths)
         self.last_good_trial_id = read_optional_text(paths.trial_good_run)
         # Only a successful main loop pass writes this file again.

@@ -14,7 +14,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from agent.config.release import Release
-from agent.update.manifest import TRIAL_FILES_UNTIL_0_5_0, find_file_conflict, update_manifest
+from agent.update.compat_0_5 import end_trial_of_0_5, prepare_extension_of_0_5, read_trial_of_0_5
+from agent.update.compat_0_9 import could_0_9_have_had
+from agent.update.manifest import FileConflict, find_file_conflict, update_manifest
 from agent.util.containment import TASK_ERRORS, TaskErrors, read_task_errors
 from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json
@@ -25,25 +27,26 @@ MAX_TRIAL_ATTEMPTS = 3  # A node tries the same agent build this many times.
 PEER_CONTACT_TIMEOUT_SECONDS = 600  # A trial waits this long for contact with a peer.
 RELEASE_CHECK_TASK = "release_check"
 UPDATE_TASK = "update"
+CONFLICT_NOTE = "is in the way; rename the file"  # Agents up to 0.9.0 show this after the path.
 
 
 def find_build_rejection(paths: Paths, build: str) -> str | None:
     """Return why this node won't retry an agent build that was rolled back, or None if it will.
 
-    Each rollback adds a line with the build's ID to a file, followed by a reason if a foreign file
-    was in the way. Such a build is retried once that file is gone. Rollbacks without a reason count
-    towards `MAX_TRIAL_ATTEMPTS`.
+    Each rollback adds a line with the build's ID to a file, followed by the path of any foreign
+    file that was in the way. Such a build is retried once that file is gone. The other rollbacks
+    count towards `MAX_TRIAL_ATTEMPTS`.
     """
-    reasons = []
+    failure_count = 0
     for line in (read_optional_text(paths.rolled_back_builds) or "").splitlines():
-        rolled_back_build, _, reason = line.partition(" ")
-        if rolled_back_build == build:
-            reasons.append(reason)
-    for reason in reasons:
-        # A reason starts with the path of a conflicting file, which may have been removed since.
-        if os.path.lexists(reason.partition(" ")[0]):
-            return reason
-    if reasons.count("") >= MAX_TRIAL_ATTEMPTS:
+        rolled_back_build, *details = line.split(" ")
+        if rolled_back_build != build:
+            continue
+        if not details:
+            failure_count += 1
+        elif os.path.lexists(details[0]):
+            return str(FileConflict(Path(details[0])))
+    if failure_count >= MAX_TRIAL_ATTEMPTS:
         return "the new agent failed repeatedly and was rolled back; publish a different version"
     return None
 
@@ -57,8 +60,8 @@ def fail_trial_on_file_conflict(paths: Paths, files: Mapping[Path, str]) -> None
     if conflict := find_file_conflict(paths, files):
         if paths.rollback_ready_flag.exists():
             build = (read_optional_text(paths.rollback_dir / "build") or "").split()[0]
-            write_atomic(paths.rollback_dir / "build", f"{build} {conflict}\n")
-        raise OSError(conflict)
+            write_atomic(paths.rollback_dir / "build", f"{build} {conflict.path} {CONFLICT_NOTE}\n")
+        raise OSError(str(conflict))
 
 
 def save_rollback_snapshot(paths: Paths, files: Iterable[Path], units: str, build: str) -> None:
@@ -109,8 +112,7 @@ def read_trial_id(paths: Paths) -> str:
     """
     if paths.rollback_ready_flag.exists():
         return read_optional_text(paths.rollback_dir / "build") or ""
-    # An agent of 0.5.0 or older that installed this one has recorded the trial in its own file.
-    return read_optional_text(paths.legacy_trial) or ""
+    return read_trial_of_0_5(paths)
 
 
 def has_new_task_errors(paths: Paths) -> bool:
@@ -122,8 +124,7 @@ def has_new_task_errors(paths: Paths) -> bool:
     earlier: TaskErrors | None = read_json(paths.errors_before_trial, TaskErrors)
     for task, error in TASK_ERRORS.recent.items():
         if earlier is None:
-            # Agents up to 0.9.0 record no errors. A fault of the node shows as an `OSError`.
-            is_old = error.kind == "OSError"
+            is_old = could_0_9_have_had(error)
         else:
             is_old = task in earlier and earlier[task].kind == error.kind
         if task == RELEASE_CHECK_TASK or not is_old:
@@ -142,11 +143,7 @@ def extend_trial(trial: str, paths: Paths) -> None:
         start_file = paths.rollback_ready_flag
         timer = "undo.timer"
     else:
-        # An agent of 0.5.0 or older installed this update, and uses another file and timer.
-        start_file = paths.legacy_trial
-        timer = "rollback.timer"
-        # After a rollback, this file tells the old agent that the update may be tried again.
-        write_atomic(paths.config_dir / "loader.unheard", trial)
+        start_file, timer = prepare_extension_of_0_5(paths, trial)
     # The file was written when the trial began. `abs` allows for a clock that was set back.
     if abs(time.time() - start_file.stat().st_mtime) < PEER_CONTACT_TIMEOUT_SECONDS:
         run_systemd_command("systemctl", "restart", timer)
@@ -183,10 +180,8 @@ def record_good_trial_run(trial: str, last_good_trial: str | None, paths: Paths)
         # This is the first good run. The next one reads the file as `last_good_trial`.
         write_atomic(paths.trial_good_run, trial)
         return
-    # Agents up to 0.5.0 tracked a trial in other files. If one of them began this trial, clean up.
-    if paths.legacy_trial.exists():
+    if read_trial_of_0_5(paths):
         update_manifest(paths, {})  # This records the files that older releases installed.
-        for name in reversed(TRIAL_FILES_UNTIL_0_5_0.split()):
-            (paths.config_dir / name).unlink(missing_ok=True)
+        end_trial_of_0_5(paths)
     if discard_rollback_snapshot(paths):
         logging.warning("The update has passed its trial period and will not be rolled back.")

@@ -2,9 +2,11 @@
 
 from typing import Annotated, NamedTuple
 
+from agent.util.json_codec import OMIT_IF_DEFAULT
+
 
 class NodeWarning(NamedTuple):
-    """A problem that does not decide the node's role. docs/monitoring.md lists all codes.
+    """A problem with which the node keeps running. docs/monitoring.md lists all codes.
 
     The message and the remedy begin in lower case and have no final period. Both are published, so
     they must not quote the output of another program. The message must stay the same for as long as
@@ -16,6 +18,8 @@ class NodeWarning(NamedTuple):
     remedy: Annotated[str, "remedy"]
     # This is False if the operator has caused the condition on purpose, or is told in another way.
     should_notify: Annotated[bool, "notify"] = True
+    # This is True if a promotion of the node is certain to fail because of the problem.
+    blocks_takeover: Annotated[bool, "blocks_takeover", OMIT_IF_DEFAULT] = False
 
     def __str__(self) -> str:
         return f"{self.message}; {self.remedy}" if self.remedy else self.message

@@ -33,6 +33,13 @@ class Reason:
         """Return the same reason with more text at the end of its message."""
         return Reason(self.code, self.message + suffix, self.cause, **self.fields)
 
+    @property
+    def key(self) -> str:
+        """Return a text that is equal for the same code and fields, or "" if there is no code."""
+        if not self.code:
+            return ""
+        return " ".join([self.code, *(self.fields[name] for name in sorted(self.fields))])
+
     def describe_code(self) -> dict[str, Any]:
         """Return the code, the fields and the cause, as they appear under `codes` in JSON."""
         description: dict[str, Any] = {"code": self.code, **self.fields}

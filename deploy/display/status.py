@@ -118,8 +118,11 @@ def _render_summary(view: ClusterView) -> Text:
         if node.node == view.active and node.term:
             summary.append(f" Election term: {node.term}.", "not bold default")
     failover_seconds = [node.worst_case_failover_seconds or 0 for node in view.nodes]
+    risks = [node.no_failover for node in view.nodes if node.node == view.active]
+    if any(risks):
+        summary.append(f" {risks[0]}.", "bold yellow")
     # During an outage, the failover time would read as a promise that the outage ends by itself.
-    if view.active and not view.has_outage and any(failover_seconds):
+    elif view.active and not view.has_outage and any(failover_seconds):
         summary.append(
             f" A failover takes at most {max(failover_seconds):g} s.", "not bold default"
         )

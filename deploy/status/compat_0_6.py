@@ -8,6 +8,11 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from agent.util.clocks import format_utc
+
+LEGACY_FRESH_PERIODS = 1.45
+"""A status without `fresh_seconds` is stale after this many periods."""
+
 UNIT_PATTERN = r"(?P<unit>[^\s;,)]+)"
 
 # Both tables map a reason code to a pattern, and in each the first match wins. A message can match
@@ -71,3 +76,22 @@ def infer_legacy_outage(status: Mapping[str, Any]) -> str | None:
     if has_service_failed and status["role"] == "active":
         return f"{status['node']} is active, but {status['unfit']}"
     return None
+
+
+def add_fields_missing_from_old_agents(fields: dict[str, Any]) -> None:
+    """Infer the status fields that agents up to 0.6.0 do not report, and add them to `fields`."""
+    fields.setdefault("role_stays", infer_legacy_pin_reason(fields))
+    if "codes" not in fields:
+        refused = fields["release"].refused if "release" in fields else ""
+        fields["codes"] = infer_reason_codes(fields | {"refused": refused})
+        fields.setdefault("outage", infer_legacy_outage(fields))
+
+
+def infer_legacy_pin_reason(fields: dict[str, Any]) -> str:
+    """Return why failback is disabled, or "", for agents up to 0.4.0, which do not report it."""
+    reasons = []
+    if maintenance_until := fields.get("maintenance_until"):
+        reasons.append(f"maintenance until {format_utc(maintenance_until)}")
+    if fields.get("failback") == "never":
+        reasons.append("failback never")
+    return " and ".join(reasons)

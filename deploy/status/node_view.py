@@ -7,12 +7,11 @@ from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import Annotated, Any, NamedTuple
 
-from agent.util.clocks import format_utc
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json, json_fields, keys_to_attributes
 from agent.util.node_warning import NodeWarning
 from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
-from deploy.status.compat_0_6 import infer_legacy_outage, infer_reason_codes
+from deploy.status.compat_0_6 import LEGACY_FRESH_PERIODS, add_fields_missing_from_old_agents
 from deploy.status.compat_0_9 import infer_warnings
 from deploy.status.fetch import PARSE_ERRORS, FetchResult, parse_json_object
 from deploy.status.hints import (
@@ -26,8 +25,6 @@ COUNTDOWN_FIELDS = ("lease_seconds", "holding_seconds", "resting_seconds")
 """The keys in `status.json` whose values count down from the time at which it was written."""
 MIN_STATUS_AGE_SECONDS = -2
 """A Date header has whole seconds, so a slightly negative age is normal."""
-LEGACY_FRESH_PERIODS = 1.45
-"""A status without `fresh_seconds` is stale after this many periods."""
 PEER_RESPONDS = "it answers"
 """The value in `answers` of `status --json` for a peer that responds. It is not displayed."""
 
@@ -111,6 +108,8 @@ class NodeView(NamedTuple):
     # The units that the node killed within the last day because they did not stop in time.
     killed_stop: Annotated[str | None, "killed_stop", OMIT_IF_DEFAULT] = None
     outage: Annotated[str | None, "outage"] = None  # Why clients are not served, if the node knows.
+    # Why no other node could take over, if this node is active. Agents up to 0.9.0 do not say.
+    no_failover: Annotated[str | None, "no_failover"] = None
     # The term of an active node, or the highest term that a passive node has voted for.
     term: Annotated[int | None, "term"] = None
     release: Annotated[ReleaseStatus | None, "release"] = (
@@ -250,6 +249,7 @@ def parse_node_status(name: str, response: FetchResult) -> dict[str, Any]:
     fields["clock_seconds"] = served_at.timestamp()
     fields["age_seconds"] = max(0.0, age_seconds)
     add_fields_missing_from_old_agents(fields)
+    fields.setdefault("warnings", infer_warnings(fields.get("warning")))
     fields["codes"] = {
         key: reason for key, reason in fields["codes"].items() if is_valid_reason(reason)
     }
@@ -271,26 +271,6 @@ def summarize_peers(peers: Mapping[str, PeerStatus]) -> dict[str, Any]:
         },
         "round_trips": {name: peer.round_trip_seconds for name, peer in peers.items()},
     }
-
-
-def add_fields_missing_from_old_agents(fields: dict[str, Any]) -> None:
-    """Infer the status fields that older agents do not report, and add them to `fields`."""
-    fields.setdefault("role_stays", infer_legacy_pin_reason(fields))
-    fields.setdefault("warnings", infer_warnings(fields.get("warning")))
-    if "codes" not in fields:
-        refused = fields["release"].refused if "release" in fields else ""
-        fields["codes"] = infer_reason_codes(fields | {"refused": refused})
-        fields.setdefault("outage", infer_legacy_outage(fields))
-
-
-def infer_legacy_pin_reason(fields: dict[str, Any]) -> str:
-    """Return why failback is disabled, or "", for agents up to 0.4.0, which do not report it."""
-    reasons = []
-    if maintenance_until := fields.get("maintenance_until"):
-        reasons.append(f"maintenance until {format_utc(maintenance_until)}")
-    if fields.get("failback") == "never":
-        reasons.append("failback never")
-    return " and ".join(reasons)
 
 
 def extract_typed_fields(record_class: Any, document: dict[str, Any]) -> dict[str, Any]:

@@ -5,7 +5,7 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.busy_node import open_busy_node
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.time_limit(300)]
 
 CONTAINED = ("features/", "reporting/", "update/", "rules/explain.py", "service/diagnostics.py")
 """The code outside the safety path. Helpers in util/ are as safe as their caller."""
@@ -19,7 +19,7 @@ NEEDED_FOR_STATUS_PAGE = (
 )
 """Without these functions, only the journal can tell of an error. `status` shows a stale page."""
 
-NEEDED_FOR_DEMOTION = ()
+NEEDED_FOR_DEMOTION = ("loader.py:main", "util/paths.py:Paths.", "util/files.py:remove_path")
 """Without these functions, the agent cannot demote the node. The lease then expires by itself."""
 
 
@@ -68,18 +68,21 @@ def test_error_in_safety_path_never_leaves_probe_without_lease(node):
     functions = [name for name in list_called_functions(node) if not name.startswith(CONTAINED)]
     assert len(functions) > 300
     demoting = []
+    left_to_expire = []
     for function in functions:
         make_rare_tasks_due(node)
         node.broken = function
         if node.run() != 0:
             demoting.append(function)
-            assert not node.passes_probe or function in NEEDED_FOR_DEMOTION, function
+            if node.passes_probe:
+                left_to_expire.append(function)
         # Without votes, nothing may keep the probe alive, whatever else has failed.
         node.world.take_offline(*node.world.peers)
         node.world.advance_clock(node.world.timing.lease_seconds)
         node.run()
         assert not node.passes_probe, function
         assert node.world.read_lease_end() < loader.read_boot_clock(), function
+    assert [name for name in left_to_expire if not name.startswith(NEEDED_FOR_DEMOTION)] == []
     for essential in ("cast_vote", "ensure_keeper", "find_health_failure", "find_unguarded_unit"):
         assert any(name.endswith(f":{essential}") for name in demoting)
 

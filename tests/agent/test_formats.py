@@ -116,7 +116,7 @@ def make_feature(feature_class, machine):
 
 def write_marker(marker):
     legacy_fields = loader.build_legacy_marker_fields(
-        marker.rank, 21, is_candidate=True, is_yielding=False
+        marker.rank, 21, (), is_candidate=True, has_role=False
     )
     return loader.format_marker(make_members("node2"), marker, legacy_fields).encode()
 

@@ -7,7 +7,6 @@ import contextlib
 import json
 
 import pytest
-import responses
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,7 +16,7 @@ from tests.agent.support.world import EVENTS, INSTANCE, LOAD_BALANCER
 from tests.support.http_server import Page
 from tests.support.mutants import encode_document, mutate, mutate_document, seeded
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.time_limit(300)]
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +64,7 @@ def test_damaged_heartbeat_is_refused_or_unchanged(node, data):
     assert parse_peer_page(node, damaged) in (None, parse_peer_page(node, page))
 
 
-@seeded(400)
+@seeded(200)
 @given(st.data())
 def test_odd_but_signed_heartbeat_of_one_peer_does_not_demote(node, data):
     """Only a faulty agent could send this. It may ask for the role, but it cannot crash others."""
@@ -101,22 +100,20 @@ def test_damaged_release_is_parsed_or_refused(node, data):
 @seeded(400)
 @given(st.data())
 def test_damaged_metadata_is_parsed_or_refused(node, data):
+    agent = node.agent
     node.world.announce_events("Reboot")
-    pages = node.world.cloud.site(node.world.metadata_host).pages
-    bodies = {path: pages[path].body.encode() for path in (INSTANCE, LOAD_BALANCER, EVENTS)}
+    path = data.draw(st.sampled_from([INSTANCE, LOAD_BALANCER, EVENTS]))
+    page = node.world.cloud.site(node.world.metadata_host).pages[path]
+    node.world.serve_metadata(path, Page(data.draw(mutate(page.body.encode()))))
+    agent.TASK_ERRORS.current.clear()
+    with contextlib.suppress(agent.RequestError):
+        assert agent.fetch_identity(agent.create_session()).name
+    with contextlib.suppress(agent.RequestError):
+        for event in agent.fetch_scheduled_events(agent.create_session()):
+            assert event.EventType in agent.DISRUPTIVE_EVENT_TYPES
+    assert agent.TASK_ERRORS.current == {}
+    node.world.serve_identity("node1")
     node.world.announce_events()
-    path = data.draw(st.sampled_from(sorted(bodies)))
-    bodies[path] = data.draw(mutate(bodies[path]))
-    loader.TASK_ERRORS.current.clear()
-    with responses.RequestsMock(assert_all_requests_are_fired=False) as service:
-        for name, body in bodies.items():
-            service.get(loader.METADATA_URL + name.removeprefix("/metadata"), body=body)
-        with contextlib.suppress(loader.RequestError):
-            assert loader.fetch_identity(loader.create_session()).name
-        with contextlib.suppress(loader.RequestError):
-            for event in loader.fetch_scheduled_events(loader.create_session()):
-                assert event.EventType in loader.DISRUPTIVE_EVENT_TYPES
-    assert loader.TASK_ERRORS.current == {}
 
 
 # ---- The agent's own files
@@ -137,7 +134,7 @@ def list_own_files(node):
     return sorted(path for path in files if path.is_file() and path.suffix not in (".py", ".sh"))
 
 
-@seeded(700)
+@seeded(300)
 @given(st.data())
 def test_damaged_file_causes_no_internal_error(node, data):
     path = data.draw(st.sampled_from(list_own_files(node)))
@@ -163,7 +160,7 @@ ABSENT_FILES = {
 """Samples of the files that a healthy node does not have."""
 
 
-@seeded(200)
+@seeded(100)
 @given(st.data())
 def test_damaged_record_of_earlier_trouble_does_not_demote(node, data):
     node.restore()

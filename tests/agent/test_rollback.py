@@ -80,7 +80,7 @@ def test_agent_can_update_its_files_after_config_backup_is_restored(tmp_path, mo
         loader.update_manifest(paths, changed)
         loader.apply_file_changes(changed)
         paths.installed_flag.touch()
-        return reason or ""
+        return str(reason or "")
 
     def install_unit(text):
         monkeypatch.setitem(loader.EMBEDDED_FILES, unit, text)

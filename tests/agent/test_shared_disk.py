@@ -60,6 +60,19 @@ def test_passive_node_enables_the_disk_when_the_active_node_has_it(world, disk_c
     assert disk_calls == ["link-unit"]
 
 
+@pytest.mark.usefixtures("disk_calls")
+@pytest.mark.parametrize("failure", PromotionFailure)
+def test_only_certain_failure_keeps_passive_node_out_of_planned_moves(world, failure):
+    world.join_unit(loader.DISK_UNIT)
+    world.start_as_passive()
+    world.set_peer_active("node2")
+    finding = DiskFinding("disk_owner_differs", "Shop is 543", "Fix it", failure)
+    (world.root / DISK_FINDINGS_PATH.relative_to("/")).write_text(format_disk_findings([finding]))
+    world.run()
+    is_unfit = world.read_marker_for("node2").rank.tier == loader.Tier.UNFIT
+    assert is_unfit == (failure == PromotionFailure.CERTAIN)
+
+
 def test_shared_disk_warnings_are_shown_to_operator(world, disk_calls):
     world.run()
     assert disk_calls == []

@@ -130,6 +130,15 @@ def test_each_warning_is_shown_whole_with_its_remedy(cluster):
     assert len(cluster.fetch_view()["nodes"][1]["warnings"]) == 2
 
 
+def test_summary_promises_no_failover_time_if_no_node_could_take_over(cluster):
+    cluster.set_status("node1", "active", worst_case_failover_seconds=12.8)
+    assert "12.8 s" in read_status(cluster)
+    cluster.set_status("node1", "active", worst_case_failover_seconds=12.8, no_failover="At risk")
+    assert "12.8 s" not in read_status(cluster)
+    assert "At risk." in read_status(cluster)
+    assert cluster.run_status().exit_code == 0
+
+
 def test_every_hint_is_for_a_documented_code_and_uses_its_documented_fields():
     manual = (CHECKOUT_DIR / "docs/monitoring.md").read_text().partition("## Reason codes")[2]
     rows = dict(re.findall(r"^\| `(\w+)` \|([^|]*)\|", manual, re.MULTILINE))

@@ -154,3 +154,35 @@ def test_azure_maintenance_causes_handover_only_if_it_affects_active_node(name, 
         assert simulation.active() == ["node1"]
     assert max(simulation.handover_gaps(), default=0) < 3
     assert bool(simulation.losses) == (name == "node1")
+
+
+def block_takeover(simulation, *names):
+    """Make these nodes expect that their promotion would fail."""
+    for name in names:
+        blocker = AGENT.parse_reason("a promotion would fail: port 443 is in use")
+        simulation.contexts[name] = with_status(simulation.contexts[name], takeover_blocker=blocker)
+
+
+@BOTH_PACES
+def test_planned_move_skips_node_that_could_not_serve(calm):
+    simulation = start_cluster(calm)
+    block_takeover(simulation, "node2")
+    schedule_azure_event(simulation, "node1")
+    simulation.run_for(100)
+    assert simulation.active_history() == ["node1", "node3"]
+
+
+@seeds(1, 5)
+@BOTH_PACES
+def test_nodes_that_could_not_serve_take_over_only_after_crash(calm, seed):
+    simulation = start_cluster(calm, seed=seed)
+    block_takeover(simulation, "node2", "node3")
+    simulation.run_for(60)
+    for name, context in simulation.contexts.items():
+        simulation.contexts[name] = context._replace(drained=("node1",), preferred_node="node2")
+    simulation.run_for(100)
+    assert simulation.active_history() == ["node1"]
+    simulation.crash("node1")
+    simulation.run_for(100)
+    assert simulation.active_history() == ["node1", "node2"]
+    assert simulation.active() == ["node2"]

@@ -40,6 +40,10 @@ NODES = {  # The marker fields that each phrase sets.
     "has two since it was made": {"proven_version": None, "installed_version": "two"},
     "has no unit": {"enabled_units": ()},
     "is sick": {"node_outage": AGENT.parse_reason("its health check failed")},
+    "could not serve": {
+        "rank": AGENT.Rank(AGENT.Tier.UNFIT, 0, 1),
+        "node_outage": AGENT.parse_reason("its port is taken"),
+    },
     "is on trial with its agent": {"is_proven": False},
     "has an old agent": {"installed_version": None},
     "has another agent": {"build": "another"},
@@ -133,6 +137,14 @@ ROWS = [
     ("nothing", "node2 is drained", "sets up node3"),
     ("nothing", "node2 is sick", "sets up node3"),
     ("nothing", "node2 is sick, node3 is sick", "sets up node2"),
+    ("nothing", "node2 could not serve, node3 is sick", "sets up node3"),
+    # The new version may be the repair, so it is installed, but the role does not move.
+    ("nothing", "node2 could not serve, node3 could not serve", "sets up node2"),
+    (
+        "moves node2",
+        "node2 is ready, node2 could not serve",
+        "moves node2: node2 cannot take over, because its port is taken",
+    ),
     # A retry uses the node on which the version failed.
     ("publishes again", "", "sets up node3"),
     # Reasons to wait.

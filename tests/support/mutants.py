@@ -3,7 +3,7 @@
 import copy
 import json
 
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
 DEEP = "deeply nested"
@@ -20,6 +20,7 @@ def seeded(examples):
     """Return the settings of a property test that tries the same examples in every run."""
     return settings(
         derandomize=True,
+        phases=[Phase.generate],  # One odd value is as small as an example gets.
         database=None,
         deadline=None,
         max_examples=examples,

@@ -2,7 +2,7 @@
 
 A pass takes a few hundredths of a second this way, so that a test can try hundreds of faults. The
 agent is a copy of the bundle in which any function can be made to raise. Its background tasks run
-at once instead of in threads.
+at once instead of in threads, and its requests need no socket.
 """
 
 import ast
@@ -16,14 +16,18 @@ import re
 import time
 import types
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
+import requests
+import urllib3
 
 from deploy.release.signing import encrypt_text
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.notifications import OK, WEBHOOK_HOST
 from tests.agent.support.world import open_world
+from tests.support.http_server import CLOSES, NOT_FOUND, RecordedRequest
 
 APPLICATION_VERSION = "1 0a0a0a0a"
 CHECKSUMS = hashlib.sha256(b"x").hexdigest() + "  setup.sh"
@@ -52,6 +56,24 @@ def instrument(source):
                     ast.copy_location(node, function)
                 function.body.insert(0, call)
     return compile(tree, "loader.py", "exec")
+
+
+def send_without_socket(cloud, method, url, headers=None, data=None, **_):
+    """Answer a request of the agent straight from the pages of the world's web servers."""
+    parts = urlsplit(url)
+    site = cloud.sites.get(parts.hostname)
+    page = site.pages.get(parts.path, NOT_FOUND) if site else CLOSES
+    if callable(page):
+        content = data if method == "POST" else None
+        page = page(RecordedRequest(parts.path, headers or {}, 0, 0, content, parts.query))
+    if page.status <= 0:
+        raise requests.ConnectionError
+    body = page.body.encode() if isinstance(page.body, str) else page.body
+    response = requests.Response()
+    response.status_code = page.status
+    response.headers.update(page.headers)
+    response.raw = urllib3.HTTPResponse(io.BytesIO(body), preload_content=False)
+    return response
 
 
 class BusyNode:
@@ -207,6 +229,8 @@ def open_busy_node(root):
         monkeypatch.setattr(logging, "raiseExceptions", logging.raiseExceptions)
         monkeypatch.setattr(os, "fsync", lambda _: None)
         with open_world(root, monkeypatch, cycle_seconds=2) as world:
+            send = staticmethod(functools.partial(send_without_socket, world.cloud))
+            monkeypatch.setattr(requests.Session, "request", send)
             try:
                 yield BusyNode(world)
             finally:

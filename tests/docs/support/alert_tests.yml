@@ -190,3 +190,18 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, instance: "1", code: task_failed, notify: "true" }
             exp_annotations: { summary: "c: 1 has the warning task_failed" }
+
+  - name: NoFailover fires for an active node without a successor, but not for stale metrics
+    interval: 15s
+    input_series:
+      - { series: 'active_passive_no_failover{cluster="c", instance="1"}', values: "1x50" }
+      - { series: 'active_passive_last_run_timestamp_seconds{cluster="c", instance="1"}', values: "0+15x50" }
+      - { series: 'active_passive_no_failover{cluster="hung", instance="2"}', values: "1x50" }
+      - { series: 'active_passive_last_run_timestamp_seconds{cluster="hung", instance="2"}', values: "0x50" }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: NoFailover }
+      - eval_time: 10m
+        alertname: NoFailover
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c }
+            exp_annotations: { summary: "c: no node could take over if the active node failed" }

@@ -1,0 +1,125 @@
+"""Warns if another program on a passive node holds a port that the service would need.
+
+The active node tells its peers on which ports its service listens. Apache, sshd and a proxy that
+runs on all nodes are not part of the service, so their ports never count.
+"""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Annotated, Any, NamedTuple
+
+from agent.protocol.context import ClusterContext
+from agent.protocol.state import RolePhase
+from agent.rules.effects import CycleResult
+from agent.runtime.feature import Feature
+from agent.runtime.takeover import add_takeover_blocker
+from agent.service.listeners import Listener, iter_socket_inodes, query_listeners
+from agent.util.background import BackgroundWorker
+from agent.util.node_warning import NodeWarning
+from agent.util.state_file import StateFile
+
+MAX_SERVICE_PORTS = 32
+
+
+class ListenerScan(NamedTuple):
+    """The node's listening sockets, and the inodes by which a change of them shows."""
+
+    inodes: Annotated[tuple[str, ...], "inodes"] = ()
+    listeners: Annotated[tuple[Listener, ...], "listeners"] = ()
+
+
+def select_service_ports(listeners: Iterable[Listener]) -> tuple[str, ...]:
+    """Return the ports on which only the service listens.
+
+    A port that it shares with another program, each on its own address, is no conflict elsewhere.
+    """
+    own = {listener.port for listener in listeners if listener.is_of_service}
+    foreign = {listener.port for listener in listeners if not listener.is_of_service}
+    return tuple(sorted(own - foreign))[:MAX_SERVICE_PORTS]
+
+
+def find_port_conflicts(
+    listeners: Iterable[Listener], service_ports: tuple[str, ...]
+) -> Iterator[NodeWarning]:
+    """Yield a warning for each of the service's ports on which another program listens."""
+    foreign = [listener for listener in listeners if not listener.is_of_service]
+    for port in sorted({listener.port for listener in foreign}.intersection(service_ports)):
+        number, _, protocol = port.partition("/")
+        # The service may bind another address than the program, and UDP sockets can share a port.
+        takes_all = any(listener.is_wildcard for listener in foreign if listener.port == port)
+        yield NodeWarning(
+            "port_in_use",
+            f"another program listens on port {port}, which the service uses on the active node",
+            "stop that program. To find it, run this on the node:"
+            f" `sudo ss --listening --processes --{protocol} sport = :{number}`",
+            blocks_takeover=takes_all and protocol == "tcp",
+        )
+
+
+class ServicePortsFeature(Feature):
+    """Advertises the service's ports while this node is active, and checks them otherwise."""
+
+    def start_run(self) -> None:
+        """Load the last findings, and look for changes in the background."""
+        runtime_dir = self.paths.runtime_dir
+        self.scan = StateFile(runtime_dir / "listeners.json", ListenerScan())
+        # The ports are remembered, so that they are still known after the active node has crashed.
+        self.peer_ports: StateFile[tuple[str, ...]] = StateFile(
+            runtime_dir / "service_ports.json", (), tuple[str, ...]
+        )
+        self.scanner: BackgroundWorker[ListenerScan] = self.create_worker()
+        self.has_scanned = False
+
+    def scan_listeners(self) -> ListenerScan:
+        """Return the listening sockets, and find their owners only if they have changed."""
+        inodes = tuple(sorted(iter_socket_inodes(self.paths)))
+        if inodes == self.scan.value.inodes:
+            return self.scan.value
+        try:
+            return ListenerScan(inodes, query_listeners(self.paths))
+        except OSError as error:
+            # systemd is often busy after a boot or a failover, and the next run tries again.
+            logging.warning("Could not list the listening sockets: %s", error)
+            return ListenerScan()
+
+    def find_conflicts(self, scan: ListenerScan) -> Iterator[NodeWarning]:
+        """Yield the warnings about ports, which only a passive node can have."""
+        if self.node.role == RolePhase.PASSIVE:
+            yield from find_port_conflicts(scan.listeners, self.peer_ports.value)
+
+    def before_cycle(self, context: ClusterContext) -> ClusterContext:
+        """Add the service's ports to the context of an active node, or a conflict to another's."""
+        if self.node.role == RolePhase.SERVING:
+            ports = select_service_ports(self.scan.value.listeners)
+            return context._replace(service=context.service._replace(ports=ports))
+        return add_takeover_blocker(context, self.find_conflicts(self.scan.value))
+
+    def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
+        """Learn the service's ports from the active node, and scan this node once in each run."""
+        for marker in result.view.markers.values():
+            if marker.is_active and marker.is_serving and not marker.node_outage:
+                self.peer_ports.save(marker.service_ports[:MAX_SERVICE_PORTS])
+        if result.context.service.units and not self.has_scanned:
+            self.has_scanned = True
+            self.scanner.submit(lambda _: self.scan_listeners())
+        self.collect_scan(0)
+        return {}
+
+    def collect_scan(self, timeout_seconds: float) -> None:
+        """Save the result of the scan if it finishes within the timeout."""
+        scan = self.scanner.result(timeout_seconds)
+        if isinstance(scan, ListenerScan):
+            self.scan.save(scan)
+
+    def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
+        """Yield the conflicts that the last scan has found."""
+        return self.find_conflicts(self.scan.value)
+
+    def finish_run(self) -> bool:
+        """Wait briefly for a scan in progress, because the process may exit, and return True."""
+        self.collect_scan(self.settings.timing.optional_wait_seconds)
+        return True
+
+    def find_problems(self) -> Iterator[NodeWarning]:
+        """Yield the conflicts that the running agent has found."""
+        return self.find_conflicts(self.scan.value)
