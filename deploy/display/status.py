@@ -186,10 +186,11 @@ def _describe_clock_skew(view: ClusterView) -> StyledLines:
 def _describe_node_faults(view: ClusterView) -> StyledLines:
     """Yield each node's warnings, and the reason if it cannot become active."""
     for node in view.nodes:
+        repeats_warning = node.get_reason_fields("unfit").get("code") == "promotion_would_fail"
         if node.setup:
             message = f"The application is not set up on {node.node}: {node.setup}"
             yield _add_hint(message, view, node, "setup"), "bold yellow"
-        elif node.unfit:
+        elif node.unfit and not repeats_warning:
             yield _add_hint(f"{node.node}: {node.unfit}", view, node, "unfit"), "bold yellow"
         for warning in node.warnings:
             yield f"{node.node}: {warning}.", "yellow"
