@@ -402,7 +402,7 @@ def _explain_service_failures(reporting_nodes: list[NodeView]) -> str | None:
         f"{unit} has failed on {format_name_list(names)}" for unit, names in nodes_by_unit.items()
     ]
     first_unit, node_names = next(iter(nodes_by_unit.items()))
-    hint = format_repair_hint(first_unit, format_name_list(node_names))
+    hint = format_repair_hint(first_unit, node_names[0] if len(node_names) == 1 else "all")
     return f"{'; '.join(failures)}. {hint}"
 
 

@@ -25,23 +25,23 @@ LONG_TERM_PASSIVE_CODES = {
 }
 """The codes with which a node stays passive for a long time, or until it is repaired."""
 
-JOURNAL_HINT = "To see why, run this on {node_name}: `sudo journalctl -u {unit}`"
+SHELL_COMMAND = "active-passive shell {} --"
+"""What `{shell}` stands for in a hint."""
+
+JOURNAL_HINT = "To see why, run: `{shell} journalctl -u {unit}`"
 # A reason's `unit` is only the first of the failed units, which need not be the cause.
 FAILED_UNITS_HINT = (
-    "To list all failed units, run this on {node_name}: `sudo systemctl --failed`."
-    " Read the log of each failed unit, for example: `sudo journalctl -u {unit}`"
+    "To list all failed units, run: `{shell} systemctl --failed`."
+    " Read the log of each failed unit, for example: `{shell} journalctl -u {unit}`"
 )
 REPAIR_HINT = FAILED_UNITS_HINT + (
     ". After fixing the cause, reset each failed unit, for example:"
-    " `sudo systemctl reset-failed {unit}`"
+    " `{shell} systemctl reset-failed {unit}`"
 )
 CONFIG_CHECK_HINT = (
-    "To list the configuration problems, run this on {node_name}:"
-    " `sudo python3 /etc/bootstrap/loader.py check`"
+    "To list the configuration problems, run: `active-passive check {node_argument}`"
 )
-SETUP_LOG_HINT = (
-    "To see the setup script's log, run this on {node_name}: `sudo journalctl -u setup.service`"
-)
+SETUP_LOG_HINT = "To see the setup script's log, run: `{shell} journalctl -u setup.service`"
 FAILED_VERSION_HINT = (
     "To continue, publish a corrected version of the application or the previous version:"
     " `active-passive {command} --config cluster.toml`"
@@ -56,12 +56,12 @@ HINT_BY_CODE = {
     "drained": "To let {node_name} be active again, run: `active-passive undrain {node_argument}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
     "health_check_failed": (
-        "To see the health check's last line of output, run this on {node_name}:"
-        " `sudo cat /run/bootstrap/health.said`"
+        "To see the health check's last line of output, run:"
+        " `{shell} cat /run/bootstrap/health.said`"
     ),
     "health_checks_silent": (
-        "To see whether a health check hangs, run this on {node_name}:"
-        " `sudo systemctl status health.service health.timer`"
+        "To see whether a health check hangs, run:"
+        " `{shell} systemctl status health.service health.timer`"
     ),
     "late_start": (
         "Fix the slow start of the service or raise start_seconds. Then make {node_name} active:"
@@ -69,13 +69,13 @@ HINT_BY_CODE = {
     ),
     "lease_ignored": CONFIG_CHECK_HINT,
     "leaving": (
-        "If {node_name} is not shutting down, start its agent again by running this on the node:"
-        " `sudo systemctl start loader.timer`"
+        "If {node_name} is not shutting down, start its agent again:"
+        " `{shell} systemctl start loader.timer`"
     ),
     "not_set_up": SETUP_LOG_HINT,
     "older_release": (
-        "If {node_name} does not get the new release within a minute, read the log on that node:"
-        " `sudo tail -n 50 /var/log/bootstrap/logfile.log`"
+        "If {node_name} does not get the new release within a minute, read its log:"
+        " `{shell} tail -n 50 /var/log/bootstrap/logfile.log`"
     ),
     "pages_unserved": CONFIG_CHECK_HINT,
     "resting": (
@@ -83,29 +83,26 @@ HINT_BY_CODE = {
         " To make {node_name} active before its backoff period ends, run:"
         " `active-passive switchover --to {node_argument}`"
     ),
-    "run_failed": (
-        "To see the agent's error, run this on {node_name}: `sudo journalctl -u loader -n 20`"
-    ),
+    "run_failed": ("To see the agent's error, run: `active-passive logs {node_argument}`"),
     "self_check_failed": (
-        "To see the self-check's last line of output, run this on {node_name}:"
-        " `sudo cat /run/bootstrap/self-check.said`"
+        "To see the self-check's last line of output, run:"
+        " `{shell} cat /run/bootstrap/self-check.said`"
     ),
     "service_ended": (
-        "The cluster does not restart stopped units. Start each of them on {node_name}:"
-        " `sudo systemctl start {unit}`. If nobody stopped the unit, read its log:"
-        " `sudo journalctl -u {unit}`"
+        "The cluster does not restart stopped units. Start each of them:"
+        " `{shell} systemctl start {unit}`. If nobody stopped the unit, read its log:"
+        " `{shell} journalctl -u {unit}`"
     ),
     "service_failed": FAILED_UNITS_HINT,
     "service_late": (
-        "To see why, run this on {node_name}: `sudo journalctl -u {unit}`."
+        "To see why, run: `{shell} journalctl -u {unit}`."
         " If the service needs more time to start, raise start_seconds"
     ),
     "service_not_started": JOURNAL_HINT,
     "service_starting": JOURNAL_HINT,
     "service_stopped": JOURNAL_HINT,
     "setup_failed": (
-        "To see the setup's last line of output, run this on {node_name}:"
-        " `sudo cat /etc/bootstrap/setup.said`"
+        "To see the setup's last line of output, run: `{shell} cat /etc/bootstrap/setup.said`"
     ),
     "setup_unfinished": SETUP_LOG_HINT,
     "stopped_by_hand": (
@@ -114,8 +111,7 @@ HINT_BY_CODE = {
     ),
     "timing_differs": CONFIG_CHECK_HINT,
     "unit_not_enabled": (
-        "If {unit} belongs to your service, enable it on {node_name}:"
-        " `sudo systemctl enable {unit}`"
+        "If {unit} belongs to your service, enable it: `{shell} systemctl enable {unit}`"
     ),
     "unit_unguarded": CONFIG_CHECK_HINT,
 }
@@ -159,8 +155,9 @@ def find_hint(reason: ReasonFields, node_name: str | None) -> str | None:
     The innermost cause that has a hint decides, because it is the most specific one.
     """
     names = {"node_name": node_name or "that node", "node_argument": node_name or "NODE"}
+    names["shell"] = SHELL_COMMAND.format(names["node_argument"])
     if reason.get("code") == "service_failed" and "unit" in reason:
-        return format_repair_hint(reason["unit"], names["node_name"])
+        return format_repair_hint(reason["unit"], names["node_argument"])
     for cause in reversed(list(walk_causes(reason))):
         if cause["code"] not in HINT_BY_CODE:
             continue
@@ -170,9 +167,9 @@ def find_hint(reason: ReasonFields, node_name: str | None) -> str | None:
     return None
 
 
-def format_repair_hint(unit: str, node_name: str) -> str:
+def format_repair_hint(unit: str, node_argument: str) -> str:
     """Return the commands to inspect and reset the failed units, without a final period."""
-    return REPAIR_HINT.format(unit=shlex.quote(unit), node_name=node_name)
+    return REPAIR_HINT.format(unit=shlex.quote(unit), shell=SHELL_COMMAND.format(node_argument))
 
 
 def format_hint(reason: ReasonFields, node_name: str | None = None) -> str:

@@ -54,7 +54,7 @@ def _advise_on_missing_status(view: ClusterView, node: NodeView, *, is_lab: bool
     """Return what to do about a node that did not return a valid status."""
     name = node.node
     if node.probe_code is not None:  # Apache responds, but does not serve the status.
-        return f"{CONFIG_CHECK_HINT.format(node_name=name)}."
+        return f"{CONFIG_CHECK_HINT.format(node_argument=name)}."
     if _is_reached_by_peers(view, name):
         return (
             f"{name} is running, because other nodes can reach it. Check the network and the"
@@ -62,27 +62,28 @@ def _advise_on_missing_status(view: ClusterView, node: NodeView, *, is_lab: bool
         )
     if node.is_refusing_connections:
         return (
-            f"{name} is running, but its Apache is not. To see why, run this on {name}:"
-            " `sudo systemctl status 'apache2*'`. Then start the unit that is not running."
+            f"{name} is running, but its Apache is not. To see why, run:"
+            f" `active-passive shell {name} -- systemctl status 'apache2*'`. Then start the unit"
+            " that is not running."
         )
     if is_lab:
         power_hint = f"If {name} is powered off, start it: `active-passive lab on {name}`."
     else:
         power_hint = f"If {name} is powered off, start its VM, for example in the Azure portal."
     return (
-        f"{power_hint} If {name} is running, check its network, and check Apache on that node:"
-        " `sudo systemctl status 'apache2*'`."
+        f"{power_hint} If {name} is running, check its network, and check its Apache:"
+        f" `active-passive shell {name} -- systemctl status 'apache2*'`."
     )
 
 
 def _advise_on_unknown_role(node: NodeView) -> str:
     """Return what to do about a node whose status is stale or contradicts its health probe."""
     if not node.is_stale:
-        return f"{CONFIG_CHECK_HINT.format(node_name=node.node)}."
+        return f"{CONFIG_CHECK_HINT.format(node_argument=node.node)}."
     return (
-        f"The agent on {node.node} has stopped or hangs. To see why, run this on {node.node}:"
-        " `sudo journalctl -u 'loader.*' -n 20`. If the agent was stopped, start it:"
-        " `sudo systemctl start loader.timer`."
+        f"The agent on {node.node} has stopped or hangs. To see why, run:"
+        f" `active-passive logs {node.node}`. If the agent was stopped, start it:"
+        f" `active-passive shell {node.node} -- systemctl start loader.timer`."
     )
 
 
@@ -102,7 +103,7 @@ def _advise_on_broken_links(view: ClusterView, *, is_lab: bool) -> Iterator[str]
     else:
         yield (
             f"{problem} Check the firewalls and routes between these nodes. To see the connection"
-            " errors, run this on one of them: `sudo python3 /etc/bootstrap/loader.py check`."
+            " errors, run: `active-passive check`."
         )
 
 

@@ -90,4 +90,4 @@ def test_waiting_for_rollout_ends_if_application_install_script_fails():
     views = [*repeat(failing, 1000), make_view(application="v1")]
     assert follow_rollout(views, "v1", lines.append) is failing
     assert "setup.sh failed (exit code 7). To see the setup's last line" in lines[0]
-    assert "`sudo cat /etc/bootstrap/setup.said`" in lines[0]
+    assert " -- cat /etc/bootstrap/setup.said`" in lines[0]

@@ -322,7 +322,8 @@ def test_switchover_stops_waiting_when_target_fails(cluster):
     began = time.monotonic()
     output = cluster.run_checked("switchover", "--to", "node2", code=1)
     assert (
-        f"{reason}. To see why, run this on node2: `sudo journalctl -u billing.service`" in output
+        f"{reason}. To see why, run: `active-passive shell node2 -- journalctl -u billing.service`"
+        in output
     )
     assert time.monotonic() - began < LONG
 

@@ -69,26 +69,28 @@ HELD = {"held": 7, "effective": 7, "waits_for": []}
 NODE_PROBLEMS = [
     (
         {"unfit": FAILS},
-        f"node2: {FAILS}. To list all failed units, run this on node2:\n"
-        "  `sudo systemctl --failed`.\n"
-        "  Read the log of each failed unit, for example:\n  `sudo journalctl -u app.service`",
+        f"node2: {FAILS}. To list all failed units, run:\n"
+        "  `active-passive shell node2 -- systemctl --failed`.\n"
+        "  Read the log of each failed unit, for example:\n"
+        "  `active-passive shell node2 -- journalctl -u app.service`",
     ),
-    ({"unfit": FAILS}, "\n  `sudo systemctl reset-failed app.service`"),
+    ({"unfit": FAILS}, "\n  `active-passive shell node2 -- systemctl reset-failed app.service`"),
     (
         {"unfit": NEW_FAILS},
-        f"node2: {NEW_FAILS}. To see why, run this on node2:\n  `sudo journalctl -u app.service`",
+        f"node2: {NEW_FAILS}. To see why, run:\n"
+        "  `active-passive shell node2 -- journalctl -u app.service`",
     ),
     ({"setup": "it has not succeeded yet"}, "not set up on node2: it has not succeeded yet"),
     # The output of a failed program is never public.
     (
         {"setup": SETUP_FAILS},
         f"{SETUP_FAILS}. To see the setup's last line of output,"
-        " run this on node2:\n  `sudo cat /etc/bootstrap/setup.said`.\n",
+        " run:\n  `active-passive shell node2 -- cat /etc/bootstrap/setup.said`.\n",
     ),
     (
         {"unfit": CHECK_FAILS},
         f"{CHECK_FAILS}. To see the health check's last line of output,"
-        " run this on node2:\n  `sudo cat /run/bootstrap/health.said`.\n",
+        " run:\n  `active-passive shell node2 -- cat /run/bootstrap/health.said`.\n",
     ),
     (
         {"release": HELD | {"asked": "drain node1", "signed_by": "alice@desk"}},
@@ -112,8 +114,13 @@ def test_service_failing_on_all_nodes_gets_one_journalctl_hint(cluster):
     cluster.set_status("node3", "passive", unfit="its service failed: counter.service")
     result = cluster.run_status()
     # The command is on its own line.
-    assert "\n  `sudo journalctl -u counter.service`" in result.output
-    assert result.output.count("\n  `sudo systemctl reset-failed counter.service`") == 1
+    assert "\n  `active-passive shell all -- journalctl -u counter.service`" in result.output
+    assert (
+        result.output.count(
+            "\n  `active-passive shell all -- systemctl reset-failed counter.service`"
+        )
+        == 1
+    )
     cluster.set_status("node3", "passive", reason="node3 comes first, and waits for votes")
     assert "node3 comes first" in cluster.fetch_view()["sentence"]
 
@@ -304,7 +311,7 @@ def test_status_command_shows_unknown_role_and_cause_if_agent_has_failed(cluster
     assert "reason" not in node["codes"]
     last = r"the agent has not updated the node's status for \d s \(the last status was"
     assert re.fullmatch(rf"{last} passive: {reason}\)", node["reason"])
-    assert "`sudo journalctl -u 'loader.*' -n 20`" in cluster.run_status().output
+    assert "`active-passive logs node2`" in cluster.run_status().output
     assert f"node2: {cause}:\n  `sudo journalctl` there" in cluster.run_status().output
 
 

@@ -67,24 +67,27 @@ def test_healthy_cluster_gets_no_advice(cluster):
 @pytest.mark.parametrize(
     ("cause", "command"),
     [
-        ({"code": "drained"}, "active-passive undrain node2"),
-        ({"code": "resting"}, "active-passive switchover --to node2"),
-        ({"code": "late_start"}, "active-passive switchover --to node2"),
-        ({"code": "stopped_by_hand", "unit": "a.service"}, "active-passive switchover --to node2"),
-        ({"code": "unit_not_enabled", "unit": "a.service"}, "sudo systemctl enable a.service"),
-        ({"code": "pages_unserved"}, "sudo python3 /etc/bootstrap/loader.py check"),
-        ({"code": "leaving"}, "sudo systemctl start loader.timer"),
-        ({"code": "not_set_up"}, "sudo journalctl -u setup.service"),
+        ({"code": "drained"}, "undrain node2"),
+        ({"code": "resting"}, "switchover --to node2"),
+        ({"code": "late_start"}, "switchover --to node2"),
+        ({"code": "stopped_by_hand", "unit": "a.service"}, "switchover --to node2"),
+        (
+            {"code": "unit_not_enabled", "unit": "a.service"},
+            "shell node2 -- systemctl enable a.service",
+        ),
+        ({"code": "pages_unserved"}, "check node2"),
+        ({"code": "leaving"}, "shell node2 -- systemctl start loader.timer"),
+        ({"code": "not_set_up"}, "shell node2 -- journalctl -u setup.service"),
         (
             {"code": "not_set_up", "cause": {"code": "setup_failed"}},
-            "sudo cat /etc/bootstrap/setup.said",
+            "shell node2 -- cat /etc/bootstrap/setup.said",
         ),
     ],
 )
 def test_node_that_avoids_active_role_gets_command_for_its_reason(cluster, cause, command):
     codes = {"reason": {"code": "leaves_role", "cause": cause}}
     cluster.set_status("node2", "passive", codes=codes)
-    assert f"\n  `{command}`" in cluster.run_status().output
+    assert f"\n  `active-passive {command}`" in cluster.run_status().output
 
 
 def test_stopped_service_gets_start_command_and_no_firewall_advice(cluster):
@@ -97,7 +100,7 @@ def test_stopped_service_gets_start_command_and_no_firewall_advice(cluster):
     cluster.set_endpoints(load_balancer_stats=None)
     cluster.balancer.pages.clear()
     output = read_status(cluster)
-    assert output.count("on node1: `sudo systemctl start shop.service`") == 1
+    assert output.count("`active-passive shell node1 -- systemctl start shop.service`") == 1
     assert "firewall" not in output
 
 
@@ -191,7 +194,7 @@ def test_failed_updates_get_command_to_repeat_them(cluster):
 
 def test_stopped_agent_gets_command_to_start_it(cluster):
     cluster.set_status("node2", "passive", age_seconds=300)
-    assert "`sudo systemctl start loader.timer`" in read_status(cluster)
+    assert " -- systemctl start loader.timer`" in read_status(cluster)
 
 
 def test_network_partition_is_named_once_per_pair_of_nodes(cluster):
@@ -278,7 +281,7 @@ def test_hint_for_failed_service_leads_to_all_failed_units(cluster, name, role, 
     """The reason code names only the first failed unit."""
     cluster.set_status(name, role, codes={key: reason}, **{key: "some text"})
     output = read_status(cluster)
-    assert f"run this on {name}: `sudo systemctl --failed`" in output
+    assert f"`active-passive shell {name} -- systemctl --failed`" in output
     assert output.index("systemctl --failed") < output.index("journalctl -u monitor.service")
 
 

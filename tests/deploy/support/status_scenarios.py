@@ -131,7 +131,7 @@ VERDICTS = {
             "node1", "active", outage=f"node1 is active, but {FAILED}"
         ),
         "unserved",
-        [FAILED, "`sudo journalctl -u app.service`"],
+        [FAILED, "`active-passive shell node1 -- journalctl -u app.service`"],
     ),
     "service failed on 0.4.0 node": (
         lambda cluster: cluster.set_status(
@@ -143,7 +143,7 @@ VERDICTS = {
     "service is slow to start": (
         start_slowly,
         "nobody",
-        [LATE, "`sudo journalctl -u app.service`"],
+        [LATE, "`active-passive shell node2 -- journalctl -u app.service`"],
     ),
     "invalid load balancer host name": (
         lambda cluster: cluster.set_endpoints(load_balancer="http://a..b"),
