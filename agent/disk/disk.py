@@ -58,6 +58,7 @@ from agent.disk.findings import (
     DiskFinding,
     PromotionFailure,
     format_disk_findings,
+    read_disk_findings,
 )
 from agent.disk.local_copies import run_with_local_copies
 from agent.disk.owners import (
@@ -73,6 +74,7 @@ from agent.disk.procedures import (
     copy_directory,
     copy_directory_back,
     declare_directory,
+    list_paused_directories,
     resume_after_killed_commands,
     revoke_stale_fill_permits,
     undeclare_directory,
@@ -353,11 +355,16 @@ def save_findings(*updates: Callable[[], None]) -> None:
             message = f"Could not check the shared disk: {error}"
             remedy = f"To repeat the check, run `{DISK_COMMAND} check` on the node"
             findings = [DiskFinding("disk_check_failed", message, remedy, PromotionFailure.LIKELY)]
+        # A last resort that has failed for a known reason is fit again when that reason is gone.
+        earlier = {finding.failure for finding in read_disk_findings(DISK_FINDINGS_PATH)}
+        if PromotionFailure.CERTAIN in earlier and not findings:
+            with contextlib.suppress(DiskError):
+                call_systemctl("reset-failed", [DISK_UNIT_NAME])
         replace_file(DISK_FINDINGS_PATH, format_disk_findings(findings).encode())
         replace_file(DISK_WARNINGS_PATH, "".join(f"{finding}\n" for finding in findings).encode())
     declarations = read_declarations()
-    # These directories may appear on the disk at any moment, and must then be covered.
-    if declarations.directories - declarations.stored:
+    # The next check may have a directory to cover, or a service to start.
+    if declarations.directories - declarations.stored or list_paused_directories():
         expire_findings()
 
 

@@ -24,7 +24,7 @@ from agent.disk.declarations import (
     update_declarations,
     validate_directory,
 )
-from agent.disk.device import MOUNT_POINT, is_disk_taken
+from agent.disk.device import DISK_RUNTIME_DIR, MOUNT_POINT, is_disk_taken
 from agent.disk.directories import (
     copy_to_disk,
     copy_tree,
@@ -64,6 +64,7 @@ from agent.disk.unmount import list_bound_directories, retry_while_busy
 from agent.disk.validation import describe_unmounted_directory, find_fill_obstacle
 
 PAUSED_PREFIX = "paused-for-"
+HELD_UNITS_DIR = DISK_RUNTIME_DIR / "held"
 
 
 def get_paused_units_path(directory: Path) -> Path:
@@ -80,20 +81,27 @@ def read_paused_units(directory: Path) -> set[str]:
 
 def resume_service(directory: Path) -> None:
     """Start the units that were stopped in order to move a directory, if it is usable again."""
-    if is_disk_taken() and not is_covered(directory):
-        call_systemctl("start", read_paused_units(directory))
+    units = read_paused_units(directory)
+    # During a promotion, systemd skips the units that were stopped. The next check starts them.
+    is_held = any((HELD_UNITS_DIR / unit).exists() for unit in units)
+    if is_disk_taken() and not is_covered(directory) and not is_held:
+        call_systemctl("start", units)
         get_paused_units_path(directory).unlink(missing_ok=True)
+
+
+def list_paused_directories() -> set[Path]:
+    """Return the directories for whose move this active node has stopped the service."""
+    names = [path.name for path in PROGRAM_PATH.parent.iterdir()]
+    return list_named_directories(names, PAUSED_PREFIX) if is_disk_taken() else set()
 
 
 def resume_after_killed_commands() -> None:
     """End the outage that a killed command or a reboot in the middle of a command has left."""
-    names = [path.name for path in PROGRAM_PATH.parent.iterdir()]
-    directories = list_named_directories(names, PAUSED_PREFIX)
-    if not directories or not is_disk_taken():
+    if not list_paused_directories():
         return
     # The lock is refused while the command is still running.
     with contextlib.suppress(RefusalError), lock_directory(STORE_DIR, timeout_seconds=1):
-        for directory in directories:
+        for directory in list_paused_directories():
             if is_covered(directory) and directory in read_store().directories:
                 mount_directory(directory)
             resume_service(directory)

@@ -5,6 +5,9 @@ tests/agent/scripts/test_disk_directories.py has the quick tests.
 
 import re
 import smtplib
+import subprocess
+import sys
+import time
 from contextlib import suppress
 
 import pytest
@@ -12,7 +15,7 @@ import pytest
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.variants.old_release import extract_commit
 from tests.lab.prepare import DISK_USERS
-from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
+from tests.lab.support.cluster import CHECKOUT, run_cli
 from tests.lab.support.disk_lab import (
     DISK,
     SLOW_SECONDS,
@@ -139,7 +142,7 @@ def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
 
 
 @with_no_lab
-def test_failed_migration_of_directory_to_shared_disk_loses_no_data(tmp_path):
+def test_bind_that_is_published_before_the_copy_waits_without_an_outage(tmp_path):
     """One directory has its data on node1's own disk, and the other is bound by BindPaths=."""
     with boot_with_setup(tmp_path, LEDGER_SETUP) as cluster:
         assert run_script(cluster, "node1", "ls /srv/active") == "archive"
@@ -147,18 +150,24 @@ def test_failed_migration_of_directory_to_shared_disk_loses_no_data(tmp_path):
         run_script(cluster, "node1", "echo invoice | tee -a /var/lib/ledger/log /srv/active/*/log")
 
         (tmp_path / "setup.sh").write_text(LEDGER_SETUP + BIND_LINES)
-        publish = "up", f"--setup={tmp_path}/setup.sh"
-        assert "active-disk.service" in run_lab(*publish, code=1)
-        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
-        assert "disk.py copy /var/lib/" in run_script(cluster, "node2", "journalctl -u active-disk")
-        assert run_script(cluster, "node1", "ls /srv/active") == "archive"
+        started_at = time.time()
+        publish = [sys.executable, "-m", "deploy", "lab", "up", f"--setup={tmp_path}/setup.sh"]
+        with subprocess.Popen(["timeout", str(3 * SLOW_SECONDS), *publish]) as rollout:
+            advice = "disk.py copy /var/lib/ledger"
+            cluster.wait_for(
+                "advice in the status",
+                lambda: advice in cluster.fetch_status("node2").get("warning", ""),
+                SLOW_SECONDS,
+            )
+            later = time.time() + 3 * cluster.period_seconds
+            cluster.wait_for("more passes", lambda: cluster.has_cycled_since(later, cluster.nodes))
+            assert cluster.list_role_holders(started_at) == ["node1"]
 
-        run_script(cluster, "node1", "systemctl stop ledger")
-        run_script(cluster, "node1", f"{DISK} copy /var/lib/ledger")
-        run_script(cluster, "node1", f"{DISK} adopt /var/lib/archive /srv/active/archive")
-        run_script(cluster, "node1", "systemctl start ledger; echo refund >> /var/lib/ledger/log")
-        run_cli("switchover", "--to=node2")
-        wait_until_active(cluster, "node2")
+            run_script(cluster, "node1", f"{DISK} adopt /var/lib/archive /srv/active/archive")
+            run_script(cluster, "node1", "echo refund >> /var/lib/ledger/log")
+            run_script(cluster, "node1", f"{DISK} copy /var/lib/ledger")
+        assert rollout.returncode == 0
+        switch_over(cluster, "node2")
         assert {"invoice", "refund"} <= set(read_ledger(cluster, "node2"))
         assert "invoice" in run_script(cluster, "node2", "cat /var/lib/archive/log")
         assert is_covered(cluster, "node1", "/var/lib/ledger")

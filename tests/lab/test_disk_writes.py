@@ -82,19 +82,25 @@ class Clients:
         self.numbers = itertools.count()
         self.confirmed = []
 
+    def save(self, url):
+        """Send the next record, and return whether it was confirmed."""
+        number = next(self.numbers)
+        is_confirmed = fetch_url(f"{url}?n={number}", timeout_seconds=1).body == b"saved"
+        if is_confirmed:
+            self.confirmed.append(str(number))
+        return is_confirmed
+
     @contextmanager
     def writing(self, *urls):
         """Write to the URLs in turn until the block ends."""
         targets = itertools.cycle(urls)
         has_saved = threading.Event()
 
-        def save():
-            number = next(self.numbers)
-            if fetch_url(f"{next(targets)}?n={number}", timeout_seconds=1).body == b"saved":
-                self.confirmed.append(str(number))
+        def save_next():
+            if self.save(next(targets)):
                 has_saved.set()
 
-        with repeat_in_background(save, 0.05):
+        with repeat_in_background(save_next, 0.05):
             assert has_saved.wait(SLOW_SECONDS), f"{urls} confirmed nothing"
             yield
 
@@ -240,7 +246,9 @@ class RandomOperator:
         self.cluster.power_on(name)
 
     def is_failover_promised(self):
-        return "A failover takes at most" in " ".join(run_cli("status").split())
+        command = [sys.executable, "-m", "deploy", "status"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        return "A failover takes at most" in " ".join(result.stdout.split())
 
     def switch_over(self):
         if self.is_shared:
@@ -285,11 +293,12 @@ class RandomOperator:
         (action,) = self.random.choices([*actions, self.move_directory], weights)
         print(f"{action.__name__} on {self.active}, shared: {self.is_shared}", flush=True)
         action()
+        self.cluster.wait_for("the service", lambda: self.clients.save(SERVICE_URL), SLOW_SECONDS)
         self.active = self.clients.assert_nothing_lost()
 
 
 @with_no_lab
-@pytest.mark.parametrize(("seed", "steps"), [(1, 25), (2, 25)])
+@pytest.mark.parametrize(("seed", "steps"), [(1, 14), (2, 40)])
 def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, steps):
     with boot_with_setup(tmp_path, SETUP, *OPTIONS, disk_gib=0) as cluster:
         # A container gets the lab's disk only when it boots.

@@ -524,6 +524,20 @@ def test_bind_without_a_copy_is_a_finding_at_once(running):
     _, node2 = running
     node2.disk(f"bind {DATA}")
     assert node2.read_findings() == [("disk_directory_missing", "certain")]
+    node2.disk(f"unbind {DATA}")
+    assert "reset-failed -- active-disk.service" in node2.shell("cat /run/systemctl-calls")
+
+
+def test_service_that_a_killed_command_has_stopped_starts_after_the_promotion(sharing):
+    node1, _ = sharing
+    node1.shell("echo shop.service > /etc/bootstrap/paused-for-var-lib-shop")
+    node1.shell("mkdir /run/bootstrap/held; touch /run/bootstrap/held/shop.service")
+    node1.disk("refresh")
+    assert "shop.service" not in node1.shell("cat /run/systemctl-calls")
+    node1.shell("rm /run/bootstrap/held/shop.service")
+    for _ in range(2):
+        node1.disk("refresh")
+    assert node1.shell("grep shop.service /run/systemctl-calls") == "start -- shop.service"
 
 
 def test_shared_directory_stays_mounted_if_service_cannot_be_killed(running):

@@ -28,6 +28,7 @@ touch /etc/bootstrap/setup.sha256 /etc/bootstrap/setup.done
 echo "{\\"name\\": \\"$NAME\\"}" > /run/bootstrap/identity.json
 cat > "$NODE/bin/systemctl" <<'END'
 #!/bin/sh
+echo "$@" >> /run/systemctl-calls
 [ "$1" = show ] || exit 0
 echo Id=active-disk.service
 if mountpoint -q /srv/active && [ ! -e /run/bootstrap/releases_disk ]; then
