@@ -21,6 +21,7 @@ FIRST, CORRECTED = "1 0a0a0a0a", "2 0b0b0b0b"
 def world(open_node):
     """Return node3 of a new cluster without an active node, after its first setup has failed."""
     node = open_node(me="node3")
+    node.polls_slowly = True
     node.paths.setup_checksums.write_text(f"{OLD}\n")
     (node.paths.config_dir / "setup.failed").write_text("setup.sh failed (exit code 1)\n")
     return node

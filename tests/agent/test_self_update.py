@@ -236,6 +236,7 @@ def test_agent_update_is_not_confirmed_if_new_agent_cannot_fetch_config(world):
 
 def test_agent_update_rolled_back_during_network_outage_is_retried(world):
     """Without a network, the trial is extended for ten minutes. The update is retried later."""
+    world.polls_slowly = True
     newer = world.localize_agent(SOURCE) + "# newer\n"
     update_to(world, newer)
     pages = {peer: dict(world.cloud.site(world.hosts[peer]).pages) for peer in world.peers}

@@ -26,7 +26,7 @@ def spin():
     ids=["computes", "sleeps", "child sleeps", "child computes"],
 )
 def test_hanging_block_is_ended(hang):
-    with pytest.raises(HangError), limit_time(0.05):
+    with pytest.raises(HangError), limit_time(0.02, tick_seconds=0.03):
         hang()
 
 

@@ -16,7 +16,6 @@ from typing import NamedTuple
 import pytest
 
 DEFAULT_LIMIT_SECONDS = 55
-TICKS_PER_LIMIT = 50
 CLEANUP_SECONDS = 3  # After a failure, the test's `finally` blocks may take this long.
 
 
@@ -70,15 +69,14 @@ def compute_used_seconds(before, after):
 
 
 @contextlib.contextmanager
-def limit_time(limit_seconds):
+def limit_time(limit_seconds, tick_seconds=2):
     """Raise `HangError` inside the block once it has used `limit_seconds`."""
-    tick_seconds = limit_seconds / TICKS_PER_LIMIT
     used_seconds = 0.0
     previous = None
 
     def start_timer():
         # Python overlooks a signal that arrives just before a blocking call, so the timer repeats.
-        signal.setitimer(signal.ITIMER_REAL, tick_seconds, 1)
+        signal.setitimer(signal.ITIMER_REAL, tick_seconds, max(1, tick_seconds))
 
     def check(*_):
         nonlocal used_seconds, previous

@@ -14,6 +14,7 @@ import fcntl
 import hashlib
 import itertools
 import json
+import marshal
 import multiprocessing
 import os
 import shutil
@@ -26,14 +27,15 @@ import traceback
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
-from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from types import ModuleType
 from typing import NamedTuple
 
 import requests
 
 from tests.agent.support import loader
 from tests.agent.support.agent_source import replace_once
+from tests.agent.support.compiled_agent import start_fork_server
 from tests.agent.support.fake_clock import (
     LONG,
     Clock,
@@ -59,8 +61,9 @@ LOAD_BALANCER = "/metadata/loadbalancer"
 EVENTS = "/metadata/scheduledevents"
 PIPE_BYTES = 1 << 20
 PERIOD = 4
+SLOW_POLL_SECONDS = 0.5
 PROCESSES = multiprocessing.get_context("forkserver")
-PROCESSES.set_forkserver_preload(["tests.agent.support.world"])
+PROCESSES.set_forkserver_preload(["tests.agent.support.world", "tests.agent.support.warm_up"])
 
 
 QUICK_OPENSSL = f"""
@@ -145,10 +148,13 @@ class Run:
         self.pipes, ends = zip(*(PROCESSES.Pipe(duplex=False) for _ in "oe"), strict=True)
         clock = loader.time if isinstance(loader.time, Clock) else None
         steps = [partial(_set_up_process, os.environ | env, ends), *prepare]
+        if world.polls_slowly:
+            steps.append(_poll_slowly)
         systemd = partial(call_systemd, world.systemd.address)
         arguments = str(world.root), (world.metadata_url, systemd), clock, steps, argv
         self.process = PROCESSES.Process(target=_run_agent, args=arguments, daemon=True)
         world.process = None
+        start_fork_server()
         self.process.start()
         world.process = self.process
         for end in ends:
@@ -204,17 +210,41 @@ def _block_before(name, argument, directory):
     _HOOKS[name] = wrap
 
 
+def _load_installed_agent(root, metadata_url):
+    """Return the agent that is installed under `root`, as a module."""
+    path = Path(root, "etc/bootstrap/loader.py")
+    source = path.read_text()
+    if source == localize_current_agent(root, metadata_url):
+        return loader
+    # Compiling takes much longer than a run, so the runs of one test share the result.
+    cached = Path(root).with_name(f"{hashlib.sha256(source.encode()).hexdigest()}.code")
+    if not cached.exists():
+        cached.write_bytes(marshal.dumps(compile(source, str(path), "exec")))
+    agent = ModuleType("loader")
+    agent.__file__ = str(path)
+    exec(marshal.loads(cached.read_bytes()), vars(agent))  # noqa: S102, S302 - our own file
+    return agent
+
+
+def _poll_slowly():
+    """Make the agent in this process wait longer between the polls of one cycle."""
+
+    def wrap(run_cycle):
+        def run_with_longer_interval(context, *arguments):
+            timing = context.timing._replace(poll_interval_seconds=SLOW_POLL_SECONDS)
+            return run_cycle(context._replace(timing=timing), *arguments)
+
+        return run_with_longer_interval
+
+    _HOOKS["run_cycle"] = wrap
+
+
 def _run_agent(root, fakes, clock, steps, argv):
     """Connect the agent that is installed under `root` to the fakes, and call its `main`."""
     for step in steps:
         step()
-    agent = loader
-    path = Path(root, "etc/bootstrap/loader.py")
     metadata_url, systemd = fakes
-    if path.read_text() != localize_agent(SOURCE, root, metadata_url):
-        spec = spec_from_file_location("loader", path)
-        agent = module_from_spec(spec)
-        spec.loader.exec_module(agent)
+    agent = _load_installed_agent(root, metadata_url)
     agent.Paths.__init__.__defaults__ = (root,)
     patched = ExistingGlobals(agent)
     patched.METADATA_URL = metadata_url
@@ -234,6 +264,14 @@ def localize_agent(source, root, metadata_url):
     ):
         source = replace_once(source, original, replacement)
     return source
+
+
+AGENT_TEMPLATE = localize_agent(SOURCE, "@ROOT@", "@METADATA_URL@")
+
+
+def localize_current_agent(root, metadata_url):
+    """Return the same as `localize_agent` does for `SOURCE`, but faster."""
+    return AGENT_TEMPLATE.replace("'@ROOT@'", repr(root)).replace("@METADATA_URL@", metadata_url)
 
 
 def enter_mount_namespace(script, exit_script):
@@ -273,6 +311,9 @@ class World:
         self.period = period
         self.cycle_seconds = cycle_seconds or period  # By default, a run has one cycle.
         self.handler_errors = []  # The tracebacks of page handlers that have raised.
+        # An undecided cycle polls the peers 40 times. A test that is not about elections saves time
+        # by setting this, if its node waits for another one to become active.
+        self.polls_slowly = False
         self.process = None  # The process of the latest run.
         self.stop_seconds = 0  # The service's stop timeout, once a unit has joined.
         self.paths = loader.Paths(str(root))
@@ -296,7 +337,7 @@ class World:
         write_program(self.bin_dir / "apache2ctl", "exit 0")
         self.paths.nodes_info.write_text(json.dumps(self.nodes))
         self.paths.cluster_key.write_text(KEY)
-        self.paths.agent_file.write_text(self.localize_agent(SOURCE))
+        self.paths.agent_file.write_text(localize_current_agent(str(root), self.metadata_url))
         self.paths.cluster_name.write_text("lab\n")
         self.paths.allowed_signers.write_text(get_operator().signers)
         self.keys = (KEY,)  # Peers sign with all these keys, and accept any of them.
