@@ -110,7 +110,7 @@ class SafetyState:
     # The votes received, by the name of the voter.
     grants: Annotated[Mapping[str, ReceivedVote], "grants"] = field(default_factory=dict)
     request_ms: Annotated[int, "stamp"] = 0  # The time of its current vote request.
-    # loader.service searches state.json for this field and the next one.
+    # loader.service reads this field and the next one. Up to 0.9.0, it needs them in this order.
     is_candidate: Annotated[bool, "asks"] = False
     # A plain string is a phase that only a newer agent knows.
     role: Annotated[RolePhase | str, "role"] = RolePhase.PASSIVE

@@ -94,7 +94,7 @@ def decrypt_secrets(application: Application | None, key_file: Path) -> dict[str
 
 
 def format_secrets(secrets: SecretFiles) -> str:
-    """Format the secrets as the JSON text that agent/scripts/install_secrets.py decrypts."""
+    """Format the secrets as the JSON text that agent/setup/credentials.py decrypts."""
     encoded = {name: b64encode(content).decode() for name, content in secrets.items()}
     return json.dumps(encoded, sort_keys=True)
 
