@@ -173,8 +173,9 @@ def test_maintenance_duration_counts_from_now(cluster):
         cluster.run("maintenance", "off")
 
 
-def test_maintenance_end_time_is_based_on_node_clocks_not_local_clock(cluster):
+def test_maintenance_end_time_is_based_on_node_clocks_not_local_clock(cluster, monkeypatch):
     """The operator's computer is seven hours behind."""
+    monkeypatch.setattr(apply_release, "BALANCER_WAIT_SECONDS", -1)  # These pages look stale.
     hours = 7 * 3600
     for site in cluster.sites.nodes.values():
         right = site.pages["/status.json"]
