@@ -8,6 +8,7 @@ import logging
 import os
 import re
 import sys
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from enum import Enum
@@ -54,6 +55,8 @@ UNSIGNED_AGENT_WARNING = (
     " release; use `active-passive publish` to roll out a new agent"
 )
 MAX_CATCH_UP_RELEASES = 100  # One run verifies at most this many missed releases.
+SCRATCH_FILES_LOCK = threading.Lock()
+"""A slow check from the previous run may still use the files with which a release is tested."""
 
 
 class ReleaseSyncResult(Enum):
@@ -240,13 +243,15 @@ class ReleaseClient(NamedTuple):
         name = f"releases/{parse_unverified_generation(data)}/release.json.sig"
         signature_path = self.paths.runtime_dir / "release.json.sig"
         signer_path = self.paths.runtime_dir / "allowed_signers"
-        write_atomic(signature_path, self.download(name, MAX_SIGNATURE_BYTES))
+        signature = self.download(name, MAX_SIGNATURE_BYTES)
         command = ["ssh-keygen", "-Y", "verify", "-f", str(signer_path), "-I", "operator"]
         command += ["-n", SIGNATURE_NAMESPACE, "-s", str(signature_path)]
         # The keys are tried one at a time, to learn which one signed.
         for line in signers.splitlines():
-            write_atomic(signer_path, f"{line}\n")
-            exit_code, output = run_command(command, data)
+            with SCRATCH_FILES_LOCK:
+                write_atomic(signature_path, signature)
+                write_atomic(signer_path, f"{line}\n")
+                exit_code, output = run_command(command, data)
             if exit_code != 0:
                 continue
             # The key's comment follows its base64 text, which starts with "AAAA", and may end with
@@ -334,6 +339,13 @@ class ReleaseClient(NamedTuple):
             raise ConfigError(
                 "the downloaded agent (loader.py) does not match the checksum in the release."
             )
+        with SCRATCH_FILES_LOCK:
+            self.run_self_check_of(source)
+        return source
+
+    def run_self_check_of(self, source: bytes) -> None:
+        """Run a downloaded agent's self-check, and raise `ConfigError` if it fails."""
+        paths = self.paths
         # The self-check must end before `run_deadline`, when the agent's current run ends.
         timeout_seconds = min(
             COMMAND_TIMEOUT_SECONDS, max(0.0, self.run_deadline - 0.1 - time.monotonic())
@@ -355,7 +367,6 @@ class ReleaseClient(NamedTuple):
             write_atomic(paths.self_check_output, f"{last_line}\n", mode=0o600)
             message = f"the new agent failed its self-check (exit code {exit_code})."
             raise ConfigError(Reason("self_check_failed", message))
-        return source
 
     def accept(self, latest_json: bytes) -> None:
         """Verify the downloaded release.json, and store that release if it is new.

@@ -3,12 +3,17 @@
 The tests run rollback.sh and undo.sh at the points where systemd would.
 """
 
+import contextlib
 import hashlib
+import json
 import os
 import resource
 import subprocess
 import sys
+import threading
+import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -135,6 +140,30 @@ def test_agent_update_that_fails_at_import_is_refused(world, line, reason, monke
     assert reason in loader.read_json(world.paths.last_release_check)["refused"]
     assert loader.load_current_release(world.paths) is None
     assert not world.paths.staged_agent.exists()
+
+
+def test_overlapping_self_checks_do_not_remove_each_others_agent(world, monkeypatch):
+    """On a busy node, the check of one run can end just after the next run's check has begun."""
+    release = world.make_release(world.localize_agent(SOURCE) + "# newer\n")
+    parsed = loader.parse_release(json.dumps(release).encode())
+    both_running = threading.Barrier(2, timeout=0.3)
+
+    def run_slowly(*_, **__):
+        with contextlib.suppress(threading.BrokenBarrierError):
+            time.sleep(0.1 * both_running.wait())
+        is_staged = world.paths.staged_agent.exists()
+        return (0, loader.SELF_CHECK_PASSED_MESSAGE) if is_staged else (2, "can't open file")
+
+    def check(_):
+        until = loader.time.monotonic() + 20
+        client = loader.ReleaseClient(
+            loader.create_session(), world.release_url, world.paths, until
+        )
+        return client.fetch_checked_agent(parsed)
+
+    monkeypatch.setattr(loader, "run_command", run_slowly)
+    with ThreadPoolExecutor(2) as pool:
+        assert [agent.endswith(b"# newer\n") for agent in pool.map(check, "ab")] == [True, True]
 
 
 def test_self_check_option_has_no_side_effects(world):
