@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.declarations import DROP_IN_PATH, PROGRAM_COPY_PATH, render_drop_in
+from agent.disk.declarations import DROP_IN_PATH, PROGRAM_COPY_PATH, Declarations, render_drop_in
 from deploy.cluster.settings import Settings
 from deploy.operations.join import render_join_script
 from deploy.release.edit import build_first_release
@@ -188,7 +188,8 @@ def test_uninstall_is_refused_while_a_directory_is_bound_to_the_shared_disk(mach
     """Without the agent, the service would start with the stale local directory."""
     assert machine.join().returncode == 0
     drop_in = DROP_IN_PATH.relative_to("/")
-    bound = render_drop_in([Path("/var/lib/mysql"), Path("/var/lib/redis")])
+    directories = frozenset({Path("/var/lib/mysql"), Path("/var/lib/redis")})
+    bound = render_drop_in(Declarations(directories, frozenset(), frozenset()))
     machine.write_files({drop_in: bound, PROGRAM_COPY_PATH.relative_to("/"): "# disk.py"})
     files = machine.files()
     refused = machine.loader("remove")
