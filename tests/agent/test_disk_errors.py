@@ -30,7 +30,8 @@ def test_lease_is_not_extended_when_disk_is_full(world):
     world.start_as_active()
     end = loader.time.time() + world.timing.lease_seconds
     result = run_in_mount_namespace(world, 'full "$html"')
-    reason, *pages, limit = result.journal.splitlines()
+    lines = [line for line in result.journal.splitlines() if not line.startswith("the task ")]
+    reason, *pages, limit = lines
     assert result.code == 0
     assert reason.startswith(f"active: {ACTIVE_REASON}; the agent could not write /")
     assert reason.endswith(".html: No space left on device")
@@ -78,5 +79,5 @@ def test_node_stays_active_if_nonessential_files_are_unwritable(world):
 
 def test_passive_node_with_read_only_document_root_stays_passive(world):
     result = run_in_mount_namespace(world, 'read_only "$html"')
-    assert re.match(r"passive: node1 .*could not write /", result.journal), result.journal
+    assert re.search(r"(?m)^passive: node1 .*could not write /", result.journal), result.journal
     assert not world.is_active
