@@ -119,6 +119,7 @@ def demote_node(paths: Paths) -> bool:
     removed last, because a backup may have frozen the disk that it is on.
     """
     try:
+        paths.runtime_dir.mkdir(exist_ok=True)  # Somebody may have removed it.
         # Apache serves the probe only until the time in this file.
         write_atomic(paths.lease_until, "0")
         down_states = (*INACTIVE_STATES, ServiceState.STOPPING)

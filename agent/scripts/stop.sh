@@ -31,7 +31,16 @@
 # Lists of units are split into words on purpose (SC2086), and a trap calls fence_immediately (SC2317).
 # shellcheck shell=dash disable=SC2086,SC2317
 set -uf
-cd /run/bootstrap || exit
+
+# Somebody may have removed the directory. The service must stop all the same.
+enter_runtime_dir() {
+    if [ ! -d /run/bootstrap ]; then
+        mkdir -p /run/bootstrap
+    fi
+    cd /run/bootstrap || exit
+}
+
+enter_runtime_dir
 exec 2> /dev/null || exit
 
 own_term=${1-}
@@ -155,6 +164,13 @@ if [ -n "$own_term" ]; then
     # If the keeper is stopped, it fails, and the run by ExecStopPost= demotes the node.
     trap 'trap - EXIT; exit 1' TERM
     wait_for_lease_expiry
+fi
+
+# If this keeper's own file is gone, the directory was removed or emptied, and the deadline went with it.
+if [ -n "${keeper_announced-}" ] && [ ! -e keeper ] && [ ! -e lease ]; then
+    fence_immediately
+    enter_runtime_dir
+    : >> stops
 fi
 
 # ---- Step 2: withdraw the probe.

@@ -184,6 +184,11 @@ CASES = {
         meanwhile="""printf '#!/bin/sh\\nsleep 4\\nexec /usr/bin/find "$@"' > $1/bin/find
             chmod 755 $1/bin/find""",
     ),
+    "runtime directory is removed": Case(
+        {"writer.service": PART + RESTARTS},
+        meanwhile="""(until [ -e /run/bootstrap/keeper ]; do sleep 0.01; done
+            rm -r /run/bootstrap) &""",
+    ),
     "process moved to session scope": Case({"writer.service": PART + "[Service]\n" + IN_A_SESSION}),
 }
 
