@@ -368,17 +368,39 @@ def save_findings(*updates: Callable[[], None]) -> None:
         expire_findings()
 
 
+def read_term_from_environment() -> int:
+    """Return the term that systemd, or an operator who repairs the disk, has given to `take`."""
+    term = os.environ.get("CLUSTER_TERM", "")
+    if not term.isdecimal():
+        raise RefusalError(
+            "The cluster mounts the shared disk by itself, on the active node. To move it to this"
+            " node, run `active-passive switchover`"
+        )
+    return int(term)
+
+
+def refuse_while_serving() -> None:
+    """Raise `RefusalError` if the service may run, unless systemd is stopping the disk's unit."""
+    # systemd sets this variable for ExecStopPost=.
+    if START_GUARD_PATH.exists() and "SERVICE_RESULT" not in os.environ:
+        raise RefusalError(
+            "This node is active, and its service uses the shared disk. To move both to another"
+            " node, run `active-passive switchover`"
+        )
+
+
 def run_disk_subcommand(arguments: list[str]) -> None:
     """Run the subcommand that the command-line arguments name."""
     match arguments:
         case ["take"]:
-            acquire_disk(int(os.environ.get("CLUSTER_TERM", "0")))
+            acquire_disk(read_term_from_environment())
             mount_directories()
         case ["mount-directories"]:
             mount_directories()
         case ["watch"]:
             supervise_disk()
         case ["leave"]:
+            refuse_while_serving()
             release_disk()
         case ["refresh"]:
             save_findings(follow_store, revoke_stale_fill_permits, resume_after_killed_commands)

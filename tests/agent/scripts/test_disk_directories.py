@@ -336,6 +336,19 @@ def test_entry_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing):
     assert node1.is_covered()
 
 
+def test_operator_cannot_mount_or_unmount_the_disk_behind_the_cluster(sharing):
+    node1, node2 = sharing
+    by_hand = "env -u CLUSTER_TERM -u SERVICE_RESULT python3 /etc/bootstrap/disk.py"
+    node1.shell("touch /run/bootstrap/starts")
+    node1.write("served")
+    node1.shell(f"{by_hand} leave", code=2)
+    node1.shell(f"{by_hand} take", code=2)
+    node2.shell(f"{by_hand} take", code=2)
+    node2.shell(f"{by_hand} leave")
+    assert node1.read() == "served"
+    assert node2.is_covered()
+
+
 def test_busy_directory_is_flushed_reported_and_closed_to_new_writers(sharing):
     node1, _ = sharing
     node1.fake_program("sync", 'echo "$@" >> /run/synced')

@@ -68,6 +68,7 @@ class Node:
         self.directory.mkdir()
         self.env = os.environ | {"NAME": name, "NODE": str(self.directory), "SHARED": str(shared)}
         self.env["PATH"] = f"{self.directory}/bin:/usr/bin:/usr/sbin:/bin:/sbin"
+        self.env |= {"CLUSTER_TERM": "1", "SERVICE_RESULT": "success"}  # systemd sets these.
         command = ["unshare", "--mount", "sh", "-euc", BOOT_SCRIPT]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = subprocess.Popen(command, env=self.env, text=True, **pipes)
