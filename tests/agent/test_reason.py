@@ -57,9 +57,9 @@ def fail_health_check(world):
 @pytest.mark.parametrize(
     ("cause_fault", "hint"),
     [
-        (fail_unit, "`sudo systemctl reset-failed a.service`"),
-        (fail_setup, "`sudo cat /etc/bootstrap/setup.said`"),
-        (fail_health_check, "`sudo cat /run/bootstrap/health.said`"),
+        (fail_unit, " -- systemctl reset-failed a.service`"),
+        (fail_setup, " -- cat /etc/bootstrap/setup.said`"),
+        (fail_health_check, " -- cat /run/bootstrap/health.said`"),
     ],
 )
 def test_troubleshooting_hints_do_not_depend_on_wording_of_status(world, cause_fault, hint):

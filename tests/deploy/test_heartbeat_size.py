@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.protocol.marker import MARKER_OPEN_TAG, MAX_MARKER_BYTES, format_signed_copy
+from agent.protocol.marker import MARKER_OPEN_TAG, MAX_MARKER_BYTES
 from deploy import CommandError
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.heartbeat_size import validate_room_for_key
-from tests.agent.format_examples import MARKER
+from tests.agent.format_examples import MARKER, loader
 from tests.deploy.support import fake_nodes
 from tests.support.http_server import CLOSES, Page
 
@@ -17,7 +17,7 @@ def serve_heartbeat(cluster, version, key_count, timer_count):
     """Make node1 serve a heartbeat for node2 with one complete copy for each key."""
     timers = tuple(f"billing-report-{number:03}.timer" for number in range(timer_count))
     marker = MARKER._replace(enabled_units=timers, job_due_times=dict.fromkeys(timers, 1))
-    page = "<!doctype html>\n" + format_signed_copy(b"key", marker, {}) * key_count
+    page = "<!doctype html>\n" + loader.format_signed_copy(b"key", marker, {}) * key_count
     assert len(page) <= MAX_MARKER_BYTES
     cluster.set_status("node1", "active", version=version, reachable=["node1", "node2"])
     cluster.nodes["node1"].pages["/node2.html"] = Page(page)
