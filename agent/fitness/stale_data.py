@@ -4,7 +4,7 @@
 because the cluster may get one later.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agent.protocol.state import RolePhase
@@ -17,19 +17,25 @@ from agent.util.files import write_atomic
 SERVICE_HAS_RUN_NAME = "service-has-run"
 
 
-def is_service_running_in_cluster(result: CycleResult) -> bool:
-    """Return whether the active node, which may be a peer, runs a service for clients.
+def has_service(units: Iterable[str], installed_version: str | None) -> bool:
+    """Return whether a node with these units and this application version has a service.
 
-    The unit that only mounts the shared disk does not count as a service.
+    The unit that only mounts the shared disk is none. An application needs no unit, because it may
+    consist of pages in the node's Apache.
     """
-    unit_lists = [
-        marker.enabled_units
+    return bool(installed_version) or any(unit != DISK_UNIT for unit in units)
+
+
+def is_service_running_in_cluster(result: CycleResult) -> bool:
+    """Return whether the active node, which may be a peer, runs a service for clients."""
+    context = result.context
+    if result.state.role == RolePhase.SERVING:
+        return has_service(context.service.enabled_units, context.application.installed_version)
+    return any(
+        has_service(marker.enabled_units, marker.installed_version)
         for marker in result.view.markers.values()
         if marker.is_active and marker.is_serving
-    ]
-    if result.state.role == RolePhase.SERVING:
-        unit_lists.append(result.context.service.enabled_units)
-    return any(unit != DISK_UNIT for units in unit_lists for unit in units)
+    )
 
 
 class StaleDataFeature(FitnessCheck):

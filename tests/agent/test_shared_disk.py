@@ -29,6 +29,14 @@ def test_passive_node_records_that_service_has_run_on_peer(world, units, is_serv
     assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists() == is_recorded
 
 
+@pytest.mark.usefixtures("disk_calls")
+def test_application_without_a_unit_counts_as_a_service(world):
+    world.set_peer_active("node2", enabled_units=("active-disk.service",), installed_version="1")
+    world.take_offline("node3")
+    world.run()
+    assert (world.root / SERVICE_HAS_RUN_PATH.relative_to("/")).exists()
+
+
 def test_active_node_records_that_service_has_run(world):
     world.join_unit("shop.service")
     world.run()
