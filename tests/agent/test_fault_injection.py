@@ -19,7 +19,12 @@ NEEDED_FOR_STATUS_PAGE = (
 )
 """Without these functions, only the journal can tell of an error. `status` shows a stale page."""
 
-NEEDED_FOR_DEMOTION = ("loader.py:main", "util/paths.py:Paths.", "util/files.py:remove_path")
+NEEDED_FOR_DEMOTION = (
+    "loader.py:main",
+    "util/containment.py:contain",
+    "util/paths.py:Paths.",
+    "util/files.py:remove_path",
+)
 """Without these functions, the agent cannot demote the node. The lease then expires by itself."""
 
 
