@@ -175,6 +175,23 @@ def test_bind_that_is_published_before_the_copy_waits_without_an_outage(tmp_path
 
 
 @with_no_lab
+def test_slips_of_root_never_leave_two_writers(tmp_path):
+    with boot_with_setup(tmp_path, LEDGER_SETUP + f"{DISK} bind /var/lib/ledger\n") as cluster:
+        assert not succeeds(cluster, "node1", f"{DISK} leave")
+        assert not succeeds(cluster, "node2", f"{DISK} take")
+        run_script(cluster, "node1", "echo invoice >> /var/lib/ledger/log")
+        assert cluster.get_active_nodes() == {"node1"}
+
+        # The agent may create a file while rm is at work.
+        run_script(cluster, "node1", "until rm -rf /run/bootstrap; do :; done")
+        wait_until_active(cluster, "node2")
+        assert not succeeds(cluster, "node1", "systemctl is-active ledger.service")
+        assert "invoice" in read_ledger(cluster, "node2")
+        run_script(cluster, "node1", "systemctl reset-failed")
+        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
+
+
+@with_no_lab
 def test_directory_on_shared_disk_keeps_its_data_across_failovers(tmp_path):
     with boot_with_setup(tmp_path, LEDGER_SETUP + f"{DISK} bind /var/lib/ledger\n") as cluster:
         run_script(cluster, "node1", "echo invoice >> /var/lib/ledger/log; systemctl poweroff")
