@@ -108,7 +108,7 @@ class ReportChecker:
     def collect_notifications(self, name, cycle_result):
         empty = self.agent.NotificationState("", {}, [], {})
         notifications = self.agent.update_notification_state(
-            self.notifications.get(name, empty), cycle_result, self.simulation.now
+            self.notifications.get(name, empty), cycle_result, (), self.simulation.now
         )
         if notifications.pending_messages:
             self.messages.append(" ".join(notifications.pending_messages.values()))

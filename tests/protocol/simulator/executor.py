@@ -29,7 +29,7 @@ class Executor(SystemdQueries):
         node = process.node
         process.cycle_result = cycle_result
         # On a node, these errors would only be warnings. No simulated fault may cause one.
-        assert not self.agent.TASK_ERRORS.current
+        assert not self.agent.TASK_ERRORS.current, self.agent.TASK_ERRORS.current
         # Without a quorum, the node cannot learn what it has missed.
         node.cycles_since_pause += cycle_result.view.had_quorum
         # One complete cycle has passed since the pause.

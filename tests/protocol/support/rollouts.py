@@ -104,6 +104,7 @@ class RolloutCluster(PatchingCluster):
         self.set_service_fault([name], self.version_faults.get(text, ""))
 
     def boot(self, name, booted=None):
+        self.paths[name].runtime_dir.mkdir(parents=True, exist_ok=True)
         if not self.paths[name].setup_checksums.exists():
             self.install(name, "one")
         super().boot(name, booted)
