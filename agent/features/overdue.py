@@ -1,5 +1,6 @@
 """Reports recurring tasks, such as OS patching, that have been failing for too long."""
 
+import json
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -14,8 +15,8 @@ from agent.runtime.feature import Feature, NodeFacts
 from agent.update.os_patching import PatchStep, read_patch_progress
 from agent.update.release_client import RELEASE_REFETCH_SECONDS, read_last_release_check
 from agent.util.clocks import format_utc
-from agent.util.files import read_optional_text
-from agent.util.json_codec import json_array, read_json
+from agent.util.files import read_optional_text, try_write_atomic
+from agent.util.json_codec import json_array, read_json, to_json
 from agent.util.state_file import StateFile
 
 HOUR_SECONDS = 3600.0
@@ -197,4 +198,7 @@ class OverdueTasksFeature(Feature):
         is_recent = 0 <= failures.checked_at - persisted.checked_at < HOUR_SECONDS
         if (failures.failing_since or persisted.failing_since) and not is_recent:
             self.persisted.save(failures)
+        elif not self.persisted.path.exists():
+            # Operators may rely on the file. Nothing is lost if it cannot be created.
+            try_write_atomic(self.persisted.path, json.dumps(to_json(TaskFailures())))
         return True

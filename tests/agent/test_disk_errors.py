@@ -62,6 +62,14 @@ def test_vote_is_not_published_if_term_cannot_be_saved(node2):
     assert node2.read_marker_for("node1").vote.term == 1000
 
 
+def test_read_only_etc_fails_no_task_if_record_of_failures_is_missing(world):
+    world.run()
+    world.paths.overdue_state.unlink()
+    result = run_in_mount_namespace(world, f"read_only {world.paths.config_dir}")
+    assert result.code == 0
+    assert not world.paths.task_errors.exists()
+
+
 def test_node_stays_active_if_nonessential_files_are_unwritable(world):
     world.join_unit("writer.service")
     world.systemd.properties = {"mailer.service": {"PartOf": "writer.service"}}

@@ -130,6 +130,15 @@ def test_new_cluster_has_no_overdue_tasks(world):
     assert not (world.paths.runtime_dir / "news.json").exists()
 
 
+def test_record_of_failures_is_created_once_while_no_task_fails(world):
+    run_periods(world)
+    created = world.paths.overdue_state.stat()
+    world.advance_clock(3600)
+    run_periods(world)
+    assert world.paths.overdue_state.stat().st_mtime_ns == created.st_mtime_ns
+    assert loader.read_json(world.paths.overdue_state, loader.TaskFailures).failing_since == {}
+
+
 def test_os_updates_are_not_overdue_before_first_maintenance_window_ends(world):
     set_patch_window(world)
     run_periods(world, 2)
