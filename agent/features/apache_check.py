@@ -19,12 +19,13 @@ from agent.runtime.keeper import is_lease_valid
 from agent.runtime.peer_client import format_node_url
 from agent.update.install import write_index_page
 from agent.util.background import BackgroundWorker
-from agent.util.files import read_optional_text, try_write_atomic
+from agent.util.files import read_optional_text
 from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 from agent.util.reason import Reason, format_reason
+from agent.util.state_file import TextStateFile
 
 LEASE_IGNORED_WARNING = NodeWarning(
     "lease_ignored",
@@ -102,27 +103,25 @@ class ApacheCheckFeature(Feature):
         """Prepare to check Apache in the background, and load the last known problem."""
         self.base_url = format_node_url(self.node.identity.private_ip, self.settings.cluster_port)
         self.checker: BackgroundWorker[ApacheCheckResult] = self.create_worker()
-        self.state_path = self.paths.runtime_dir / "unserved"
-        self.confirmed_problem = self.load_problem()
+        self.saved = TextStateFile(self.paths.runtime_dir / "unserved", "")
         # Whether Apache refuses the load balancer's probe once the lease has expired.
         self.probe_expires: bool | None = None  # This is None until Apache has answered.
         self.last_check_failed = bool(self.confirmed_problem)
         # The role phase at the last check, or None if another check is due.
         self.checked_role: RolePhase | str | None = None
 
-    def load_problem(self) -> Reason | None:
-        """Return the problem with Apache that was last saved, or None if there was none."""
-        text = read_optional_text(self.state_path)
+    @property
+    def confirmed_problem(self) -> Reason | None:
+        """The problem that the last two checks have found, or None."""
+        text = self.saved.value
         if text == STORED_LEASE_IGNORED_TEXT:
             return LEASE_IGNORED_REASON
         return Reason("pages_unserved", text) if text else None
 
     def save_problem(self, problem: Reason | None) -> None:
-        """Save the current problem with Apache, so that it is still known after a restart."""
-        text = (
-            STORED_LEASE_IGNORED_TEXT if problem is LEASE_IGNORED_REASON else format_reason(problem)
-        )
-        try_write_atomic(self.state_path, text)
+        """Save the confirmed problem, so that it is still known after a restart."""
+        is_lease_ignored = problem is LEASE_IGNORED_REASON
+        self.saved.save(STORED_LEASE_IGNORED_TEXT if is_lease_ignored else format_reason(problem))
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Start a check of Apache if one is due, and add the last known problem to the context.
@@ -155,9 +154,8 @@ class ApacheCheckFeature(Feature):
         result = self.checker.result(0)  # This is None if no check has ended.
         if isinstance(result, ApacheCheckResult):
             # A problem is confirmed by the second failed check in a row.
-            self.confirmed_problem = result.problem if self.last_check_failed else None
+            self.save_problem(result.problem if self.last_check_failed else None)
             self.last_check_failed = result.problem is not None
-            self.save_problem(self.confirmed_problem)
         # After a failed request or a problem, the next cycle checks again.
         if isinstance(result, RequestError) or (result and result.problem):
             # `before_cycle` starts a check whenever this differs from the node's role.

@@ -8,13 +8,12 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
+from agent.features.periodic_check import PeriodicCheck
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
-from agent.runtime.feature import Feature
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.listeners import Listener, iter_socket_inodes, query_listeners
-from agent.util.background import BackgroundWorker
 from agent.util.node_warning import NodeWarning
 from agent.util.state_file import StateFile
 
@@ -56,19 +55,22 @@ def find_port_conflicts(
         )
 
 
-class ServicePortsFeature(Feature):
+class ServicePortsFeature(PeriodicCheck):
     """Advertises the service's ports while this node is active, and checks them otherwise."""
 
     def start_run(self) -> None:
-        """Load the last findings, and look for changes in the background."""
+        """Load the last scan and the ports of the service."""
+        super().start_run()
         runtime_dir = self.paths.runtime_dir
         self.scan = StateFile(runtime_dir / "listeners.json", ListenerScan())
         # The ports are remembered, so that they are still known after the active node has crashed.
         self.peer_ports: StateFile[tuple[str, ...]] = StateFile(
             runtime_dir / "service_ports.json", (), tuple[str, ...]
         )
-        self.scanner: BackgroundWorker[ListenerScan] = self.create_worker()
-        self.has_scanned = False
+
+    def is_due(self, result: CycleResult) -> bool:
+        """Return whether the node has a service, or a warning that may have ended with it."""
+        return bool(result.context.service.units or self.saved.value.warnings)
 
     def scan_listeners(self) -> ListenerScan:
         """Return the listening sockets, and find their owners only if they have changed."""
@@ -82,44 +84,30 @@ class ServicePortsFeature(Feature):
             logging.warning("Could not list the listening sockets: %s", error)
             return ListenerScan()
 
-    def find_conflicts(self, scan: ListenerScan) -> Iterator[NodeWarning]:
-        """Yield the warnings about ports, which only a passive node can have."""
-        if self.node.role == RolePhase.PASSIVE:
-            yield from find_port_conflicts(scan.listeners, self.peer_ports.value)
+    def find_warnings(self) -> Iterator[NodeWarning]:
+        """Scan the node, and yield the conflicts with the service's ports."""
+        self.scan.save(self.scan_listeners())
+        return find_port_conflicts(self.scan.value.listeners, self.peer_ports.value)
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Add the service's ports to the context of an active node, or a conflict to another's."""
         if self.node.role == RolePhase.SERVING:
             ports = select_service_ports(self.scan.value.listeners)
             return context._replace(service=context.service._replace(ports=ports))
-        return add_takeover_blocker(context, self.find_conflicts(self.scan.value))
+        return add_takeover_blocker(context, self.find_problems())
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Learn the service's ports from the active node, and scan this node once in each run."""
+        """Learn the service's ports from the active node."""
         for marker in result.view.markers.values():
             if marker.is_active and marker.is_serving and not marker.node_outage:
                 self.peer_ports.save(marker.service_ports[:MAX_SERVICE_PORTS])
-        if result.context.service.units and not self.has_scanned:
-            self.has_scanned = True
-            self.scanner.submit(lambda _: self.scan_listeners())
-        self.collect_scan(0)
-        return {}
+        return super().after_cycle(result)
 
-    def collect_scan(self, timeout_seconds: float) -> None:
-        """Save the result of the scan if it finishes within the timeout."""
-        scan = self.scanner.result(timeout_seconds)
-        if isinstance(scan, ListenerScan):
-            self.scan.save(scan)
+    def list_warnings(self, result: CycleResult) -> Iterator[NodeWarning]:
+        """Yield the warnings of the last check, unless this node has the role."""
+        if self.node.role == RolePhase.PASSIVE:
+            yield from super().list_warnings(result)
 
-    def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
-        """Yield the conflicts that the last scan has found."""
-        return self.find_conflicts(self.scan.value)
-
-    def finish_run(self) -> bool:
-        """Wait briefly for a scan in progress, because the process may exit, and return True."""
-        self.collect_scan(self.settings.timing.optional_wait_seconds)
-        return True
-
-    def find_problems(self) -> Iterator[NodeWarning]:
-        """Yield the conflicts that the running agent has found."""
-        return self.find_conflicts(self.scan.value)
+    def find_problems(self) -> tuple[NodeWarning, ...]:
+        """Return the conflicts that the running agent has found, because a scan writes files."""
+        return self.saved.value.warnings if self.node.role == RolePhase.PASSIVE else ()
