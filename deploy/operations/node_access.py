@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+from agent.config.release import Release
 from agent.util.json_codec import from_json
 from deploy import CommandError
 from deploy.azure.resources import ADMIN_USERNAME
@@ -165,6 +166,21 @@ def call_nodes(
         except NodeAccessError as error:
             report(str(error))
     return results
+
+
+def validate_majority(
+    release: Release, names: Iterable[str], *, outcome: str, condition: str = "can be reached"
+) -> None:
+    """Raise `CommandError` unless the named nodes, which meet `condition`, are a majority.
+
+    `outcome` says what the command has left undone.
+    """
+    count = len(set(names))
+    if count <= len(release.nodes) // 2:
+        raise CommandError(
+            f"{outcome}, because only {count} of {len(release.nodes)} nodes {condition}, and a"
+            " majority is required. Start or repair the other nodes, and run this command again."
+        )
 
 
 def has_configured_user(address: str) -> bool:

@@ -20,7 +20,7 @@ from deploy.operations.apply_release import (
     resolve_signing_key,
     wait_and_report,
 )
-from deploy.operations.node_access import NodeAccess, call_nodes
+from deploy.operations.node_access import NodeAccess, call_nodes, validate_majority
 from deploy.release.application_files import (
     decrypt_checksums,
     get_application_file_path,
@@ -215,11 +215,12 @@ def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> Non
     line = format_allowed_signers([public_key], parse_cluster_id(cluster.release.allowed_signers))
     with open_release_site(session.state_dir) as site:
         previous = require_latest_release(site, session.state_dir, key)
-        validate_majority(cluster.release, cluster.reachable_nodes)
+        outcome = "Your signing key was not installed"
+        validate_majority(cluster.release, cluster.reachable_nodes, outcome=outcome)
         names = call_nodes(
             session.echo, cluster.access, cluster.reachable_nodes, node_program.trust_signer, line
         )
-        validate_majority(cluster.release, names)
+        validate_majority(cluster.release, names, outcome=outcome)
         release = add_signer(drop_expired_directives(previous.release, session.now()), public_key)
         publication = announce_and_publish(
             session,
@@ -246,14 +247,3 @@ def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> Non
             " `active-passive keys replace`."
         )
     wait_and_report(session, publication, ChangeRequest(), unreachable_exit_code=0)
-
-
-def validate_majority(release: Release, names: Iterable[str]) -> None:
-    """Raise `CommandError` unless the named nodes are a majority of the cluster."""
-    count = len(list(names))
-    if count <= len(release.nodes) // 2:
-        raise CommandError(
-            f"Your signing key was not installed, because only {count} of {len(release.nodes)}"
-            " nodes can be reached, and a majority is required. Start the other nodes, and run this"
-            " command again."
-        )

@@ -27,7 +27,12 @@ from deploy.operations.apply_release import (
     resolve_signing_key,
 )
 from deploy.operations.azure_import import import_azure_operations
-from deploy.operations.node_access import NodeAccess, call_nodes, open_node_access
+from deploy.operations.node_access import (
+    NodeAccess,
+    call_nodes,
+    open_node_access,
+    validate_majority,
+)
 from deploy.release.application_files import encrypt_application_files, renew_salt
 from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
 from deploy.release.publish import ReleaseSite, download_application_files
@@ -96,17 +101,12 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
 def validate_nodes_can_serve(release: Release, names: Iterable[str], condition: str) -> None:
     """Raise `CommandError` unless the nodes that meet `condition` can elect one of them."""
     available = set(names)
-    majority = len(release.nodes) // 2 + 1
-    if len(available) < majority:
-        raise CommandError(
-            f"The old cluster key is still valid, because only {len(available)} of"
-            f" {len(release.nodes)} nodes {condition}, and a majority is required. Repair the"
-            f" other nodes, and {REPEAT_HINT}."
-        )
+    outcome = "The old cluster key is still valid"
+    validate_majority(release, available, outcome=outcome, condition=condition)
     if available <= set(release.drained):
         raise CommandError(
-            f"The old cluster key is still valid, because all nodes that {condition} are drained."
-            f" Undrain one of them, and {REPEAT_HINT}."
+            f"{outcome}, because all nodes that {condition} are drained. Undrain one of them, and"
+            f" {REPEAT_HINT}."
         )
 
 
