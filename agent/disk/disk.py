@@ -374,7 +374,7 @@ def read_term_from_environment() -> int:
     if not term.isdecimal():
         raise RefusalError(
             "The cluster mounts the shared disk by itself, on the active node. To move it to this"
-            " node, run `active-passive switchover`"
+            " node, run `active-passive switchover --to NODE`"
         )
     return int(term)
 
@@ -385,7 +385,7 @@ def refuse_while_serving() -> None:
     if START_GUARD_PATH.exists() and "SERVICE_RESULT" not in os.environ:
         raise RefusalError(
             "This node is active, and its service uses the shared disk. To move both to another"
-            " node, run `active-passive switchover`"
+            " node, run `active-passive switchover --to NODE`"
         )
 
 

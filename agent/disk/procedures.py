@@ -331,6 +331,14 @@ def undeclare_directory(directory: Path) -> None:
             f" the data back to {get_stored_path(directory)}, and run"
             f" `{DISK_COMMAND} copy-back {directory}`"
         )
+    declared = read_declarations().directories
+    if directory not in declared:
+        names = ", ".join(map(str, sorted(declared))) or "none"
+        message = f"{directory} is not bound on this node. The bound directories are: {names}"
+        # The command may be repeated, or run on a node that has never bound the directory.
+        if not directory.is_absolute() or not directory.is_dir():
+            raise RefusalError(message)
+        print(f"{message}.")
     update_declarations(removed=[directory])
     apply_covers()
 

@@ -298,6 +298,14 @@ def test_unbind_command_removes_directory_from_shared_disk_config(running):
     assert node2.shell("find /etc/bootstrap /etc/systemd -name '*directories*'") == ""
 
 
+def test_unbind_of_mistyped_path_names_the_bound_directories(running):
+    _, node2 = running
+    node2.disk(f"bind {DATA}")
+    assert DATA in node2.disk("unbind /var/lib/shpo", code=2)
+    assert DATA in node2.disk("unbind /var/lib")
+    assert node2.read_findings() == [("disk_directory_missing", "certain")]
+
+
 def test_copy_back_keeps_the_data_on_the_active_node_only(sharing):
     node1, node2 = sharing
     with node1.start_user(DATA) as user:
@@ -343,7 +351,7 @@ def test_operator_cannot_mount_or_unmount_the_disk_behind_the_cluster(sharing):
     node1.write("served")
     node1.shell(f"{by_hand} leave", code=2)
     node1.shell(f"{by_hand} take", code=2)
-    node2.shell(f"{by_hand} take", code=2)
+    assert "switchover --to NODE" in node2.shell(f"{by_hand} take", code=2)
     node2.shell(f"{by_hand} leave")
     assert node1.read() == "served"
     assert node2.is_covered()
