@@ -494,7 +494,9 @@ def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths)
         etag = digest = ""
     current = load_current_release(paths)
     # Without an ETag the file is never downloaded again, so a warning could never be cleared.
-    is_unsigned = current and etag and digest != current.agent_file.sha256
+    is_different = current and etag and digest != current.agent_file.sha256
+    # The file belongs to the site's newest release, which this node may have refused.
+    is_unsigned = is_different and not last_check.refused
     result = last_check._replace(
         unsigned_agent=(etag, digest), ignored=UNSIGNED_AGENT_WARNING if is_unsigned else ""
     )

@@ -85,7 +85,7 @@ HINT_BY_CODE = {
     ),
     "run_failed": ("To see the agent's error, run: `active-passive logs {node_argument}`"),
     "self_check_failed": (
-        "To see the self-check's last line of output, run:"
+        "The node repeats the self-check every ten minutes. To see its last line of output, run:"
         " `{shell} cat /run/bootstrap/self-check.said`"
     ),
     "service_ended": (
