@@ -250,7 +250,10 @@ def publish_lab_release(lab: Lab) -> Release:
     if previous:
         current = drop_expired_directives(previous.release, now)
         for change in describe_release_changes(current, release):
-            console.print(f"Rolling out a change to one node at a time: {change}")
+            if change.partition(":")[0] in list_shared_settings(Delivery.AT_ONCE):
+                console.print(f"Changing a setting on all nodes at once: {change}")
+            else:
+                console.print(f"Rolling out a change to one node at a time: {change}")
         for change in compare_applications(current, release, LAB_STATE_DIR / "cluster.key").lines:
             console.print(change, markup=False)
 

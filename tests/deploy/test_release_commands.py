@@ -525,13 +525,33 @@ def test_migration_of_legacy_cluster_refuses_different_election_timing(cluster, 
 # ---- The lab
 
 
-def test_republishing_config_of_local_cluster_keeps_nodes_drained(tmp_path, monkeypatch):
+@pytest.fixture
+def lab_state(tmp_path, monkeypatch):
+    """Return the state directory of a lab that has only a signing key."""
     state = tmp_path / "lab"
     state.mkdir()
     monkeypatch.setattr(lab_operations, "LAB_STATE_DIR", state)
     monkeypatch.setattr(cloud_services, "LAB_SITE_DIR", state / SITE_DIR_NAME)
-    lab = Lab(build_lab_plan())
     lab_operations.ensure_generated_key(state)
+    return state
+
+
+def test_lab_announces_only_rollouts_as_reaching_one_node_at_a_time(lab_state, capsys):
+    plan = build_lab_plan()
+    lab_operations.publish_lab_release(Lab(plan))
+    changes = {"scheduled_events": False, "start_seconds": 90}
+    settings = replace(plan.settings, explicit_names=frozenset(changes), **changes)
+    lab_operations.publish_lab_release(Lab(replace(plan, settings=settings)))
+    lines = capsys.readouterr().out.splitlines()
+    announcements = {line.split(": ")[1]: line for line in lines}
+    assert "at once" in announcements["scheduled_events"]
+    assert "one node at a time" in announcements["start_seconds"]
+    assert load_cached_release(lab_state).generation == 2
+
+
+def test_republishing_config_of_local_cluster_keeps_nodes_drained(lab_state):
+    state = lab_state
+    lab = Lab(build_lab_plan())
     release = lab_operations.publish_lab_release(lab)
     assert release.cluster == "lab"
     assert release.generation == 1
