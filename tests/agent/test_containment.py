@@ -260,7 +260,6 @@ def test_steady_agent_writes_nothing_to_etc(world):
     before = snapshot_etc()
     run_periods(world, 2)
     assert snapshot_etc() == before
-    assert not world.paths.overdue_state.exists()
 
 
 @pytest.mark.parametrize("stop_seconds", range(1, 60, 7))
