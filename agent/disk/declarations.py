@@ -8,15 +8,14 @@ service keeps its directories after the cluster has gone back to an older agent.
 import contextlib
 import fcntl
 import os
-import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.device import MOUNT_POINT
 from agent.disk.filesystem import run_disk_command
+from agent.disk.path_rules import find_broken_path_rule
 
 STORE_NAME = "cluster-directories"  # This directory of the disk holds all the bound directories.
 PROGRAM_PATH = Path("/etc/bootstrap/disk.py")
@@ -29,26 +28,7 @@ DEPENDENCY_KEY = "Before="
 RELOAD_TIMEOUT_SECONDS = 90
 LOCK_POLLS_PER_SECOND = 10
 
-DIRECTORY_PATTERN = re.compile(r"(/[A-Za-z0-9_.+-]+)+")
 MAX_NAME_BYTES = 200  # A file name has at most 255 bytes, and this leaves room for a prefix.
-# A directory may not be one of these, contain one, or be inside one.
-RESERVED_TREES = (
-    MOUNT_POINT,
-    "/boot",
-    "/dev",
-    "/etc/bootstrap",
-    "/etc/systemd",
-    "/proc",
-    "/run",
-    "/sys",
-    "/tmp",  # noqa: S108
-    "/usr/bin",
-    "/usr/lib",
-    "/usr/sbin",
-    "/var/lib/dpkg",
-    "/var/log/bootstrap",
-)
-DOCUMENT_ROOT = "/var/www/html"  # The agent needs this directory, but not the ones inside it.
 
 DROP_IN_TEMPLATE = """\
 # Written by `disk.py bind` (docs/disk.md). Do not edit or delete this file: without it, an older
@@ -89,27 +69,13 @@ def decode_directory_name(name: str) -> Path:
 
 def find_path_problem(directory: Path) -> str | None:
     """Return a message if a directory with this path cannot be on the shared disk, or else None."""
-    if not DIRECTORY_PATTERN.fullmatch(str(directory)) or ".." in directory.parts:
-        return (
-            f"{directory} is not a valid path for a directory on the shared disk. Use an absolute"
-            " path without `..` that contains only letters, digits and the characters _ . + -"
-        )
+    if problem := find_broken_path_rule(directory):
+        return problem
     name = encode_directory_name(directory)
     if name.startswith("."):
         return f"{directory} cannot be on the shared disk, because the path begins with `/.`"
     if len(name) > MAX_NAME_BYTES:
         return f"{directory} cannot be on the shared disk, because the path is too long"
-    for reserved in RESERVED_TREES:
-        if directory.is_relative_to(reserved) or Path(reserved).is_relative_to(directory):
-            return (
-                f"{directory} cannot be on the shared disk, because every node needs its own"
-                f" {reserved}. Specify the data directory of your application instead"
-            )
-    if Path(DOCUMENT_ROOT).is_relative_to(directory):
-        return (
-            f"{directory} cannot be on the shared disk, because every node needs its own"
-            f" {DOCUMENT_ROOT}. Specify a subdirectory of {DOCUMENT_ROOT} instead"
-        )
     return None
 
 

@@ -18,6 +18,7 @@ from agent.config.settings import AgentSettings, read_agent_settings
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import format_marker
 from agent.protocol.state import ElectionState, create_initial_state
+from agent.reporting.local_data import LOCAL_DATA_COMMAND, advise_on_local_data
 from agent.reporting.trace_log import log_cycle_trace
 from agent.rules.cycle import build_outgoing_markers, process_poll_responses
 from agent.rules.effects import CycleResult, find_unfit_reason
@@ -51,7 +52,7 @@ from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 
-READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check")
+READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check", LOCAL_DATA_COMMAND)
 DOCKER_RESTART_POLICY_PATTERN = re.compile(
     r"\brestart[:= ]+[\"']?(always|unless-stopped|on-failure)"
 )
@@ -142,6 +143,8 @@ def check_node(
             print(f"{unit} runs only on the active node, because {pulled_in_by} pulls it in.")
     for warning in describe_long_stop_timeouts(paths, settings.stop_seconds):
         print(f"Warning: {warning}")
+    for line in advise_on_local_data(paths):
+        print(line)
     if any(problems):
         raise ConfigError("\nloader.py: ".join(str(problem) for problem in problems if problem))
     print(f"{result.reason}. No problems were found on this node.")

@@ -42,6 +42,7 @@ from deploy.operations.lab import (
     tear_down_lab,
     wait_for_application,
 )
+from deploy.operations.lab_advice import fetch_local_data_advice
 from deploy.util.environment import get_program_command
 
 AGENT_LOG_PATH = "/var/log/bootstrap/logfile.log"
@@ -157,6 +158,9 @@ def up_command(**options: Any) -> None:
     _print_lab_notes(lab)
     if not wait_for_application(lab):
         click.get_current_context().exit(1)
+    if lab.setup and not (lab.demo or lab.bare or lab.commit):
+        for line in fetch_local_data_advice(lab):
+            console.print(line, markup=False, highlight=False, soft_wrap=True)
     _print_suggested_commands(lab)
 
 
