@@ -1,7 +1,7 @@
 """Decide which directories of a node may be on the shared disk."""
 
 import re
-from pathlib import Path
+from pathlib import PurePath, PurePosixPath
 
 DIRECTORY_PATTERN = re.compile(r"(/[A-Za-z0-9_.+-]+)+")
 # A directory may not be one of these, contain one, or be inside one.
@@ -24,7 +24,7 @@ RESERVED_TREES = (
 DOCUMENT_ROOT = "/var/www/html"  # The agent needs this directory, but not the ones inside it.
 
 
-def find_broken_path_rule(directory: Path) -> str | None:
+def find_broken_path_rule(directory: PurePath) -> str | None:
     """Return a message if a path is malformed or every node needs its own copy, or else None."""
     if not DIRECTORY_PATTERN.fullmatch(str(directory)) or ".." in directory.parts:
         return (
@@ -32,12 +32,12 @@ def find_broken_path_rule(directory: Path) -> str | None:
             " path without `..` that contains only letters, digits and the characters _ . + -"
         )
     for reserved in RESERVED_TREES:
-        if directory.is_relative_to(reserved) or Path(reserved).is_relative_to(directory):
+        if directory.is_relative_to(reserved) or PurePosixPath(reserved).is_relative_to(directory):
             return (
                 f"{directory} cannot be on the shared disk, because every node needs its own"
                 f" {reserved}. Specify the data directory of your application instead"
             )
-    if Path(DOCUMENT_ROOT).is_relative_to(directory):
+    if PurePosixPath(DOCUMENT_ROOT).is_relative_to(directory):
         return (
             f"{directory} cannot be on the shared disk, because every node needs its own"
             f" {DOCUMENT_ROOT}. Specify a subdirectory of {DOCUMENT_ROOT} instead"
