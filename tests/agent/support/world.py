@@ -152,7 +152,8 @@ class Run:
             steps.append(_poll_slowly)
         systemd = partial(call_systemd, world.systemd.address)
         arguments = str(world.root), (world.metadata_url, systemd), clock, steps, argv
-        self.process = PROCESSES.Process(target=_run_agent, args=arguments, daemon=True)
+        target = partial(_run_agent, is_current=world.has_current_agent())
+        self.process = PROCESSES.Process(target=target, args=arguments, daemon=True)
         world.process = None
         start_fork_server()
         self.process.start()
@@ -210,12 +211,10 @@ def _block_before(name, argument, directory):
     _HOOKS[name] = wrap
 
 
-def _load_installed_agent(root, metadata_url):
+def _load_installed_agent(root):
     """Return the agent that is installed under `root`, as a module."""
     path = Path(root, "etc/bootstrap/loader.py")
     source = path.read_text()
-    if source == localize_current_agent(root, metadata_url):
-        return loader
     # Compiling takes much longer than a run, so the runs of one test share the result.
     cached = Path(root).with_name(f"{hashlib.sha256(source.encode()).hexdigest()}.code")
     if not cached.exists():
@@ -239,12 +238,12 @@ def _poll_slowly():
     _HOOKS["run_cycle"] = wrap
 
 
-def _run_agent(root, fakes, clock, steps, argv):
+def _run_agent(root, fakes, clock, steps, argv, *, is_current):
     """Connect the agent that is installed under `root` to the fakes, and call its `main`."""
     for step in steps:
         step()
     metadata_url, systemd = fakes
-    agent = _load_installed_agent(root, metadata_url)
+    agent = loader if is_current else _load_installed_agent(root)
     agent.Paths.__init__.__defaults__ = (root,)
     patched = ExistingGlobals(agent)
     patched.METADATA_URL = metadata_url
@@ -337,7 +336,8 @@ class World:
         write_program(self.bin_dir / "apache2ctl", "exit 0")
         self.paths.nodes_info.write_text(json.dumps(self.nodes))
         self.paths.cluster_key.write_text(KEY)
-        self.paths.agent_file.write_text(localize_current_agent(str(root), self.metadata_url))
+        self._current_agent = localize_current_agent(str(root), self.metadata_url).encode()
+        self.paths.agent_file.write_bytes(self._current_agent)
         self.paths.cluster_name.write_text("lab\n")
         self.paths.allowed_signers.write_text(get_operator().signers)
         self.keys = (KEY,)  # Peers sign with all these keys, and accept any of them.
@@ -371,6 +371,12 @@ class World:
     @property
     def release_url(self):
         return f"http://{WEB_SITE_HOST}:{self.cloud.port}/bootstrap"
+
+    def has_current_agent(self):
+        """Return whether the installed agent differs from this checkout's by comments at most."""
+        code = self.paths.agent_file.read_bytes()
+        additions = code.removeprefix(self._current_agent).splitlines()
+        return code.startswith(self._current_agent) and all(line[:1] == b"#" for line in additions)
 
     def localize_agent(self, source):
         """Return `source`, adapted to this node's root directory and metadata service."""

@@ -4,6 +4,7 @@ import ast
 from pathlib import Path
 
 CHECKOUT = Path(__file__).parents[3]
+IMPORTING_NODES = {ast.Import, ast.ImportFrom, ast.Call}
 
 
 def get_module_name(path):
@@ -25,7 +26,8 @@ def list_imported_names(node):
 
 def find_imports(code):
     """Return all names that a module imports, also inside functions."""
-    return {name for node in ast.walk(code) for name in list_imported_names(node)}
+    nodes = [node for node in ast.walk(code) if type(node) in IMPORTING_NODES]
+    return {name for node in nodes for name in list_imported_names(node)}
 
 
 def list_parent_packages(name):
