@@ -7,7 +7,7 @@ whether the updates caused it. Agents up to 0.9.0 compare the message, so it mus
 import re
 
 from agent.util.json_codec import JsonConversion
-from agent.util.reason import Reason, format_reason, parse_reason
+from agent.util.reason import Reason, parse_reason
 
 HEALTH_FAILURE_WORDINGS = (
     ("the health check {} timed out after {} s", "its health check {} failed (no end in {} s)"),
@@ -25,7 +25,9 @@ def convert_wording(message: str, old_template: str, new_template: str) -> str |
 
 def encode_node_outage(reason: Reason | None) -> str:
     """Return the text that stands for a node's fault in a marker."""
-    message = format_reason(reason)
+    if reason is None:
+        return ""
+    message = reason.message
     for displayed, sent in HEALTH_FAILURE_WORDINGS:
         if converted := convert_wording(message, displayed, sent):
             return converted
@@ -34,6 +36,8 @@ def encode_node_outage(reason: Reason | None) -> str:
 
 def decode_node_outage(text: str) -> Reason | None:
     """Return the fault that a peer's marker reports, or None if the text is empty."""
+    if not text:
+        return None
     for displayed, sent in HEALTH_FAILURE_WORDINGS:
         if converted := convert_wording(text, sent, displayed):
             return parse_reason(converted)
