@@ -40,7 +40,6 @@ from agent.service.show_output import parse_show_output
 from agent.service.stop_timeouts import describe_long_stop_timeouts
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
 from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
-from agent.update.release_client import SELF_CHECK_PASSED_MESSAGE
 from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import run_command
@@ -282,4 +281,3 @@ def run_self_check(paths: Paths) -> None:
         raise ConfigError(
             "the agent did not become a candidate in a simulated election with all peers reachable"
         )
-    print(SELF_CHECK_PASSED_MESSAGE)

@@ -91,15 +91,12 @@ def test_check_command_fails_once_an_installed_file_is_modified(node):
     assert result.code == 0
     assert result.errors == ""
     assert node.snapshot_files() == before
-    # The self-check is included.
-    assert result.journal.startswith(loader.SELF_CHECK_PASSED_MESSAGE)
-    assert result.journal.endswith(
-        "node1 is active and has quorum. No problems were found on this node."
-    )
+    assert result.journal.startswith(node.read_status()["reason"])
     node.paths.agent_unit.write_text("[Service]\n")
     result = node.run("check")
     assert result.code == 2
-    assert result.errors.endswith(f"differ from the release: {node.paths.agent_unit}\n")
+    assert str(node.paths.agent_unit) in result.errors
+    assert result.journal == ""  # Nothing beside a problem may read like a success.
 
 
 def test_check_command_fails_if_unit_has_part_of_but_no_wanted_by(node):

@@ -4,6 +4,9 @@ import re
 
 import pytest
 
+from tests.agent.support import loader
+from tests.agent.support.node_warnings import read_warnings
+from tests.agent.support.notifications import run_periods
 from tests.agent.support.world import ACTIVE_REASON
 
 EXPECTED_LOG_LINES = [
@@ -67,3 +70,20 @@ def test_agent_logs_to_journal_only_when_its_state_changes(world, monkeypatch):
         *["WARNING - Role changed from passive to active"] * 2,
         "WARNING - Role changed from active to passive",
     ]
+
+
+def test_status_and_check_report_log_file_that_cannot_be_written(world):
+    world.paths.logfile.mkdir(parents=True)
+    run_periods(world, 2)
+    assert world.is_active
+    assert str(world.paths.logfile) in read_warnings(world)["log_unwritable"]["message"]
+    result = world.run("check")
+    assert result.code == 2
+    assert str(world.paths.logfile) in result.errors
+    world.paths.logfile.rmdir()
+    run_periods(world, 2)
+    assert read_warnings(world) == {}
+
+
+def test_rotated_log_file_is_no_problem(tmp_path):
+    assert loader.find_log_file_problem(tmp_path / "bootstrap/logfile.log") is None
