@@ -6,6 +6,7 @@ import uuid
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.disk.compat_0_4 import FORMATTING_TAG_OF_0_4
 from agent.disk.reservation import DiskError
 
 # While this file exists, the agent allows the service more time to start.
@@ -16,8 +17,6 @@ FILESYSTEM_LABEL = b"cluster-active"  # An ext4 label has at most 16 bytes.
 IN_USE_TAG = b"azure-active-passive-cluster has data on this disk\n"
 # This tag goes near the end of the disk, followed by the new file system's UUID.
 FORMATTING_TAG = b"azure-active-passive-cluster has not yet finished the file system "
-# Version 0.4.0 wrote this tag instead.
-LEGACY_FORMATTING_TAG = b"azure-active-passive-cluster is making a file system on this disk\n"
 TAG_OFFSET_FROM_END_BYTES = 1 << 20
 MAX_TAG_BYTES = 99  # This covers either formatting tag, and the UUID.
 UUID_BYTES = 16
@@ -236,6 +235,6 @@ def write_in_use_tag(device: str) -> None:
         # agent 0.4.0 would format the disk again on seeing it. The file system may have reused the
         # block for a file, so write only if the block still begins with the tag.
         old_tag = os.pread(fd, MAX_TAG_BYTES, tag_offset)
-        if old_tag.startswith((FORMATTING_TAG, LEGACY_FORMATTING_TAG)):
+        if old_tag.startswith((FORMATTING_TAG, FORMATTING_TAG_OF_0_4)):
             os.pwrite(fd, IN_USE_TAG.ljust(MAX_TAG_BYTES, b"\0"), tag_offset)
         os.fsync(fd)

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.disk.compat_0_9 import find_declared_safety_copies, is_older_entry
 from agent.disk.declarations import (
     STORE_NAME,
     decode_directory_name,
@@ -66,21 +67,6 @@ def list_named_directories(names: Collection[str], prefix: str = "") -> set[Path
     }
 
 
-def is_named_after(directory: Path, others: Collection[Path]) -> bool:
-    """Return whether a path extends one of the others, as /var/lib/redis.bak does."""
-    return any(other != directory and str(directory).startswith(str(other)) for other in others)
-
-
-def is_older_entry(directory: Path, entries: Collection[Path], declared: Collection[Path]) -> bool:
-    """Return whether an entry without a flag file was made by agent 0.9.0, which wrote none.
-
-    No single sign is reliable, because that agent declared every name that it found, and a node
-    may have been off when an entry was made. So two of three signs must agree.
-    """
-    signs = [directory in declared, directory.is_dir(), not is_named_after(directory, entries)]
-    return sum(signs) >= 2
-
-
 def read_store() -> Store:
     """Return the content of the store. The shared disk need not be mounted."""
     names = list_disk_directory(STORE_NAME)
@@ -104,13 +90,8 @@ def read_store() -> Store:
 
 
 def list_mistaken_declarations(store: Store) -> set[Path]:
-    """Return the directories that agent 0.9.0 has declared because of a safety copy's name."""
-    declarations = read_declarations()
-    return {
-        directory
-        for directory in declarations.directories - declarations.stored - store.directories
-        if is_named_after(directory, store.directories) and not directory.exists()
-    }
+    """Return the directories that this node has declared, although they were never shared."""
+    return find_declared_safety_copies(read_declarations(), store.directories)
 
 
 def create_store() -> None:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import requests
 
 from agent.config.timing import Timing
+from agent.features.compat_0_3 import ensure_index_page
 from agent.protocol.compat_0_8 import STORED_LEASE_IGNORED_TEXT
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import RolePhase
@@ -17,7 +18,6 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.runtime.keeper import is_lease_valid
 from agent.runtime.peer_client import format_node_url
-from agent.update.install import write_index_page
 from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text
 from agent.util.http_client import create_session, http_request
@@ -189,12 +189,7 @@ class ApacheCheckFeature(Feature):
     def check_pages_and_index(self, session: requests.Session) -> ApacheCheckResult:
         """Check how Apache serves the agent's pages, and write an index page if there is none."""
         problem = self.check_pages(session)
-        # Agents of version 0.3.0 ignore peers that have no index page.
-        timeout = self.settings.timing.request_timeout_seconds
-        response = http_request(session, f"{self.base_url}/", timeout_seconds=timeout)
-        if response.status in (403, 404):
-            with contextlib.suppress(OSError):
-                write_index_page(self.paths)
+        ensure_index_page(session, self.base_url, self.paths, self.settings.timing)
         return ApacheCheckResult(problem)
 
     def check_pages(self, session: requests.Session) -> Reason | None:

@@ -19,6 +19,7 @@ from agent import ConfigError
 from agent.config.decryption import decrypt_bytes
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from agent.config.keys import read_keys
+from agent.setup.compat_0_9 import remove_staged_secret_of_0_9
 from agent.setup.state import (
     SetupError,
     SetupPaths,
@@ -118,9 +119,9 @@ def store_secrets(paths: SetupPaths, secrets: dict[str, bytes]) -> None:
     for name in owned_names:
         if name not in secrets:
             (paths.credential_dir / name).unlink(missing_ok=True)
-        # An interrupted write leaves a copy. Version 0.9.0 gave it the second of these names.
-        for staged_name in (f".{name}.tmp", f".{name}.cluster-tmp"):
-            (paths.credential_dir / staged_name).unlink(missing_ok=True)
+        # An interrupted write leaves a copy.
+        (paths.credential_dir / f".{name}.tmp").unlink(missing_ok=True)
+        remove_staged_secret_of_0_9(paths, name)
     sync_directory(paths.credential_dir)
     write_lines(paths.secret_names, secrets)
 

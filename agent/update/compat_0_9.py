@@ -4,6 +4,9 @@ from agent.protocol.marker import Marker
 from agent.util.containment import TaskError
 from agent.util.reason import Reason
 
+CONFLICT_NOTE = "is in the way; rename the file"
+"""After a rollback, such an agent shows this behind the path of a foreign file."""
+
 FORWARDING_SETUP_SCRIPTS = {
     "/etc/bootstrap/setup.sh": """\
 # The setup.service of version 0.9.0 starts this script, until systemd has loaded the new unit.

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from agent.config.release import Release
 from agent.update.compat_0_5 import end_trial_of_0_5, prepare_extension_of_0_5, read_trial_of_0_5
-from agent.update.compat_0_9 import could_0_9_have_had
+from agent.update.compat_0_9 import CONFLICT_NOTE, could_0_9_have_had
 from agent.update.manifest import FileConflict, find_file_conflict, update_manifest
 from agent.util.containment import TASK_ERRORS, TaskErrors, read_task_errors
 from agent.util.files import hash_file, read_optional_text, write_atomic
@@ -27,7 +27,6 @@ MAX_TRIAL_ATTEMPTS = 3  # A node tries the same agent build this many times.
 PEER_CONTACT_TIMEOUT_SECONDS = 600  # A trial waits this long for contact with a peer.
 RELEASE_CHECK_TASK = "release_check"
 UPDATE_TASK = "update"
-CONFLICT_NOTE = "is in the way; rename the file"  # Agents up to 0.9.0 show this after the path.
 
 
 def find_build_rejection(paths: Paths, build: str) -> str | None:

@@ -34,14 +34,6 @@ def try_systemctl(*arguments: str) -> None:
         run_systemd_command("systemctl", *arguments)
 
 
-def has_systemd_watchdog() -> bool:
-    """Return whether systemd's watchdog is enabled, so that it kills this process if it hangs.
-
-    The units of older releases have no watchdog. They kill the agent after one main loop pass.
-    """
-    return "WATCHDOG_USEC" in os.environ
-
-
 def notify_watchdog() -> None:
     """Reset systemd's watchdog timer, and extend the timeout of a stop job (see sd_notify(3))."""
     address = os.environ.get("NOTIFY_SOCKET")

@@ -50,11 +50,11 @@ from deploy.azure.resources import (
     has_identity,
 )
 from deploy.azure.response_check import translate_decode_errors
+from deploy.release.compat_0_5 import format_old_tool_warning
 from deploy.release.edit import (
     build_agent,
     describe_release_changes,
     drop_expired_directives,
-    format_old_tool_warning,
 )
 from deploy.release.publish import (
     cache_release,

@@ -22,12 +22,12 @@ from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.job_notices import describe_job_wait
 from deploy.release.application_files import encrypt_application_files
+from deploy.release.compat_0_3 import format_timing_warning
+from deploy.release.compat_0_5 import format_old_tool_warning
 from deploy.release.edit import (
-    AGENT_FILE_NAME,
     ReleaseEdit,
     describe_release_changes,
     drop_expired_directives,
-    format_old_tool_warning,
 )
 from deploy.release.publish import (
     AGENT_DOWNGRADE_WARNING,
@@ -317,26 +317,10 @@ def list_release_warnings(
             f"warning: all nodes except {undrained_nodes[0]} are drained. If {undrained_nodes[0]}"
             " fails, no other node can take over."
         )
-    period_seconds, look_seconds, _ = release.settings.base_timing
-    if (
-        previous is None
-        and look_seconds != period_seconds
-        and f"bootstrap/{AGENT_FILE_NAME}" in site.list_checksums()
-    ):
-        yield (
-            f"warning: {site.location} contains a {AGENT_FILE_NAME} but no release, so the nodes"
-            " may run an old agent. Old agents reject a release that changes their timing. If your"
-            " nodes were installed without the look_seconds setting, set look_seconds ="
-            f" {period_seconds:g} in {SETTINGS_FILE} and publish again."
-        )
     if warning := format_old_tool_warning(previous, release):
         yield warning
-    if previous and previous.settings.base_timing != release.settings.base_timing:
-        yield (
-            "warning: agents older than 0.4.0 reject a release that changes the timing settings."
-            " If a node runs such an agent, first update it by publishing without the timing"
-            " changes."
-        )
+    if warning := format_timing_warning(site, previous, release):
+        yield warning
 
 
 def wait_and_report(

@@ -356,17 +356,6 @@ def has_service_config(release: Release) -> bool:
     return bool(release.application) or any(name in settings for name in SERVICE_SETTING_NAMES)
 
 
-def format_old_tool_warning(before: Release | None, after: Release) -> str:
-    """Return a warning if `after` is the first release that version 0.5.0 cannot read, else ""."""
-    if before is None or has_service_config(before) or not has_service_config(after):
-        return ""
-    return (
-        "warning: version 0.5.0 of the active-passive command cannot read this release, and will"
-        " no longer be able to change the cluster. Update every installation of the command,"
-        " including those in CI pipelines."
-    )
-
-
 def set_node_order(release: Release, names: tuple[str, ...]) -> Release:
     """Return the release with its nodes in the given order, most preferred first."""
     if sorted(names) != sorted(release.nodes):

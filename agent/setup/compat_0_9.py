@@ -1,0 +1,8 @@
+"""Cleans up after the install_secrets.py of version 0.9.0."""
+
+from agent.setup.state import SetupPaths
+
+
+def remove_staged_secret_of_0_9(paths: SetupPaths, name: str) -> None:
+    """Delete the copy of a secret that an interrupted write of that program has left."""
+    (paths.credential_dir / f".{name}.cluster-tmp").unlink(missing_ok=True)
