@@ -3,9 +3,12 @@
 import re
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
+from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME, PROBLEM_FILE_NAME
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 from agent.util.reason import Reason
+
+MAX_PROBLEM_CHARS = 300
 
 
 def find_setup_problem(paths: Paths) -> Reason | None:
@@ -24,6 +27,12 @@ def find_setup_problem(paths: Paths) -> Reason | None:
     failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)
     if not failure:
         return Reason("setup_unfinished", "the setup script has not succeeded yet")
+    if failure.groups() == (INSTALLER_NAME, str(EXIT_EXPLAINED)):
+        # The installer of `[service]` words its own explanation, and never quotes a program.
+        problem = read_optional_text(paths.config_dir / PROBLEM_FILE_NAME) or reason
+        reason = " ".join(problem.split())[:MAX_PROBLEM_CHARS]
+        cause = Reason("installer_failed", reason)
+        return Reason("setup_failed", reason, file=INSTALLER_NAME, cause=cause)
     if failure[2] in ("3", "7"):  # `systemctl is-active` and `curl` exit so if a service is down.
         reason += "; the script must not expect the service to run, as it is off on passive nodes"
     return Reason("setup_failed", reason, file=failure[1])

@@ -69,6 +69,7 @@ from agent.disk.owners import (
     warn_about_owner_mismatches,
 )
 from agent.disk.procedures import (
+    add_directories,
     adopt_directory,
     allow_fill,
     copy_directory,
@@ -92,6 +93,7 @@ In your setup script, or on a passive node:
   unbind DIRECTORY         Undo `bind`. DIRECTORY must not be on the shared disk.
   with-local COMMAND...    Run COMMAND with this node's local copies of the shared directories.
 On the active node. These commands stop the service, and start it again:
+  add DIRECTORY...         Run `copy` for each DIRECTORY that exists, and `allow-fill` otherwise.
   copy DIRECTORY           Copy the local DIRECTORY to the shared disk, and mount the copy.
   adopt DIRECTORY SOURCE   Mount SOURCE, an existing directory in /srv/active, at DIRECTORY.
   copy-back DIRECTORY      Take DIRECTORY off the shared disk, and keep its data on this node.
@@ -438,6 +440,8 @@ def run_directory_subcommand(arguments: list[str]) -> None:
             declare_directory(Path(directory))
         case ["unbind", directory]:
             undeclare_directory(Path(directory))
+        case ["add", *directories] if directories:
+            add_directories(map(Path, directories))
         case ["copy", directory]:
             copy_directory(Path(directory))
         case ["adopt", directory, source]:

@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from agent.disk.covers import apply_covers, is_covered
@@ -368,9 +368,20 @@ def allow_fill(directory: Path) -> None:
         get_stored_path(directory, FILL_PERMIT_PREFIX).touch()
         sync_store()
     print(
-        f"Add `disk.py bind {directory}` to your setup script, and publish the new version. The"
-        " first node that runs that version will copy the directory to the shared disk."
+        f"This node has no data in {directory}. The first node to run a version that shares the"
+        " directory will copy its initial files to the shared disk."
     )
+
+
+def add_directories(directories: Iterable[Path]) -> None:
+    """Put directories on the disk, whether or not they exist yet. This is `disk.py add`."""
+    for directory in directories:
+        if is_bound(directory) and not get_paused_units_path(directory).exists():
+            print(f"{directory} is already on the shared disk.")
+        elif os.path.lexists(directory):
+            copy_directory(directory)
+        else:
+            allow_fill(directory)
 
 
 def revoke_stale_fill_permits() -> None:

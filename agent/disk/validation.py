@@ -81,12 +81,13 @@ def find_fill_obstacle(directory: Path, store: Store) -> DiskFinding | None:
             f" may run with the stale copy, run `{DISK_COMMAND} unbind {directory}` on the node",
             PromotionFailure.CERTAIN,
         )
+    missing = {directory, *read_declarations().directories - store.directories - store.fill_permits}
     return DiskFinding(
         "disk_directory_missing",
         f"{directory} is not on the shared disk yet, and the node's local copy may be stale",
-        f"Run `{DISK_COMMAND} copy {directory}` on the active node. If the data is already in"
-        f" {MOUNT_POINT}, use `adopt` instead of `copy`, and for a new package use `allow-fill`."
-        " To undo the `bind` command, use `unbind` (see docs/disk.md)",
+        f"Run `{DISK_COMMAND} add {' '.join(sorted(map(str, missing)))}` on the active node. If the"
+        f" data is already in {MOUNT_POINT}, use `adopt` instead. If the directory was a mistake,"
+        " use `unbind` (see docs/disk.md)",
         PromotionFailure.CERTAIN,
     )
 

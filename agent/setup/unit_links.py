@@ -55,6 +55,12 @@ def list_service_links(paths: SetupPaths) -> set[str]:
     links = list_links(paths, "*.wants") | list_links(paths, "*.requires")
     enabled_units = {get_linked_unit(link) for link in links if link.startswith("active.target.")}
     owners = {"active.target", *enabled_units, *list_recorded_units(paths)}
+    # The agent may not have seen a server yet that wants an enabled unit, such as its monitor.
+    owners |= {
+        Path(link).parent.stem
+        for link in links
+        if get_linked_unit(link) in enabled_units and ".service." in link.partition("/")[0]
+    }
     return {
         link
         for link in links

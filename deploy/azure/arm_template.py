@@ -26,8 +26,8 @@ from deploy.azure.resources import (
 from deploy.cloud_init import render_user_data
 from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
-from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
+from deploy.release.application import build_application_files
 from deploy.release.signing import compute_key_fingerprint
 
 TEMPLATE_PARAMETERS = {
@@ -72,7 +72,7 @@ def build_arm_template(
         bootstrap_url=f"{site_url}/bootstrap",
         cluster_key=PLACEHOLDER_KEY,
         allowed_signers=allowed_signers,
-        setup=read_application_files(plan.settings.setup, plan.settings.secrets),
+        setup=build_application_files(plan.settings),
     )
     tags = {
         **dict(plan.tags),

@@ -53,9 +53,9 @@ from deploy.release.publish import (
 )
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
+from deploy.status.application_support import validate_agents_support_application
 from deploy.status.cluster_view import fetch_cluster_view, list_unsupported_settings
 from deploy.status.fetch import load_cluster_endpoints
-from deploy.status.secrets_support import validate_agents_install_secrets
 
 PLACEHOLDER_KEY = "0" * 64
 """Stands in for the cluster key in cloud-init user data that is not sent to a VM as it is."""
@@ -355,8 +355,8 @@ def determine_deferred_settings(cluster: AzureCluster) -> None:
         with suppress(CommandError):
             view = fetch_cluster_view(load_cluster_endpoints(cluster.state_dir.path))
             cluster.deferred_settings += list_unsupported_settings(view)
-        if view and is_approved and cluster.settings.secrets:
-            validate_agents_install_secrets(view, cluster.settings.name)
+        if view and is_approved:
+            validate_agents_support_application(view, cluster.settings)
 
     draft = cluster.build_next_release()
     if draft and draft.deferred_changes:

@@ -10,10 +10,10 @@ from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
-from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, load_settings
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.apply_release import resolve_signing_key
+from deploy.release.application import build_application_files
 from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent, validate_key_is_current
 from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
@@ -79,7 +79,7 @@ def user_data_command(
         published = {name: release.settings.by_name[name] for name in RELEASE_CLUSTER_SETTINGS}
         overrides = {"name": release.cluster} | published | overrides
     settings = build_plan(load_settings(None, overrides)).settings
-    setup_files = read_application_files(settings.setup, settings.secrets)
+    setup_files = build_application_files(settings)
     for message in review_secrets(settings.secrets, release, key_file or state.key_file):
         click.echo(message, err=True)
     if release:

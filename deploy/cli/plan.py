@@ -10,9 +10,9 @@ from rich.console import Console
 from deploy.cli.options import PATH_TYPE, all_setting_options
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
-from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import load_settings
 from deploy.display.plan import print_plan
+from deploy.release.application import build_application_files
 from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
 from deploy.state_dir import apply_saved_region, get_state_dir
@@ -34,7 +34,7 @@ def plan_command(
     settings = apply_saved_region(load_settings(config, options))
     plan = build_plan(settings, existing_nodes, network=network)
     # The files are read only to validate them.
-    read_application_files(plan.settings.setup, plan.settings.secrets)
+    build_application_files(plan.settings)
     if settings.secrets:
         state = get_state_dir(settings.name)
         for message in review_secrets(

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from deploy import CommandError
-from deploy.cluster.setup_files import read_setup_files
+from deploy.cluster.setup_files import SetupFiles
 from deploy.util.files import UTF16_BOMS, expand_user_path
 
 SecretFiles = Mapping[str, bytes]
@@ -86,15 +86,11 @@ def is_text(content: bytes, encoding: str) -> bool:
         return False
 
 
-def read_application_files(
-    setup_paths: Iterable[str], secret_paths: Iterable[str]
-) -> dict[str, bytes]:
+def add_secret_names(setup: SetupFiles, secret_paths: Iterable[str]) -> SetupFiles:
     """Return the setup files by name, plus the list of the secrets' names if there are secrets.
 
-    Raise `CommandError` if a setup file or a secret is invalid, or if a setup file would give a
-    secret away.
+    Raise `CommandError` if a secret is invalid, or if a setup file would give it away.
     """
-    setup = read_setup_files(setup_paths)
     secrets = read_secret_files(secret_paths)
     if SECRET_NAMES_FILE in setup:
         raise CommandError(
@@ -105,9 +101,9 @@ def read_application_files(
         return setup
     if not setup:
         raise CommandError(
-            "The `secrets` setting requires the `setup` setting, because the nodes install"
-            " secrets together with the setup files. A setup script with only the line #!/bin/sh"
-            " is enough."
+            "The `secrets` setting requires a [service] table or the `setup` setting, because the"
+            " nodes install secrets together with the application. A setup script with only the"
+            " line #!/bin/sh is enough."
         )
     for name, content in setup.items():
         if content in secrets.values():

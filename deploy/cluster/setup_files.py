@@ -5,12 +5,14 @@ if they fit. Otherwise nodes download them from the release site and verify thei
 """
 
 import codecs
+import gzip
 import re
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
+from agent.installer.description import CHECK_PROGRAM_NAME, INSTALLER_NAME
 from deploy import CommandError
 from deploy.util.files import UTF16_BOMS, expand_user_path
 
@@ -26,7 +28,7 @@ MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/download.py has the same limit.
 EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")
 
 
-def read_setup_files(paths: Iterable[str]) -> dict[str, bytes]:
+def read_setup_files(paths: Iterable[str], *, has_script: bool = True) -> dict[str, bytes]:
     """Read the application's setup files and return their contents by file name.
 
     Raise `CommandError` if a file is unreadable, badly named or too large, or could not run on a
@@ -63,7 +65,7 @@ def read_setup_files(paths: Iterable[str]) -> dict[str, bytes]:
             )
         setup[path.name] = content
     program = next(iter(setup), "")
-    if program and not setup[program].startswith(EXECUTABLE_PREFIXES):
+    if has_script and program and not setup[program].startswith(EXECUTABLE_PREFIXES):
         raise CommandError(
             f"The nodes execute the first setup file, {program}, so it must begin with a line such"
             " as #!/bin/sh."
@@ -103,15 +105,18 @@ def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
     return [
         {
             "path": f"{SETUP_DIR}/{name}",
-            **encode_file_content(data),
+            **encode_file_content(name, data),
             "permissions": "0755" if data.startswith(EXECUTABLE_PREFIXES) else "0644",
         }
         for name, data in setup.items()
     ]
 
 
-def encode_file_content(data: bytes) -> dict[str, Any]:
+def encode_file_content(name: str, data: bytes) -> dict[str, Any]:
     """Return the content fields of a cloud-init `write_files` entry: UTF-8 text, or else base64."""
+    if name in (INSTALLER_NAME, CHECK_PROGRAM_NAME):
+        # Uncompressed, these would leave no room for the operator's files.
+        return {"encoding": "gz+b64", "content": b64encode(gzip.compress(data, mtime=0)).decode()}
     try:
         return {"content": data.decode()}
     except UnicodeDecodeError:

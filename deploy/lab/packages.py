@@ -17,7 +17,10 @@ from deploy.util.files import ensure_directory, write_atomically
 
 APT_TIMEOUT_SECONDS = 600
 REPOSITORY_DIR = LAB_SITE_DIR / "packages"
-"""Exists only if the lab was started with `--package`."""
+"""Has a link to each set of cached packages that the nodes may install, and an index of all."""
+CACHE_MOUNT_POINT = "/srv/cache"
+CACHE_BIND_OPTION = f"--bind-ro={LAB_CACHE_DIR}:{CACHE_MOUNT_POINT}"
+"""With this option of systemd-nspawn, the web site's container can follow those links."""
 
 APT_SOURCE_LINE = f"deb [trusted=yes] http://{WEB_SITE_IP}/packages ./\n"
 APT_CONFIG = """\
@@ -69,8 +72,7 @@ def download_packages(root: Path, names: Sequence[str], directory: Path) -> None
         # apt-get starts its error lines with "E: ".
         apt_error = str(error).partition("E: ")[2].partition("\n")[0]
         raise CommandError(
-            f"Could not download the packages given with --package ({', '.join(names)}):"
-            f" {apt_error or error}"
+            f"Could not download the packages {', '.join(names)}: {apt_error or error}"
         ) from None
     shutil.rmtree(directory / "lists")
     entries = [build_index_entry(package) for package in sorted(directory.glob("*.deb"))]
@@ -85,15 +87,17 @@ def build_index_entry(package: Path) -> str:
     return f"{fields}Filename: ./{file.name}\nSize: {file.stat().st_size}\nSHA256: {digest}\n"
 
 
-def prepare_bind_options(suite: str, names: Sequence[str]) -> list[str]:
-    """Create a mount point for the packages in the web site, and return the systemd-nspawn options.
-
-    Without packages, nothing is created and the list is empty.
-    """
-    if not names:
-        return []
+def add_to_repository(suite: str, names: Sequence[str]) -> None:
+    """Add downloaded packages to the lab's repository, which is created if it is missing."""
     ensure_directory(REPOSITORY_DIR)
-    return [f"--bind-ro={get_cache_path(suite, names)}:/srv/site/{REPOSITORY_DIR.name}"]
+    link = REPOSITORY_DIR / get_cache_path(suite, names).name
+    if names and not link.is_symlink():
+        link.symlink_to(f"{CACHE_MOUNT_POINT}/{link.name}")
+    indexes = []
+    for path in sorted(filter(Path.is_symlink, REPOSITORY_DIR.iterdir())):
+        index = (LAB_CACHE_DIR / path.name / "Packages").read_text(encoding="utf-8")
+        indexes.append(index.replace("\nFilename: ./", f"\nFilename: ./{path.name}/"))
+    write_atomically(REPOSITORY_DIR / "Packages", "\n".join(indexes).encode())
 
 
 def configure_apt(root: Path) -> None:

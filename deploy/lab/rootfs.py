@@ -91,10 +91,12 @@ rm -r new
 CUSTOMIZE_HOOKS = (
     f"printf '%s' '{CLOUD_CONFIG}' > \"$1/etc/cloud/cloud.cfg.d/90-lab.cfg\"",
     *(f'ln -sf /dev/null "$1/etc/systemd/system/{unit}"' for unit in MASKED_UNITS),
-    # systemd's generators scan disks and init scripts, which takes half of a daemon-reload's time.
+    # systemd's generators scan disks, which takes much of a daemon-reload's time.
     'mkdir -p "$1/etc/systemd/system-generators"',
     'for generator in "$1"/lib/systemd/system-generators/systemd-*; do'
     ' ln -s /dev/null "$1/etc/systemd/system-generators/$(basename "$generator")"; done',
+    # Some packages have only an init script, from which this generator makes a unit.
+    'rm -f "$1/etc/systemd/system-generators/systemd-sysv-generator"',
     # The machine ID is left empty, because "uninitialized" would enable every unit at first boot.
     ': > "$1/etc/machine-id"',
     'rm -f "$1/etc/hostname" "$1/etc/resolv.conf" "$1"/etc/ssh/ssh_host_*',

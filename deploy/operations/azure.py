@@ -52,9 +52,9 @@ from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
 from deploy.cluster.plan import Plan, build_plan, is_url
 from deploy.cluster.ports import format_ports
-from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import Settings
 from deploy.display.status import create_progress_display
+from deploy.release.application import build_application_files
 from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import AGENT_DOWNGRADE_WARNING, cache_release, load_cached_release
 from deploy.release.published_secrets import review_secrets
@@ -188,7 +188,7 @@ def compare_with_azure(
     signing_key = find_signing_key(settings.signing_key)
     read_public_key(signing_key)  # This fails early if the key is unusable.
     ssh_key = read_login_key(settings.ssh_key)
-    setup = read_application_files(settings.setup, settings.secrets)
+    setup = build_application_files(settings)
     client = connect_to_azure(target, settings.name)
     state_dir = get_state_dir(settings.name)
     cluster = AzureCluster(

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 import click
 
 from agent.config.nodes_info import VM_NAME_KEY
-from agent.config.release import Release
 from agent.update.manifest import list_state_files
 from agent.update.render_files import DEDICATED_APACHE_SUBSTITUTIONS, render_node_files
 from agent.util.paths import Paths
@@ -21,10 +20,11 @@ from deploy.cloud_init import ENABLE_DISK_COMMANDS, PRIVATE_FILE_MODES, render_f
 from deploy.cluster.nodes_info import NodesInfo, read_nodes, read_nodes_info
 from deploy.cluster.plan import Plan, build_plan
 from deploy.cluster.ports import HTTP_PORT
-from deploy.cluster.settings import Settings, load_settings
+from deploy.cluster.settings import SETTINGS_FILE, Settings, load_settings
 from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
 from deploy.operations.apply_release import OperatorSession
 from deploy.operations.publish import publish_to_directory
+from deploy.release.application import build_application_files
 from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
@@ -40,7 +40,14 @@ Next steps:
    The scripts contain the cluster's secret key, so delete them afterwards.
 {scripts}
 {dns_step}{last_step_number}. Check the cluster with `active-passive status --cluster {name}`.
-Then put your existing service under the cluster's control: see docs/running-machines.md."""
+{service_step}"""
+
+MANUAL_SERVICE_MESSAGE = (
+    "Then put your existing service under the cluster's control: see docs/running-machines.md."
+)
+PUBLISH_SERVICE_MESSAGE = """\
+Your application is not installed yet. When all machines have joined, stop any copy of the service
+that they already run, and then run `active-passive publish --config {config} --cluster {name}`."""
 
 DNS_STEP_MESSAGE = """\
 3. Create the Traffic Manager profile whose DNS name points to the active node:
@@ -54,7 +61,13 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
     nodes = read_nodes_info(nodes_file, settings.peer_address)
     plan = build_plan(settings, read_nodes(nodes_file), network="")
     state = get_state_dir(settings.name)
-    validate_join_settings(plan, load_cached_release(state.path))
+    validate_join_settings(plan)
+    # A machine may still run the service by itself, so no other must install it before all have
+    # joined. A machine that joins later installs the published application.
+    current_release = load_cached_release(state.path)
+    has_published_application = bool(current_release and current_release.application)
+    if not has_published_application:
+        build_application_files(settings)  # This finds mistakes while they are cheap to correct.
     address = parse_balancer_address(balancer)
     is_ip_address = not address.strip("0123456789.")
     if settings.frontend == "dns" and is_ip_address:
@@ -67,7 +80,12 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
     state.ensure_key()  # Publishing the `notify` setting requires the cluster key.
     session = OperatorSession(signing_key, as_json=False)
     release = publish_to_directory(
-        session, DirectorySite(state.site_dir), state.path, nodes_file, config
+        session,
+        DirectorySite(state.site_dir),
+        state.path,
+        nodes_file,
+        config,
+        with_application=has_published_application,
     )
     validate_key_is_current(release, state.key_file)  # The scripts contain the key.
     state.write_cluster_files(nodes, endpoints)
@@ -88,6 +106,11 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
         template_file = script_dir / "traffic-manager.json"
         write_json(template_file, build_traffic_manager_template(plan, address))
         dns_step = DNS_STEP_MESSAGE.format(file=template_file)
+    service_step = MANUAL_SERVICE_MESSAGE
+    if settings.has_application and not has_published_application:
+        service_step = PUBLISH_SERVICE_MESSAGE.format(
+            config=config or SETTINGS_FILE, name=settings.name
+        )
     click.echo(
         NEXT_STEPS_MESSAGE.format(
             site=state.site_dir,
@@ -96,6 +119,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
             dns_step=dns_step,
             last_step_number=4 if dns_step else 3,
             name=settings.name,
+            service_step=service_step,
         )
     )
 
@@ -112,7 +136,7 @@ def parse_balancer_address(balancer: str) -> str:
     )
 
 
-def validate_join_settings(plan: Plan, current_release: Release | None) -> None:
+def validate_join_settings(plan: Plan) -> None:
     """Raise `CommandError` for settings that would disturb existing VMs or do not apply to them."""
     settings = plan.settings
     if settings.cluster_port == HTTP_PORT:
@@ -125,20 +149,6 @@ def validate_join_settings(plan: Plan, current_release: Release | None) -> None:
             "`join` needs your own web server for releases, but web_site is"
             f' "{settings.web_site}". Set web_site in cluster.toml to a URL such as'
             " https://releases.example.com."
-        )
-    # If the release already ships an application, a joining VM installs it from there.
-    if current_release and current_release.application:
-        return
-    if settings.secrets:
-        raise CommandError(
-            "`join` cannot install secrets. Remove `setup` and `secrets` from cluster.toml and"
-            " join the machines. Then add both settings again, and run `publish --config"
-            " cluster.toml`."
-        )
-    if settings.setup:
-        raise CommandError(
-            "`join` does not run setup files on existing machines. Remove `setup` from"
-            " cluster.toml, and install your service on the machines yourself."
         )
 
 

@@ -18,8 +18,8 @@ from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.nodes_info import build_nodes_info, read_nodes
 from deploy.cluster.plan import Node, Plan
 from deploy.cluster.ports import format_number_ranges
-from deploy.cluster.secret_files import read_application_files
-from deploy.cluster.settings import read_cluster_toml
+from deploy.cluster.service import Service
+from deploy.cluster.settings import Settings, read_cluster_toml
 from deploy.cluster.setup_files import SetupFiles
 from deploy.display.status import create_progress_display
 from deploy.lab import (
@@ -56,6 +56,7 @@ from deploy.operations.lab_rollout import (
     follow_rollout,
     is_rollout_complete,
 )
+from deploy.release.application import build_application_files
 from deploy.release.edit import (
     build_agent,
     build_first_release,
@@ -119,9 +120,14 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     if "machines" in overrides:
         overrides["machines"] = frozenset(overrides["machines"])
     secrets = given.get("secrets", ())
+    service = given.get("service")
+    # Settings that were not given explicitly keep their values from the latest release.
+    settings = replace(
+        plan.settings, explicit_names=frozenset(given), secrets=secrets, service=service
+    )
     if "setup" in given or "demo" in given or secrets:
-        setup = given.get("setup", ())
-        overrides["setup"] = load_setup_files(setup, secrets, with_demo="demo" in given)
+        application = replace(settings, setup=given.get("setup", ()))
+        overrides["setup"] = load_setup_files(application, with_demo="demo" in given)
         release = load_cached_release(LAB_STATE_DIR) if existing else None
         for message in review_secrets(secrets, release, LAB_STATE_DIR / "cluster.key"):
             console.print(message, markup=False)
@@ -134,6 +140,12 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
             " commit may not support secrets. Start the lab without secrets, run `publish` to"
             " update the agent, and then add the secrets with `publish --config`."
         )
+    if service and (lab.commit or lab.bare):
+        raise service.config.make_error(
+            "[service] cannot be combined with --commit or --bare, because those nodes lack the"
+            " current agent. Start the lab without --config, and use `publish --config` later.",
+            "service",
+        )
     for name in lab.machines:
         lab.get_node(name)  # This raises an error for an unknown node.
     if existing and lab != apply_live_settings(existing, lab):
@@ -141,8 +153,6 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
             f"A lab with different settings is already running ({existing}; started from"
             f" {existing.checkout}). Run `lab down` first."
         )
-    # Settings that were not given explicitly keep their values from the latest release.
-    settings = replace(plan.settings, explicit_names=frozenset(given), secrets=secrets)
     return replace(lab, plan=replace(plan, settings=settings))
 
 
@@ -174,25 +184,44 @@ def apply_live_settings(existing: Lab, requested: Lab) -> Lab:
     return replace(existing, plan=replace(existing.plan, settings=settings), setup=requested.setup)
 
 
-def load_setup_files(
-    setup: tuple[str, ...], secrets: tuple[str, ...], *, with_demo: bool
-) -> SetupFiles:
-    """Return the application files to install: the demo's, or any given with `--setup`."""
-    if (setup or secrets) and with_demo:
+def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
+    """Return the application files to install: the demo's, or those that the settings name."""
+    if (settings.has_application or settings.secrets) and with_demo:
         raise CommandError(
             "--demo installs its own application, so it cannot be combined with --setup or"
-            " --secrets."
+            " --secrets, or with [service]."
         )
-    return demo.build_setup_files() if with_demo else read_application_files(setup, secrets)
+    return demo.build_setup_files() if with_demo else build_application_files(settings)
+
+
+def provide_packages(lab: Lab, names: Sequence[str]) -> None:
+    """Download packages unless they are cached, and offer them to the lab's nodes."""
+    if names and not packages.get_cache_path(lab.suite, names).exists():
+        with show_timed_step(f"Downloading {', '.join(names)} (first run only)"):
+            packages.ensure_downloaded(lab.suite, names)
+    packages.add_to_repository(lab.suite, names)
+    for member in lab.plan.nodes:
+        guest = node.get_container(member)
+        if member.name not in lab.machines and guest.is_running:
+            packages.configure_apt(guest.root)
+
+
+def provide_service_packages(lab: Lab, service: Service) -> None:
+    """Offer the packages of a `[service]` table to the lab's nodes, or raise `CommandError`."""
+    try:
+        provide_packages(lab, service.packages)
+    except CommandError as error:
+        raise service.config.make_error(str(error), "packages") from error
 
 
 def bring_up_lab(lab: Lab) -> None:
     """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
-    if lab.packages and not packages.get_cache_path(lab.suite, lab.packages).exists():
-        with show_timed_step(f"Downloading {', '.join(lab.packages)} (first run only)"):
-            packages.ensure_downloaded(lab.suite, lab.packages)
+    if lab.packages:
+        provide_packages(lab, lab.packages)
+    if lab.plan.settings.service:
+        provide_service_packages(lab, lab.plan.settings.service)
     save_lab(lab)
     ensure_generated_key(LAB_STATE_DIR)
     with show_timed_step("Creating the network"):
@@ -200,9 +229,8 @@ def bring_up_lab(lab: Lab) -> None:
         disk.ensure_shared_disk(lab)
     with show_timed_step("Starting the load balancer, release web site and metadata service"):
         user_data_by_node = prepare_user_data(lab)
-        options = packages.prepare_bind_options(lab.suite, lab.packages)
         cloud_services.start_services(
-            lab.checkout, lab.plan, rootfs.get_cache_path(lab.suite), *options
+            lab.checkout, lab.plan, rootfs.get_cache_path(lab.suite), packages.CACHE_BIND_OPTION
         )
         if lab.demo:
             cloud_services.start_lab_module(

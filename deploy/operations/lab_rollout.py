@@ -5,7 +5,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from deploy.operations.rollout_progress import describe_hidden_changes
+from deploy.operations.rollout_progress import describe_hidden_changes, describe_missing_directories
 from deploy.status.cluster_view import ClusterView, Verdict, format_name_list
 from deploy.status.hints import (
     APPLICATION_FAILURE_CODES,
@@ -94,12 +94,14 @@ def follow_rollout(
     hidden_changes = None
     for view in views:
         now = time.monotonic()
-        for node in view.nodes:
-            message = describe_node_progress(node, version)
+        messages = {node.node: describe_node_progress(node, version) for node in view.nodes}
+        messages["action needed"] = describe_missing_directories(view)
+        for name, message in messages.items():
             without_durations = re.sub("[0-9]+ s", "", message)
-            if message and last_messages.get(node.node) != without_durations:
-                echo(f"{now - started_at:6.1f} s  {node.node}: {message}")
-                last_messages[node.node] = without_durations
+            if message and last_messages.get(name) != without_durations:
+                echo(f"{now - started_at:6.1f} s  {name}: {message}")
+                last_messages[name] = without_durations
+        for node in view.nodes:
             if node.application == version:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
         if is_rollout_complete(view, version):

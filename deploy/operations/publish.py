@@ -15,7 +15,6 @@ from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.util.json_codec import values_by_key
 from deploy import CommandError
 from deploy.cluster.nodes_info import read_nodes_info
-from deploy.cluster.secret_files import read_application_files
 from deploy.cluster.settings import (
     SETTINGS_FILE,
     Settings,
@@ -23,7 +22,10 @@ from deploy.cluster.settings import (
     read_cluster_toml,
     validate_setting_values,
 )
+from deploy.cluster.setup_files import SetupFiles
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.state import require_lab
 from deploy.operations.apply_release import (
     ChangeRequest,
     ClusterSession,
@@ -34,8 +36,10 @@ from deploy.operations.apply_release import (
     resolve_signing_key,
     wait_and_report,
 )
+from deploy.operations.lab import provide_service_packages
 from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
 from deploy.operations.undelivered_settings import describe_undelivered_settings
+from deploy.release.application import build_application_files
 from deploy.release.edit import (
     AGENT_UPDATE_FIRST_HINT,
     APPLICATION_SETTINGS,
@@ -52,6 +56,7 @@ from deploy.release.publish import SITE_DIR_NAME, DirectorySite, fetch_and_cache
 from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
+from deploy.status.application_support import validate_agents_support_application
 from deploy.status.cluster_view import (
     ClusterView,
     fetch_cluster_view,
@@ -59,7 +64,6 @@ from deploy.status.cluster_view import (
     list_unsupported_settings,
 )
 from deploy.status.fetch import load_cluster_endpoints
-from deploy.status.secrets_support import validate_agents_install_secrets
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from deploy.util.environment import get_program_command
 from deploy.util.files import write_json
@@ -109,6 +113,8 @@ def publish_to_directory(
     state_dir: Path | None,
     nodes_info: Path | None,
     config: Path | None,
+    *,
+    with_application: bool = True,
 ) -> Release:
     """Write a release to a web server's directory and return it, without waiting for the nodes."""
     key = resolve_signing_key(session.signing_key, state_dir)
@@ -125,6 +131,9 @@ def publish_to_directory(
         if previous and not config and not has_service_config(release):
             # Do not add an application to an existing cluster unless --config asks for it.
             explicit_names = settings.explicit_names - set(APPLICATION_SETTINGS)
+            settings = replace(settings, explicit_names=explicit_names, secrets=())
+        if not with_application:
+            explicit_names = settings.explicit_names - {"setup"}
             settings = replace(settings, explicit_names=explicit_names, secrets=())
         release, files, _ = apply_config_file(release, config or SETTINGS_FILE, settings, state_dir)
         publication = announce_and_publish(
@@ -173,12 +182,12 @@ def apply_config_file(
             "The cluster key is required to encrypt the files in the `secrets` setting. Select the"
             f" cluster's state directory with --cluster. {RECOVER_HINT}"
         )
-    if "setup" in settings.explicit_names and settings.setup and not has_key:
+    if "setup" in settings.explicit_names and settings.has_application and not has_key:
         settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
         click.echo(MISSING_CLUSTER_KEY_WARNING, err=True)
-    setup_files = {}
+    setup_files: SetupFiles = {}
     if "setup" in settings.explicit_names or settings.secrets:
-        setup_files = read_application_files(settings.setup, settings.secrets)
+        setup_files = build_application_files(settings)
     key_file = StateDir(state_dir or Path()).key_file
     if not is_quiet:
         for message in review_secrets(settings.secrets, release, key_file):
@@ -225,6 +234,21 @@ def publish_to_cluster(
     wait_and_report(session, publication, request, unreachable_exit_code=0)
 
 
+def load_settings_for_cluster(config: Path, cluster: str) -> Settings:
+    """Load a `--config` file, and raise `CommandError` if it is meant for another cluster."""
+    # A file without a name fits any cluster, and the lab accepts the file of any cluster.
+    overrides = {}
+    if "name" not in read_cluster_toml(config) or cluster == LAB_NAME:
+        overrides["name"] = cluster
+    settings = load_validated_settings(config, overrides)
+    if settings.name != cluster:
+        raise CommandError(
+            f"{config} is for cluster {settings.name}, but the selected cluster is {cluster}. Use"
+            " another file, or select another cluster with --cluster."
+        )
+    return settings
+
+
 def prepare_config_change(
     session: ClusterSession, release: Release, config: Path, *, installed: bool
 ) -> PreparedChange:
@@ -232,25 +256,19 @@ def prepare_config_change(
 
     `installed` means that the operator has already installed the application on the nodes.
     """
-    # A file without a name fits any cluster, and the lab accepts the file of any cluster.
-    overrides = {}
-    if "name" not in read_cluster_toml(config) or release.cluster == LAB_NAME:
-        overrides["name"] = release.cluster
-    settings = load_validated_settings(config, overrides)
-    if settings.name != release.cluster:
-        raise CommandError(
-            f"{config} is for cluster {settings.name}, but the selected cluster is"
-            f" {release.cluster}. Use another file, or select another cluster with --cluster."
-        )
+    settings = load_settings_for_cluster(config, release.cluster)
     warn_about_undelivered_settings(settings, release, session.state_dir)
 
     view = fetch_cluster_view(load_cluster_endpoints(session.state_dir))
-    if settings.secrets:
-        validate_secrets_reach_nodes(view, release, installed=installed)
+    if installed:
+        validate_setup_may_be_skipped(settings)
+    validate_agents_support_application(view, settings)
     release, files, deferred = apply_config_file(
         release, config, settings, session.state_dir, list_unsupported_settings(view)
     )
-    has_setup = files or (deferred and settings.setup)
+    if settings.service and session.state_dir == LAB_STATE_DIR:
+        provide_service_packages(require_lab(), settings.service)
+    has_setup = files or (deferred and settings.has_application)
     if installed and not has_setup:
         raise CommandError(
             f"--installed skips the application's setup script, but {config} names no such script."
@@ -278,14 +296,18 @@ def warn_about_undelivered_settings(settings: Settings, release: Release, state_
         click.echo(warning, err=True)
 
 
-def validate_secrets_reach_nodes(view: ClusterView, release: Release, *, installed: bool) -> None:
-    """Raise `CommandError` if the nodes would accept a version without installing its secrets."""
-    if installed:
+def validate_setup_may_be_skipped(settings: Settings) -> None:
+    """Raise `CommandError` if `--installed` would skip work that the operator cannot have done."""
+    if settings.secrets:
         raise CommandError(
             "--installed cannot be used with the `secrets` setting, because the nodes install"
             " secrets only when they set up a version. Publish without --installed."
         )
-    validate_agents_install_secrets(view, release.cluster)
+    if settings.service:
+        raise CommandError(
+            "--installed cannot be used with [service], because the nodes would neither share its"
+            " directories nor tie its units to the active node. Publish without --installed."
+        )
 
 
 def print_config_drift(session: ClusterSession, release: Release) -> None:

@@ -6,6 +6,7 @@ import time
 from agent.config.release import Application, Release
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
+from deploy.status.hints import SHELL_COMMAND
 from deploy.status.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
@@ -60,6 +61,7 @@ class RolloutMonitor:
             self.print_progress(node.node, node.application_due or "")
             if not node.drained:
                 self.is_on_all_nodes = False
+        self.print_progress("action needed", describe_missing_directories(view))
         return self.is_on_all_nodes and (is_served or self.last_served_at is None)
 
     def print_hidden_changes(self, node: NodeView) -> None:
@@ -103,6 +105,16 @@ def describe_hidden_changes(node: NodeView) -> str | None:
         if warning.code == "setup_changes_hidden":
             return f"warning: {warning}."
     return None
+
+
+def describe_missing_directories(view: ClusterView) -> str:
+    """Return the command without which a new version cannot get its directories, or ""."""
+    for node in view.nodes:
+        for warning in node.warnings:
+            if warning.code == "disk_directory_missing":
+                shell = SHELL_COMMAND.format(view.active or "NODE").removesuffix(" --")
+                return f"{warning}. To get there, run `{shell}` in another terminal."
+    return ""
 
 
 def has_version_failed(node: NodeView, application: Application | None) -> bool:

@@ -63,6 +63,7 @@ HINT_BY_CODE = {
         "To see whether a health check hangs, run:"
         " `{shell} systemctl status health.service health.timer`"
     ),
+    "installer_failed": SETUP_LOG_HINT,
     "late_start": (
         "Fix the slow start of the service or raise start_seconds. Then make {node_name} active:"
         " `active-passive switchover --to {node_argument}`"

@@ -73,6 +73,16 @@ def test_node_reports_progress_of_application_update(world):
         failure = f"setup.sh failed (exit code {code})"
         (world.paths.config_dir / "setup.failed").write_text(f"{failure}\n")
         assert run_and_read_progress(world) == ("", f"{RETRYING}: {failure}{hint}")
+    # Only the installer of [service] may explain its failure, and only with its own exit code.
+    problem = "the unit maria.service does not exist"
+    (world.paths.config_dir / "setup.problem").write_text(f"{problem}\n")
+    for name, code, is_explained in (
+        (loader.INSTALLER_NAME, loader.EXIT_EXPLAINED, True),
+        (loader.INSTALLER_NAME, 1, False),
+        ("setup.sh", loader.EXIT_EXPLAINED, False),
+    ):
+        (world.paths.config_dir / "setup.failed").write_text(f"{name} failed (exit code {code})\n")
+        assert (problem in run_and_read_progress(world)[1]) == is_explained
     (world.paths.config_dir / "setup.done").touch()
     assert run_and_read_progress(world) == ("", INSTALLED)
 

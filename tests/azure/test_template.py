@@ -12,6 +12,7 @@ from tests.azure.support.scenarios import (
     SUBNET,
     add_existing_network,
     run_on_cluster,
+    write_file,
 )
 from tests.azure.support.templates import GROUP, deploy_template, generate_template
 
@@ -40,6 +41,25 @@ def test_arm_template_deployment_gives_same_resources_as_up_command(operator, se
     run_up(operator)
     assert operator.run("plan").code == 0
     assert format_snapshot(operator) == by_up
+
+
+def test_service_table_reaches_the_nodes_by_up_command_and_by_arm_template(operator):
+    operator.write_settings(ports=["3306"], disk_gib=64)
+    write_file(operator, "cluster.cnf", b"[mysqld]\n")
+    with (operator.folder / "cluster.toml").open("a") as file:
+        file.write('[service]\nunits = "mariadb"\ndirectories = "/var/lib/mysql"\n')
+        file.write('files = { "/etc/mysql/conf.d/cluster.cnf" = "cluster.cnf" }\n')
+    run_up(operator)
+    by_up = operator.azure.get_cloud_init_files("node2")
+    assert by_up["/etc/bootstrap/setup/service-installer.py"]["permissions"] == "0755"
+    assert by_up["/etc/bootstrap/setup/cluster.cnf"]["content"] == "[mysqld]\n"
+    assert operator.run("down", "--yes", "--disk").code == 0
+    assert deploy_template(operator, generate_template(operator)).status_code == 201
+    by_template = operator.azure.get_cloud_init_files("node2")
+    for path in filter(re.compile(".*/setup[./]").match, by_up):
+        assert by_template[path] == by_up[path]
+    run_up(operator)
+    assert operator.run("plan").code == 0
 
 
 def format_snapshot(operator):

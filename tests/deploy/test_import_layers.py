@@ -22,7 +22,7 @@ LAYERS = {
     "the operator's service": ("agent.service",),
     "marker and state formats": ("agent.protocol",),
     "election rules": ("agent.rules",),
-    "standalone programs": ("agent.disk", "agent.scripts", "agent.setup"),
+    "standalone programs": ("agent.disk", "agent.installer", "agent.scripts", "agent.setup"),
     "agent updates": ("agent.update", "agent.application"),
     "agent runtime": ("agent.runtime",),
     "fitness checks": ("agent.fitness",),

@@ -111,7 +111,7 @@ def test_secret_of_maximum_size_can_be_published(app):
         ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b is added. Move files"),
         ({"a:b": b"x"}, SETUP, "/a:b has an invalid name. Use at most 100 letters"),
         ({"a": b"x", "other/a": b"y"}, SETUP, "Two secrets are named a"),
-        ({"a": b"x"}, {}, "requires the `setup` setting"),
+        ({"a": b"x"}, {}, "the `setup` setting"),
         ({"a": b"x"}, SETUP | {"a": "x"}, "file a has the same content as a secret"),
         ({}, SETUP | {"active-passive.secrets": "x"}, "is reserved by the cluster"),
     ],

@@ -276,6 +276,22 @@ def test_allow_fill_command_lets_peer_supply_initial_data_for_shared_disk(runnin
     assert node1.read() == "package of node2"
 
 
+def test_one_named_command_adds_existing_and_new_directories_to_running_cluster(running):
+    node1, node2 = running
+    node1.shell(f"echo invoices > {DATA}/table")
+    node2.shell("mkdir /var/lib/queue && echo initial > /var/lib/queue/state")
+    node2.disk(f"bind {DATA}")
+    node2.disk("bind /var/lib/queue")
+    command = f"add /var/lib/queue {DATA}"
+    assert f"disk.py {command}`" in node2.disk("check")
+    node1.disk(command)
+    node1.disk(command)  # The operator may repeat it.
+    move_role(node1, node2)
+    assert node2.read() == "invoices"
+    move_role(node2, node1)
+    assert node1.shell("cat /var/lib/queue/state") == "initial"
+
+
 def test_shared_disk_is_not_seeded_from_peer_if_active_node_has_newer_data(running):
     """The operator has published the package, but has forgotten its `bind` line."""
     node1, node2 = running

@@ -1,0 +1,39 @@
+"""The description of a service, as the command passes it to the installer."""
+
+from typing import NamedTuple
+
+INSTALLER_NAME = "service-installer.py"
+CHECK_PROGRAM_NAME = "service-check.py"
+DESCRIPTION_NAME = "service.json"
+CHECK_UNIT = "service-check.service"
+
+# A check that begins with none of these is a shell command.
+URL_PREFIXES = ("http://", "https://")
+LISTEN_PREFIX = "listen:"
+
+# With this exit code, the installer has explained its failure in a file in /etc/bootstrap.
+EXIT_EXPLAINED = 78
+PROBLEM_FILE_NAME = "setup.problem"
+
+
+class NodeService(NamedTuple):
+    """The content of service.json. All names of sources are names of application files."""
+
+    packages: list[str]
+    units: list[str]
+    directories: list[str]
+    check: str
+    """A shell command, a URL, "listen:PORT", or "" if running units suffice."""
+    files: dict[str, str]
+    """The source of each path on the node."""
+    archives: dict[str, str]
+    """The ZIP archive with the content of each directory on the node."""
+    script: str
+    uses_apache: bool
+    """Whether the node's Apache serves pages of the service."""
+    needs_port_80: bool
+    """Whether the node's Apache has to make way for the service."""
+
+
+class InstallError(Exception):
+    """The installation has failed. The message is published, so it never quotes a program."""

@@ -1,0 +1,194 @@
+"""Installs the service that `[service]` in cluster.toml describes.
+
+The cluster runs this program as the application's setup script, in the directory with the
+application's files, and repeats it until it succeeds. So every step may be repeated.
+"""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+from agent.installer.accounts import align_account_ids, record_new_accounts
+from agent.installer.description import (
+    CHECK_PROGRAM_NAME,
+    DESCRIPTION_NAME,
+    EXIT_EXPLAINED,
+    PROBLEM_FILE_NAME,
+    InstallError,
+    NodeService,
+)
+from agent.installer.files import install_files, withdraw_other_files
+from agent.installer.packages import install_packages
+from agent.installer.renumber import GROUP, USER, finish_renumbering
+from agent.installer.tools import COMMAND_TIMEOUT_SECONDS, call_tool
+from agent.installer.units import (
+    CHECK_PATHS,
+    GUARD_DROP_IN,
+    UNIT_DIR,
+    ServiceUnits,
+    create_unit_accounts,
+    enable_units,
+    find_data_owner,
+    find_unit_problem,
+    get_drop_in_path,
+    load_service_units,
+    render_unit_files,
+)
+from agent.util.files import write_atomic
+
+ROOT = Path("/")
+PROBLEM_PATH = Path("/etc/bootstrap", PROBLEM_FILE_NAME)
+DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
+DISK_EXIT_REFUSED = 2
+OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/disk/owners.py writes these.
+
+
+def has_shared_disk() -> bool:
+    """Return whether this node mounts a shared disk while it is active."""
+    return Path(UNIT_DIR, "active.target.wants/active-disk.service").is_symlink()
+
+
+def validate_node(service: NodeService) -> None:
+    """Raise `InstallError` if the cluster lacks something that only its creation can provide."""
+    if service.directories and not has_shared_disk():
+        raise InstallError("`directories` needs a shared disk; add one as docs/disk.md describes")
+    if service.needs_port_80 and not Path("/etc/apache2-bootstrap").is_dir():
+        raise InstallError("the cluster was created without `cluster_port`, and needs port 80")
+
+
+def read_operator_files(service: NodeService) -> dict[str, bytes]:
+    """Return the content of the operator's files by their paths on the node."""
+    contents: dict[str, bytes] = {}
+    for directory, name in service.archives.items():
+        with zipfile.ZipFile(name) as archive:
+            contents |= {f"{directory}/{path}": archive.read(path) for path in archive.namelist()}
+    return contents | {path: Path(name).read_bytes() for path, name in service.files.items()}
+
+
+def read_disk_ids() -> dict[str, dict[str, int]]:
+    """Return the IDs of the users and groups that own files on the shared disk, by kind."""
+    disk_ids = {}
+    for kind, file_name in OWNER_LISTS.items():
+        text = call_tool(*DISK_PROGRAM, "print", file_name) if has_shared_disk() else ""
+        entries = re.findall(r"^(\d+) (\S+)$", text, re.MULTILINE)
+        disk_ids[kind] = {name: int(number) for number, name in entries}
+    return disk_ids
+
+
+def create_missing_directories(service: NodeService, units: ServiceUnits) -> None:
+    """Create the shared directories that no package has made, for the service's user."""
+    for directory in service.directories:
+        if Path(directory).exists():
+            continue
+        options = []
+        if owner := find_data_owner(units):
+            user, group = owner
+            group = group or call_tool("id", "--group", user).strip()
+            options = [f"--owner={user}", f"--group={group}", "--mode=750"]
+        # A power cut must not leave a directory that belongs to root.
+        staged = Path(directory).with_name(f".{Path(directory).name}.tmp")
+        call_tool("install", "--directory", *options, str(staged))
+        staged.rename(directory)
+
+
+def prepare_accounts_and_directories(service: NodeService) -> ServiceUnits:
+    """Create what the units need, give its owners their IDs, and return the units."""
+    units = load_service_units(service.units)
+    create_unit_accounts(units)
+    # If a unit is still missing, the operator's script may install it, with another user.
+    if not find_unit_problem(units):
+        create_missing_directories(service, units)
+    align_account_ids(ROOT, service.directories, read_disk_ids())
+    return units
+
+
+def run_operator_script(name: str) -> None:
+    """Run the first file of the `setup` setting. Like any setup script, it has no time limit."""
+    if exit_code := subprocess.call(["/bin/sh", "-c", '"./$1"', "sh", name]):
+        raise InstallError(f"{name} failed (exit code {exit_code})")
+
+
+def validate_check_command(check: str) -> None:
+    """Raise `InstallError` if the check begins with the name of a program that the node lacks."""
+    if match := re.match(r"[\w./+-]+(?=\s|$)", check):
+        try:
+            call_tool("/bin/sh", "-c", f"command -v {shlex.quote(match[0])}")
+        except InstallError:
+            raise InstallError(
+                f"the program {match[0]} does not exist; correct `check`, or add its package"
+            ) from None
+
+
+def bind_directory(directory: str) -> None:
+    """Make this node mount a directory from the shared disk whenever it is active."""
+    command = [*DISK_PROGRAM, "bind", directory]
+    result = subprocess.run(
+        command, stderr=subprocess.PIPE, text=True, timeout=COMMAND_TIMEOUT_SECONDS, check=False
+    )
+    print(result.stderr, end="")
+    if result.returncode == DISK_EXIT_REFUSED:  # disk.py words its refusals itself.
+        raise InstallError(result.stderr.strip().rpartition("\n")[2].removesuffix("."))
+    if result.returncode:
+        raise InstallError(f"`disk.py bind {directory}` failed")
+
+
+def update_apache(service: NodeService) -> None:
+    """Make the node's Apache load the service's modules and settings, or give up port 80."""
+    if service.needs_port_80:
+        call_tool("systemctl", "disable", "--now", "apache2.service")
+    elif service.uses_apache and "apache2.service" not in service.units:
+        call_tool("apache2ctl", "configtest")  # The heartbeats may depend on this Apache.
+        call_tool("systemctl", "enable", "apache2.service")
+        call_tool("systemctl", "restart", "apache2.service")
+
+
+def install_service(service: NodeService) -> None:
+    """Install the service. Raises `InstallError`, `OSError` or `subprocess.TimeoutExpired`."""
+    finish_renumbering(ROOT)
+    validate_node(service)
+    guards = {get_drop_in_path(unit): GUARD_DROP_IN.encode() for unit in service.units}
+    install_files(ROOT, guards)
+    call_tool("systemctl", "daemon-reload")
+    operator_files = read_operator_files(service)
+    with record_new_accounts(ROOT):
+        install_packages(ROOT, service.packages)
+        install_files(ROOT, operator_files)
+        # The script may write a file that an earlier version had in `files`.
+        withdraw_other_files(ROOT, {*operator_files, *guards, *CHECK_PATHS})
+        units = prepare_accounts_and_directories(service)
+        if service.script:
+            run_operator_script(service.script)
+            units = prepare_accounts_and_directories(service)
+    if problem := find_unit_problem(units):
+        raise InstallError(problem)
+    validate_check_command(service.check)
+    for directory in service.directories:
+        bind_directory(directory)
+    update_apache(service)
+    unit_files = render_unit_files(units, service.check, Path(CHECK_PROGRAM_NAME).read_bytes())
+    install_files(ROOT, unit_files | guards)
+    enable_units(units, has_check=bool(service.check))
+    install_files(ROOT, unit_files)
+    withdraw_other_files(ROOT, {*operator_files, *unit_files})
+    call_tool("systemctl", "daemon-reload")
+
+
+def main() -> None:
+    """Install the service, and leave the reason for a failure where the agent publishes it."""
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    service = NodeService(**json.loads(Path(DESCRIPTION_NAME).read_bytes()))
+    try:
+        install_service(service)
+    except (InstallError, OSError, subprocess.TimeoutExpired) as error:
+        print(f"The installation has failed: {error}.")
+        write_atomic(PROBLEM_PATH, f"{error}\n")
+        sys.exit(EXIT_EXPLAINED)
+    PROBLEM_PATH.unlink(missing_ok=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,189 @@
+"""Ties the units of the service to `active.target`, and adds the unit that checks the service."""
+
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.installer.description import CHECK_UNIT, InstallError
+from agent.installer.tools import call_tool
+
+UNIT_DIR = "/etc/systemd/system"
+CHECK_PROGRAM_PATH = "/usr/local/lib/active-passive/service-check.py"
+CHECK_TEXT_PATH = "/usr/local/lib/active-passive/check"
+CHECK_UNIT_PATH = f"{UNIT_DIR}/{CHECK_UNIT}"
+DROP_IN_NAME = "service-of-cluster.conf"
+CHECK_DROP_IN_PATH = f"{CHECK_UNIT_PATH}.d/{DROP_IN_NAME}"
+CHECK_PATHS = (CHECK_PROGRAM_PATH, CHECK_TEXT_PATH, CHECK_UNIT_PATH, CHECK_DROP_IN_PATH)
+UNIT_PROPERTIES = (
+    "Id,LoadState,FragmentPath,SourcePath,Type,RemainAfterExit,User,Group,DynamicUser,"
+    "Wants,ConsistsOf,Triggers"
+)
+
+TIE_DROP_IN = """\
+# The cluster has written this file, because `units` in cluster.toml lists the unit.
+[Unit]
+PartOf=active.target
+"""
+# generator.sh guards only enabled units, but a reboot during the installation would start any.
+GUARD_DROP_IN = TIE_DROP_IN + "ConditionPathExists=/run/bootstrap/starts\n"
+# By default, systemd would not notice that the daemon of an init script has ended.
+INIT_SCRIPT_DROP_IN = TIE_DROP_IN + "[Service]\nRemainAfterExit=no\n"
+
+# The check is part of the servers, so it stops and starts with them. The agent also takes the
+# failure of such a unit as a sign that they hang (agent/service/evaluate.py).
+CHECK_UNIT_TEMPLATE = """\
+[Unit]
+Description=Cluster: check that the service answers
+PartOf=active.target {servers}
+After={servers}
+
+[Service]
+ExecStartPre=/usr/bin/python3 -I {program} wait {check}
+ExecStart=/usr/bin/python3 -I {program} watch {check}
+Environment=HOME=/root
+"""
+# Each start of any server also starts the check, which would soon reach the cluster's usual limit.
+CHECK_DROP_IN = "[Unit]\nStartLimitIntervalSec=0\n"
+
+UnitProperties = dict[str, str]
+
+
+class ServiceUnits(NamedTuple):
+    """The units of the service, as systemd has loaded them."""
+
+    enabled: list[UnitProperties]
+    """The units that start when the node becomes active."""
+    wrapped: list[UnitProperties]
+    """The servers behind a wrapper, such as postgresql@15-main.service."""
+    triggered: list[UnitProperties]
+    """The services that a timer, path or socket starts."""
+
+    @property
+    def all(self) -> list[UnitProperties]:
+        """All of these units."""
+        return [*self.enabled, *self.wrapped, *self.triggered]
+
+    @property
+    def servers(self) -> list[str]:
+        """The names of the services that stay active for as long as the node is."""
+        return [
+            unit["Id"]
+            for unit in (*self.enabled, *self.wrapped)
+            if "Type" in unit and (unit["Type"] != "oneshot" or unit["RemainAfterExit"] == "yes")
+        ]
+
+
+def get_drop_in_path(unit: str) -> str:
+    """Return the path of the installer's drop-in for a unit."""
+    return f"{UNIT_DIR}/{unit}.d/{DROP_IN_NAME}"
+
+
+def show_unit_properties(names: Iterable[str]) -> list[UnitProperties]:
+    """Return the properties of each unit. An alias gives those of the unit that it stands for."""
+    units = []
+    for name in names:
+        output = call_tool("systemctl", "show", f"--property={UNIT_PROPERTIES}", "--", name)
+        units.append(dict(line.split("=", 1) for line in output.splitlines() if "=" in line))
+    return units
+
+
+def load_service_units(names: Collection[str]) -> ServiceUnits:
+    """Make systemd read the unit files, and return the named units with those that they start."""
+    call_tool("systemctl", "daemon-reload")
+    listed = show_unit_properties(names)
+    wrapped: set[str] = set()
+    triggered: set[str] = set()
+    jobs: set[str] = set()
+    for unit in listed:
+        triggered.update(unit.get("Triggers", "").split())
+        if unit["Id"].endswith((".timer", ".path")):
+            jobs.update(unit.get("Triggers", "").split())
+        if unit.get("Type") == "oneshot":
+            wrapped |= set(unit["Wants"].split()) & set(unit["ConsistsOf"].split())
+    return ServiceUnits(
+        # A job that is listed next to its timer would otherwise also run at every failover.
+        enabled=[unit for unit in listed if unit["Id"] not in jobs],
+        wrapped=show_unit_properties(sorted(wrapped - {CHECK_UNIT})),
+        triggered=show_unit_properties(sorted(triggered)),
+    )
+
+
+def find_unit_problem(units: ServiceUnits) -> str | None:
+    """Return why one of the units cannot run, or None."""
+    for unit in units.all:
+        name = unit["Id"]
+        if unit["LoadState"] == "not-found":
+            return (
+                f"the unit {name} does not exist; correct `units` or `packages`, or put a file of"
+                " that name next to cluster.toml"
+            )
+        if unit["LoadState"] == "masked":
+            return f"the unit {name} is masked; unmask it, or remove it from `units`"
+        if unit["LoadState"] != "loaded":
+            return f"the unit {name} has an invalid setting; see `systemctl status {name}`"
+    return None
+
+
+def render_unit_files(units: ServiceUnits, check: str, check_program: bytes) -> dict[str, bytes]:
+    """Return the drop-ins of the units and the files of the check, by path."""
+    texts = {}
+    for unit in units.enabled:
+        is_init_script = unit["SourcePath"].startswith("/etc/init.d/")
+        texts[get_drop_in_path(unit["Id"])] = INIT_SCRIPT_DROP_IN if is_init_script else TIE_DROP_IN
+    files = {}
+    if check:
+        files[CHECK_PROGRAM_PATH] = check_program
+        texts[CHECK_TEXT_PATH] = f"{check}\n"
+        texts[CHECK_DROP_IN_PATH] = CHECK_DROP_IN
+        texts[CHECK_UNIT_PATH] = CHECK_UNIT_TEMPLATE.format(
+            servers=" ".join(units.servers), program=CHECK_PROGRAM_PATH, check=CHECK_TEXT_PATH
+        )
+    return files | {path: text.encode() for path, text in texts.items()}
+
+
+def add_wants_link(wanted_by: str, unit: str, unit_file: str) -> None:
+    """Do what `systemctl add-wants` does, which refuses the generated unit of an init script."""
+    link = Path(UNIT_DIR, f"{wanted_by}.wants", unit)
+    if not link.is_symlink():
+        link.parent.mkdir(exist_ok=True)
+        link.symlink_to(unit_file)
+
+
+def enable_units(units: ServiceUnits, *, has_check: bool) -> None:
+    """Make the units start when the node becomes active. Raises `InstallError` or `OSError`."""
+    for unit in units.enabled:
+        if Path(UNIT_DIR, f"{unit['Id']}.d/bootstrap.conf").exists():
+            raise InstallError(
+                f"the cluster needs {unit['Id']} on all nodes; remove it from `units`"
+            )
+        add_wants_link("active.target", unit["Id"], unit["FragmentPath"])
+    if has_check:
+        for name in ("active.target", *units.servers):
+            add_wants_link(name, CHECK_UNIT, CHECK_UNIT_PATH)
+
+
+def create_unit_accounts(units: ServiceUnits) -> None:
+    """Create the users and groups that the operator's own unit files name, if they are missing."""
+    for unit in units.all:
+        if not unit["FragmentPath"].startswith(UNIT_DIR) or unit.get("DynamicUser") == "yes":
+            continue
+        for entry_type, key in (("u", "User"), ("g", "Group")):
+            name = unit.get(key, "")
+            if name and not name.isdecimal():
+                call_tool("systemd-sysusers", "--inline", f"{entry_type} {name} -")
+
+
+def find_data_owner(units: ServiceUnits) -> tuple[str, str] | None:
+    """Return the user and group of the first unit that names a user, or None if none does.
+
+    A job does not count beside a server, because a backup often runs as another user.
+    """
+    for unit in units.all:
+        if not unit.get("User") or (units.servers and unit["Id"] not in units.servers):
+            continue
+        if unit["DynamicUser"] == "yes":
+            raise InstallError(
+                f"{unit['Id']} has DynamicUser=yes, so it cannot own shared data; remove that line"
+            )
+        return unit["User"], unit["Group"]
+    return None

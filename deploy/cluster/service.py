@@ -1,0 +1,234 @@
+"""Parses and validates the `[service]` table of `cluster.toml`."""
+
+import re
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from difflib import get_close_matches
+from pathlib import Path, PurePosixPath
+from urllib.parse import urlsplit
+
+from agent.disk.path_rules import find_broken_path_rule
+from agent.installer.description import CHECK_UNIT, URL_PREFIXES
+from deploy import CommandError
+
+SERVICE_TABLE = "service"
+SERVICE_EXAMPLES = {
+    "packages": '["mariadb-server"]',
+    "units": '["mariadb"]',
+    "directories": '["/var/lib/mysql"]',
+    "check": '"mariadb-admin ping"',
+    "files": '{ "/etc/billing.conf" = "billing.conf" }',
+}
+"""The keys of the table, each with a valid value."""
+
+# apt reads a final hyphen as a request to remove the package.
+PACKAGE_PATTERN = re.compile(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")
+UNIT_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:\\-]*(@[A-Za-z0-9_.:\\-]+)?")
+UNIT_SUFFIXES = (".service", ".timer", ".socket", ".path", ".mount", ".automount")
+NODE_PATH_PATTERN = re.compile(r"(/[^/\x00-\x1f]+)+")
+
+
+@dataclass(frozen=True)
+class ConfigText:
+    """A settings file, in which errors can name the line of a value."""
+
+    path: Path
+    text: str
+
+    def find_line_number(self, key: str, value: str) -> int | None:
+        """Return the first line that has the value, from the key's line on, or else that line."""
+        key_pattern = re.compile(rf"""(^|[\[{{,.])\s*["']?{re.escape(key)}["']?\s*[=\].]""")
+        key_line = None
+        for number, line in enumerate(self.text.split("\n"), start=1):
+            if line.lstrip().startswith("#"):
+                continue
+            if key_line is None and key_pattern.search(line):
+                key_line = number
+            if key_line and (f'"{value}"' in line or f"'{value}'" in line):
+                return number
+        return key_line
+
+    def make_error(self, message: str, key: str, value: str = "\n") -> CommandError:
+        """Return an error that names the file, and the line of a key or of one of its values."""
+        number = self.find_line_number(key, value)
+        location = f"{self.path}, line {number}" if number else str(self.path)
+        return CommandError(f"{location}: {message}")
+
+
+@dataclass(frozen=True)
+class Service:
+    """The operator's description of the service."""
+
+    config: ConfigText
+    packages: tuple[str, ...]
+    units: tuple[str, ...]
+    """The names are complete, as in mariadb.service."""
+    directories: tuple[str, ...]
+    check: str
+    files: Mapping[str, str]
+    """The local file or directory for each path on the node."""
+
+    @property
+    def uses_apache(self) -> bool:
+        """Whether the Apache that every node has is meant to serve pages of the service."""
+        has_package = any("apache2" in name for name in self.packages)
+        has_file = any(path.startswith(("/etc/apache2/", "/var/www/html")) for path in self.files)
+        return has_package or has_file or "apache2.service" in self.units
+
+
+def validate_service_keys(
+    config: ConfigText, table: Mapping[str, object], setting_names: Collection[str]
+) -> None:
+    """Raise `CommandError` for an unknown key, or for a setting that is below `[service]`."""
+    files = table.get("files")
+    for name in (*table, *(files if isinstance(files, Mapping) else ())):
+        if name in setting_names:
+            raise config.make_error(
+                f"the setting {name} is below the [service] header, so it would belong to that"
+                " table. Move the line above [service].",
+                name,
+            )
+    for name in table:
+        if name in SERVICE_EXAMPLES:
+            continue
+        similar = get_close_matches(name, SERVICE_EXAMPLES, 1)
+        remedy = (
+            f"Its keys are {', '.join(SERVICE_EXAMPLES)}. Do anything else in a `setup` script."
+        )
+        if similar:
+            remedy = f"Did you mean {similar[0]}?"
+        raise config.make_error(f"[service] has no key {name!r}. {remedy}", name)
+
+
+def make_type_error(config: ConfigText, key: str, value: object) -> CommandError:
+    """Return the error for a value of the wrong type."""
+    return config.make_error(
+        f"{key} = {value!r} is invalid. Use a value like {SERVICE_EXAMPLES[key]}.", key
+    )
+
+
+def parse_string_list(config: ConfigText, table: Mapping[str, object], key: str) -> list[str]:
+    """Return the distinct strings of a list. A single string is accepted in place of a list."""
+    value = table.get(key, [])
+    items = [value] if isinstance(value, str) else value
+    if not isinstance(items, list) or not all(isinstance(item, str) for item in items):
+        raise make_type_error(config, key, value)
+    return list(dict.fromkeys(items))
+
+
+def parse_package(config: ConfigText, name: str) -> str:
+    """Return the name of a package if it is valid."""
+    if not PACKAGE_PATTERN.fullmatch(name):
+        raise config.make_error(
+            f"{name!r} is not the name of a package. List each name by itself and in lower case,"
+            ' as in ["slapd", "ldap-utils"].',
+            "packages",
+            name,
+        )
+    return name
+
+
+def parse_unit(config: ConfigText, name: str) -> str:
+    """Return the complete name of a unit, if the cluster can start and stop such a unit."""
+    stem = name.rpartition(".")[0] if name.endswith(UNIT_SUFFIXES) else name
+    unit = f"{name}.service" if stem == name else name
+    problem = None
+    if name.endswith((".target", ".slice")):
+        problem = "only groups other units. List those units instead"
+    elif not UNIT_PATTERN.fullmatch(stem):
+        problem = (
+            "is not the name of a unit. Use a name like mariadb, backup.timer or worker@1, without"
+            " a directory"
+        )
+    elif unit == CHECK_UNIT:
+        problem = "is the cluster's own unit for `check`. Remove it from the list"
+    if problem:
+        raise config.make_error(f"{name!r} {problem}.", "units", name)
+    return unit
+
+
+def parse_directories(config: ConfigText, names: list[str]) -> tuple[str, ...]:
+    """Return the directories without final slashes, if they can all be on the shared disk."""
+    directories: list[PurePosixPath] = []
+    for name in names:
+        directory = PurePosixPath(name)
+        problem = find_broken_path_rule(directory)
+        for other in directories:
+            if directory.is_relative_to(other) or other.is_relative_to(directory):
+                problem = f"{directory} overlaps with {other}. List only the outer directory"
+        if problem:
+            raise config.make_error(f"{problem}.", "directories", name)
+        directories.append(directory)
+    return tuple(map(str, directories))
+
+
+def find_url_port(check: str) -> int | None:
+    """Return the port that a check requests, or None if the check is not a valid URL."""
+    if not check.lower().startswith(URL_PREFIXES) or not re.fullmatch("[!-~]+", check):
+        return None
+    with suppress(ValueError):
+        url = urlsplit(check)
+        if url.hostname and url.username is None:
+            return url.port or (443 if url.scheme == "https" else 80)
+    return None
+
+
+def parse_check(config: ConfigText, value: object) -> str:
+    """Return the check, which is a shell command, a URL, or "" for none."""
+    if not isinstance(value, str) or "\0" in value:
+        raise make_type_error(config, "check", value)
+    check = value.strip()
+    # No program has a colon in its name, so this was meant as an address.
+    if re.match(r"[\w.-]+:", check) and not find_url_port(check):
+        raise config.make_error(
+            "check is neither a command nor a valid URL. Use a URL like"
+            ' "http://localhost:8080/health", without a login. For anything else, use a command'
+            " such as curl.",
+            "check",
+        )
+    return check
+
+
+def parse_files(config: ConfigText, value: object) -> dict[str, str]:
+    """Return the local file or directory for each path on the node."""
+    if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value.values()):
+        raise make_type_error(config, "files", value)
+    for target, source in value.items():
+        if not NODE_PATH_PATTERN.fullmatch(target.rstrip("/")) or ".." in target.split("/"):
+            raise config.make_error(
+                f"{target!r} is not an absolute path. Write the path on the node first, and your"
+                f" file second, as in {SERVICE_EXAMPLES['files']}.",
+                "files",
+                target,
+            )
+        if not source:
+            raise make_type_error(config, "files", value)
+    return dict(value)
+
+
+def parse_service(config: ConfigText, table: object, setting_names: Collection[str]) -> Service:
+    """Return the service that a `[service]` table describes, or raise `CommandError`."""
+    if not isinstance(table, Mapping):
+        raise config.make_error(
+            "service must be one table. Write the line [service], and its keys below it.",
+            SERVICE_TABLE,
+        )
+    validate_service_keys(config, table, setting_names)
+    packages = parse_string_list(config, table, "packages")
+    units = [parse_unit(config, name) for name in parse_string_list(config, table, "units")]
+    service = Service(
+        config=config,
+        packages=tuple(parse_package(config, name) for name in packages),
+        units=tuple(dict.fromkeys(units)),
+        directories=parse_directories(config, parse_string_list(config, table, "directories")),
+        check=parse_check(config, table.get("check", "")),
+        files=parse_files(config, table.get("files", {})),
+    )
+    if not service.units and not service.uses_apache:
+        raise config.make_error(
+            "[service] lists no units, so a package's server would run on all nodes at once. Add a"
+            f" line like units = {SERVICE_EXAMPLES['units']}.",
+            SERVICE_TABLE,
+        )
+    return service

@@ -1,0 +1,130 @@
+"""Assembles the files of the operator's application from `setup`, `secrets` and `[service]`.
+
+A `[service]` table becomes an ordinary application whose setup script is the installer in
+agent/installer/. So it is versioned, tried and rolled back like any other.
+"""
+
+import functools
+
+from agent.config.installed_secrets import SECRET_NAMES_FILE
+from agent.installer.description import (
+    CHECK_PROGRAM_NAME,
+    DESCRIPTION_NAME,
+    INSTALLER_NAME,
+    LISTEN_PREFIX,
+    NodeService,
+)
+from deploy import CommandError
+from deploy.cluster.ports import HTTP_PORT, Port, parse_port_range
+from deploy.cluster.secret_files import add_secret_names, read_secret_files
+from deploy.cluster.service import Service, find_url_port
+from deploy.cluster.settings import Settings
+from deploy.cluster.setup_files import SetupFiles, read_setup_files
+from deploy.release.application_files import VERSION_FILE_NAME
+from deploy.release.bundle import bundle_modules
+from deploy.release.service_files import ServiceFiles
+from deploy.util.checkout import CHECKOUT_DIR
+from deploy.util.files import expand_user_path, format_json
+
+GENERATED_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME, DESCRIPTION_NAME)
+WEB_PORTS = {Port("Tcp", HTTP_PORT), Port("Tcp", 443), Port("Udp", 443)}
+
+
+@functools.cache
+def build_program(entry_module: str) -> bytes:
+    """Return a module with all that it imports, as one executable file."""
+    return f"#!/usr/bin/python3 -I\n{bundle_modules(CHECKOUT_DIR, entry_module)}".encode()
+
+
+def list_given_ports(settings: Settings) -> list[list[Port]]:
+    """Return the ports of each entry in the `ports` setting, unless that has its default value."""
+    if "ports" not in settings.explicit_names:
+        return []
+    return [parse_port_range(text) for text in settings.ports]
+
+
+def choose_check(service: Service, settings: Settings) -> str:
+    """Return the service's check. Without one, its first own TCP port must be listening."""
+    if service.check or not service.units:
+        return service.check
+    for first, *others in list_given_ports(settings):
+        if not others and first.protocol == "Tcp" and first.number != settings.cluster_port:
+            return f"{LISTEN_PREFIX}{first.number}"
+    return ""
+
+
+def needs_port_80(service: Service, settings: Settings) -> bool:
+    """Return whether a web server of the service's own, and not the node's Apache, has port 80."""
+    if service.uses_apache:
+        return False
+    ports = {port for entry in list_given_ports(settings) for port in entry}
+    if find_url_port(service.check) == HTTP_PORT:
+        return True
+    # Beside other ports, 80 may be listed for the status page that the cluster serves there.
+    is_ambiguous = settings.cluster_port == HTTP_PORT and not ports <= WEB_PORTS
+    return Port("Tcp", HTTP_PORT) in ports and not is_ambiguous
+
+
+def validate_service_settings(service: Service, settings: Settings) -> None:
+    """Raise `CommandError` if the service needs something that the other settings do not give."""
+    if service.directories and not settings.disk_gib:
+        raise service.config.make_error(
+            "`directories` needs a shared disk. Add a line like disk_gib = 64 above [service].",
+            "directories",
+        )
+    wants_port = needs_port_80(service, settings) or "apache2.service" in service.units
+    if wants_port and settings.cluster_port == HTTP_PORT:
+        raise service.config.make_error(
+            "the service needs port 80, where every node runs Apache for the cluster. Add the line"
+            " cluster_port = 8001 above [service]. If that Apache is to serve your pages, add"
+            " apache2 to `packages`, and not to `units`.",
+            "ports" if "ports" in settings.explicit_names else "service",
+        )
+
+
+def read_service_setup_files(settings: Settings) -> tuple[dict[str, bytes], str]:
+    """Return the `setup` files that accompany a service, and the name of the script or ""."""
+    paths = sorted(
+        settings.setup, key=lambda path: expand_user_path(path).name == VERSION_FILE_NAME
+    )
+    has_script = bool(paths) and expand_user_path(paths[0]).name != VERSION_FILE_NAME
+    setup = read_setup_files(paths, has_script=has_script)
+    if clashes := setup.keys() & GENERATED_NAMES:
+        raise CommandError(
+            f"The file name {min(clashes)} is reserved for [service]. Rename that file in the"
+            " `setup` setting."
+        )
+    return setup, next(iter(setup)) if has_script else ""
+
+
+def build_service_files(service: Service, settings: Settings) -> SetupFiles:
+    """Return the installer, followed by all files that it needs to install the service."""
+    validate_service_settings(service, settings)
+    setup, script = read_service_setup_files(settings)
+    secrets = {name: text for name, text in read_secret_files(settings.secrets).items() if text}
+    files = ServiceFiles(service, settings, secrets, {*setup, *GENERATED_NAMES, SECRET_NAMES_FILE})
+    description = NodeService(
+        packages=list(service.packages),
+        units=list(service.units),
+        directories=list(service.directories),
+        check=choose_check(service, settings),
+        files=files.files,
+        archives=files.archives,
+        script=script,
+        uses_apache=service.uses_apache,
+        needs_port_80=needs_port_80(service, settings),
+    )
+    return {
+        INSTALLER_NAME: build_program("agent/installer/installer.py"),
+        CHECK_PROGRAM_NAME: build_program("agent/installer/check.py"),
+        DESCRIPTION_NAME: format_json(description._asdict()).encode(),
+        **files.contents,
+        **setup,
+    }
+
+
+def build_application_files(settings: Settings) -> SetupFiles:
+    """Return the application's files by name, the setup script first. Raises `CommandError`."""
+    if settings.service:
+        return add_secret_names(build_service_files(settings.service, settings), settings.secrets)
+    return add_secret_names(read_setup_files(settings.setup), settings.secrets)

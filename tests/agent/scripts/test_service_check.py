@@ -1,0 +1,102 @@
+"""Test the program that checks a `[service]`, with real processes and servers."""
+
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from deploy.release.application import build_program
+
+PATIENT_SECONDS = 30
+IMPATIENT_SECONDS = 0.5
+
+
+@pytest.fixture
+def run_check(tmp_path):
+    """Return a function that runs the bundled program, with another interval between checks."""
+    source = build_program("agent/installer/check.py").decode()
+    interval = "CHECK_INTERVAL_SECONDS = 5.0"
+    assert interval in source
+
+    def run(mode, check, seconds=IMPATIENT_SECONDS):
+        (tmp_path / "check").write_text(check)
+        program = tmp_path / "check.py"
+        program.write_text(source.replace(interval, f"CHECK_INTERVAL_SECONDS = {seconds}"))
+        command = [sys.executable, "-I", program, mode, "check"]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    return run
+
+
+@contextmanager
+def serve_responses(*responses):
+    """Answer each connection with the next response, and yield the port and the requests.
+
+    The response None sends a header that never ends.
+    """
+    requests = []
+
+    def serve():
+        with suppress(OSError):
+            for response in responses:
+                connection, _ = server.accept()
+                with connection, suppress(OSError):
+                    requests.append(connection.recv(4096).partition(b"\r\n")[0].decode())
+                    connection.sendall(b"HTTP/1.0 " + (response or b"200 OK\r\nX: "))
+                    while response is None and not done.wait(0.05):
+                        connection.sendall(b"x")
+
+    done = threading.Event()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=serve, daemon=True).start()
+        yield server.getsockname()[1], requests
+        done.set()
+
+
+def test_only_three_failures_in_a_row_end_the_watch(run_check, tmp_path):
+    check = "echo >> runs; case $(wc -l < runs) in 3) exit 0 ;; *) exit 1 ;; esac"
+    assert run_check("watch", check).returncode == 1
+    assert (tmp_path / "runs").read_text().count("\n") == 6
+
+
+def test_wait_ends_at_first_success(run_check, tmp_path):
+    check = "echo >> runs; [ $(wc -l < runs) = 2 ]"
+    assert run_check("wait", check, PATIENT_SECONDS).returncode == 0
+    assert (tmp_path / "runs").read_text().count("\n") == 2
+
+
+def test_hanging_check_is_killed_with_children_that_have_left_its_session(run_check, tmp_path):
+    child = "trap '' TERM; echo \\$\\$ >> children; exec sleep 100"
+    assert run_check("watch", f'(setsid sh -c "{child}" &); sh -c "{child}"').returncode == 1
+    children = (tmp_path / "children").read_text().split()
+    assert children
+    assert not [pid for pid in children if Path("/proc", pid).exists()]
+
+
+def test_url_succeeds_with_redirect_that_is_not_followed(run_check):
+    responses = (b"503 Starting\r\n\r\n", b"302 Found\r\nLocation: /login\r\n\r\n")
+    with serve_responses(*responses) as (port, requests):
+        result = run_check("wait", f"http://127.0.0.1:{port}/health?deep=1", PATIENT_SECONDS)
+    assert result.returncode == 0
+    assert requests == ["GET /health?deep=1 HTTP/1.1"] * 2
+
+
+def test_url_fails_with_error_status_garbage_or_endless_response(run_check):
+    with serve_responses(b"404 Not Found\r\n\r\n", b"garbage\r\n", None) as (port, _):
+        result = run_check("watch", f"http://127.0.0.1:{port}")
+    assert result.returncode == 1
+    assert "Traceback" not in result.stderr
+    assert result.stdout.count("\n") == 3
+
+
+def test_port_counts_only_while_it_is_listening(run_check):
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        check = f"listen:{server.getsockname()[1]}"
+        assert run_check("watch", check, 0.01).returncode == 1
+        server.listen()
+        assert run_check("wait", check).returncode == 0
