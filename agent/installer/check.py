@@ -1,7 +1,7 @@
 """Checks that the service answers. service-check.service runs this program on the active node.
 
 Usage:
-    service-check.py wait FILE     Wait for the first success. The agent limits the time.
+    service-check.py wait FILE     Wait for the first success. The unit limits the time.
     service-check.py watch FILE    Fail as soon as three checks in a row have failed.
 
 FILE contains the check: a shell command, an http(s) URL, or "listen:PORT".

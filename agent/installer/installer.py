@@ -95,12 +95,12 @@ def create_missing_directories(service: NodeService, units: ServiceUnits) -> Non
         staged.rename(directory)
 
 
-def prepare_accounts_and_directories(service: NodeService) -> ServiceUnits:
+def prepare_accounts_and_directories(service: NodeService, *, is_final: bool) -> ServiceUnits:
     """Create what the units need, give its owners their IDs, and return the units."""
     units = load_service_units(service.units)
     create_unit_accounts(units)
-    # If a unit is still missing, the operator's script may install it, with another user.
-    if not find_unit_problem(units):
+    # The service's user is unknown as long as the operator's script may yet install a unit.
+    if not find_unit_problem(units) and (service.units or is_final):
         create_missing_directories(service, units)
     align_account_ids(ROOT, service.directories, read_disk_ids())
     return units
@@ -159,17 +159,17 @@ def install_service(service: NodeService) -> None:
         install_files(ROOT, operator_files)
         # The script may write a file that an earlier version had in `files`.
         withdraw_other_files(ROOT, {*operator_files, *guards, *CHECK_PATHS})
-        units = prepare_accounts_and_directories(service)
         if service.script:
+            prepare_accounts_and_directories(service, is_final=False)
             run_operator_script(service.script)
-            units = prepare_accounts_and_directories(service)
+        units = prepare_accounts_and_directories(service, is_final=True)
     if problem := find_unit_problem(units):
         raise InstallError(problem)
     validate_check_command(service.check)
     for directory in service.directories:
         bind_directory(directory)
     update_apache(service)
-    unit_files = render_unit_files(units, service.check, Path(CHECK_PROGRAM_NAME).read_bytes())
+    unit_files = render_unit_files(units, service, Path(CHECK_PROGRAM_NAME).read_bytes())
     install_files(ROOT, unit_files | guards)
     enable_units(units, has_check=bool(service.check))
     install_files(ROOT, unit_files)

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.installer.description import CHECK_UNIT, InstallError
+from agent.installer.description import CHECK_UNIT, InstallError, NodeService
 from agent.installer.tools import call_tool
 
 UNIT_DIR = "/etc/systemd/system"
@@ -40,6 +40,8 @@ After={servers}
 [Service]
 ExecStartPre=/usr/bin/python3 -I {program} wait {check}
 ExecStart=/usr/bin/python3 -I {program} watch {check}
+# The agent would allow a new version ten minutes. That is for migrations, not for a wrong check.
+TimeoutStartSec={start_seconds}
 Environment=HOME=/root
 """
 # Each start of any server also starts the check, which would soon reach the cluster's usual limit.
@@ -124,19 +126,24 @@ def find_unit_problem(units: ServiceUnits) -> str | None:
     return None
 
 
-def render_unit_files(units: ServiceUnits, check: str, check_program: bytes) -> dict[str, bytes]:
+def render_unit_files(
+    units: ServiceUnits, service: NodeService, check_program: bytes
+) -> dict[str, bytes]:
     """Return the drop-ins of the units and the files of the check, by path."""
     texts = {}
     for unit in units.enabled:
         is_init_script = unit["SourcePath"].startswith("/etc/init.d/")
         texts[get_drop_in_path(unit["Id"])] = INIT_SCRIPT_DROP_IN if is_init_script else TIE_DROP_IN
     files = {}
-    if check:
+    if service.check:
         files[CHECK_PROGRAM_PATH] = check_program
-        texts[CHECK_TEXT_PATH] = f"{check}\n"
+        texts[CHECK_TEXT_PATH] = f"{service.check}\n"
         texts[CHECK_DROP_IN_PATH] = CHECK_DROP_IN
         texts[CHECK_UNIT_PATH] = CHECK_UNIT_TEMPLATE.format(
-            servers=" ".join(units.servers), program=CHECK_PROGRAM_PATH, check=CHECK_TEXT_PATH
+            servers=" ".join(units.servers),
+            program=CHECK_PROGRAM_PATH,
+            check=CHECK_TEXT_PATH,
+            start_seconds=service.start_seconds,
         )
     return files | {path: text.encode() for path, text in texts.items()}
 

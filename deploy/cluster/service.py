@@ -217,7 +217,7 @@ def parse_service(config: ConfigText, table: object, setting_names: Collection[s
     validate_service_keys(config, table, setting_names)
     packages = parse_string_list(config, table, "packages")
     units = [parse_unit(config, name) for name in parse_string_list(config, table, "units")]
-    service = Service(
+    return Service(
         config=config,
         packages=tuple(parse_package(config, name) for name in packages),
         units=tuple(dict.fromkeys(units)),
@@ -225,10 +225,3 @@ def parse_service(config: ConfigText, table: object, setting_names: Collection[s
         check=parse_check(config, table.get("check", "")),
         files=parse_files(config, table.get("files", {})),
     )
-    if not service.units and not service.uses_apache:
-        raise config.make_error(
-            "[service] lists no units, so a package's server would run on all nodes at once. Add a"
-            f" line like units = {SERVICE_EXAMPLES['units']}.",
-            SERVICE_TABLE,
-        )
-    return service

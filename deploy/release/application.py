@@ -17,7 +17,7 @@ from agent.installer.description import (
 from deploy import CommandError
 from deploy.cluster.ports import HTTP_PORT, Port, parse_port_range
 from deploy.cluster.secret_files import add_secret_names, read_secret_files
-from deploy.cluster.service import Service, find_url_port
+from deploy.cluster.service import SERVICE_TABLE, Service, find_url_port
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, read_setup_files
 from deploy.release.application_files import VERSION_FILE_NAME
@@ -67,6 +67,14 @@ def needs_port_80(service: Service, settings: Settings) -> bool:
 
 def validate_service_settings(service: Service, settings: Settings) -> None:
     """Raise `CommandError` if the service needs something that the other settings do not give."""
+    # A setup script may enable units by itself, but the installer then knows nothing of them.
+    is_left_to_script = settings.setup and not service.packages and not service.check
+    if not service.units and not service.uses_apache and not is_left_to_script:
+        raise service.config.make_error(
+            "[service] does not say which units may run only on the active node. Add a line like"
+            ' units = ["mariadb"].',
+            SERVICE_TABLE,
+        )
     if service.directories and not settings.disk_gib:
         raise service.config.make_error(
             "`directories` needs a shared disk. Add a line like disk_gib = 64 above [service].",
@@ -78,7 +86,7 @@ def validate_service_settings(service: Service, settings: Settings) -> None:
             "the service needs port 80, where every node runs Apache for the cluster. Add the line"
             " cluster_port = 8001 above [service]. If that Apache is to serve your pages, add"
             " apache2 to `packages`, and not to `units`.",
-            "ports" if "ports" in settings.explicit_names else "service",
+            "ports" if "ports" in settings.explicit_names else SERVICE_TABLE,
         )
 
 
@@ -108,6 +116,7 @@ def build_service_files(service: Service, settings: Settings) -> SetupFiles:
         units=list(service.units),
         directories=list(service.directories),
         check=choose_check(service, settings),
+        start_seconds=settings.start_seconds,
         files=files.files,
         archives=files.archives,
         script=script,

@@ -24,6 +24,7 @@ UNIX_ZIP_SYSTEM = 3
 
 SHARED_DISK_MOUNT_POINT = "/srv/active"
 TEMPORARY_TREES = ("/dev", "/proc", "/run", "/sys", "/tmp")  # noqa: S108
+HEALTH_CHECKS_DIR = "/etc/bootstrap/health.d"
 CLUSTER_TREES = (
     "/etc/apache2-bootstrap",
     "/etc/bootstrap",
@@ -165,7 +166,8 @@ class ServiceFiles:
                 )
         if any(map(target.is_relative_to, TEMPORARY_TREES)):
             raise CommandError(f"{target} would be gone after a reboot. Choose another path.")
-        if any(map(target.is_relative_to, self.cluster_paths)):
+        is_health_check = str(target.parent) == HEALTH_CHECKS_DIR
+        if any(map(target.is_relative_to, self.cluster_paths)) and not is_health_check:
             raise CommandError(f"{target} belongs to the cluster. Choose another path.")
 
     def store(self, name: str, content: bytes) -> str:

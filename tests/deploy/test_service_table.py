@@ -157,6 +157,14 @@ def test_pages_in_the_nodes_apache_need_neither_units_nor_cluster_port(config):
     assert not description["needs_port_80"]
 
 
+def test_hand_written_service_may_list_only_directories_and_health_checks(config):
+    config.with_name("a.sh").write_text("#!/bin/sh\n")
+    table = 'directories = "/var/lib/a"\nfiles = { "/etc/bootstrap/health.d/a.sh" = "a.sh" }'
+    description = describe(config, f'setup = "a.sh"\ndisk_gib = 1\n[service]\n{table}')
+    assert description["directories"] == ["/var/lib/a"]
+    assert description["files"] == {"/etc/bootstrap/health.d/a.sh": "2-a.sh"}
+
+
 def test_unit_files_of_templates_and_jobs_are_found_by_name(config):
     names = ["backup.service", "backup.timer", "worker@.service"]
     for name in (*names, "unlisted.service"):

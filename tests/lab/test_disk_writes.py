@@ -18,7 +18,6 @@ from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.disk import SHARED_DIR
 from deploy.lab.node import build_exec_command, get_container
 from deploy.lab.state import require_lab
-from deploy.lab.variants.old_release import extract_commit
 from deploy.status.fetch import fetch_url
 from tests.agent.support.disk_nodes import KILL_AT_STEP_SCRIPT
 from tests.lab.support.cluster import CHECKOUT, repeat_in_background, run_cli
@@ -35,7 +34,7 @@ from tests.lab.support.disk_lab import (
 )
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.os_updates import offer_updates, wait_for_patch_steps
-from tests.lab.support.upgrades import publish_from
+from tests.lab.support.upgrades import extract_release_with_lab, publish_from
 
 pytestmark = pytest.mark.long
 
@@ -162,8 +161,7 @@ def test_writer_in_apache_loses_nothing_in_planned_moves(tmp_path):
 @with_no_lab
 def test_cluster_without_covers_upgrades_and_goes_back_without_losing_data(tmp_path):
     old = tmp_path / "old"
-    old.mkdir()
-    extract_commit(RELEASE_WITHOUT_COVERS, old)
+    extract_release_with_lab(RELEASE_WITHOUT_COVERS, old)
 
     def publish(checkout, has_covers):
         publish_from(checkout)

@@ -1,5 +1,6 @@
 """Create nodes from old releases, and publish new agents to them."""
 
+import shutil
 import subprocess
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
+from deploy.lab.variants.old_release import extract_commit
 from deploy.release.edit import build_agent
 from tests.lab.support.cluster import (
     CHECKOUT,
@@ -35,6 +37,13 @@ def with_old_nodes(*origins):
     specs = [make_lab_spec(6, demo=True, suite=suite, commit=commit) for suite, commit in origins]
     labs = [specs[0], *(pytest.param(spec, marks=pytest.mark.long) for spec in specs[1:])]
     return pytest.mark.parametrize("machine", labs, indirect=True, ids=map("-".join, origins))
+
+
+def extract_release_with_lab(commit, directory):
+    """Extract a release whose `lab up` uses the cached images, because tests cannot build any."""
+    directory.mkdir()
+    extract_commit(commit, directory)
+    shutil.copy(CHECKOUT / "deploy/lab/rootfs.py", directory / "deploy/lab")
 
 
 def publish_from(checkout):
