@@ -21,18 +21,22 @@ from agent.installer.description import (
     InstallError,
     NodeService,
 )
+from agent.installer.directories import (
+    bind_directory,
+    create_missing_directories,
+    has_shared_disk,
+    read_disk_ids,
+)
 from agent.installer.files import install_files, withdraw_other_files
 from agent.installer.packages import install_packages
-from agent.installer.renumber import GROUP, USER, finish_renumbering
-from agent.installer.tools import COMMAND_TIMEOUT_SECONDS, call_tool
+from agent.installer.renumber import finish_renumbering
+from agent.installer.tools import call_tool
 from agent.installer.units import (
     CHECK_PATHS,
     GUARD_DROP_IN,
-    UNIT_DIR,
     ServiceUnits,
     create_unit_accounts,
     enable_units,
-    find_data_owner,
     find_unit_problem,
     get_drop_in_path,
     load_service_units,
@@ -42,14 +46,6 @@ from agent.util.files import write_atomic
 
 ROOT = Path("/")
 PROBLEM_PATH = Path("/etc/bootstrap", PROBLEM_FILE_NAME)
-DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
-DISK_EXIT_REFUSED = 2
-OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/disk/owners.py writes these.
-
-
-def has_shared_disk() -> bool:
-    """Return whether this node mounts a shared disk while it is active."""
-    return Path(UNIT_DIR, "active.target.wants/active-disk.service").is_symlink()
 
 
 def validate_node(service: NodeService) -> None:
@@ -67,32 +63,6 @@ def read_operator_files(service: NodeService) -> dict[str, bytes]:
         with zipfile.ZipFile(name) as archive:
             contents |= {f"{directory}/{path}": archive.read(path) for path in archive.namelist()}
     return contents | {path: Path(name).read_bytes() for path, name in service.files.items()}
-
-
-def read_disk_ids() -> dict[str, dict[str, int]]:
-    """Return the IDs of the users and groups that own files on the shared disk, by kind."""
-    disk_ids = {}
-    for kind, file_name in OWNER_LISTS.items():
-        text = call_tool(*DISK_PROGRAM, "print", file_name) if has_shared_disk() else ""
-        entries = re.findall(r"^(\d+) (\S+)$", text, re.MULTILINE)
-        disk_ids[kind] = {name: int(number) for number, name in entries}
-    return disk_ids
-
-
-def create_missing_directories(service: NodeService, units: ServiceUnits) -> None:
-    """Create the shared directories that no package has made, for the service's user."""
-    for directory in service.directories:
-        if Path(directory).exists():
-            continue
-        options = []
-        if owner := find_data_owner(units):
-            user, group = owner
-            group = group or call_tool("id", "--group", user).strip()
-            options = [f"--owner={user}", f"--group={group}", "--mode=750"]
-        # A power cut must not leave a directory that belongs to root.
-        staged = Path(directory).with_name(f".{Path(directory).name}.tmp")
-        call_tool("install", "--directory", *options, str(staged))
-        staged.rename(directory)
 
 
 def prepare_accounts_and_directories(service: NodeService, *, is_final: bool) -> ServiceUnits:
@@ -116,24 +86,11 @@ def validate_check_command(check: str) -> None:
     """Raise `InstallError` if the check begins with the name of a program that the node lacks."""
     if match := re.match(r"[\w./+-]+(?=\s|$)", check):
         try:
-            call_tool("/bin/sh", "-c", f"command -v {shlex.quote(match[0])}")
+            call_tool("/bin/sh", "-c", f"cd / && command -v {shlex.quote(match[0])}")
         except InstallError:
             raise InstallError(
                 f"the program {match[0]} does not exist; correct `check`, or add its package"
             ) from None
-
-
-def bind_directory(directory: str) -> None:
-    """Make this node mount a directory from the shared disk whenever it is active."""
-    command = [*DISK_PROGRAM, "bind", directory]
-    result = subprocess.run(
-        command, stderr=subprocess.PIPE, text=True, timeout=COMMAND_TIMEOUT_SECONDS, check=False
-    )
-    print(result.stderr, end="")
-    if result.returncode == DISK_EXIT_REFUSED:  # disk.py words its refusals itself.
-        raise InstallError(result.stderr.strip().rpartition("\n")[2].removesuffix("."))
-    if result.returncode:
-        raise InstallError(f"`disk.py bind {directory}` failed")
 
 
 def update_apache(service: NodeService) -> None:

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from agent.installer.description import InstallError
+from agent.installer.directories import find_intended_directory
 from agent.installer.files import install_files, withdraw_other_files
 from agent.installer.packages import APT_VARIABLES, START_POLICY_PATH, forbid_service_starts
 
@@ -70,6 +71,17 @@ def test_directory_is_not_replaced_by_file(tmp_path, config):
     config.mkdir()
     with pytest.raises(InstallError, match=CONFIG):
         install_files(tmp_path, {CONFIG: b"one"})
+
+
+@pytest.mark.parametrize(
+    ("name", "is_typo"), [("postgres", True), ("PostgreSQL", True), ("postfix", False)]
+)
+def test_mistyped_data_directory_is_recognized_unless_both_are_shared(tmp_path, name, is_typo):
+    data = tmp_path / "postgresql"
+    data.mkdir()
+    os.chown(data, os.getuid() or 104, -1)
+    assert find_intended_directory(tmp_path / name, ()) == (data if is_typo else None)
+    assert find_intended_directory(tmp_path / name, [str(data)]) is None
 
 
 @pytest.mark.parametrize("own_exit_code", [None, 104])
