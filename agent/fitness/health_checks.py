@@ -13,6 +13,7 @@ from agent.config.settings import AgentSettings
 from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
 from agent.fitness.compat_0_2 import remove_check_output
 from agent.protocol.context import ClusterContext
+from agent.protocol.health_messages import HEALTH_FAILURE_TEMPLATE, HEALTH_TIMEOUT_TEMPLATE
 from agent.runtime.feature import FitnessCheck
 from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.clocks import read_boot_clock
@@ -71,13 +72,12 @@ def parse_health_failure(failure: str) -> Reason:
 
     The record reads "NAME failed (exit code N)", or "NAME failed (no end in N s)" for a timeout.
     """
-    summary = remove_check_output(failure)
-    check_name, _, detail = summary.partition(" failed")
+    check_name, _, detail = remove_check_output(failure).partition(" failed")
     timeout = re.fullmatch(r" \(no end in (\d+) s\)", detail)
     if timeout:
-        message = f"the health check {check_name} timed out after {timeout[1]} s"
+        message = HEALTH_TIMEOUT_TEMPLATE.format(check_name, timeout[1])
     else:
-        message = f"the health check {summary}"
+        message = HEALTH_FAILURE_TEMPLATE.format(check_name, detail)
     return Reason("health_check_failed", message, check=check_name)
 
 

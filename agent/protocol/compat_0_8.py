@@ -6,12 +6,13 @@ whether the updates caused it. Agents up to 0.9.0 compare the message, so it mus
 
 import re
 
+from agent.protocol.health_messages import HEALTH_FAILURE_TEMPLATE, HEALTH_TIMEOUT_TEMPLATE
 from agent.util.json_codec import JsonConversion
 from agent.util.reason import Reason, parse_reason
 
 HEALTH_FAILURE_WORDINGS = (
-    ("the health check {} timed out after {} s", "its health check {} failed (no end in {} s)"),
-    ("the health check {} failed{}", "its health check {} failed{}"),
+    (HEALTH_TIMEOUT_TEMPLATE, "its health check {} failed (no end in {} s)"),
+    (HEALTH_FAILURE_TEMPLATE, "its health check {} failed{}"),
 )
 """Pairs of a message for people and its wire form. The wire forms are protocol constants."""
 

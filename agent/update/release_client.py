@@ -48,6 +48,7 @@ from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, format_reason
 
 SELF_CHECK_PASSED_MESSAGE = "self-check passed"
+UNTRUSTED_RELEASE_MESSAGE = "the release is not signed by a trusted key"
 # The ETag is ignored after this time, because the response may not have come from the web site.
 RELEASE_REFETCH_SECONDS = 600.0
 UNSIGNED_AGENT_WARNING = (
@@ -261,7 +262,7 @@ class ReleaseClient(NamedTuple):
             if comment and comment[1]:
                 return comment[1]
             return output.rpartition(" ")[2]
-        raise ConfigError("the release is not signed by a trusted key.")
+        raise ConfigError(f"{UNTRUSTED_RELEASE_MESSAGE}.")
 
     def read_trusted_signers(self, latest_json: bytes, current: Release | None) -> str:
         """Return the `allowed_signers` lines of the keys that may sign the next release.
