@@ -2,6 +2,7 @@
 
 from agent.update.render_files import render_node_files
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods
 
 
@@ -19,7 +20,7 @@ def test_passive_node_warns_until_apache_configuration_is_repaired(world):
     world.set_peer_active("node2")
     write_program(world.bin_dir / "apache2ctl", "echo secret; exit 1")
     status = run_until_warning_changes(world, "")
-    assert "Apache would fail to restart" in status["warning"]
+    assert list(read_warnings(world)) == ["apache_cannot_restart"]
     assert "apache2ctl configtest" in status["warning"]
     assert "secret" not in status["warning"]
     assert not status["unfit"]

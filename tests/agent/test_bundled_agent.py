@@ -5,7 +5,6 @@ import subprocess
 import sys
 
 from tests.agent.support.loader import SOURCE
-from tests.agent.support.world import ACTIVE_REASON
 
 
 def test_agent_runs_from_source_text_without_file_path(open_node):
@@ -14,7 +13,7 @@ def test_agent_runs_from_source_text_without_file_path(open_node):
     result = subprocess.run(
         [sys.executable, "-"], input=run_it, capture_output=True, text=True, check=True
     )
-    assert result.stdout == f"active: {ACTIVE_REASON}\n"
+    assert result.stdout == f"{world.format_role_line()}\n"
     assert result.stderr == ""
     assert world.is_active
 

@@ -9,6 +9,7 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.support.http_server import Page
+from tests.support.messages import assert_names
 
 
 @pytest.fixture
@@ -29,23 +30,17 @@ def test_check_command_reports_invalid_setting(node):
     result = node.run("check")
     assert result.code == 2
     assert node.is_active
-    assert result.errors.endswith(
-        "loader.conf: health_seconds = soon is not valid. Use a number from 1 to 60.\n"
-    )
+    assert_names(result.errors, "loader.conf", "health_seconds = soon", "60")
 
 
 def test_check_command_diagnoses_why_node_has_no_quorum(node):
     for peer in node.peers:
         node.set_peer_active(peer, acked_ms={})
-    assert (
-        "the agent has not sent a heartbeat recently and may not be running; run `sudo journalctl"
-        in node.run("check").errors
-    )
+    assert "`sudo journalctl" in node.run("check").errors
     (node.paths.config_dir / "cluster.key").write_text("ab" * 32)
     result = node.run("check")
     assert result.code == 2
-    reason = "the peer's heartbeat is not signed with this cluster's key"
-    assert f"too few peers are reachable (node2: {reason}; node3: {reason})" in result.errors
+    assert_names(result.errors, "node2: ", "node3: ", "cluster's")
 
 
 def fill_disks():
@@ -79,8 +74,7 @@ def test_check_command_reports_unsafe_docker_restart_policy(node, unit, policy, 
     (directory / "docker-compose.yml").write_text(f'services:\n  shop:\n    restart: "{policy}"\n')
     result = node.run("check")
     assert result.code == code
-    message = "Docker would restart the container of shop.service after a crash"
-    assert (message in result.errors) == bool(code)
+    assert ("shop.service" in result.errors and '`restart: "no"`' in result.errors) == bool(code)
 
 
 def test_check_command_fails_once_an_installed_file_is_modified(node):
@@ -106,15 +100,14 @@ def test_check_command_fails_if_unit_has_part_of_but_no_wanted_by(node):
     edited.write_text("[Unit]\nPartOf=active.target\n")
     result = node.run("check")
     assert result.code == 2
-    assert result.errors.endswith("run `systemctl add-wants active.target billing.service`\n")
+    assert "`systemctl add-wants active.target billing.service`" in result.errors
     node.join_unit("billing.service")
     assert "billing" not in node.run("check").errors
 
 
 def test_check_command_lists_dependencies_that_run_only_on_active_node(node):
     node.paths.managed_units.write_text("shop.service\nworker.service shop.service\n")
-    message = "worker.service runs only on the active node, because shop.service pulls it in."
-    assert message in node.run("check").journal.splitlines()
+    assert_names(node.run("check").journal, "worker.service", "shop.service")
 
 
 def test_check_command_fails_if_apache_would_run_only_on_active_node(node):
@@ -127,9 +120,8 @@ def test_check_command_fails_if_apache_would_run_only_on_active_node(node):
         **{"DropInPaths": str(drop_in), "WantedBy": "active.target"}
     }
     result = node.run("check")
-    reason = "apache2.service keeps running on passive nodes, because the cluster needs the unit"
     assert result.code == 2
-    assert result.errors.startswith(f"loader.py: {reason}; ")
+    assert result.errors.startswith("loader.py: apache2.service ")
     assert result.errors.count("\n") == 1
 
 
@@ -146,21 +138,17 @@ def test_check_command_reports_all_problems_at_once(node):
     assert result.code == 2
     assert node.snapshot_files() == before
     lines = result.errors.splitlines()
-    for wrong, line in zip(
-        (
-            "the node has no quorum, because too few peers are reachable"
-            " (node2: HTTP status 403; node3: HTTP status 403)",
-            "the service failed: writer.service",
-            "the health check disk failed (exit code 3)",
-            "Apache would keep passing the health probe",
-            "Apache would fail to restart",
-            "writer.service: Command /opt/write is not executable",
-            f"the disk at {node.paths.document_root} is full",
-        ),
-        lines,
-        strict=True,
-    ):
-        assert line.startswith(f"loader.py: {wrong}")
+    facts = (
+        ("node2: HTTP", "node3: HTTP", 403),
+        ("writer.service",),
+        ("disk", "(exit code 3)"),
+        (loader.LEASE_IGNORED_REASON,),
+        ("apache2ctl",),
+        ("writer.service: Command /opt/write is not executable",),
+        (node.paths.document_root,),
+    )
+    for line, names in zip(lines, facts, strict=True):
+        assert_names(line, "loader.py: ", *names)
     assert "`sudo APACHE_CONFDIR=/etc/apache2 apache2ctl" in result.errors
     assert "hunter2" not in result.errors + result.journal
 
@@ -169,8 +157,7 @@ def test_check_command_ignores_blank_lines_in_file_of_unit_names(node):
     node.join_unit("shop.service", "active")
     node.paths.managed_units.write_text("\n  \nworker.service shop.service\n\n")
     assert loader.known_units(node.paths) == ("shop.service", "worker.service")
-    message = "worker.service runs only on the active node, because shop.service pulls it in."
-    assert message in node.run("check").journal.splitlines()
+    assert_names(node.run("check").journal, "worker.service", "shop.service")
 
 
 @pytest.mark.parametrize("alias_directory", ["lib/systemd/system", "etc/systemd/system"])
@@ -211,7 +198,7 @@ def test_check_command_warns_if_unit_stop_timeout_exceeds_cluster_limit(
     node.systemd.properties["redis.service"] = {"TimeoutStopUSec": effective}
     result = node.run("check")
     assert result.code == 0
-    warning = f"redis.service has a stop timeout of {requested}, but a switchover kills the unit"
-    warning += " after 10 s"
-    assert (warning in result.journal) == bool(requested)
-    assert ("stop_seconds" in result.journal) == bool(requested)
+    warnings = [line for line in result.journal.splitlines() if "stop_seconds" in line]
+    assert len(warnings) == bool(requested)
+    for warning in warnings:
+        assert_names(warning, "redis.service", requested, "10 s")

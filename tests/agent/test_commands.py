@@ -6,8 +6,9 @@ import re
 import pytest
 
 from tests.agent.support import loader
-from tests.agent.support.world import ACTIVE_REASON, INSTANCE
+from tests.agent.support.world import INSTANCE
 from tests.support.http_server import Page
+from tests.support.messages import assert_names
 
 
 @pytest.mark.parametrize("role", ["active", "new"])
@@ -19,15 +20,9 @@ def test_dry_run_prints_vote_and_changes_no_files(world, role):
     assert result.code == 0
     assert result.errors == ""
     assert world.snapshot_files() == before
-    assert {"active": "can see each other", "new": "not acknowledged a recent heartbeat"}[
-        role
-    ] in result.journal
-    expected_vote = {"active": r"vote for node1 for the next \d s", "new": "not vote for any node"}[
-        role
-    ]
-    assert re.fullmatch(
-        rf"This node would {expected_vote}. Nothing was changed.", result.journal.splitlines()[-1]
-    )
+    assert ("can see each other" in result.journal) == (role == "active")
+    vote = re.search(r"node1 .* \d s", result.journal.splitlines()[-1])
+    assert bool(vote) == (role == "active")
 
 
 def test_dry_run_needs_instance_metadata_unless_vm_identity_is_cached(world):
@@ -36,15 +31,12 @@ def test_dry_run_needs_instance_metadata_unless_vm_identity_is_cached(world):
     result = world.run("--dry-run")
     assert result.code == 2
     assert world.snapshot_files() == before
-    assert (
-        result.errors
-        == "loader.py: could not read the Azure instance metadata service: HTTP status 500\n"
-    )
+    assert_names(result.errors, "loader.py: ", "Azure", 500)
     world.start_as_active()
     result = world.run("--dry-run")
     assert result.code == 0
     assert result.errors == ""
-    assert ACTIVE_REASON in result.journal
+    assert "set as active" in result.journal
 
 
 def test_boot_cleanup_removes_agent_pages_but_keeps_other_web_content(world):
@@ -90,8 +82,8 @@ def test_leave_command_hands_over_active_role(world):
     assert result.code == 0
     assert not world.is_active
     assert world.read_status()["role"] == "passive"
-    reason = "node1 stays passive because the node or its agent is shutting down; node2 is active"
-    assert result.journal == f"passive: {reason}"
+    assert world.read_codes() == ["leaves_role", "leaving"]
+    assert result.journal == world.format_role_line()
     assert result.seconds < 1.5 * world.period
 
 
@@ -112,8 +104,7 @@ def test_second_agent_process_refuses_to_run(world):
         assert world.run("--dry-run").code == 0
     assert result.code == 2
     assert world.is_active
-    assert "another loader.py process is already running" in result.journal
-    assert "run `loader.py --dry-run`" in result.journal
+    assert "`loader.py --dry-run`" in result.journal
     assert world.paths.state.read_text() == before
 
 

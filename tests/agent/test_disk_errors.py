@@ -8,7 +8,8 @@ from functools import partial
 import pytest
 
 from tests.agent.support import loader
-from tests.agent.support.world import ACTIVE_REASON, enter_mount_namespace
+from tests.agent.support.world import enter_mount_namespace
+from tests.support.messages import assert_names
 
 
 def run_in_mount_namespace(world, prepare):
@@ -30,12 +31,12 @@ def test_lease_is_not_extended_when_disk_is_full(world):
     world.start_as_active()
     end = loader.time.time() + world.timing.lease_seconds
     result = run_in_mount_namespace(world, 'full "$html"')
-    lines = [line for line in result.journal.splitlines() if not line.startswith("the task ")]
-    reason, *pages, limit = lines
+    lines = result.journal.splitlines()
+    (reason,) = [line for line in lines if line.startswith("active: ")]
+    limit = lines[-1]
     assert result.code == 0
-    assert reason.startswith(f"active: {ACTIVE_REASON}; the agent could not write /")
-    assert reason.endswith(".html: No space left on device")
-    assert "probe.html" in pages
+    assert_names(reason, world.paths.document_root, ".html: No space left on device")
+    assert "probe.html" in lines
     # Apache refuses the probe after this time, even if fencing can't remove it.
     assert limit <= time.strftime("%Y%m%d%H%M%S", time.gmtime(end))
     assert world.read_marker_for("node2").incarnation_id == world.read_state()["epoch"]
@@ -45,7 +46,7 @@ def test_heartbeat_is_not_updated_if_election_state_cannot_be_saved(world):
     world.start_as_active()
     before = world.read_marker_for("node2")
     result = run_in_mount_namespace(world, 'full "$run"')
-    assert f"could not write {world.paths.state}: No space left on device" in result.journal
+    assert f"{world.paths.state}: No space left on device" in result.journal
     assert world.read_marker_for("node2") == before
     assert world.systemd.calls == []
 
@@ -56,9 +57,7 @@ def test_vote_is_not_published_if_term_cannot_be_saved(node2):
     node2.run()
     node2.set_peer_active("node1", term=1001)
     result = run_in_mount_namespace(node2, f"read_only {node2.paths.config_dir}")
-    assert (
-        f"could not write {node2.paths.highest_voted_term}: Read-only file system" in result.journal
-    )
+    assert f"{node2.paths.highest_voted_term}: Read-only file system" in result.journal
     assert node2.read_marker_for("node1").vote.term == 1000
 
 
@@ -87,5 +86,5 @@ def test_node_stays_active_if_nonessential_files_are_unwritable(world):
 
 def test_passive_node_with_read_only_document_root_stays_passive(world):
     result = run_in_mount_namespace(world, 'read_only "$html"')
-    assert re.search(r"(?m)^passive: node1 .*could not write /", result.journal), result.journal
+    assert re.search(r"(?m)^passive: .*: Read-only file system", result.journal), result.journal
     assert not world.is_active

@@ -41,6 +41,10 @@ class Node:
         return loader.format_reason(loader.find_health_failure(self.paths, settings))
 
 
+def describe_failure(check, exit_code):
+    return loader.HEALTH_FAILURE_TEMPLATE.format(check, f" (exit code {exit_code})")
+
+
 @pytest.fixture
 def node(tmp_path):
     return Node(tmp_path)
@@ -52,7 +56,7 @@ def test_health_state_changes_only_after_several_consecutive_results(node):
     node.write_check("disk", "exit 0")
     assert node.run_rounds() == ""  # The failure count is reset.
     node.write_check("disk", "echo looking; echo the disk is full >&2; exit 3")
-    reason = "the health check disk failed (exit code 3)"
+    reason = describe_failure("disk", 3)
     assert [node.run_rounds() for _ in range(3)] == ["", "", reason]
     node.write_check("disk", "exit 0")
     assert [node.run_rounds() for _ in range(2)] == [reason, ""]
@@ -71,9 +75,9 @@ def test_agent_and_health_script_parse_same_thresholds(node, text):
     node.paths.loader_conf.write_bytes(b"[loader]\n" + text)
     assert loader.read_agent_settings(node.paths.loader_conf).healthy_after == 3
     node.write_check("disk", "exit 7")
-    assert node.run_rounds() == "the health check disk failed (exit code 7)"
+    assert node.run_rounds() == describe_failure("disk", 7)
     node.write_check("disk", "exit 0")
-    assert node.run_rounds(2) == "the health check disk failed (exit code 7)"
+    assert node.run_rounds(2) == describe_failure("disk", 7)
     assert node.run_rounds() == ""
 
 
@@ -85,7 +89,7 @@ def test_health_checks_run_in_name_order_until_first_failure(node):
     assert node.run_rounds() == ""
     (node.paths.config_dir / "last").unlink()
     node.write_check("20-fails", "echo no; exit 1")
-    assert node.run_rounds() == "the health check 20-fails failed (exit code 1)"
+    assert node.run_rounds() == describe_failure("20-fails", 1)
     assert not (node.paths.config_dir / "last").exists()
 
 
@@ -101,7 +105,7 @@ def test_hidden_and_backup_files_are_not_run_as_health_checks(node):
 def test_hanging_health_check_times_out(node):
     node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
     node.write_check("hangs", "trap '' TERM; echo waits; while :; do read -r _ < /dev/zero; done")
-    assert node.run_rounds() == "the health check hangs timed out after 1 s"
+    assert node.run_rounds() == loader.HEALTH_TIMEOUT_TEMPLATE.format("hangs", 1)
     assert (node.paths.runtime_dir / "health.said").read_text() == "waits\n"
 
 
@@ -110,7 +114,7 @@ def test_health_check_output_is_readable_only_by_root(node):
     node.write_check(
         "talks", r"printf 'token=\033[31m\0b\n\n'; head -c 100000 /dev/zero; echo; exit 1"
     )
-    assert node.run_rounds() == "the health check talks failed (exit code 1)"
+    assert node.run_rounds() == describe_failure("talks", 1)
     assert "token" not in node.paths.health.read_text()
     output_file = node.paths.runtime_dir / "health.said"
     assert output_file.read_text() == "token=[31mb\n"
@@ -122,17 +126,16 @@ def test_health_check_with_endless_output_uses_bounded_memory(node, command):
     node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
     node.write_check("talks", f"exec {command}")
     node.script.write_text(f"ulimit -v 50000\n{node.script.read_text()}")
-    assert node.run_rounds() == "the health check talks timed out after 1 s"
+    assert node.run_rounds() == loader.HEALTH_TIMEOUT_TEMPLATE.format("talks", 1)
     assert len((node.paths.runtime_dir / "health.said").read_text()) <= 1000
 
 
 def test_failure_message_omits_script_output_stored_by_older_agent(node):
     node.write_check("disk", "exit 1")
     node.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk says: token=secret\n")
-    assert (
-        loader.find_health_failure(node.paths, loader.AgentSettings()).message
-        == "the health check disk failed"
-    )
+    reason = loader.find_health_failure(node.paths, loader.AgentSettings())
+    assert reason.describe_code() == {"code": "health_check_failed", "check": "disk"}
+    assert "secret" not in reason.message
 
 
 def test_full_disk_keeps_previous_health_result(node):
@@ -149,18 +152,13 @@ def test_node_with_health_checks_is_unhealthy_without_recent_result(node):
     settings = loader.AgentSettings()
     assert loader.find_health_failure(node.paths, settings) is None
     node.write_check("disk", "exit 0")
-    assert (
-        loader.find_health_failure(node.paths, settings).message
-        == "the health checks have not reported a result yet"
-    )
+    assert loader.find_health_failure(node.paths, settings).code == "health_unknown"
     node.paths.health.write_text("half a li")
-    assert (
-        loader.find_health_failure(node.paths, settings).message
-        == "the health checks have not reported a result yet"
-    )
+    assert loader.find_health_failure(node.paths, settings).code == "health_unknown"
     node.paths.health.write_text(f"{loader.read_boot_clock() - 34} 0 5 0\n\n")
-    reason = "the health checks have not reported a result for 33 s"
-    assert loader.find_health_failure(node.paths, settings).message == reason
+    reason = loader.find_health_failure(node.paths, settings)
+    assert reason.code == "health_checks_silent"
+    assert "33 s" in reason.message
     node.write_check("memory", "exit 0")  # Two checks may take longer.
     assert loader.find_health_failure(node.paths, settings) is None
     (node.paths.config_dir / "health.d" / "memory").unlink()

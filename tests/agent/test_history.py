@@ -8,8 +8,7 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.support.http_server import SILENT
-
-ACTIVE_REASON = "node1 was elected by a majority of the nodes"
+from tests.support.messages import assert_names, list_reason_codes
 
 
 def read_history(node):
@@ -19,9 +18,8 @@ def read_history(node):
 
 
 def summarize_history(node):
-    """Return the event, active node and reason of each entry."""
-    names = ("event", "active", "reason")
-    return [tuple(line[name] for name in names if name in line) for line in read_history(node)]
+    """Return the event and the active node of each entry."""
+    return [(line["event"], line.get("active")) for line in read_history(node)]
 
 
 def compute_age_seconds(line, name="at"):
@@ -35,7 +33,7 @@ def test_promotion_is_recorded_once_with_term_and_quorum(world):
     (began,) = read_history(world)
     assert began["event"] == "role"
     assert began["active"] == "node1"
-    assert began["reason"] == ACTIVE_REASON
+    assert "node1" in began["reason"]
     assert began["term"] == world.read_state()["term"]
     assert began["reachable"] == ["node1", "node2", "node3"]
     assert began["needed"] == 2
@@ -54,7 +52,7 @@ def test_history_records_who_drained_a_node(world):
     release = world.read_status()["release"]
     assert release["asked"] == "drain node1"
     assert release["signed_by"] == "operator 1"
-    assert ended["reason"] == "node1 stepped down because an operator drained the node"
+    assert list_reason_codes(ended, "reason")[-1] == "drained"
     assert asked["event"] == "release"
     assert asked["asked"] == "drain node1"
     assert asked["signed_by"] == "operator 1"
@@ -68,10 +66,7 @@ def test_history_entry_for_fencing_carries_time_of_lease_expiry(world):
     _, fence, again = read_history(world)
     assert fence["event"] == "fence"
     assert fence["active"] == ""
-    assert (
-        fence["reason"]
-        == "node1 lost the active role because the lease expired before the agent renewed it"
-    )
+    assert list_reason_codes(fence, "reason") == ["lost_role", "lease_ended"]
     assert 20 - world.timing.lease_seconds < compute_age_seconds(fence) < 22
     assert again["active"] == "node1"
     assert again["term"] > fence["term"]
@@ -92,7 +87,7 @@ def test_loss_of_active_peer_is_recorded_with_last_seen_time(node2):
     node2.take_offline("node1", page=SILENT)
     node2.run()
     lost = next(
-        line for line in read_history(node2) if line.get("reason") == "node1 stopped responding"
+        line for line in read_history(node2) if list_reason_codes(line, "reason") == ["node_silent"]
     )
     assert lost["active"] == ""
     assert 2 < compute_age_seconds(lost, "seen_at") - compute_age_seconds(lost) < 2 + node2.period
@@ -103,9 +98,9 @@ def test_history_records_demotion_without_leaking_invalid_config_value(world):
     world.write_settings(period_seconds="a secret")
     world.run()
     world.run()
-    cause = f"{world.paths.loader_conf} has an error in the setting period_seconds"
-    reason = f"node1 stepped down because the agent failed: {cause}"
-    assert summarize_history(world)[1:] == [("role", "", reason)]
+    assert summarize_history(world)[1:] == [("role", "")]
+    assert_names(read_history(world)[1]["reason"], world.paths.loader_conf, "period_seconds")
+    assert "secret" not in world.paths.history.read_text()
 
 
 def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
@@ -118,10 +113,8 @@ def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
     world.run()
     found = {line["event"]: line for line in read_history(world)}
     assert found["clock"]["step_seconds"] == -300
-    assert found["refused"]["refused"].startswith(
-        "generation 1: the release is for cluster another"
-    )
-    assert found["check"]["unfit"] == "the health checks have not reported a result yet"
+    assert "another" in found["refused"]["refused"]
+    assert list_reason_codes(found["check"], "unfit") == ["health_unknown"]
 
 
 def test_history_is_trimmed_without_losing_recent_role_changes(world):
@@ -135,7 +128,7 @@ def test_history_is_trimmed_without_losing_recent_role_changes(world):
     world.paths.history.write_text(old + world.paths.history.read_text() + "".join(lines))
     world.run()
     assert world.paths.history.stat().st_size < 600_000
-    assert summarize_history(world)[0] == ("role", "node1", ACTIVE_REASON)
+    assert summarize_history(world)[0] == ("role", "node1")
 
 
 @pytest.mark.parametrize("content", [b"\xff\n", b"[]\n", b'{"at": 1}\n', b"half a li"])

@@ -4,22 +4,20 @@ from dataclasses import replace
 
 import pytest
 
-from tests.agent.support.world import ACTIVE_REASON, INSTANCE, LOAD_BALANCER
+from tests.agent.support.world import INSTANCE, LOAD_BALANCER
 from tests.support.http_server import SILENT, Page
 
 
-@pytest.mark.parametrize(
-    ("page", "reason"), [(SILENT, "no response yet"), (Page("oops", 500), "HTTP status 500")]
-)
-def test_metadata_outage_does_not_demote_node_with_cached_identity(world, page, reason):
+@pytest.mark.parametrize("page", [SILENT, Page("oops", 500)])
+def test_metadata_outage_does_not_demote_node_with_cached_identity(world, page):
     world.start_as_active()
     world.serve_metadata(INSTANCE, page)
     result = world.run()
     assert result.code == 0
-    assert result.journal == f"active: {ACTIVE_REASON}"
+    assert result.journal == world.format_role_line()
     assert world.is_active
-    assert result.has_logged(f"Could not read the instance metadata service: {reason}")
-    assert result.has_logged("Using the cached VM name and IP addresses")
+    assert world.read_codes() == ["active"]
+    assert any(line.startswith("WARNING") for line in result.log)
     assert result.seconds < 0.95 * world.period
 
 
@@ -29,9 +27,10 @@ def test_node_turns_passive_promptly_if_it_cannot_get_its_name_from_imds(world):
     result = world.run()
     assert result.code == 2
     assert not world.is_active
-    message = "could not get the VM's name from the Azure instance metadata service"
-    assert result.journal == f"passive: {message}"
-    assert result.has_logged(f"ERROR - {message}, set as passive")
+    role, _, message = result.journal.partition(": ")
+    assert role == "passive"
+    assert "Azure" in message
+    assert result.has_logged(f"ERROR - {message}")
     assert result.seconds < 0.95 * world.period
 
 
@@ -56,5 +55,5 @@ def test_node_identifies_itself_from_imperfect_instance_metadata(world):
     assert world.is_active
     assert world.read_status()["node"] == "node1"
     assert world.read_marker_for("node2").sender == "node1"
-    assert result.has_logged("Local node public IP: unknown (the VM is not in a load balancer")
+    assert not world.read_status()["public_ip"]
     assert result.seconds < 0.95 * world.period

@@ -8,6 +8,7 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.support.messages import assert_names
 
 KILLED_REDIS = "active.slice stop_seconds\nredis.service stop_seconds\nredis.service lease\n"
 
@@ -26,10 +27,9 @@ def report_kill(node):
     now = int(loader.time.time())
     node.paths.overrun_units.write_text(KILLED_REDIS)
     os.utime(node.paths.overrun_units, (now, now))
-    return (
-        f"redis.service was killed at {loader.format_utc(now)} and may have lost data: the stop"
-        " took longer than 10 s. Raise `stop_seconds`"
-    )
+    message = loader.parse_killed_stop(KILLED_REDIS, now, 10).message
+    assert_names(message, "redis.service", loader.format_utc(now), "10 s", "`stop_seconds`")
+    return message
 
 
 def test_status_warns_about_killed_unit_for_one_day(node):
@@ -66,17 +66,16 @@ def test_webhook_is_notified_once_per_killed_unit(node):
 @pytest.mark.parametrize(
     ("text", "parts"),
     [
-        ("a.service stop_seconds\nb.service stop_seconds\n", ["a.service, b.service were killed"]),
-        ("active.slice lease\n", ["active.slice was killed", "lease expired"]),
+        ("a.service stop_seconds\nb.service stop_seconds\n", ["a.service, b.service", "10 s"]),
+        ("active.slice lease\n", ["active.slice", loader.describe_exceeded_limit("lease", 10)]),
         (
             "a.service stop_seconds\nb.service TimeoutStopSec\n",
-            ["Raise `stop_seconds`; b.service was killed", "own TimeoutStopSec="],
+            ["`stop_seconds`; b.service", "TimeoutStopSec="],
         ),
     ],
 )
 def test_warning_names_stop_timeout_that_each_killed_unit_exceeded(text, parts):
-    message = loader.parse_killed_stop(text, 0, 10).message
-    assert [part for part in parts if part not in message] == []
+    assert_names(loader.parse_killed_stop(text, 0, 10).message, *parts)
 
 
 @pytest.mark.parametrize("text", ["", "\n \n", "\0\0"])

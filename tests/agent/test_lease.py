@@ -60,7 +60,7 @@ def test_node_gives_up_election_if_fencing_process_cannot_start(
     assert not world.is_active
     assert not world.paths.staged_probe.exists()
     reason = "systemd did not respond within 2 s"
-    assert result.journal == f"passive: node1 stays passive because {reason}"
+    assert result.journal == world.format_role_line()
     assert world.read_status()["role"] == "passive"
     assert world.read_status()["unfit"] == reason
     assert world.read_status()["reachable"] == ["node1", "node2", "node3"]
@@ -78,7 +78,7 @@ def test_death_of_fencing_process_forces_new_election_term(world):
     world.systemd.kill_keeper()
     result = world.run()
     assert result.has_logged("Removing")
-    assert world.read_state()["trouble"].startswith("the node was fenced by its watchdog")
+    assert world.read_state()["trouble"] == loader.PROBE_GONE_REASON.message
     world.run()  # The peers have had one cycle to take over.
     second = world.read_status()["term"]
     assert world.systemd.keepers == [first, second]

@@ -7,7 +7,6 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods
-from tests.agent.support.world import ACTIVE_REASON
 
 EXPECTED_LOG_LINES = [
     "Local node name: {me}",
@@ -54,22 +53,22 @@ def test_log_has_documented_lines_in_order_with_timestamps(open_node, me, peer, 
 
 def test_agent_logs_to_journal_only_when_its_state_changes(world, monkeypatch):
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")
-    assert [world.run().journal for _ in range(2)] == [f"<4>active: {ACTIVE_REASON}", ""]
+    assert [world.run().journal for _ in range(2)] == [f"<4>{world.format_role_line()}", ""]
     world.paths.last_logged_role.write_text(
         '"passive"'
     )  # An older agent wrote this during a rollback.
-    assert world.run().journal == f"<4>active: {ACTIVE_REASON}"
+    assert world.run().journal == f"<4>{world.format_role_line()}"
     key = world.paths.cluster_key.rename(world.paths.cluster_key.with_suffix(".kept"))
     for _ in range(2):  # Every failed run is logged.
         assert world.run().journal.startswith("<4>passive: ")
     key.rename(world.paths.cluster_key)
     world.take_offline(*world.peers)
-    reason = "node1 has no quorum: the node is in contact with 0 of the other nodes and needs 1"
-    assert [world.run().journal for _ in range(2)] == [f"<5>passive: {reason}", ""]
-    assert [line for line in world.read_log() if "Role changed" in line] == [
-        *["WARNING - Role changed from passive to active"] * 2,
-        "WARNING - Role changed from active to passive",
-    ]
+    assert [world.run().journal for _ in range(2)] == [f"<5>{world.format_role_line()}", ""]
+    assert world.read_codes() == ["no_majority"]
+    changes = re.findall(
+        r"(?m)^WARNING - .* (active|passive) \w+ (active|passive)$", "\n".join(world.read_log())
+    )
+    assert changes == [("passive", "active"), ("passive", "active"), ("active", "passive")]
 
 
 def test_status_and_check_report_log_file_that_cannot_be_written(world):

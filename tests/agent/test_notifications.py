@@ -16,8 +16,11 @@ from tests.agent.support.notifications import (
     run_periods,
 )
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.slow
+
+NODE1_ACTIVE = f"lab: {loader.describe_takeover('node1', '')}"
 
 
 def test_new_webhook_is_told_which_node_is_active(world):
@@ -25,7 +28,7 @@ def test_new_webhook_is_told_which_node_is_active(world):
     run_periods(world, 2)
     configure_webhook(world, address="/secret#new")  # A new URL for the same endpoint.
     run_periods(world, 3)
-    assert list_messages(world) == ["lab: node1 is active."] * 2
+    assert list_messages(world) == [NODE1_ACTIVE] * 2
 
 
 def test_failover_notification_names_previously_active_node(open_node):
@@ -36,8 +39,9 @@ def test_failover_notification_names_previously_active_node(open_node):
     node.serve_marker("node1", CLOSES)
     node.advance_clock(node.timing.promise_seconds)
     run_periods(node, 4)
-    weak = "The cluster would not survive another failure: node2 cannot reach node1."
-    assert list_messages(node) == [f"lab: node2 is active and has taken over from node1. {weak}"]
+    takeover = loader.describe_takeover("node2", "node1")
+    assert "node1" in takeover
+    assert list_messages(node) == [f"lab: {takeover} {node.read_status()['no_failover']}."]
 
 
 def lose_node3(world):
@@ -55,8 +59,9 @@ def test_unreachable_node_is_reported_after_alert_delay(world):
     configure_webhook(world)
     run_periods(world, 2)
     lose_node3(world)
-    weak = "The cluster would not survive another failure: node1 cannot reach node3."
-    assert list_messages(world)[1:] == [f"lab: {weak}"]
+    risk = world.read_status()["no_failover"]
+    assert "node3" in risk
+    assert list_messages(world)[1:] == [f"lab: {risk}."]
 
 
 def test_rejected_notification_is_retried_with_current_state(world):
@@ -70,7 +75,7 @@ def test_rejected_notification_is_retried_with_current_state(world):
     world.cloud.site(WEBHOOK_HOST).pages["/secret"] = OK
     world.advance_clock(loader.MAX_WEBHOOK_BACKOFF_SECONDS)
     run_periods(world, 3)
-    assert list_messages(world)[-1] == "lab: node1 is active."
+    assert list_messages(world)[-1] == NODE1_ACTIVE
     assert "messages" not in json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
 
 
@@ -80,8 +85,8 @@ def test_failed_os_updates_are_reported_once(world):
     for peer in world.peers:
         world.set_peer_voting(peer, patch_failed=peer == "node3")
     run_periods(world, 3)
-    failed = "OS updates failed on node3. Run `active-passive status` for details."
-    assert list_messages(world)[1:] == [f"lab: {failed}"]
+    (message,) = list_messages(world)[1:]
+    assert_names(message, "OS", "node3", "`active-passive status`")
 
 
 @pytest.mark.parametrize("alerted", [False, True], ids=["nobody else did", "another did"])
@@ -104,8 +109,8 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
     assert list_messages(node) == []  # node1 is first in line to send the alert.
     node.advance_clock(4 * node.period)
     run_periods(node, 2)
-    reason = "node3 stays passive because an operator drained the node"
-    assert list_messages(node) == [f"lab: No node is active: {reason}."] * (not alerted)
+    assert node.read_codes("outage") == ["nobody_active", "leaves_role", "drained"]
+    assert list_messages(node) == [f"lab: {node.read_status()['outage']}."] * (not alerted)
 
 
 def test_notification_is_resent_after_hanging_webhook_recovers(world):
@@ -116,7 +121,7 @@ def test_notification_is_resent_after_hanging_webhook_recovers(world):
     assert 1 <= unconfirmed_count <= 2
     world.serve(WEBHOOK_HOST, "/secret", OK)
     run_periods(world, 8)
-    assert list_messages(world) == ["lab: node1 is active."] * (unconfirmed_count + 1)
+    assert list_messages(world) == [NODE1_ACTIVE] * (unconfirmed_count + 1)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +134,7 @@ def test_webhook_request_times_out_if_server_or_proxy_never_answers(scheme, is_p
         address = f"127.0.0.1:{server.getsockname()[1]}"
         if is_proxy:
             session.proxies = {scheme: f"http://{address}"}
-        with pytest.raises(loader.RequestError, match="no response within"):
+        with pytest.raises(loader.RequestError, match=r"0\.2 s"):
             loader.post_to_webhook(session, f"{scheme}://{address}/secret", "{}", 0.2)
 
 
@@ -159,7 +164,7 @@ def test_webhook_is_contacted_directly_if_proxy_fails(world, monkeypatch):
     assert [one.path for one in proxy.asked if one.content] == [
         f"{world.cloud.site(WEBHOOK_HOST).url}/secret"
     ]
-    assert list_messages(world) == ["lab: node1 is active."]
+    assert list_messages(world) == [NODE1_ACTIVE]
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from tests.agent.support import loader
 from tests.agent.support.metrics import read_metrics
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 from tests.support.http_server import NOT_FOUND
+from tests.support.messages import assert_names
 
 DAY = 86_400
 
@@ -67,14 +68,14 @@ FAILURES = {
         "`sudo grep Releases: /var/log",
         lambda world: world.write_settings(bootstrap_url=""),
     ),
-    "messages": (revoke_webhook, "correct the `notify` setting", disable_features),
+    "messages": (revoke_webhook, "`notify`", disable_features),
     "updates": (
         stall_updates,
-        "run `active-passive patch`",
+        "`active-passive patch`",
         lambda world: set_patch_window(world, drained=["node1"]),
     ),
     "packages": (keep_packages_back, "`sudo apt-get dist-upgrade`", disable_features),
-    "support": (outlive_os_support, "replace the nodes one at a time", attach_ubuntu_pro),
+    "support": (outlive_os_support, " OS ", attach_ubuntu_pro),
 }
 """For each task: how to make it fail, the expected hint, and how to disable it."""
 
@@ -165,8 +166,9 @@ def test_active_node_notifies_webhook_once_about_overdue_tasks_of_peers(world):
             peer, overdue_tasks=("messages", "updates") if peer == "node3" else ()
         )
     run_periods(world, 3)
-    message = "The weekly OS update is overdue on node3. Run `active-passive status` for details."
-    assert list_messages(world)[1:] == [f"lab: {message}"]
+    (message,) = list_messages(world)[1:]
+    assert_names(message, loader.OVERDUE_TASK_DESCRIPTIONS["updates"], "node3")
+    assert "node2" not in message
 
 
 @pytest.mark.parametrize(

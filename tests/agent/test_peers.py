@@ -71,7 +71,7 @@ def test_losing_quorum_demotes_active_node(world):
     assert world.read_status()["reachable"] == ["node1"]
     assert not world.is_active
     assert world.paths.lease_until.read_text() == "0"
-    assert runs[-1].has_logged("Node node1 reachability does not reach quorum, set as passive")
+    assert "no_majority" in world.read_codes()
     assert all(run.seconds < world.period + 2 for run in runs)
     assert world.read_state()["failures"] == 0
 
@@ -89,15 +89,12 @@ def test_node_resuming_after_lease_expiry_demotes_itself_before_polling(world):
     result = world.run()
     assert set(probes) == {False}
     assert not world.is_active
-    lost = "the node failed once while active (the lease expired before the agent renewed it)"
-    message = (
-        rf"passive: node1 stays passive because {re.escape(lost)}"
-        r" and is in backoff for another \d+ s"
-    )
-    assert re.fullmatch(message, result.journal), result.journal
+    assert world.read_codes()[:2] == ["leaves_role", "resting"]
+    assert result.journal.startswith("passive: ")
+    assert loader.LEASE_EXPIRED_REASON.message in result.journal
     world.advance_clock(3)
     assert world.run().journal == ""
-    assert "is in backoff for" in world.read_status()["reason"]
+    assert "resting" in world.read_codes()
 
 
 def test_agent_stops_publishing_heartbeat_only_for_peer_that_stays_offline(world):
@@ -257,5 +254,5 @@ def test_heartbeat_page_is_human_readable(world):
     world.run()
     page = (world.paths.document_root / "node2.html").read_text()
     assert page.startswith("<!doctype html><title>node1 sees node2</title>\n")
-    assert "<p>node1 sees node2 and votes for node1.</p>" in page
+    assert re.search("<p>node1 .* node2 .* node1.</p>", page)
     assert "5e5e5e5e" not in page

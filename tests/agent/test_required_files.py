@@ -8,7 +8,9 @@ from agent.config.installed_secrets import SECRET_NAMES_FILE, has_outdated_secre
 from agent.features.required_files import find_missing_files
 from agent.util.paths import Paths
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.node_warnings import read_warnings
 from tests.agent.test_apache_restart import run_until_warning_changes
+from tests.support.messages import assert_names
 
 UNIT = "etc/systemd/system/billing@eu.service"
 TEMPLATE = "lib/systemd/system/billing@.service"
@@ -96,9 +98,9 @@ def test_passive_node_warns_while_environment_file_of_service_is_missing(world):
     write_files(world.paths.root, unit_file)
     world.start_as_passive()
     world.set_peer_active("node2")
-    warning = "billing.service needs /etc/billing.env, which is missing"
     status = run_until_warning_changes(world, "")
-    assert warning in status["warning"]
+    warning = read_warnings(world)["file_missing"]["message"]
+    assert_names(warning, "billing.service", "/etc/billing.env")
     assert not status["unfit"]
     assert warning in world.run("check").errors
     write_files(world.paths.root, {"etc/billing.env": ""})

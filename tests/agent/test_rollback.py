@@ -95,4 +95,4 @@ def test_agent_can_update_its_files_after_config_backup_is_restored(tmp_path, mo
     assert install_unit("[Unit]\nDescription=Another text\n") == ""
     (paths.agent_unit.parent / "other.service").write_text("[Unit]\n")
     unit = "systemd/other.service"
-    assert "was not created by the cluster" in install_unit("[Unit]\nDescription=Ours\n")
+    assert "other.service" in install_unit("[Unit]\nDescription=Ours\n")

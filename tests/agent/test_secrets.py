@@ -8,7 +8,6 @@ from tests.agent.test_application_update import (
     INSTALLED,
     INSTALLING,
     OLD,
-    RETRYING,
     adopt_application,
     list_setup_starts,
     run_and_read_progress,
@@ -49,5 +48,8 @@ def test_application_install_is_repeated_if_new_secrets_are_missing(world, confi
 def test_failure_to_install_secrets_is_reported_with_its_remedy(world, config_dir):
     failure = f"{SECRETS_FAILURE_PREFIX}/etc/credstore/tls.key exists: move it away"
     (config_dir / "setup.failed").write_text(f"{failure}\n")
-    assert run_and_read_progress(world) == ("", f"{RETRYING}: {failure}")
+    version, progress = run_and_read_progress(world)
+    assert version == ""
+    assert failure in progress
+    assert world.read_codes("application_due") == ["application_set_up", "setup_failed"]
     assert world.read_marker_for("node1").application_error == failure

@@ -22,6 +22,7 @@ from tests.agent.support import loader
 from tests.agent.support.agent_source import insert_after_definition
 from tests.agent.support.loader import SOURCE
 from tests.agent.support.world import REAL_RUN_COMMAND, kill_at_step
+from tests.support.messages import assert_names
 
 
 @pytest.fixture
@@ -118,18 +119,19 @@ def sha256(agent):
 # ---- Self-check
 
 STOPS_AT_IMPORT = {
-    "exits with 0": ("sys.exit(0)", "(exit code 0)"),
-    "kills its own process group": ("os.kill(0, 9)", "exit code -9"),
+    "exits with 0": ("sys.exit(0)", " 0)"),
+    "kills its own process group": ("os.kill(0, 9)", " -9)"),
     "prints forever and ignores SIGTERM": (
         "import signal; signal.signal(15, signal.SIG_IGN)\nwhile True: print('x' * 1000)",
-        "timed out after 1 s",
+        " 1 s",
     ),
 }
+"""For each case: the agent's first statement, and the exit code or timeout in the refusal."""
 
 
 @pytest.mark.parametrize(("line", "reason"), STOPS_AT_IMPORT.values(), ids=STOPS_AT_IMPORT)
 def test_agent_update_that_fails_at_import_is_refused(world, line, reason, monkeypatch):
-    if "timed out" in reason:
+    if "while True" in line:
         # This version honours the timeout.
         monkeypatch.setattr(loader, "run_command", REAL_RUN_COMMAND)
         monkeypatch.setattr(loader, "COMMAND_TIMEOUT_SECONDS", 1)
@@ -176,11 +178,9 @@ def test_self_check_option_has_no_side_effects(world):
     assert world.cloud.asked == []
     world.paths.cluster_key.write_text("short")
     result = world.run("--self-check")
-    error = f"loader.py: {world.paths.cluster_key}: the cluster key must be exactly"
-    error += " 64 hexadecimal digits.\n"
     assert result.code == 2
     assert result.journal == ""
-    assert result.errors == error
+    assert_names(result.errors, world.paths.cluster_key, 64)
 
 
 def test_urllib3_version_warning_is_suppressed(world, tmp_path):
@@ -227,10 +227,8 @@ def test_agent_update_refuses_to_overwrite_unrelated_file(world):
     assert world.paths.agent_file.read_text() == before
     assert theirs.read_text() == "theirs"
     assert keeps_agent(world)
-    reason = (
-        f"generation 1: {theirs} already exists and was not created by the cluster; rename the file"
-    )
-    assert world.read_status()["release"]["refused"] == reason
+    assert world.read_codes("refused") == ["release_refused"]
+    assert_names(world.read_status()["release"]["refused"], theirs)
     theirs.rename(world.paths.config_dir / "theirs.sh")
     run_until_installed(world, newer)
 

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from tests.agent.support import loader
-from tests.agent.support.world import ACTIVE_REASON, KEY
+from tests.agent.support.world import KEY
 
 
 def plant(kind, path, target):
@@ -36,12 +36,12 @@ def test_agent_replaces_fifos_links_and_directories_at_its_output_paths(world, k
     result = world.run()
     pages = {path.name: path for path in world.paths.document_root.iterdir()}
     assert result.code == 0
-    assert result.journal == f"active: {ACTIVE_REASON}"
+    assert result.journal.startswith(world.format_role_line())
     assert world.is_active
     assert world.paths.cluster_key.read_text() == KEY
     ours = {"node2.html", "node3.html", "status.json", "metrics", "history.jsonl", "probe.html"}
     assert all(pages[name].is_file() and not pages[name].is_symlink() for name in ours)
-    assert result.errors.startswith(f"Could not open the log file {world.paths.logfile}: ")
+    assert str(world.paths.logfile) in result.errors.splitlines()[0]
     assert "Local node name: node1" in result.errors
     aside = sorted(path for name, path in pages.items() if name not in ours)
     kept = names if kind == "a folder" else []
@@ -139,15 +139,15 @@ def test_node_stays_passive_until_application_is_installed(world):
     (etc / "setup.failed").write_text("curl: token=secret failed (exit code 3)\n")
     result = world.run()
     assert not world.is_active
-    assert world.read_status()["setup"] == "the setup script has not succeeded yet"
+    assert world.read_codes("setup") == ["setup_unfinished"]
     pages = [path.read_text() for path in world.paths.document_root.iterdir()]
     assert "secret" not in f"{pages}{result}"  # This covers the log too.
     (etc / "setup.failed").write_text("setup.sh failed (exit code 1)\n")
     result = world.run()
     assert not world.is_active
     assert world.read_status()["setup"] == "setup.sh failed (exit code 1)"
-    reason = "the application is not set up: setup.sh failed (exit code 1)"
-    assert result.journal == f"passive: node1 stays passive because {reason}"
+    assert world.read_codes() == ["leaves_role", "not_set_up", "setup_failed"]
+    assert result.journal == world.format_role_line()
     published = world.read_marker_for("node2")
     assert published.rank.tier == loader.Tier.UNFIT
     assert published.is_candidate is False

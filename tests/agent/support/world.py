@@ -46,13 +46,13 @@ from tests.agent.support.fake_clock import (
 from tests.agent.support.fake_systemd import SYSTEMD_RUN, Systemd, call_systemd, write_program
 from tests.agent.support.loader import SOURCE
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
+from tests.support.messages import list_reason_codes
 from tests.support.patching import ExistingGlobals
 from tests.support.ssh_keys import make_ssh_key
 
 REAL_RUN_COMMAND = loader.run_command
 _HOOKS = {}  # In a run's process, this maps the names of agent functions to their decorators.
 CLONE_NEWNS = 0x20000
-ACTIVE_REASON = "node1 is active and has quorum"
 KEY = "5e" * 32
 PUBLIC_ADDRESS = "198.51.100.4"
 WEB_SITE_HOST = "127.0.0.253"
@@ -726,6 +726,14 @@ class World:
 
     def read_status(self):
         return json.loads(self.paths.status.read_text())
+
+    def read_codes(self, key="reason"):
+        """Return the code of an entry in status.json, and then the codes of its causes."""
+        return list_reason_codes(self.read_status(), key)
+
+    def format_role_line(self):
+        """Return the journal's line for the role and the reason that status.json has."""
+        return "{role}: {reason}".format_map(self.read_status())
 
     def read_state(self):
         return json.loads(self.paths.state.read_text())

@@ -1,0 +1,27 @@
+"""Check what a message stands for and what it names, so that its wording can change."""
+
+import re
+
+
+def list_reason_codes(document, key):
+    """Return the code of an entry in a status or a history line, and then those of its causes."""
+    codes = []
+    reason = document.get("codes", {}).get(key)
+    while reason:
+        codes.append(reason["code"])
+        reason = reason.get("cause")
+    return codes
+
+
+def names(message, fact):
+    """Return whether a message contains a fact. A number must not be part of a path or a word."""
+    if isinstance(fact, int | float):
+        return bool(re.search(rf"(?<![\w./-]){re.escape(str(fact))}(?![\w/]|\.\d)", message))
+    return str(fact) in message
+
+
+def assert_names(message, *facts):
+    """Assert that a message names each of these files, values or commands."""
+    __tracebackhide__ = True
+    missing = [fact for fact in facts if not names(str(message), fact)]
+    assert not missing, f"{missing} not in: {message}"
