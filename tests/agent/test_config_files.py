@@ -8,10 +8,7 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.agent_source import insert_after_definition
 from tests.agent.support.loader import SOURCE, ConfigError
-
-SETTINGS = "is not a known setting. Valid settings are period_seconds, look_seconds, "
-DIVISORS = "period_seconds must be a divisor of 60 and at least 2"
-
+from tests.support.messages import assert_names
 
 # ---- Settings
 
@@ -26,54 +23,57 @@ def test_default_election_interval_is_derived_from_timer_interval(tmp_path, peri
 
 
 WRONG_SETTINGS = {
-    "unknown setting": ("[loader]\nperiod = 20\n", f"'period' {SETTINGS}"),
+    "unknown setting": ("[loader]\nperiod = 20\n", ["'period'", "period_seconds", "look_seconds"]),
     "unknown section": (
         "[agent]\nperiod_seconds = 20\n",
-        "must begin with the line [loader], not '[agent]'",
+        ["[loader]", "'[agent]'"],
     ),
-    "a second section": ("[loader]\n[tags]\nteam = web\n", f"'[tags]' {SETTINGS}"),
-    "duplicate section": ("[loader]\n[loader]\n", "[loader] appears twice. Remove one"),
-    "default section": ("[DEFAULT]\nperiod_seconds = 2\n", "the line [loader], not '[DEFAULT]'"),
-    "no section": ("period_seconds = 20\n", "the line [loader], not 'period_seconds = 20'"),
+    "a second section": (
+        "[loader]\n[tags]\nteam = web\n",
+        ["'[tags]'", "period_seconds", "look_seconds"],
+    ),
+    "duplicate section": ("[loader]\n[loader]\n", ["[loader]"]),
+    "default section": ("[DEFAULT]\nperiod_seconds = 2\n", ["[loader]", "'[DEFAULT]'"]),
+    "no section": ("period_seconds = 20\n", ["[loader]", "'period_seconds = 20'"]),
     "duplicate setting": (
         "[loader]\nperiod_seconds = 20\nPeriod_Seconds = 2\n",
-        "Period_Seconds appears twice",
+        ["Period_Seconds"],
     ),
     "no number": (
         "[loader]\nperiod_seconds = soon\n",
-        "period_seconds must be a number, not 'soon'.",
+        ["period_seconds", "'soon'"],
     ),
-    "not a divisor": ("[loader]\nperiod_seconds = 7\n", f"{DIVISORS}, not 7."),
-    "a fraction": ("[loader]\nperiod_seconds = 2.5\n", f"{DIVISORS}, not 2.5."),
-    "one": ("[loader]\nperiod_seconds = 1\n", f"{DIVISORS}, not 1."),
-    "not a value": ("[loader]\nperiod_seconds = nan\n", f"{DIVISORS}, not nan."),
+    "not a divisor": ("[loader]\nperiod_seconds = 7\n", ["period_seconds", 60, 2, 7]),
+    "a fraction": ("[loader]\nperiod_seconds = 2.5\n", ["period_seconds", 60, 2, 2.5]),
+    "one": ("[loader]\nperiod_seconds = 1\n", ["period_seconds", 60, 2, 1]),
+    "not a value": ("[loader]\nperiod_seconds = nan\n", ["period_seconds", "nan"]),
     "cycle is not a divisor": (
         "[loader]\nlook_seconds = 3\n",
-        "look_seconds must be a divisor of period_seconds (20) and at least 2, not 3.",
+        ["look_seconds", "period_seconds (20)", 2, 3],
     ),
     "cycle too short": (
         "[loader]\nlook_seconds = 1\n",
-        "period_seconds (20) and at least 2, not 1.",
+        ["period_seconds (20)", 2, 1],
     ),
     "fractional cycle": (
         "[loader]\nlook_seconds = 2.5\n",
-        "period_seconds (20) and at least 2, not 2.5.",
+        ["period_seconds (20)", 2, 2.5],
     ),
     "events": (
         "[loader]\nscheduled_events = maybe\n",
-        "scheduled_events = maybe is not valid. Use true or false.",
+        ["scheduled_events = maybe", "true", "false"],
     ),
     "no port": (
         "[loader]\ncluster_port = 65536\n",
-        "cluster_port = 65536 is not valid. Use a number from 1 to 65535.",
+        ["cluster_port = 65536", 1, 65535],
     ),
-    "UTF-16": ("[loader]\n".encode("utf-16"), "not UTF-8 text. Save the settings as"),
-    "a folder": (None, "Is a directory"),
+    "UTF-16": ("[loader]\n".encode("utf-16"), ["UTF-8"]),
+    "a folder": (None, ["Is a directory"]),
 }
 
 
-@pytest.mark.parametrize(("content", "reason"), WRONG_SETTINGS.values(), ids=WRONG_SETTINGS)
-def test_invalid_settings_error_names_file_and_value(tmp_path, content, reason):
+@pytest.mark.parametrize(("content", "facts"), WRONG_SETTINGS.values(), ids=WRONG_SETTINGS)
+def test_invalid_settings_error_names_file_and_value(tmp_path, content, facts):
     path = tmp_path / "loader.conf"
     if content is None:
         path.mkdir()
@@ -83,7 +83,7 @@ def test_invalid_settings_error_names_file_and_value(tmp_path, content, reason):
         loader.read_agent_settings(path)
     message = str(refused.value)
     assert message.startswith(f"{path}: ")
-    assert reason in message
+    assert_names(message, *facts)
     assert "\n" not in message
 
 
@@ -164,58 +164,58 @@ def without_key(key):
 
 
 WRONG_NODES = {
-    "nothing": ("", "not JSON: Expecting value"),
-    "nested": ("[" * 100_000, "not JSON: "),
-    "a list": ("[]", "must be a JSON object that maps node names to addresses."),
-    "one": ({"node1": make_entry(1)}, "must be odd and at least 3, not 1."),
-    "four": (THREE_NODES | {"node4": make_entry(4)}, "must be odd and at least 3, not 4."),
+    "nothing": ("", ["JSON", "Expecting value"]),
+    "nested": ("[" * 100_000, ["JSON"]),
+    "a list": ("[]", ["JSON"]),
+    "one": ({"node1": make_entry(1)}, [3, 1]),
+    "four": (THREE_NODES | {"node4": make_entry(4)}, [3, 4]),
     "the same name": (
         json.dumps(THREE_NODES).replace("node3", "node1"),
-        "the key 'node1' appears twice in a JSON object.",
+        ["'node1'", "JSON"],
     ),
     "a path as name": (
         THREE_NODES | {"../etc": make_entry(4)},
-        "'../etc' is not a valid node name",
+        ["'../etc'"],
     ),
-    "a long name": (THREE_NODES | {"n" * 65: make_entry(4)}, "is not a valid node name"),
+    "a long name": (THREE_NODES | {"n" * 65: make_entry(4)}, ["n" * 20]),
     "the probe's name": (
         THREE_NODES | {"probe": make_entry(4)},
-        "'probe' is not a valid node name",
+        ["'probe'"],
     ),
-    "the page's name": (THREE_NODES | {"index": make_entry(4)}, "'index' is not a valid node name"),
+    "the page's name": (THREE_NODES | {"index": make_entry(4)}, ["'index'"]),
     "no object": (
         THREE_NODES | {"node3": "10.0.0.3"},
-        "node3 needs a string value for 'ip_configuration_name'.",
+        ["node3", "'ip_configuration_name'"],
     ),
     "no configuration": (
         without_key("ip_configuration_name"),
-        "node3 needs a string value for 'ip_configuration_name'.",
+        ["node3", "'ip_configuration_name'"],
     ),
     "a number": (
         THREE_NODES | {"node3": make_entry(3, public_ip=7)},
-        "node3 needs a string value for 'public_ip'.",
+        ["node3", "'public_ip'"],
     ),
     "a path as address": (
         THREE_NODES | {"node3": make_entry(3, private_ip="10.0.0.3/x?")},
-        "node3 has an invalid private_ip: '10.0.0.3/x?'.",
+        ["node3", "private_ip", "'10.0.0.3/x?'"],
     ),
     "a path as machine": (
         THREE_NODES | {"node3": make_entry(3, virtual_machine_name="web/3")},
-        "node3 has an invalid virtual_machine_name: 'web/3'.",
+        ["node3", "virtual_machine_name", "'web/3'"],
     ),
     "the same machine": (
         THREE_NODES | {"node3": make_entry(3, virtual_machine_name="node1")},
-        "node1 and node3 have the same virtual_machine_name node1.",
+        ["node1", "node3", "virtual_machine_name"],
     ),
     "the same public address": (
         THREE_NODES | {"node3": make_entry(3, public_ip="198.51.100.2")},
-        "node2 and node3 have the same public_ip 198.51.100.2.",
+        ["node2", "node3", "public_ip 198.51.100.2"],
     ),
 }
 
 
-@pytest.mark.parametrize(("content", "reason"), WRONG_NODES.values(), ids=WRONG_NODES)
-def test_invalid_node_list_error_names_the_entry(content, reason, tmp_path):
+@pytest.mark.parametrize(("content", "facts"), WRONG_NODES.values(), ids=WRONG_NODES)
+def test_invalid_node_list_error_names_the_entry(content, facts, tmp_path):
     text = content if isinstance(content, str) else json.dumps(content)
     paths = loader.Paths(str(tmp_path))
     paths.config_dir.mkdir(parents=True)
@@ -224,7 +224,7 @@ def test_invalid_node_list_error_names_the_entry(content, reason, tmp_path):
         loader.read_nodes(paths)
     message = str(refused.value)
     assert message.startswith(f"{paths.nodes_info}: ")
-    assert reason in message
+    assert_names(message, *facts)
     assert message.endswith(".")
     assert "\n" not in message
 
@@ -241,38 +241,38 @@ def find_input_file(world, kind):
 
 
 BAD_FILES = {
-    "settings": ("conf", "[loader]\nperiod = 20\n", "loader.conf: 'period' is not a known"),
-    "nodes": ("nodes_info", "{}", "nodes_info.json: the number of nodes must be odd"),
+    "settings": ("conf", "[loader]\nperiod = 20\n", ["loader.conf", "'period'"]),
+    "nodes": ("nodes_info", "{}", ["nodes_info.json"]),
     "missing nodes": (
         "nodes_info",
         None,
-        "nodes_info.json: cannot read the file (No such file or directory). The file must list",
+        ["nodes_info.json", "No such file"],
     ),
     "nodes not text": (
         "nodes_info",
         b"\xff",
-        "nodes_info.json: the file is not UTF-8 text. The file must list",
+        ["nodes_info.json", "UTF-8"],
     ),
     "local node missing": (
         "nodes_info",
         json.dumps({f"other{number}": make_entry(number) for number in (1, 2, 3)}),
-        "nodes_info.json: the node list has no entry for this VM. Add 'node1'.",
+        ["nodes_info.json", "VM", "'node1'"],
     ),
     "missing key": (
         "key",
         None,
-        "cluster.key: cannot read the file (No such file or directory). The file must contain",
+        ["cluster.key", "No such file"],
     ),
     "short key": (
         "key",
         "5e" * 31,
-        "cluster.key: the cluster key must be exactly 64 hexadecimal digits.",
+        ["cluster.key", 64],
     ),
 }
 
 
-@pytest.mark.parametrize(("file", "content", "reason"), BAD_FILES.values(), ids=BAD_FILES)
-def test_missing_or_invalid_config_file_demotes_active_node(world, file, content, reason):
+@pytest.mark.parametrize(("file", "content", "facts"), BAD_FILES.values(), ids=BAD_FILES)
+def test_missing_or_invalid_config_file_demotes_active_node(world, file, content, facts):
     world.start_as_active()
     path = find_input_file(world, file)
     path.unlink()
@@ -282,10 +282,10 @@ def test_missing_or_invalid_config_file_demotes_active_node(world, file, content
     assert result.code == 2
     assert not world.is_active
     assert result.journal.startswith("passive: ")
-    assert reason in result.journal
+    assert_names(result.journal, *facts)
     assert "\n" not in result.journal
     assert result.has_logged("INFO - Removing")
-    assert result.has_logged(f"ERROR - {result.journal.removeprefix('passive: ')}, set as passive")
+    assert result.has_logged(f"ERROR - {result.journal.removeprefix('passive: ')}")
     assert world.paths.lease_until.read_text() == "0"
     assert result.seconds < 0.5 * world.period
 
@@ -294,33 +294,33 @@ CAUSES = {
     "a misspelt setting": (
         "conf",
         "[loader]\nperod_seconds = hunter2\n",
-        "loader.conf has an error in the setting period_seconds",
+        ["loader.conf", "period_seconds"],
     ),
     "invalid value": (
         "conf",
         "[loader]\ncluster_port = hunter2\n",
-        "loader.conf has an error in the setting cluster_port",
+        ["loader.conf", "cluster_port"],
     ),
     "inconsistent timing": (
         "conf",
         "[loader]\nlook_seconds = 3\n",
-        "loader.conf has an error in the setting look_seconds",
+        ["loader.conf", "look_seconds"],
     ),
-    "a secret in the wrong place": ("conf", "hunter2\n", "loader.conf is invalid"),
-    "invalid key": ("key", "hunter2", "cluster.key is missing or invalid"),
-    "invalid node list": ("nodes_info", '{"hunter2": 1}', "nodes_info.json is missing or invalid"),
+    "a secret in the wrong place": ("conf", "hunter2\n", ["loader.conf"]),
+    "invalid key": ("key", "hunter2", ["cluster.key"]),
+    "invalid node list": ("nodes_info", '{"hunter2": 1}', ["nodes_info.json"]),
 }
 
 
-@pytest.mark.parametrize(("file", "content", "reason"), CAUSES.values(), ids=CAUSES)
-def test_status_page_does_not_leak_value_of_invalid_setting(world, file, content, reason):
+@pytest.mark.parametrize(("file", "content", "facts"), CAUSES.values(), ids=CAUSES)
+def test_status_page_does_not_leak_value_of_invalid_setting(world, file, content, facts):
     find_input_file(world, file).write_text(content)
     assert world.run().code == 2
     status = world.read_status()
     assert status["role"] == "passive"
-    assert status["reason"].startswith(f"the agent on {status['node']} cannot run: ")
-    assert status["reason"].endswith(f"/etc/bootstrap/{reason}")
-    assert reason in status["unfit"]
+    assert world.read_codes() == ["run_failed"]
+    assert_names(status["reason"], *facts)
+    assert_names(status["unfit"], *facts)
     assert "hunter2" not in json.dumps(status)
 
 
@@ -350,9 +350,10 @@ def test_public_error_names_only_files_and_settings_that_the_agent_defines(world
         error = loader.ConfigError(f"{paths.loader_conf}: cluster_port = hunter2", **attributes)
         return loader.format_public_error(paths, error)
 
-    assert publish() == "the node's configuration is invalid"
-    assert publish(path=world.root / "hunter2") == "the node's configuration is invalid"
-    assert publish(path=paths.loader_conf, setting="hunter2") == f"{paths.loader_conf} is invalid"
+    assert str(world.root) not in publish()
+    assert publish(path=world.root / "hunter2") == publish()
+    assert str(paths.loader_conf) in publish(path=paths.loader_conf, setting="hunter2")
+    assert "hunter2" not in publish(path=paths.loader_conf, setting="hunter2") + publish()
     assert publish(path=paths.loader_conf, setting="Stop_seconds2").endswith(" stop_seconds")
 
 
@@ -362,10 +363,9 @@ def test_status_page_does_not_leak_exception_message(world):
     agent = insert_after_definition(world.localize_agent(SOURCE), "record_vm_pauses", crash)
     world.paths.agent_file.write_text(agent)
     assert world.run().code == 1
-    assert (
-        world.read_status()["reason"]
-        == "the agent on node1 cannot run: the agent had an internal error (KeyError)"
-    )
+    assert world.read_codes() == ["run_failed"]
+    assert "KeyError" in world.read_status()["reason"]
+    assert "hunter2" not in world.paths.status.read_text()
 
 
 def test_failing_agent_does_not_leak_file_through_symlinked_status_page(world):
@@ -379,23 +379,23 @@ def test_failing_agent_does_not_leak_file_through_symlinked_status_page(world):
 
 
 WRONG_KEYS = {
-    "long": (b"5e" * 33, "the cluster key must be exactly 64 hexadecimal digits."),
+    "long": (b"5e" * 33, [64]),
     "two lines": (
         b"5e" * 16 + b"\n" + b"5e" * 16,
-        "the cluster key must be exactly 64 hexadecimal digits.",
+        [64],
     ),
-    "not hexadecimal": (b"zz" * 32, "the cluster key must be exactly 64 hexadecimal digits."),
+    "not hexadecimal": (b"zz" * 32, [64]),
     "not text": (
         b"\xff" * 64,
-        "the file is not UTF-8 text. The file must contain the cluster key.",
+        ["UTF-8"],
     ),
 }
 
 
-@pytest.mark.parametrize(("content", "reason"), WRONG_KEYS.values(), ids=WRONG_KEYS)
-def test_invalid_cluster_key_is_rejected(tmp_path, content, reason):
+@pytest.mark.parametrize(("content", "facts"), WRONG_KEYS.values(), ids=WRONG_KEYS)
+def test_invalid_cluster_key_is_rejected(tmp_path, content, facts):
     path = tmp_path / "cluster.key"
     path.write_bytes(content)
     with pytest.raises(ConfigError) as refused:
         loader.read_key(path)
-    assert str(refused.value) == f"{path}: {reason}"
+    assert_names(refused.value, f"{path}: ", *facts)

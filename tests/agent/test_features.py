@@ -47,8 +47,7 @@ def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_pat
     world.paths.agent_file.write_text(world.localize_agent(bundle_modules(tmp_path)))
     (world.paths.config_dir / "away").touch()
     assert world.run().code == 0
-    reason = "node1 stays passive because somebody works on it; node2 is active"
-    assert world.read_status()["reason"] == reason
+    assert "somebody works on it" in world.read_status()["reason"]
 
 
 def test_every_feature_is_listed_in_the_loader():

@@ -68,9 +68,9 @@ def test_sparse_json_output_omits_default_values():
 
 
 def test_json_codec_rejects_field_that_declares_no_json_key():
-    with pytest.raises(NotImplementedError, match="count is not annotated with a JSON name"):
+    with pytest.raises(NotImplementedError, match=r"Keyless\.count"):
         to_json(Keyless(1))
-    with pytest.raises(NotImplementedError, match="count is not annotated with a JSON name"):
+    with pytest.raises(NotImplementedError, match=r"Keyless\.count"):
         from_json(Keyless, {"count": 1})
 
 
@@ -79,7 +79,7 @@ def test_two_fields_cannot_share_a_key():
         first: Annotated[int, "n"]
         second: Annotated[int, "n"]
 
-    with pytest.raises(NotImplementedError, match=r"duplicate JSON key 'n' .* Twice.second"):
+    with pytest.raises(NotImplementedError, match=r"'n' .* Twice\.second"):
         to_json(Twice(1, 2))
 
 

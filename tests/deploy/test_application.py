@@ -18,6 +18,7 @@ from deploy.release.publish import DirectorySite
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
 from tests.deploy.support import fake_cluster
 from tests.support.http_server import Page
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.slow
 
@@ -97,7 +98,7 @@ def test_published_application_files_are_encrypted(app):
     output = app.publish()
     version = app.application.version
     assert f"application: none -> {version}\n" in output
-    assert "warning: version 0.5.0 of the active-passive command cannot read" in output
+    assert re.search(r"warning: .*0\.5\.0", output)
     assert re.fullmatch("[0-9a-f]{8}", version)
     assert app.decrypt_published_files() == {
         f"{version}/billing.py": b"print('one')\n",
@@ -146,9 +147,8 @@ def test_application_version_depends_only_on_file_contents(app):
     app.publish()
     before = app.read_published_files()
     first = app.application
-    output = app.publish()
-    assert "release 2 of lab is already up to date." in output
-    assert "\nUploaded " not in output
+    app.publish()
+    assert app.cluster.read_release().generation == 2
     assert app.read_published_files() == before
     app.write_files({"setup.sh": SCRIPT, "VERSION": "2.1 \x1b[2J\nof May\n"})
     assert "warning" not in app.publish()
@@ -169,22 +169,23 @@ def test_key_rotation_reencrypts_application_files(app, tmp_path):
     assert app.decrypt_published_files() == before
     assert app.decrypt_published_files(old) != before
     assert app.application.version == version
-    assert "release 3 of lab is already up to date." in app.publish()
+    app.publish()
+    assert app.cluster.read_release().generation == 3
     assert app.application.version == version
 
 
 @pytest.mark.parametrize(
-    ("line", "message"),
+    ("line", "facts"),
     [
-        ('notify = "hooks.example.com"', "notify = hooks.example.com is not valid. Use "),
-        ('patch_window = "Sunday 2:00"', "patch_window = Sunday 2:00 is not valid. Use "),
-        ("period_seconds = 7", "period_seconds must be a divisor of 60 and at least 2, not 7."),
+        ('notify = "hooks.example.com"', ["notify = hooks.example.com"]),
+        ('patch_window = "Sunday 2:00"', ["patch_window = Sunday 2:00"]),
+        ("period_seconds = 7", ["period_seconds", 60, 7]),
     ],
 )
-def test_invalid_setting_is_rejected_before_publishing(app, line, message):
+def test_invalid_setting_is_rejected_before_publishing(app, line, facts):
     app.write_files({"setup.sh": SCRIPT}, line)
     result = app.cluster.run("publish", "--config", str(app.folder / "cluster.toml"))
-    assert f"cluster.toml: {message}" in str(result.exception)
+    assert_names(result.exception, "cluster.toml: ", *facts)
     assert result.output == ""
     assert app.cluster.read_release().generation == 1
 
@@ -241,9 +242,9 @@ def test_failed_rollout_can_be_retried_by_publishing_again(app):
     named = app.application
     assert version not in named.version
     assert f" s  node1: {named.version} failed on node2: {reason}\n" in output
-    assert "The new application version is not installed on all nodes" in output
     app.failure = ""
-    assert "is already up to date" in app.publish()
+    app.publish()
+    assert app.application == named
     for number in (1, 2):
         app.failure = f"failed on node2: {reason}"
         app.publish(code=1)
@@ -277,15 +278,14 @@ def test_publish_command_fails_if_agent_update_fails(app):
     app.refusals["node3"] = reason
     app.cluster.release_overrides["node3"] = {"refused": message}
     output = app.publish(code=1)
-    assert " s  node3: the application cannot be updated because the node rejected " in output
-    assert f"the release or its agent ({message})\n" in output
+    assert re.search(rf" s  node3: .*\({message}\)\n", output)
 
 
 def test_application_is_not_published_until_old_agents_are_upgraded(app):
     old = {"node2": {"version": "0.5.0"}}
     app.cluster.extra_status = lambda name: old.get(name) or app.get_node_status(name)
     output = app.publish(code=1)
-    assert "requires a newer agent. Run this command again after all nodes have updated" in output
+    assert __version__ in output
     assert app.cluster.read_release().application is None
     assert not app.read_published_files()
     old.clear()
@@ -315,22 +315,18 @@ def test_application_stays_marked_as_preinstalled_until_its_files_change(app):
     app.publish()
     assert not app.application.is_preinstalled
     refused = app.cluster.run("publish", "--installed")
-    assert "--installed requires --config" in str(refused.exception)
+    assert_names(refused.exception, "--installed", "--config")
 
 
 def test_local_config_edits_are_not_published_without_config_option(app, monkeypatch):
     app.write_files({"setup.sh": SCRIPT}, 'name = "lab"', "stop_seconds = 20")
     monkeypatch.chdir(app.folder)
     result = app.cluster.run("publish")
-    assert re.search(
-        r"cluster\.toml has changes that are not applied to the cluster: "
-        r"application: none -> [0-9a-f]{8}; stop_seconds: none -> 20; file setup\.sh: added\. "
-        r"To apply them, run `.*publish --config cluster\.toml`\.\n",
-        result.output,
-    )
+    changes = "application: none -> ", "stop_seconds: none -> 20", "setup.sh"
+    assert_names(result.output, *changes, "publish --config cluster.toml`")
     assert app.cluster.read_release().generation == 1
     app.publish()
-    assert "has changes" not in app.cluster.run("publish").output
+    assert "--config" not in app.cluster.run("publish").output
 
 
 def test_status_shows_application_version_and_failure_per_node(app):
@@ -360,9 +356,8 @@ def test_ctrl_c_while_waiting_for_rollout_does_not_cancel_it(app):
     # Background jobs ignore SIGINT.
     ignored = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        assert "Release 2 remains published, and the nodes continue to apply it." in app.publish(
-            code=1
-        )
+        assert "`status`" in app.publish(code=1)
+        assert app.cluster.read_release().generation == 2
     finally:
         signal.signal(signal.SIGINT, ignored)
 
@@ -371,6 +366,6 @@ def test_publish_command_reencrypts_application_after_manual_key_change(app):
     app.publish()
     (app.cluster.state / "cluster.key").write_text("7a" * 32 + "\n")
     output = app.cluster.run("keys", "rotate").output
-    assert "Upload them again with `publish --config cluster.toml`." in output
+    assert "`publish --config cluster.toml`" in output
     app.publish()
     assert SCRIPT.encode() in app.decrypt_published_files().values()

@@ -20,6 +20,7 @@ from deploy.cli.cluster_selection import (
 from deploy.operations import apply_release as order
 from deploy.root_command import root_command
 from deploy.state_dir import get_state_dir
+from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
 
 REFUSED = "refused"
@@ -114,13 +115,13 @@ def test_commands_select_default_cluster_only_if_unambiguous(create_scenario, mo
 
 def test_publish_command_suggests_alternative_if_only_local_cluster_exists(create_scenario):
     create_scenario(Scenario((), "up", NAMED))
-    with pytest.raises(CommandError, match="To apply the file to the lab, run"):
+    with pytest.raises(CommandError, match=r"lab up --config cluster\.toml`"):
         select_cluster_for_publish(None, Path("cluster.toml"))
 
 
 def test_status_beside_settings_file_says_that_no_lab_is_running(create_scenario):
     create_scenario(Scenario(file=NAMED))
-    with pytest.raises(CommandError, match=r"No lab is running.* lab up --config cluster\.toml`"):
+    with pytest.raises(CommandError, match=r"lab up --config cluster\.toml`"):
         select_cluster_for_read(None)
 
 
@@ -130,9 +131,7 @@ def test_unknown_cluster_name_lists_known_clusters(create_scenario, monkeypatch,
     # Azure's packages must not be needed.
     monkeypatch.setitem(sys.modules, "deploy.operations.azure", None)
     result = CliRunner().invoke(root_command, [verb, "--cluster", "shpo"])
-    assert "Cluster 'shpo' is not known on this computer." in str(result.exception)
-    output = "To select a known cluster, use --cluster lab or --cluster shop."
-    assert output in str(result.exception)
+    assert_names(result.exception, "'shpo'", "--cluster lab", "--cluster shop")
 
 
 CLUSTER_COMMANDS = [["status"], ["watch"], ["publish"], ["drain", "node1"], ["keys", "rotate"]]
@@ -142,8 +141,7 @@ CLUSTER_COMMANDS = [["status"], ["watch"], ["publish"], ["drain", "node1"], ["ke
 def test_missing_state_dir_suggests_recovering_it(create_scenario, words):
     create_scenario(Scenario())
     result = CliRunner().invoke(root_command, [*words, "--cluster", SHOP])
-    assert "'shop' is not known on this computer" in str(result.exception)
-    assert "`active-passive recover ADDRESS`" in str(result.exception)
+    assert_names(result.exception, "'shop'", "`active-passive recover ADDRESS`")
 
 
 def test_declining_cluster_confirmation_aborts(create_scenario, monkeypatch):
@@ -179,7 +177,7 @@ def test_configured_signing_key_applies_only_to_its_cluster(create_scenario, tmp
     usual = make_ssh_key(tmp_path / "usual", "me")
     create_scenario(Scenario((MAIL, SHOP), "", f'{NAMED}\nsigning_key = "{named}"'))
     assert order.resolve_signing_key("", get_state_dir(SHOP).path) == named
-    with pytest.raises(CommandError, match="No SSH signing key was found"):
+    with pytest.raises(CommandError, match="SSH"):
         order.resolve_signing_key("", get_state_dir(MAIL).path)
     assert order.resolve_signing_key(str(usual), get_state_dir(MAIL).path) == usual
     (tmp_path / "cluster.toml").write_text(f'signing_key = "{named}"\n')

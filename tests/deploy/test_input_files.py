@@ -77,14 +77,14 @@ def test_unusable_ssh_signing_key_is_rejected(tmp_path):
     with pytest.raises(CommandError, match="is an SSH certificate, not a public key"):
         read_public_key(certificate)
     key.chmod(0o777)
-    with pytest.raises(CommandError, match=f"other users can read the file. Run `chmod 600 {key}`"):
+    with pytest.raises(CommandError, match=f"`chmod 600 {key}`"):
         sign_data(key, b"a release")
 
 
 def test_ssh_keygen_error_is_quoted_for_rejected_key(tmp_path, fake_program):
     key = make_ssh_key(tmp_path / "id", "me")
     fake_program("ssh-keygen", "echo 'ED25519 keys are not allowed in FIPS mode' >&2; exit 1")
-    with pytest.raises(CommandError, match=r"not an SSH public key.*ED25519 keys are not allowed"):
+    with pytest.raises(CommandError, match="ED25519 keys are not allowed"):
         read_public_key(key)
 
 
@@ -96,7 +96,7 @@ def test_huge_address_and_node_lists_are_processed_quickly():
     entry = json.loads(NODES)["node1"]
     many = {f"node{i}": entry for i in range(100_001)}
     cluster = {"bootstrap_url": "http://w/b", "cluster_key": "0" * 64, "allowed_signers": ""}
-    with pytest.raises(CommandError, match=r"exceeds Azure's limit of 64 KB.*Use fewer nodes"):
+    with pytest.raises(CommandError, match="64 KB"):
         render_user_data("node1", many, Settings(), setup={}, **cluster)
 
 

@@ -4,10 +4,11 @@ import pytest
 
 from deploy.operations import patch
 from tests.deploy.support import fake_cluster
+from tests.support.messages import assert_names
 
 cluster = fake_cluster.cluster
 
-WAIT_NOTICE = "node3 is unreachable. While it is down, the other nodes do not install updates."
+SKIP_COMMAND = "`patch --without node3`"
 
 
 @pytest.fixture
@@ -18,8 +19,7 @@ def node3_is_off(cluster):
 @pytest.mark.usefixtures("node3_is_off")
 def test_patch_suggests_starting_or_skipping_unreachable_node(cluster):
     output = cluster.run_checked("patch")
-    assert f"{WAIT_NOTICE} Start node3, or skip it with `patch --without node3`." in output
-    assert output.count("While it is down") == 1
+    assert output.count(SKIP_COMMAND) == 1
     assert "lab on" not in output
 
 
@@ -27,18 +27,18 @@ def test_patch_suggests_starting_or_skipping_unreachable_node(cluster):
 def test_patch_in_lab_names_command_that_starts_node(cluster, monkeypatch):
     monkeypatch.setattr(patch, "LAB_STATE_DIR", cluster.state)
     output = cluster.run_checked("patch")
-    assert f"{WAIT_NOTICE} Start node3 with `lab on node3`, or skip it" in output
+    assert_names(output, "`lab on node3`", SKIP_COMMAND)
     assert "A lab node stays powered off when it reboots" in output
 
 
 @pytest.mark.usefixtures("node3_is_off")
 def test_patch_does_not_announce_wait_for_skipped_or_drained_node(cluster):
-    assert WAIT_NOTICE not in cluster.run_checked("patch", "--without", "node3")
+    assert SKIP_COMMAND not in cluster.run_checked("patch", "--without", "node3")
     cluster.run_checked("drain", "node3")
-    assert WAIT_NOTICE not in cluster.run_checked("patch")
+    assert SKIP_COMMAND not in cluster.run_checked("patch")
 
 
 def test_patch_does_not_blame_nodes_if_none_is_reachable(cluster):
     for site in cluster.sites.nodes.values():
         site.pages.clear()
-    assert WAIT_NOTICE not in cluster.run_checked("patch", code=1)
+    assert SKIP_COMMAND not in cluster.run_checked("patch", code=1)

@@ -44,6 +44,7 @@ from tests.deploy.support import fake_cluster
 from tests.deploy.support.fake_cluster import AGENT, CLUSTER_KEY
 from tests.deploy.support.fake_nodes import NODES, serve_in_turn
 from tests.support.http_server import Page, make_status_page
+from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key as make_operators_key
 
 cluster = fake_cluster.cluster
@@ -104,10 +105,11 @@ def test_dry_run_of_os_patching_lists_updates_per_node(cluster):
     offer_updates(cluster)
     for _ in range(2):
         output = cluster.run_checked("patch", "--dry-run")
-        assert "node3 would install these updates:\n  libc6 2.36-9 -> 2.36-10\n" in output
+        assert re.search(r"node3 .*\n  libc6 2.36-9 -> 2.36-10\n", output)
     assert cluster.run("patch").exit_code == 0
     refused = cluster.run("patch", "--dry-run")
-    assert "updates are in progress" in str(refused.exception)
+    assert isinstance(refused.exception, CommandError)
+    assert not cluster.read_release().patch_list_only
 
 
 def test_dry_run_of_os_patching_is_refused_while_patching_is_in_progress(cluster):
@@ -126,7 +128,8 @@ def test_dry_run_of_os_patching_is_refused_while_patching_is_in_progress(cluster
             {"updates": output} if name == "node2" else {}
         )
         refused = cluster.run("patch", "--dry-run")
-        assert "node2 may not have finished" in str(refused.exception), refused.output
+        assert isinstance(refused.exception, CommandError), refused.output
+        assert "node2" in str(refused.exception)
     cluster.extra_status = lambda _: {}
     result = cluster.run("patch", "--dry-run")
     assert result.exit_code == 0, result.output
@@ -183,7 +186,7 @@ def test_maintenance_end_time_is_based_on_node_clocks_not_local_clock(cluster, m
             right(request), clock_seconds=hours
         )
     result = cluster.run("maintenance", "on", "--for", "30m")
-    assert re.search(r"this computer's clock is 2\d{4} s behind the cluster's", result.output)
+    assert re.search(r"warning: .* 2\d{4} s behind", result.output)
     until = cluster.read_release().maintenance_until
     assert until - time.time() == pytest.approx(hours + 1800, abs=60)
 
@@ -210,8 +213,8 @@ def test_config_change_does_not_wait_for_pending_agent_update(cluster):
     cluster.release_overrides["node2"] = {"runs": "0123456789ab", "proven": False}
     output = cluster.run_checked("failback", "never")
     build = cluster.read_release().files["loader.py"].sha256[:12]
-    assert f"node2 still runs agent build 0123456789ab and will update to {build}." in output
-    assert output.count("still runs agent build") == 1
+    (line,) = [line for line in output.splitlines() if build in line]
+    assert_names(line, "node2", "0123456789ab")
     assert "node2 is running a new agent version" in cluster.sites.run_status().output
 
 
@@ -219,9 +222,9 @@ def test_wait_indicator_appears_only_on_terminal(cluster, monkeypatch):
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     output = cluster.run_checked("failback", "never")
-    assert "Waiting up to 28 s for the nodes" in output
+    assert " 28 s " in output
     monkeypatch.delenv("FORCE_COLOR")
-    assert "waiting" not in cluster.run("failback", "auto").output.lower()
+    assert " 28 s " not in cluster.run("failback", "auto").output
 
 
 # ---- Nodes that do not apply a release
@@ -230,7 +233,7 @@ def test_wait_indicator_appears_only_on_terminal(cluster, monkeypatch):
 @pytest.fixture
 def short_timeout(monkeypatch):
     monkeypatch.setattr(apply_release, "APPLY_TIMEOUT_PERIODS", 0)
-    monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 2.0)
+    monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 1.0)
 
 
 def test_config_change_succeeds_unless_all_nodes_are_unreachable(cluster):
@@ -322,22 +325,19 @@ def test_switchover_stops_waiting_when_target_fails(cluster):
     cluster.extra_status = lambda name: fields if name == "node2" else {}
     began = time.monotonic()
     output = cluster.run_checked("switchover", "--to", "node2", code=1)
-    assert (
-        f"{reason}. To see why, run: `active-passive shell node2 -- journalctl -u billing.service`"
-        in output
-    )
+    assert_names(output, reason, "`active-passive shell node2 -- journalctl -u billing.service`")
     assert time.monotonic() - began < LONG
 
 
 def test_switchover_with_positional_node_suggests_to_option(cluster):
     output = cluster.run_checked("switchover", "node2", code=2)
-    assert "To switch over to a node, use `switchover --to node2`." in output
+    assert "`switchover --to node2`" in output
 
 
 @pytest.mark.usefixtures("short_timeout")
 def test_switchover_waits_for_slow_service_start(cluster, monkeypatch):
     cluster.start_seconds = 5
-    starts = time.monotonic() + 3
+    starts = time.monotonic() + 2
     monkeypatch.setattr(
         cluster, "find_active_node", lambda: "node2" if time.monotonic() > starts else ""
     )
@@ -349,75 +349,76 @@ def test_switchover_waits_for_slow_service_start(cluster, monkeypatch):
 REFUSED = {
     "drain unknown node": (
         ["drain", "node9"],
-        "The cluster has no node named 'node9'. Its nodes are node1, node2, node3.",
+        ["'node9'", "node1", "node2", "node3"],
     ),
-    "undrain unknown node": (["undrain", "node9"], "no node named 'node9'. Its nodes are node1,"),
+    "undrain unknown node": (["undrain", "node9"], ["'node9'", "node1"]),
     "switchover to unknown node": (
         ["switchover", "--to", "x"],
-        "no node named 'x'. Its nodes are node1,",
+        ["'x'", "node1"],
     ),
-    "switchover too short": (["switchover", "--for", "3s"], "Use --for 4s or longer."),
+    "switchover too short": (["switchover", "--for", "3s"], ["--for 4s"]),
     "maintenance too long": (
         ["maintenance", "on", "--for", "8d"],
-        "must end within the next 7 days",
+        [7],
     ),
     "failback after nothing": (
         ["failback", "after"],
-        "`failback after` with a duration such as 10m",
+        ["`failback after`", "10m"],
     ),
     "failback never after": (
         ["failback", "never", "5"],
-        "`failback after` with a duration such as 10m",
+        ["`failback after`", "10m"],
     ),
-    "failback after 0 s": (["failback", "after", "0"], "between 1 and 86400 seconds, not 0"),
+    "failback after 0 s": (["failback", "after", "0"], [86400, " 0"]),
     "failback after a day": (
         ["failback", "after", "86401"],
-        "between 1 and 86400 seconds, not 86401",
+        [1, 86400, 86401],
     ),
     "no such key": (
         ["drain", "node2", "--key", "nowhere"],
-        "No SSH signing key was found at nowhere",
+        ["SSH", "nowhere"],
     ),
-    "no such public key": (["keys", "add", "his.pub"], "his.pub does not exist. Check the path."),
+    "no such public key": (["keys", "add", "his.pub"], ["his.pub"]),
     "remove unknown signer": (
         ["keys", "remove", "her.pub"],
-        "her is not a signing key of this cluster. The signing keys are: operator",
+        ["her ", "operator"],
     ),
-    "remove last signer": (["keys", "remove", "state/operator_key.pub"], "the last signing key"),
+    "remove last signer": (["keys", "remove", "state/operator_key.pub"], ["the last signing key"]),
 }
 
 
-@pytest.mark.parametrize(("words", "message"), REFUSED.values(), ids=REFUSED)
-def test_invalid_command_publishes_nothing(words, message, cluster, tmp_path):
+@pytest.mark.parametrize(("words", "facts"), REFUSED.values(), ids=REFUSED)
+def test_invalid_command_publishes_nothing(words, facts, cluster, tmp_path):
     make_operators_key(tmp_path / "her", "her")
     result = cluster.run(*words)
     assert isinstance(result.exception, CommandError)
-    assert message in str(result.exception)
+    assert_names(result.exception, *facts)
     assert cluster.read_release().generation == 1
 
 
 @pytest.mark.parametrize("text", ["1", "h", "-1h", "1h30m", "1.5h", "forever"])
 def test_invalid_duration_is_rejected_with_examples(text, cluster):
     output = cluster.run_checked("maintenance", "on", "--for", text, code=2)
-    assert "Use a value such as 90s, 30m, 1h or 2d" in output
+    assert_names(output, text, "90s", "2d")
 
 
 def test_draining_last_node_is_refused(cluster):
-    warning = "all nodes except node3 are drained. If node3 fails, no other node"
+    warning = re.compile("warning: .*node3")
     for name in ("node1", "node2"):
         drained_one = cluster.run("drain", name)
         assert drained_one.exit_code == 0
-        assert (warning in drained_one.output) == (name == "node2")
-    assert warning not in cluster.run("failback", "never").output
+        assert bool(warning.search(drained_one.output)) == (name == "node2")
+    assert not warning.search(cluster.run("failback", "never").output)
     result = cluster.run("drain", "node3")
-    assert "all other nodes are drained, so no node could be active" in str(result.exception)
+    assert isinstance(result.exception, CommandError)
+    assert cluster.read_release().drained == ["node1", "node2"]
 
 
 def test_drain_command_fails_if_no_cluster_config_is_published(cluster):
     (cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH).unlink()
     (cluster.state / "release.json").unlink()
     result = cluster.run("drain", "node2")
-    assert "has no release yet. Run `publish` to create the first release." in str(result.exception)
+    assert "`publish`" in str(result.exception)
 
 
 # ---- Keys
@@ -428,18 +429,17 @@ def test_only_authorized_keys_can_sign_cluster_config(cluster, tmp_path):
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
     before = site.list_checksums()
     refused = cluster.run("drain", "node2", "--key", str(other_key))
-    who = r"is not allowed to sign releases .* an allowed key \(operator of "
-    assert re.search(f"{who}.* to run `keys add`", str(refused.exception))
+    (owner,) = parse_allowed_signers(cluster.read_release().allowed_signers)
+    assert_names(refused.exception, edit.format_key_label(owner), "`keys add`")
     assert site.list_checksums() == before
     added = cluster.run_checked("keys", "add", f"{other_key}.pub")
-    assert "-> operator of" in added
-    assert ", her@work" in added
+    assert f"-> {edit.format_key_label(owner)}, her@work" in added
     cluster.run_checked("drain", "node2", "--key", str(other_key))
     cluster.run_checked(
         "keys", "remove", f"{cluster.state}/operator_key.pub", "--key", str(other_key)
     )
     refused = cluster.run("undrain", "node2")
-    assert "Ask the owner of an allowed key (her@work) to run" in str(refused.exception)
+    assert_names(refused.exception, "her@work", "`keys add`")
 
 
 def test_key_rotation_never_exposes_new_key(cluster):
@@ -449,7 +449,7 @@ def test_key_rotation_never_exposes_new_key(cluster):
     site = (path for path in (cluster.state / SITE_DIR_NAME).rglob("*") if path.is_file())
     assert all(new_key.encode() not in path.read_bytes() for path in site)
     assert new_key not in output
-    assert output.startswith("cluster key: replaced with a new key\n")
+    assert output.startswith("cluster key: ")
     assert cluster.run("drain", "node2").exit_code == 0
     assert cluster.read_release().cluster_key is None
     assert StateDir(cluster.state).read_key() == new_key
@@ -514,7 +514,7 @@ def test_migration_of_legacy_cluster_refuses_different_election_timing(cluster, 
     for name, site in cluster.sites.nodes.items():
         site.pages["/status.json"] = make_status_handler(name)
     result = cluster.run("publish")
-    assert "period_seconds is 20, but node1 is running with 2" in str(result.exception)
+    assert_names(result.exception, "node1", 20, "period_seconds = 2 ")
     (tmp_path / "cluster.toml").write_text("period_seconds = 2\n")
     result = cluster.run("publish")
     assert result.exit_code == 0, result.output

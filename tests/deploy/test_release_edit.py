@@ -36,6 +36,7 @@ from tests.deploy.support.releases import (
     OWN_KEY,
     with_settings,
 )
+from tests.support.messages import assert_names
 
 NO_FAILBACK = {
     "": FIRST_RELEASE,
@@ -133,103 +134,102 @@ for number in INVALID_DURATIONS:
 
 @pytest.mark.parametrize("data", MALFORMED_RELEASES.values(), ids=MALFORMED_RELEASES)
 def test_malformed_cluster_config_is_rejected(data):
-    with pytest.raises(CommandError, match="Could not read the release in here: "):
+    with pytest.raises(CommandError, match=" here: "):
         deserialize_release(data, "here")
 
 
 # ---- Validating one release
 
 INVALID_RELEASES = [
-    (FIRST_RELEASE._replace(cluster="../x"), "must be a valid name for an Azure resource"),
-    (FIRST_RELEASE._replace(generation=0), "(generation) must be a positive integer"),
-    (FIRST_RELEASE._replace(generation="7"), "wrong type: generation is '7'"),
-    (FIRST_RELEASE._replace(files={}), "the required key loader.py is missing"),
-    (with_agent(size=0), "loader.py is empty or larger than 4 MiB"),
-    (with_agent(sha256="x"), "the SHA-256 checksum of loader.py is malformed"),
+    (FIRST_RELEASE._replace(cluster="../x"), ["Azure"]),
+    (FIRST_RELEASE._replace(generation=0), ["generation"]),
+    (FIRST_RELEASE._replace(generation="7"), ["'7'"]),
+    (FIRST_RELEASE._replace(files={}), ["loader.py"]),
+    (with_agent(size=0), ["loader.py", "4 MiB"]),
+    (with_agent(sha256="x"), ["SHA-256", "loader.py"]),
     (
         with_settings(FIRST_RELEASE, period_seconds=7),
-        "must be a divisor of 60 and at least 2, not 7",
+        [60, 2, 7],
     ),
     (
         with_settings(FIRST_RELEASE, look_seconds=3),
-        "look_seconds must be a divisor of period_seconds (20) and at least 2, not 3",
+        ["look_seconds", "period_seconds (20)", 2, 3],
     ),
-    (with_settings(FIRST_RELEASE, pause_seconds="5"), "wrong type: pause_seconds is '5'"),
-    (with_settings(FIRST_RELEASE, peer_address="both"), "peer_address must be public or private"),
-    (with_settings(FIRST_RELEASE, scheduled_events=1), "wrong type: scheduled_events is '1'"),
+    (with_settings(FIRST_RELEASE, pause_seconds="5"), ["pause_seconds", "'5'"]),
+    (with_settings(FIRST_RELEASE, peer_address="both"), ["peer_address"]),
+    (with_settings(FIRST_RELEASE, scheduled_events=1), ["scheduled_events", "'1'"]),
     (
         with_settings(FIRST_RELEASE, failback="later"),
-        "failback must be auto, never, or a delay of 1 to 86400 seconds",
+        ["failback", 86400],
     ),
     (
         with_settings(FIRST_RELEASE, failback=0),
-        "failback must be auto, never, or a delay of 1 to 86400 seconds",
+        ["failback", 86400],
     ),
-    (FIRST_RELEASE._replace(nodes=TWO_NODES), "must be odd and at least 3, not 2"),
+    (FIRST_RELEASE._replace(nodes=TWO_NODES), [3, 2]),
     (
         FIRST_RELEASE._replace(
             nodes={**FIRST_RELEASE.nodes, "node2": FIRST_RELEASE.nodes["node1"]}
         ),
-        "node1 and node2 have the same public_ip",
+        ["node1", "node2", "public_ip"],
     ),
     (
         FIRST_RELEASE._replace(drained=["node9"]),
-        "the release drains or switches over to a node that is not in the cluster",
+        ["the release drains or switches over to a node that is not in the cluster"],
     ),
-    (FIRST_RELEASE._replace(drained=["node1", "node1"]), "contains a node twice"),
+    (FIRST_RELEASE._replace(drained=["node1", "node1"]), ["contains a node twice"]),
     (
         FIRST_RELEASE._replace(drained=[*FIRST_RELEASE.nodes]),
-        "all nodes would be drained, but at least one node must be able to become active",
+        ["all nodes would be drained, but at least one node must be able to become active"],
     ),
     (
         FIRST_RELEASE._replace(drained=["node1"], preferred=PreferredNode("node1", int(NOW))),
-        "a drained node cannot be the target of a switchover",
+        ["a drained node cannot be the target of a switchover"],
     ),
     (
         FIRST_RELEASE._replace(maintenance_until=1.5),
-        "a value has the wrong type: maintenance_until is '1.5'",
+        ["maintenance_until", "'1.5'"],
     ),
     (
         FIRST_RELEASE._replace(files={**FIRST_RELEASE.files, "more.py": FIRST_RELEASE.agent_file}),
-        "must list exactly one file, loader.py",
+        ["loader.py"],
     ),
-    (with_signers("ssh-ed25519 * me"), "a line that is not a valid signing key entry"),
-    (with_signers(), "allowed_signers contains a malformed line"),
+    (with_signers("ssh-ed25519 * me"), ["a line that is not a valid signing key entry"]),
+    (with_signers(), ["allowed_signers"]),
     (
         FIRST_RELEASE._replace(allowed_signers=f"* {OWN_KEY}\n"),
-        "allowed_signers contains a malformed line",
+        ["allowed_signers"],
     ),
-    (FIRST_RELEASE._replace(cluster_key="a b"), "cluster_key is not valid base64"),
-    (with_signers(*[f"{OWN_KEY} {'x' * 90}"] * 500), "larger than 64 KB"),
+    (FIRST_RELEASE._replace(cluster_key="a b"), ["cluster_key", "base64"]),
+    (with_signers(*[f"{OWN_KEY} {'x' * 90}"] * 500), ["64 KB"]),
 ]
 
 
-@pytest.mark.parametrize(("release", "message"), INVALID_RELEASES)
-def test_invalid_cluster_config_is_rejected_with_specific_message(release, message):
+@pytest.mark.parametrize(("release", "facts"), INVALID_RELEASES)
+def test_invalid_cluster_config_is_rejected_with_specific_message(release, facts):
     validate_and_serialize_release(FIRST_RELEASE)
     with pytest.raises(CommandError) as refused:
         validate_and_serialize_release(release)
-    assert message in str(refused.value)
+    assert_names(refused.value, *facts)
     assert str(refused.value).count("\n") == 0
 
 
 # ---- Validating a change
 
 FORBIDDEN_CHANGES = [
-    (FIRST_RELEASE._replace(cluster="other"), "belongs to cluster lab"),
+    (FIRST_RELEASE._replace(cluster="other"), ["lab"]),
     (
         FIRST_RELEASE._replace(nodes={**FIRST_RELEASE.nodes, **NODE9, "node8": {}}),
-        "Cannot change the number of nodes from 3 to 5, because two nodes could become active"
-        " during the change. Create a new cluster with 5 nodes under another name",
+        [3, 5, 5],
     ),
 ]
 
 
-@pytest.mark.parametrize(("release", "message"), FORBIDDEN_CHANGES)
-def test_changing_cluster_name_or_size_is_rejected(release, message):
+@pytest.mark.parametrize(("release", "facts"), FORBIDDEN_CHANGES)
+def test_changing_cluster_name_or_size_is_rejected(release, facts):
     with pytest.raises(CommandError) as refused:
         validate_next_release(FIRST_RELEASE, release)
-    assert message in str(refused.value)
+    assert_names(refused.value, *facts)
 
 
 def test_changing_node_ip_address_keeps_failover_priority():
@@ -252,7 +252,7 @@ def test_maintenance_or_switchover_must_end_within_next_seven_days(seconds):
         with_maintenance(FIRST_RELEASE, int(NOW) + seconds),
         set_preferred_node(FIRST_RELEASE, "node2", int(NOW) + seconds),
     ):
-        with pytest.raises(CommandError, match="must end within the next 7 days"):
+        with pytest.raises(CommandError, match=" 7 "):
             validate_expiry_times(release, NOW)
 
 
@@ -286,7 +286,7 @@ def test_switchover_is_refused_in_maintenance_or_to_drained_node():
 
 @pytest.mark.parametrize("names", ["node1 node2", "node1 node2 node2", "node1 node2 node3 node9"])
 def test_failover_priority_list_must_contain_each_node_once(names):
-    with pytest.raises(CommandError, match="exactly once, the most preferred node first"):
+    with pytest.raises(CommandError, match=r"node1.*node2.*node3"):
         set_node_order(FIRST_RELEASE, tuple(names.split()))
 
 

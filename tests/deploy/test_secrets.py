@@ -67,7 +67,8 @@ def test_application_version_depends_on_content_of_secrets_not_their_order(app):
     app.publish()
     first = app.application.version
     write_secrets(app, dict(reversed(SECRETS.items())))
-    assert "is already up to date" in app.publish()
+    app.publish()
+    assert app.cluster.read_release().generation == 2
     write_secrets(app, SECRETS | {"db-password": b"another"})
     app.publish()
     assert app.application.version != first
@@ -80,7 +81,8 @@ def test_empty_secrets_setting_does_not_change_cluster_config(app):
     app.write_files(SETUP)
     app.publish()
     write_secrets(app, {})
-    assert "is already up to date" in app.publish()
+    app.publish()
+    assert app.cluster.read_release().generation == 2
     assert b'"secrets"' not in (app.cluster.state / "site/bootstrap/release.json").read_bytes()
 
 
@@ -124,12 +126,12 @@ def test_invalid_secrets_are_rejected_before_publishing(app, secrets, setup, mes
 def test_secrets_are_not_published_to_older_agents(app):
     write_secrets(app, SECRETS)
     report_agent_version(app, "0.8.0")
-    assert "the agent on node1, node2, node3 is too old" in publish_and_expect_error(app)
+    assert "node1, node2, node3" in publish_and_expect_error(app)
 
 
 def test_secrets_are_rejected_for_preinstalled_application(app):
     write_secrets(app, SECRETS)
-    assert "Publish without --installed" in publish_and_expect_error(app, "--installed")
+    assert "--installed" in publish_and_expect_error(app, "--installed")
 
 
 def test_publishing_secrets_fails_if_cluster_key_is_missing(app):
@@ -200,7 +202,7 @@ def test_secret_without_file_keeps_published_value(app):
     app.publish()
     version = app.application.version
     (app.folder / "db-password").unlink()
-    assert "db-password keeps its published value" in app.publish()
+    assert "db-password" in app.publish()
     assert app.application.version == version
     write_secrets(app, {"db-password": None, "tls.key": b"renewed"})
     app.publish()

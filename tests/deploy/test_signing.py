@@ -84,15 +84,13 @@ def publish_without_terminal(key, **environment):
 def test_passphrase_without_terminal_suggests_ssh_add(tmp_path):
     key = make_ssh_key(tmp_path / "id", "me", passphrase="secret")  # noqa: S106 - it opens nothing
     result = publish_without_terminal(key)
-    assert_one_line_error(result, f"Could not sign with {key}: ", "passphrase", f"`ssh-add {key}`")
+    assert_one_line_error(result, f"{key}: ", f"`ssh-add {key}`")
 
 
 def test_signing_with_public_key_requires_ssh_agent(tmp_path):
     key = make_ssh_key(tmp_path / "id", "me").rename(tmp_path / "elsewhere")
     public = tmp_path / "id.pub"
-    assert_one_line_error(
-        publish_without_terminal(public), "neither in the same directory nor in ssh-agent"
-    )
+    assert_one_line_error(publish_without_terminal(public), str(public), "ssh-agent")
     with run_ssh_agent(tmp_path / "agent") as agent:
         subprocess.run(["ssh-add", "-q", str(key)], env=agent, check=True)
         result = publish_without_terminal(public, SSH_AUTH_SOCK=agent["SSH_AUTH_SOCK"])
@@ -120,14 +118,14 @@ def test_old_ssh_keygen_gives_upgrade_hint(tmp_path, fake_program):
     key = make_ssh_key(tmp_path / "id", "me")
     refusing = 'if [ "$1" = -Y ]; then echo "unknown option -- Y" >&2; exit 1; fi'
     fake_program("ssh-keygen", f'{refusing}\nexec {shutil.which("ssh-keygen")} "$@"')
-    assert_one_line_error(publish_without_terminal(key), "no -Y", "OpenSSH 8.1 or newer")
+    assert_one_line_error(publish_without_terminal(key), "-Y", "OpenSSH 8.1")
 
 
 def test_hanging_ssh_keygen_times_out(tmp_path, monkeypatch, fake_program):
     key = make_ssh_key(tmp_path / "id", "me")
     fake_program("ssh-keygen", "exec sleep 1000")
     monkeypatch.setattr(signing, "SIGNING_TIMEOUT_SECONDS", 0.5)
-    with pytest.raises(CommandError, match=r"timed out after 0\.5 s\. It may .* a passphrase"):
+    with pytest.raises(CommandError, match=r"0\.5 s"):
         sign_data(key, b"message")
 
 

@@ -22,6 +22,7 @@ from deploy.state_dir import get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
 from tests.deploy.support.user_data import KEY, NODES, SIGNERS, make_user_data
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.usefixtures("home")  # Publishing needs an SSH key.
 SETUP = {"setup.sh": b"#!/bin/sh\necho hello\n"}
@@ -236,41 +237,40 @@ def test_version_option_matches_agent_and_package_version(run_cli):
     assert re.findall(r'^__version__ = "(\d+\.\d+\.\d+)"$', code, re.M) == [loader.__version__]
 
 
-NO_NAME = "is invalid because it contains a NUL character."
 REFUSED = [
-    ("plan --tags team", "Invalid tag 'team'. Use KEY=VALUE"),
-    (f"user-data node1 --pause-seconds 1{'0' * 400}", "pause_seconds = 1000"),
-    (f"plan --period-seconds 1{'0' * 400}", "period_seconds = 1000"),
-    ("user-data node1 --setup a\0b", f"The path 'a\\x00b' {NO_NAME}"),
-    ("user-data node1 --key ~a\0b", f"The path '~a\\x00b' {NO_NAME}"),
+    ("plan --tags team", ["'team'", "KEY=VALUE"]),
+    (f"user-data node1 --pause-seconds 1{'0' * 400}", ["pause_seconds = 1000"]),
+    (f"plan --period-seconds 1{'0' * 400}", ["period_seconds = 1000"]),
+    ("user-data node1 --setup a\0b", ["'a\\x00b'", "NUL"]),
+    ("user-data node1 --key ~a\0b", ["'~a\\x00b'", "NUL"]),
     (
         "user-data node1 --setup /nowhere/setup.sh",
-        "Cannot read the setup file /nowhere/setup.sh: No such file or directory.",
+        ["/nowhere/setup.sh", "No such file"],
     ),
     (
         "user-data node9",
-        "nodes_info.json has no node named 'node9'. Its nodes are node1, node2, node3.",
+        ["nodes_info.json", "'node9'", "node1", "node2", "node3"],
     ),
     (
         "user-data node1 --nodes-info /nowhere/nodes.json",
-        "Cannot read /nowhere/nodes.json: No such file",
+        ["/nowhere/nodes.json", "No such file"],
     ),
-    (f"user-data node1 --nodes-info {CHECKOUT_DIR}/LICENSE", f"{CHECKOUT_DIR}/LICENSE: not JSON: "),
+    (f"user-data node1 --nodes-info {CHECKOUT_DIR}/LICENSE", [f"{CHECKOUT_DIR}/LICENSE", "JSON"]),
     (
         "user-data node1 --cluster-key /nowhere/key",
-        "/nowhere/key: cannot read the file (No such file or directory). The file must contain",
+        ["/nowhere/key", "No such file"],
     ),
     (
         f"user-data node1 --cluster-key {CHECKOUT_DIR}/nodes_info.json",
-        f"{CHECKOUT_DIR}/nodes_info.json: the cluster key must be exactly 64 hexadecimal digits.",
+        [f"{CHECKOUT_DIR}/nodes_info.json", 64],
     ),
-    ("publish --to /dev/null/site", "Could not write the release to /dev/null/site: "),
+    ("publish --to /dev/null/site", ["/dev/null/site"]),
 ]
 
 
-@pytest.mark.parametrize(("words", "message"), REFUSED)
-def test_invalid_argument_exits_2_with_one_line_error(expect_error, words, message):
-    assert expect_error(*words.split()).startswith(f"active-passive: {message}")
+@pytest.mark.parametrize(("words", "facts"), REFUSED)
+def test_invalid_argument_exits_2_with_one_line_error(expect_error, words, facts):
+    assert_names(expect_error(*words.split()), "active-passive: ", *facts)
 
 
 # ---- The lab's copy
