@@ -6,6 +6,7 @@ from agent import __version__
 from deploy.cli.azure import azure_command
 from deploy.cli.check import check_command
 from deploy.cli.drill import drill_command
+from deploy.cli.init import init_command
 from deploy.cli.join import join_command
 from deploy.cli.keys import keys_command
 from deploy.cli.lab import lab_command
@@ -27,7 +28,7 @@ from deploy.cli.status import history_command, status_command, watch_command
 from deploy.prove.cli import prove_command
 
 COMMANDS_BY_TASK: dict[str, tuple[click.Command, ...]] = {
-    "Create a cluster": (lab_command, plan_command, azure_command, join_command),
+    "Create a cluster": (init_command, lab_command, plan_command, azure_command, join_command),
     "Observe a cluster": (
         status_command,
         watch_command,

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Creates the database `app` and its user, and sets that user's password. It runs after each start of MariaDB.
 set -eu
-password=$(cat "$CREDENTIALS_DIRECTORY/db-password")
+password=$(cat /etc/credstore/db-password)
 # Only the hash reaches SQL, so the password needs no quoting and appears in no log.
 hash=$(printf %s "$password" | openssl sha1 -binary | sha1sum | cut -c -40 | tr a-f A-F)
 mariadb <<END

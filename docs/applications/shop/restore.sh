@@ -4,7 +4,7 @@
 # The backup is loaded into a new database, so that it cannot conflict with later migrations, and a missing or
 # damaged backup changes nothing. The previous database is kept as shop_replaced until the next restore.
 set -eu
-cd /srv/active/postgresql
+cd /var/lib/postgresql
 run_sql() {
     psql --no-psqlrc --quiet --set=ON_ERROR_STOP=1 --single-transaction --output=/dev/null "$@"
 }

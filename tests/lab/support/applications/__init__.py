@@ -7,13 +7,11 @@ after crashes and moves.
 """
 
 import re
-import secrets
-import shutil
 import subprocess
-from itertools import pairwise
 from pathlib import Path
 
-from deploy.cluster.settings import read_cluster_toml
+from deploy.cluster.settings import load_settings
+from deploy.operations.init import build_example_files, create_new_files
 
 FOLDER = Path(__file__).parents[4] / "docs/applications"
 LAB_UP_COMMAND = re.compile(r"^ *active-passive lab (up --config .*?)(?: +#.*)?$", re.MULTILINE)
@@ -27,11 +25,10 @@ def run(command, text="", seconds=20):
 
 
 def copy_example(name, destination):
-    """Copy all examples, create the secret files of the named one, and return its directory."""
-    shutil.copytree(FOLDER, destination / "applications")
-    directory = destination / "applications" / name
-    for file in read_cluster_toml(directory / "cluster.toml").get("secrets", ()):
-        (directory / file).write_text(f"{secrets.token_hex(16)}\n")
+    """Create an example's files in a new directory as `init` does, and return that directory."""
+    directory = destination / name
+    directory.mkdir()
+    create_new_files(directory, build_example_files(name))
     return directory
 
 
@@ -50,4 +47,4 @@ def read_lab_arguments(name):
 
 def list_packages(name):
     """Return the packages that the application's nodes install."""
-    return [value for option, value in pairwise(read_lab_arguments(name)) if option == "--package"]
+    return load_settings(FOLDER / name / "cluster.toml", {}).service.packages

@@ -44,7 +44,8 @@ wait
 def build_image():
     """Return the image in the format of `podman save`."""
     busybox = Path(shutil.which("busybox") or "busybox").read_bytes()
-    layer = build_tar({"bin/busybox": busybox, f"srv{PATH}": PROGRAM.encode()})
+    pages = {"srv/index.html": b"for the check", f"srv{PATH}": PROGRAM.encode()}
+    layer = build_tar({"bin/busybox": busybox, **pages})
     config = {
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
         "os": "linux",
@@ -99,5 +100,7 @@ def read(address):
 
 
 def check(cluster):
-    assert (SHARED_DIR / "container/.ended").read_text() == "by its own signal\n"
+    assert (
+        SHARED_DIR / "cluster-directories/srv-container/.ended"
+    ).read_text() == "by its own signal\n"
     assert "The server begins" in cluster.shell("node1", "journalctl", "--unit=container")

@@ -1,20 +1,22 @@
 """A client for the PostgreSQL example. It runs a node's psql, with one connection per write."""
 
+import re
 import subprocess
-
-import pytest
+import sys
+from pathlib import Path
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
-from deploy.lab.disk import SHARED_DIR
 from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
 from tests.lab.support.applications import run
+from tests.lab.support.cluster import CHECKOUT
 
 CREATE_WRITER_SQL = """
 CREATE ROLE writer LOGIN PASSWORD 'sesame';
 CREATE TABLE number (number INTEGER);
 GRANT ALL ON number TO writer;
 """
+DUMP = "CREATE TABLE customer AS SELECT generate_series(1, 1000); GRANT ALL ON customer TO writer;"
 PSQL = 'exec /usr/lib/postgresql/*/bin/psql --no-psqlrc --tuples-only --command "$1" "$2"'
 
 
@@ -40,18 +42,13 @@ def write(address, number):
 
 
 def check(cluster):
-    """Check that the health check notices a wrong data version, and that upgrade.sh works."""
+    """Check that the example's settings apply, and that the README's command loads a dump."""
     assert run_sql(LOAD_BALANCER_IP, "SHOW recovery_init_sync_method", 20).strip() == "syncfs"
-    version = SHARED_DIR / "postgresql/data/PG_VERSION"
-    installed = version.read_text().strip()
-    health = "/etc/bootstrap/health.d/postgresql.sh"
-    cluster.shell("node2", health)
-    version.write_text("99\n")
-    with pytest.raises(AssertionError):
-        cluster.shell("node2", health)
-    version.write_text(f"{installed}\n")
-    cluster.shell("node1", "sh", "/etc/bootstrap/setup/upgrade.sh", installed)  # no other exists
-    assert (SHARED_DIR / f"postgresql/data.before-{installed}").exists()
+    cluster.wait_for("node1 active", cluster.try_fail_back)
+    Path("dump.sql").write_text(DUMP)
+    (command,) = re.findall(r"^active-passive (shell .*)", Path("README.md").read_text(), re.M)
+    run(["sh", "-c", f"PYTHONPATH={CHECKOUT} {sys.executable} -m deploy {command}"], seconds=60)
+    assert run_sql(LOAD_BALANCER_IP, "SELECT count(*) FROM customer", 20).strip() == "1000"
 
 
 def read(address):

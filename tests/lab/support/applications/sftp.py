@@ -9,7 +9,7 @@ from deploy.lab.disk import SHARED_DIR
 from tests.lab.support.applications import run
 
 KEY = LAB_STATE_DIR / "partner"
-AUTHORIZED_KEYS = SHARED_DIR / "keys/partner"
+AUTHORIZED_KEYS = SHARED_DIR / "cluster-directories/srv-sftp/keys/partner"
 RECORD_OWNERS = """
 from disk import *
 names = {}

@@ -42,7 +42,7 @@ def read(address):
 
 def check(cluster):
     """Check that all units run on one node, and that the README's restore procedure works."""
-    units = ("shop", "shop-answers", "worker", "nginx", "database", "nightly.timer")
+    units = ("shop", "service-check", "worker", "nginx", "postgresql", "nightly.timer")
     cluster.shell("node1", "systemctl", "is-active", *units)
     assert "inactive\n" * len(units) == query_unit_states(cluster, "node3", units)
     cluster.shell("node3", "python3", "/etc/bootstrap/loader.py", "check")  # it was never active
