@@ -15,6 +15,7 @@ from pathlib import Path
 
 from agent import ConfigError
 from agent.disk.path_rules import find_broken_path_rule
+from agent.installer.description import DESCRIPTION_NAME
 from agent.service.listeners import read_service_pids
 from agent.service.records import known_units
 from agent.service.systemd import DISK_UNIT
@@ -193,6 +194,8 @@ def format_local_data_advice(paths: Paths, found: dict[Path, str]) -> Iterator[s
         return
     yield "Unless they hold only caches, set this in the [service] table of cluster.toml:"
     yield f"  directories = {json.dumps(sorted(map(str, shared + additions)))}"
+    if not (paths.config_dir / "setup" / DESCRIPTION_NAME).exists():
+        yield 'If you have no [service] table, see "Share a directory" in docs/setup-scripts.md.'
     if DISK_UNIT not in known_units(paths):
         yield "The cluster also needs a shared disk. Set its size above [service], for example:"
         yield "  disk_gib = 64"

@@ -59,6 +59,7 @@ def node(tmp_path, monkeypatch):
     with ExitStack() as stack:
         node = Node(tmp_path, stack)
         node.write("/etc/bootstrap/service", "shop.service\nactive-disk.service\n")
+        node.write("/etc/bootstrap/setup/service.json")
         node.write("/run/bootstrap/groups", "/active.slice\n")
         os.utime(node.write("/run/bootstrap/starts"), (1000, 1000))
         yield node
@@ -80,6 +81,14 @@ def test_cluster_without_disk_is_told_to_add_one(node):
     node.write("/etc/bootstrap/service", "shop.service\n")
     node.start_service(node.write("/data/orders"))
     assert {'  directories = ["/data"]', "  disk_gib = 64"} <= set(node.advise())
+
+
+def test_hand_written_service_is_told_how_to_share_a_directory_without_the_table(node):
+    (node.paths.config_dir / "setup/service.json").unlink()
+    node.start_service(node.write("/data/orders"))
+    *_, line, hint = node.advise()
+    assert line == '  directories = ["/data"]'
+    assert "docs/setup-scripts.md" in hint
 
 
 def test_state_directory_of_service_user_is_named_before_anything_is_written(node):

@@ -7,13 +7,14 @@ import pytest
 from agent import ConfigError
 from deploy import CommandError
 from deploy.cluster.plan import build_plan
+from deploy.cluster.service import SERVICE_EXAMPLES
 from deploy.cluster.settings import SETTING_FIELDS, Settings
 from tests.docs.commands import render_settings
 from tests.docs.support.documents import read_document
 from tests.docs.support.settings_file import load_settings_text
 
 TEMPLATE = read_document("docs/cluster.toml")
-UNCOMMENTED_TEMPLATE = re.sub(r"^#(?=\w+ = )", "", TEMPLATE, flags=re.MULTILINE)
+UNCOMMENTED_TEMPLATE, SERVICE_KEYS = re.sub(r"(?m)^#(?=\w+ = )", "", TEMPLATE).split("#[service]")
 INTEGER_SETTINGS = [name for name, field in SETTING_FIELDS.items() if type(field.default) is int]
 
 
@@ -36,6 +37,11 @@ def test_template_lists_every_setting_with_its_default(tmp_path):
         if field.default not in ("", ())
     }
     assert {name: getattr(settings, name) for name in defaults} == defaults
+
+
+def test_template_lists_every_key_of_the_service_table(tmp_path):
+    service = load_settings_text(tmp_path, f"disk_gib = 4\n[service]{SERVICE_KEYS}").service
+    assert [key for key in SERVICE_EXAMPLES if not getattr(service, key)] == []
 
 
 def test_table_of_settings_is_up_to_date():

@@ -25,6 +25,7 @@ TEXT_SUFFIXES = {
 }
 
 SECTION_REFERENCE = re.compile(r"(?:(docs/[\w-]+\.md|RFC [0-9]+),? )?\b[Ss]ection ([0-9]+)")
+QUOTED_SECTION = re.compile(r'"([^"\n]+)" in (docs/[\w-]+\.md)')
 NUMBERED_HEADING = re.compile(r"^## ([0-9]+)\. ", re.MULTILINE)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 REPOSITORY_PATH = re.compile(r"(?<![\w/.-])(?:\.ci|agent|deploy|systemd|tests|docs)/[\w*./-]*")
@@ -66,6 +67,13 @@ def test_referenced_section_numbers_exist():
         if number not in sections.get(document, ())
     ]
     assert broken == []
+
+
+def test_sections_that_messages_quote_exist():
+    sources = [*CHECKOUT.glob("agent/**/*.py"), *CHECKOUT.glob("deploy/**/*.py")]
+    references = {match for path in sources for match in QUOTED_SECTION.findall(path.read_text())}
+    assert ("Detect a hung service", "docs/service.md") in references
+    assert [pair for pair in references if f"# {pair[0]}\n" not in read_document(pair[1])] == []
 
 
 def list_anchors(path):

@@ -1,4 +1,4 @@
-"""Run the units, scripts and SQL statements that docs/service.md shows."""
+"""Run the units, scripts and SQL statements of docs/service.md and docs/setup-scripts.md."""
 
 import os
 import re
@@ -11,6 +11,8 @@ from agent.service.systemd import ACTIVE_TARGET
 from tests.docs.support.documents import CHECKOUT, read_document
 from tests.docs.support.examples import extract_units, find_unit_errors, list_examples
 from tests.support.unit_file import Unit
+
+SCRIPTS_PAGE = "docs/setup-scripts.md"
 
 
 @pytest.fixture
@@ -35,7 +37,7 @@ def test_example_unit_starts_and_stops_with_active_target(name):
     if "Install" in unit:
         assert ACTIVE_TARGET in unit["Install"]["WantedBy"].split()
     else:
-        assert f"`systemctl add-wants {ACTIVE_TARGET} {name}`" in read_document("docs/service.md")
+        assert f"`systemctl add-wants {ACTIVE_TARGET} {name}`" in read_document(SCRIPTS_PAGE)
 
 
 @pytest.mark.parametrize(
@@ -57,7 +59,7 @@ def test_example_health_check_fails_only_on_low_disk_space(
 
 
 def test_example_readiness_loop_waits_until_service_responds_or_exits(tmp_path):
-    (script,) = re.findall("`/bin/sh -c '(until .*)'`", read_document("docs/service.md"))
+    (script,) = re.findall("`/bin/sh -c '(until .*)'`", read_document(SCRIPTS_PAGE))
     ready_flag = tmp_path / "ready"
     fake_curl = tmp_path / "curl"
     fake_curl.write_text(f"#!/bin/sh\n[ -e {ready_flag} ]\n")

@@ -7,15 +7,13 @@ import os
 import re
 import shlex
 import subprocess
-import textwrap
 
 import click
 import pytest
 
-from agent.service.systemd import ACTIVE_TARGET
 from deploy.cluster.settings import load_settings
 from deploy.root_command import root_command
-from tests.docs.support.documents import CHECKOUT, extract_code, read_document
+from tests.docs.support.documents import CHECKOUT, extract_code
 from tests.docs.support.examples import find_unit_errors
 from tests.docs.support.tutorial import (
     FILES_HEADING,
@@ -25,7 +23,6 @@ from tests.docs.support.tutorial import (
     matches_output,
     open_shell,
 )
-from tests.support.unit_file import Unit
 
 PAGE = "docs/tutorial.md"
 CLI_ARGUMENTS = re.compile(r"(?:^|until )active-passive ([^|]+)")
@@ -41,27 +38,23 @@ def counter_dir(tmp_path_factory):
     return home / "counter"
 
 
-def test_cluster_toml_lists_exactly_the_files_that_the_page_creates(counter_dir):
-    settings = load_settings(counter_dir / "cluster.toml", {})
-    listed = {counter_dir / name for name in (*settings.setup, *settings.secrets, "cluster.toml")}
-    assert listed == set(counter_dir.iterdir())
-    assert settings.disk_gib
+def test_cluster_toml_is_short_and_uses_exactly_the_files_that_the_page_creates(counter_dir):
+    config = counter_dir / "cluster.toml"
+    assert len(config.read_text().splitlines()) <= 12
+    settings = load_settings(config, {})
+    service = settings.service
+    names = (*service.units, *service.files.values(), *settings.secrets, config.name)
+    assert {counter_dir / name for name in names} == set(counter_dir.iterdir())
 
 
-def test_unit_is_valid_and_tied_to_active_target(counter_dir):
-    unit = Unit((counter_dir / "counter.service").read_text())
-    assert unit["Unit"]["PartOf"] == unit["Install"]["WantedBy"] == ACTIVE_TARGET
+def test_unit_is_valid(counter_dir):
     assert find_unit_errors("counter.service", counter_dir, CHECKOUT / "systemd")[1] == []
 
 
-def test_program_and_scripts_have_valid_syntax(counter_dir):
+def test_program_and_commands_have_valid_syntax(counter_dir):
     compile((counter_dir / "counter.py").read_text(), "counter.py", "exec")
-    (redis_script,) = re.findall(
-        r"^    #!/bin/sh\n(?:    .*\n)+", read_document(PAGE), re.MULTILINE
-    )
-    scripts = [(counter_dir / "setup.sh").read_text(), textwrap.dedent(redis_script)]
-    for script in (*scripts, *(step.commands for step in list_steps())):
-        subprocess.run(["sh", "-n"], input=script, text=True, check=True)
+    for step in list_steps():
+        subprocess.run(["sh", "-n"], input=step.commands, text=True, check=True)
 
 
 def test_commands_accept_their_options():

@@ -1,4 +1,4 @@
-"""Extract the example files from docs/service.md, as a reader would copy them."""
+"""Extract the example files from the pages about services, as a reader would copy them."""
 
 import os
 import re
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 DOCUMENTS = Path(__file__).parents[3] / "docs"
+SERVICE_PAGES = ("service.md", "setup-scripts.md")
 CODE_BLOCK = re.compile(r"^```(?:ini|python|sh|sql|toml)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 EXAMPLE_LINK = re.compile(r"\]\((applications/[\w/-]+\.(?:service|sh))\)")
 FILE_NAME_COMMENT = re.compile(r"(?:#!.*\n)?(?:#|--) ([\w-]+\.\w+)\b")
@@ -19,7 +20,7 @@ def list_examples() -> dict[str, str]:
 
     An example is a linked unit or script, or a code block whose first comment is a file name.
     """
-    text = (DOCUMENTS / "service.md").read_text(encoding="utf-8")
+    text = "".join((DOCUMENTS / page).read_text(encoding="utf-8") for page in SERVICE_PAGES)
     examples = {}
     for block in CODE_BLOCK.findall(text):
         if comment := FILE_NAME_COMMENT.match(block):
