@@ -36,7 +36,7 @@ def test_copied_example_is_complete(example):
 @pytest.mark.usefixtures("home")
 def test_starter_file_asks_for_units_and_works_once_they_are_filled_in():
     run("init")
-    with pytest.raises(CommandError, match="lists no units"):
+    with pytest.raises(CommandError, match="Add a line like units = "):
         run("plan")
     config = Path("cluster.toml")
     text = re.sub(r"(?m)^#(?=\w+ = )", "", config.read_text())
