@@ -13,14 +13,11 @@ from deploy.release.signing import encrypt_text
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
 from tests.agent.support.world import kill_at_step
+from tests.support.messages import assert_names
 
 OLD, NEW = (f"{hashlib.sha256(text).hexdigest()}  setup.sh" for text in (b"old", b"new"))
 
 STEP = loader.RolloutStep(5, 1, "2 0b0b0b0b", 0, "sets up", "node3", None, 1)
-
-INSTALLING = "version 2 0b0b0b0b is being installed"
-RETRYING = "the installation of version 2 0b0b0b0b will be retried"
-INSTALLED = "version 2 0b0b0b0b is installed, and will be tested when the node becomes active"
 
 
 @pytest.fixture
@@ -65,14 +62,16 @@ def test_node_reports_progress_of_application_update(world):
         assert shown in (None, "", "unknown"), due
     assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
     assert (world.paths.config_dir / "setup.version").read_text() == "0b0b0b0b\n"
-    assert run_and_read_progress(world) == ("", INSTALLING)
-    for code, hint in (
-        (1, ""),
-        (3, "; the script must not expect the service to run, as it is off on passive nodes"),
-    ):
+    assert run_and_read_progress(world)[0] == ""
+    assert world.read_codes("application_due") == ["application_set_up", "setup_unfinished"]
+    for code, has_hint in ((1, False), (3, True)):
         failure = f"setup.sh failed (exit code {code})"
         (world.paths.config_dir / "setup.failed").write_text(f"{failure}\n")
-        assert run_and_read_progress(world) == ("", f"{RETRYING}: {failure}{hint}")
+        shown, due = run_and_read_progress(world)
+        assert shown == ""
+        assert world.read_codes("application_due") == ["application_set_up", "setup_failed"]
+        assert_names(due, "2 0b0b0b0b", failure)
+        assert (f"{failure}; " in due) == has_hint
     # Only the installer of [service] may explain its failure, and only with its own exit code.
     problem = "the unit maria.service does not exist"
     (world.paths.config_dir / "setup.problem").write_text(f"{problem}\n")
@@ -84,7 +83,8 @@ def test_node_reports_progress_of_application_update(world):
         (world.paths.config_dir / "setup.failed").write_text(f"{name} failed (exit code {code})\n")
         assert (problem in run_and_read_progress(world)[1]) == is_explained
     (world.paths.config_dir / "setup.done").touch()
-    assert run_and_read_progress(world) == ("", INSTALLED)
+    assert run_and_read_progress(world)[0] == ""
+    assert world.read_codes("application_due") == ["application_on_trial"]
 
 
 def test_publishing_an_application_extends_vote_duration(world):
@@ -99,13 +99,12 @@ def test_publishing_an_application_extends_vote_duration(world):
 
 
 @pytest.mark.parametrize(
-    ("wanted_by", "error"),
-    [
-        ("active.target", "web.service is not enabled, and nothing else starts it"),
-        ("store.service", None),  # That unit starts it.
-    ],
+    ("wanted_by", "is_error"),
+    [("active.target", True), ("store.service", False)],  # That unit starts it.
 )
-def test_application_error_is_reported_if_installer_leaves_unit_disabled(world, wanted_by, error):
+def test_application_error_is_reported_if_installer_leaves_unit_disabled(
+    world, wanted_by, is_error
+):
     files = f"{NEW}\n{hashlib.sha256(b'').hexdigest()}  web.service"
     adopt_application(world, files)
     while not list_setup_starts(world):
@@ -115,7 +114,7 @@ def test_application_error_is_reported_if_installer_leaves_unit_disabled(world, 
     world.paths.managed_units.write_text("web.service active.target\n")  # It has PartOf=.
     (world.paths.config_dir / "setup.done").touch()
     run_and_read_progress(world)
-    assert world.read_marker_for("node1").application_error == error
+    assert ("web.service" in (world.read_marker_for("node1").application_error or "")) == is_error
     wants = systemd / "active.target.wants"
     wants.mkdir(exist_ok=True)
     (wants / "web.service").symlink_to(systemd / "web.service")
@@ -180,7 +179,8 @@ def test_agent_reports_application_manifest_that_it_cannot_decrypt(world, tmp_pa
         world.make_release(application={"version": "0b0b0b0b", "files": encrypt_text(NEW, key)})
     )
     run_and_read_progress(world)
-    assert "could not be decrypted" in run_and_read_progress(world)[1]
+    run_and_read_progress(world)
+    assert world.read_codes("application_due") == ["application_unreadable"]
 
 
 def test_node_is_ineligible_right_after_its_first_service_is_installed(open_node):
@@ -191,7 +191,7 @@ def test_node_is_ineligible_right_after_its_first_service_is_installed(open_node
     world.advance_to_phase(0.02)
     world.before_each_response("node1", cache(partial(world.join_unit, "web.service")))
     world.run()
-    assert world.read_status()["unfit"].startswith("web.service was just added to the service")
+    assert world.read_status()["codes"]["unfit"] == {"code": "unit_is_new", "unit": "web.service"}
 
 
 def test_assumed_gap_between_health_check_rounds_covers_interval_of_timer():
@@ -219,4 +219,5 @@ def test_decryption_that_always_times_out_is_reported_and_still_retried(world):
         world.advance_clock(loader.MAX_DECRYPTION_SECONDS)
     assert codes == ["application_heard_of", "application_unreadable"]
     world.run()
-    assert run_and_read_progress(world)[1] == INSTALLING
+    world.run()
+    assert world.read_codes("application_due") == ["application_set_up", "setup_unfinished"]
