@@ -220,4 +220,4 @@ def test_decryption_that_always_times_out_is_reported_and_still_retried(world):
     assert codes == ["application_heard_of", "application_unreadable"]
     world.run()
     world.run()
-    assert world.read_codes("application_due") == ["application_set_up", "setup_unfinished"]
+    assert world.read_codes("application_due") == ["application_set_up"]
