@@ -78,7 +78,7 @@ def describe_node_progress(node: NodeView, version: str | None) -> str:
         return ""  # Every node repeats this failure, and the final report has it once.
     setup = node.get_reason_fields("setup")
     if setup.get("code") == "setup_unfinished":
-        return "the setup script is running"
+        return "the application is being installed"
     if node.setup:
         return f"{node.setup}{format_hint(setup, node.node)}"
     return node.application_due or ""

@@ -21,7 +21,7 @@ from deploy.cluster.service import SERVICE_TABLE, Service, find_url_port
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, read_setup_files
 from deploy.release.application_files import VERSION_FILE_NAME
-from deploy.release.bundle import bundle_modules
+from deploy.release.bundle import CHECK_ENTRY_MODULE, INSTALLER_ENTRY_MODULE, bundle_modules
 from deploy.release.service_files import ServiceFiles
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.files import expand_user_path, format_json
@@ -124,8 +124,8 @@ def build_service_files(service: Service, settings: Settings) -> SetupFiles:
         needs_port_80=needs_port_80(service, settings),
     )
     return {
-        INSTALLER_NAME: build_program("agent/installer/installer.py"),
-        CHECK_PROGRAM_NAME: build_program("agent/installer/check.py"),
+        INSTALLER_NAME: build_program(INSTALLER_ENTRY_MODULE),
+        CHECK_PROGRAM_NAME: build_program(CHECK_ENTRY_MODULE),
         DESCRIPTION_NAME: format_json(description._asdict()).encode(),
         **files.contents,
         **setup,

@@ -21,6 +21,9 @@ AGENT_ENTRY_MODULE = "agent/loader.py"
 # The agent embeds these separate programs as text.
 DISK_ENTRY_MODULE = "agent/disk/disk.py"
 SETUP_ENTRY_MODULE = "agent/setup/setup.py"
+# These two are files of an application that `[service]` describes.
+INSTALLER_ENTRY_MODULE = "agent/installer/installer.py"
+CHECK_ENTRY_MODULE = "agent/installer/check.py"
 EMBEDDED_FILES_MODULE = "agent/update/embedded_files.py"
 MODULE_SEPARATOR = "# " + "-" * 48
 STRING_OR_COMMENT_PATTERN = re.compile(

@@ -13,7 +13,13 @@ import pytest
 from agent import __version__
 from agent.update.embedded_files import EMBEDDED_FILES
 from deploy.cluster.plan import Probe
-from deploy.release.bundle import DISK_ENTRY_MODULE, SETUP_ENTRY_MODULE, bundle_modules
+from deploy.release.bundle import (
+    CHECK_ENTRY_MODULE,
+    DISK_ENTRY_MODULE,
+    INSTALLER_ENTRY_MODULE,
+    SETUP_ENTRY_MODULE,
+    bundle_modules,
+)
 from deploy.release.edit import build_agent
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support.imports import list_defined_names
@@ -34,7 +40,13 @@ TEXTS = EMBEDDED_FILES | {"disk.py": DISK_SOURCE, "setup.py": SETUP_SOURCE}
 MODULES["update/embedded_files.py"] = ast.parse(
     f"'The texts themselves'\nEMBEDDED_FILES = {TEXTS!r}"
 )
-PROGRAMS = {"loader.py": SOURCE, "disk.py": DISK_SOURCE, "setup.py": SETUP_SOURCE}
+PROGRAMS = {
+    "loader.py": SOURCE,
+    "disk.py": DISK_SOURCE,
+    "setup.py": SETUP_SOURCE,
+    "installer.py": bundle_modules(CHECKOUT_DIR, INSTALLER_ENTRY_MODULE),
+    "check.py": bundle_modules(CHECKOUT_DIR, CHECK_ENTRY_MODULE),
+}
 
 
 def list_headings(program):

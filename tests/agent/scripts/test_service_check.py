@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from deploy.release.application import build_program
+from deploy.release.bundle import CHECK_ENTRY_MODULE
 
 PATIENT_SECONDS = 30
 IMPATIENT_SECONDS = 0.5
@@ -18,7 +19,7 @@ IMPATIENT_SECONDS = 0.5
 @pytest.fixture
 def run_check(tmp_path):
     """Return a function that runs the bundled program, with another interval between checks."""
-    source = build_program("agent/installer/check.py").decode()
+    source = build_program(CHECK_ENTRY_MODULE).decode()
     interval = "CHECK_INTERVAL_SECONDS = 5.0"
     assert interval in source
 
