@@ -89,6 +89,11 @@ def validate_service_keys(
                 " table. Move the line above [service].",
                 name,
             )
+    if isinstance(files, Mapping) and (misplaced := files.keys() & SERVICE_EXAMPLES):
+        name = min(misplaced)
+        raise config.make_error(
+            f"{name} would be read as a file. Move the line above [service.files].", name
+        )
     for name in table:
         if name in SERVICE_EXAMPLES:
             continue
@@ -146,6 +151,21 @@ def parse_unit(config: ConfigText, name: str) -> str:
     if problem:
         raise config.make_error(f"{name!r} {problem}.", "units", name)
     return unit
+
+
+def parse_units(config: ConfigText, names: list[str]) -> tuple[str, ...]:
+    """Return the complete names of the units, unless a job is listed in place of its timer."""
+    units = {parse_unit(config, name): name for name in names}
+    for unit, name in units.items():
+        timer = f"{unit.removesuffix('.service')}.timer"
+        if timer not in units and (config.path.parent / timer).is_file():
+            raise config.make_error(
+                f"{name} would run at every failover, and its timer would never start. List"
+                f" {timer} instead.",
+                "units",
+                name,
+            )
+    return tuple(units)
 
 
 def parse_directories(config: ConfigText, names: list[str]) -> tuple[str, ...]:
@@ -216,11 +236,10 @@ def parse_service(config: ConfigText, table: object, setting_names: Collection[s
         )
     validate_service_keys(config, table, setting_names)
     packages = parse_string_list(config, table, "packages")
-    units = [parse_unit(config, name) for name in parse_string_list(config, table, "units")]
     return Service(
         config=config,
         packages=tuple(parse_package(config, name) for name in packages),
-        units=tuple(dict.fromkeys(units)),
+        units=parse_units(config, parse_string_list(config, table, "units")),
         directories=parse_directories(config, parse_string_list(config, table, "directories")),
         check=parse_check(config, table.get("check", "")),
         files=parse_files(config, table.get("files", {})),

@@ -97,6 +97,7 @@ def test_data_outside_etc_is_delivered_byte_for_byte(config):
         ("check =", "user =", 8, "setup"),
         ("check =", 'name = "db"\ncheck =', 8, "above [service]"),
         ("files = {", '[service.files]\nname = "db"\n"/a" = {', 10, "above [service]"),
+        ('check = "mariadb-admin ping"\nfiles =', '[service.files]\ncheck = "a"\na =', 9, "above"),
         ("[service]\n", "\n", 8, "[service]"),
         ("[service]", "[[service]]", 4, "[service]"),
         ("disk_gib = 64", "", 7, "disk_gib"),
@@ -171,6 +172,12 @@ def test_unit_files_of_templates_and_jobs_are_found_by_name(config):
         config.with_name(name).write_text("[Unit]\n")
     files = describe(config, '[service]\nunits = ["backup.timer", "worker@1", "nginx"]')["files"]
     assert files == {f"/etc/systemd/system/{name}": name for name in names}
+
+
+def test_job_that_is_listed_in_place_of_its_timer_is_refused(config, expect_error):
+    config.with_name("backup.timer").write_text("[Timer]\n")
+    config.write_text('[service]\nunits = ["shop", "backup"]')
+    assert "backup.timer" in expect_error("plan", "--config", config)
 
 
 def test_directory_becomes_archive_and_odd_names_do_not_collide(config):
