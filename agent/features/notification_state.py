@@ -5,7 +5,7 @@ enough, and is sent only once for as long as the condition applies.
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 from agent.features.notification_messages import (
@@ -30,6 +30,8 @@ WEBHOOK_BACKOFF_FACTOR = 4.0
 MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0
 MAX_WEBHOOK_BACKOFF_STEPS = 10  # This reaches the longest backoff, and cannot overflow a float.
 WARNING_REPEAT_SECONDS = 600.0  # A warning that returns within this time is not sent again.
+# These warnings report something that has happened, so they are sent even if they end soon.
+EVENT_WARNING_CODES = ("job_interrupted", "job_missed")
 
 
 class NotificationState(NamedTuple):
@@ -179,14 +181,17 @@ def select_due_messages(
 
 
 def track_warnings(
-    state: NotificationState, result: CycleResult, warnings: Iterable[NodeWarning], now: float
+    state: NotificationState, result: CycleResult, warnings: Sequence[NodeWarning], now: float
 ) -> tuple[NotificationState, MessagesByTopic]:
     """Return the state with the ends of warnings recorded, and the alerts about the warnings.
 
     A warning is held back until it has lasted, and during an outage. Unsent alerts are delivered in
     one batch, so it would otherwise trigger an outage alert in the middle of an ordinary failover.
     """
-    texts = describe_warnings(result.context.node_name, warnings)
+    node_name = result.context.node_name
+    texts = describe_warnings(node_name, warnings)
+    events = [warning for warning in warnings if warning.code in EVENT_WARNING_CODES]
+    event_topics = describe_warnings(node_name, events).keys()
     ended_at = {}
     for topic in state.notified_topics:
         if topic.startswith(WARNING_TOPIC_PREFIX) and topic not in texts:
@@ -196,12 +201,13 @@ def track_warnings(
     messages: MessagesByTopic = dict.fromkeys(ended_at)
     for topic, text in texts.items():
         has_lasted = now - state.first_seen_at.get(topic, now) >= ALERT_DELAY_SECONDS
-        messages[topic] = text if has_lasted and not result.cluster_outage else None
+        is_due = has_lasted or topic in event_topics
+        messages[topic] = text if is_due and not result.cluster_outage else None
     return state._replace(warning_ended_at=ended_at), messages
 
 
 def update_notification_state(
-    state: NotificationState, result: CycleResult, warnings: Iterable[NodeWarning], now: float
+    state: NotificationState, result: CycleResult, warnings: Sequence[NodeWarning], now: float
 ) -> NotificationState:
     """Return the web hook's state after an election cycle, with the alerts that are due.
 

@@ -1,8 +1,8 @@
 """The facts about this node that affect its rank or are reported to its peers, by subject."""
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
+from agent.protocol.job_schedule import JobSchedule
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
 from agent.util.reason import Reason
@@ -58,7 +58,7 @@ class LocalService(NamedTuple):
 
     units: tuple[str, ...] = ()  # The systemd units of the service.
     enabled_units: tuple[str, ...] = ()  # The same, without those disabled while running.
-    job_due_times: Mapping[str, int] = {}  # When each of the service's timers is next due.
+    job_schedule: JobSchedule = JobSchedule()  # The runs of its jobs that are outstanding or lost.
     start_seconds: float = 60  # How long the service may take to start.
     stop_when_unfit: bool = False  # If unfit, step down even when no other node can take over.
     has_unflushed_data: bool = False  # Much data has yet to be written to the shared disk.

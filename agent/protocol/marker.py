@@ -14,6 +14,7 @@ from agent.protocol.compat_0_2 import upgrade_legacy_marker_fields
 from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON
 from agent.protocol.compat_0_8 import NODE_OUTAGE
 from agent.protocol.context import ClusterContext
+from agent.protocol.job_schedule import JobSchedule
 from agent.protocol.rank import Rank
 from agent.protocol.rollout import RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
@@ -112,9 +113,16 @@ class Marker(NamedTuple):
     job_due_times: Annotated[Mapping[str, int], "due"] = {}
     # The ports on which an active sender's service listens, and nothing else does.
     service_ports: Annotated[tuple[str, ...], "ports", SPACE_SEPARATED, OMIT_IF_DEFAULT] = ()
+    # The rest of the record of the jobs' runs. Agents up to 0.9.0 know only the due times.
+    job_schedule: Annotated[JobSchedule | None, "jobs", OMIT_IF_DEFAULT] = None
 
 
 Markers = Mapping[str, Marker]  # The keys are the senders' names.
+
+
+def read_job_schedule(marker: Marker) -> JobSchedule:
+    """Return the sender's whole record of the jobs' runs."""
+    return (marker.job_schedule or JobSchedule())._replace(due_times=marker.job_due_times)
 
 
 def _compute_mac(key: bytes, text: bytes) -> str:
@@ -145,6 +153,12 @@ def shorten_marker(marker: Marker, max_units: int) -> Marker:
     """
     outage = parse_reason(format_reason(marker.node_outage)[:MAX_SHORT_TEXT_CHARS])
     step = marker.rollout_step
+    schedule = marker.job_schedule
+    if schedule:
+        schedule = schedule._replace(
+            running_since=dict(list(schedule.running_since.items())[:max_units]),
+            lost_runs=dict(list(schedule.lost_runs.items())[:max_units]),
+        )
     return marker._replace(
         node_outage=outage,
         outage_key=marker.outage_key[:MAX_SHORT_TEXT_CHARS],
@@ -153,6 +167,7 @@ def shorten_marker(marker: Marker, max_units: int) -> Marker:
         enabled_units=marker.enabled_units[:max_units],
         service_ports=marker.service_ports[:max_units],
         job_due_times=dict(list(marker.job_due_times.items())[:max_units]),
+        job_schedule=schedule,
     )
 
 

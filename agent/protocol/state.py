@@ -79,15 +79,28 @@ class Backoff(NamedTuple):
 
 
 class JobWait(NamedTuple):
-    """A planned handover's wait for running jobs. Times are of the node's monotonic clock."""
+    """A planned handover's wait for jobs. Times are of the node's monotonic clock."""
 
     started_at: Annotated[float, "since_seconds"]
-    # The last time at which a successor was ready and only jobs delayed the handover.
-    needed_at: Annotated[float, "needed_seconds"]
-    # The jobs that the handover still waits for.
+    needed_at: Annotated[float, "needed_seconds"]  # The last time at which a successor was ready.
+    # The running jobs that the handover waits for.
     jobs: Annotated[tuple[str, ...], "jobs"] = ()
-    # Whether jobs that start from now on are ignored.
+    # Whether the handover need not wait for timers and path units to be paused.
     is_closed: Annotated[bool, "closed"] = False
+    # Whether nothing but the order of the nodes calls for the handover.
+    is_failback: Annotated[bool, "failback", OMIT_IF_DEFAULT] = False
+    # The timers that a failback waits for, because they are about to be due.
+    due_timers: Annotated[tuple[str, ...], "due", OMIT_IF_DEFAULT] = ()
+
+    @property
+    def delays_handover(self) -> bool:
+        """Return whether a handover could cost a job now."""
+        return bool(self.jobs or self.due_timers) or not self.is_closed
+
+    @property
+    def pauses_triggers(self) -> bool:
+        """Return whether the timers and path units must be paused now."""
+        return not (self.is_failback and (self.jobs or self.due_timers))
 
 
 @dataclass(frozen=True)
@@ -172,7 +185,6 @@ class ElectionState(SafetyState):
     outdated_cycles: Annotated[int, "behind_looks"] = 1000
 
     backoff: Annotated[Backoff, EMBEDDED] = field(default_factory=Backoff)
-    # While this is set, the node's timers and path units are paused.
     job_wait: Annotated[JobWait | None, "job_wait", OMIT_IF_DEFAULT] = None
 
     def get_acked_time(self, marker: Marker) -> float:
@@ -189,6 +201,7 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
 
     `build_outgoing_markers` fills in `receiver`, `acked_ms` and `node_outage`.
     """
+    schedule = context.service.job_schedule
     return Marker(
         sender=context.node_name,
         receiver="",
@@ -218,7 +231,8 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
         installed_version=context.application.installed_version,
         application_error=context.application.application_error,
         rollout_step=context.application.rollout_step,
-        job_due_times=context.service.job_due_times,
+        job_due_times=schedule.due_times,
+        job_schedule=schedule._replace(due_times={}) if schedule.term else None,
         service_ports=context.service.ports,
     )
 

@@ -19,6 +19,8 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.marker import format_marker
 from agent.protocol.state import ElectionState, create_initial_state
 from agent.reporting.local_data import LOCAL_DATA_COMMAND, advise_on_local_data
+from agent.reporting.package_jobs import describe_package_jobs
+from agent.reporting.timer_advice import describe_slow_relative_timers
 from agent.reporting.trace_log import log_cycle_trace
 from agent.rules.cycle import build_outgoing_markers, process_poll_responses
 from agent.rules.effects import CycleResult, find_unfit_reason
@@ -140,9 +142,10 @@ def check_node(
     for unit, pulled_in_by in read_managed_units(paths):
         if pulled_in_by:
             print(f"{unit} runs only on the active node, because {pulled_in_by} pulls it in.")
-    for warning in describe_long_stop_timeouts(paths, settings.stop_seconds):
+    stop_warnings = describe_long_stop_timeouts(paths, settings.stop_seconds)
+    for warning in (*stop_warnings, *describe_slow_relative_timers(paths)):
         print(f"Warning: {warning}")
-    for line in advise_on_local_data(paths):
+    for line in (*describe_package_jobs(paths), *advise_on_local_data(paths)):
         print(line)
     if any(problems):
         raise ConfigError("\nloader.py: ".join(str(problem) for problem in problems if problem))

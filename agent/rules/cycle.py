@@ -44,7 +44,7 @@ from agent.rules.effects import (
     StartService,
 )
 from agent.rules.explain import explain_role
-from agent.rules.job_wait import refresh_job_due_times
+from agent.rules.job_tracking import track_jobs
 from agent.rules.observation import CycleView, Observation
 from agent.rules.ranking import LEAVING_REASON, compute_rank
 from agent.rules.role import (
@@ -279,10 +279,11 @@ def begin_cycle(
 def choose_trigger_effect(
     wait: JobWait | None, service: ServiceStatus
 ) -> PauseTriggers | ResumeTriggers | None:
-    """Return the effect that keeps triggers paused exactly during a wait for jobs, or None."""
-    if wait and service.armed_triggers:
+    """Return the effect that pauses or resumes triggers as the wait for jobs needs, or None."""
+    should_pause = wait and wait.pauses_triggers
+    if should_pause and service.armed_triggers:
         return PauseTriggers(service.armed_triggers)
-    if not wait and service.paused_triggers:
+    if not should_pause and service.paused_triggers:
         return ResumeTriggers(service.paused_triggers)
     return None
 
@@ -326,8 +327,8 @@ def apply_decision(
                     observation = yield StartService(state.term, fence_at)
         if decision.units_to_retry:
             observation = yield RetryUnits(decision.units_to_retry)
-        # While a handover waits for a running job, the timers and path units (triggers) are paused,
-        # so that no new job starts. They resume if the handover is called off.
+        # Before a planned handover, the timers and path units (triggers) are paused, so that no new
+        # job starts. They resume if the handover is called off or put off.
         trigger_effect = choose_trigger_effect(state.job_wait, view.observation.service)
         if trigger_effect and state.role == RolePhase.SERVING:
             observation = yield trigger_effect
@@ -363,16 +364,12 @@ def run_cycle(
         return CycleResult(
             replace(state, cycle_finished=False), context, view, PROBE_NOT_REMOVED_REASON
         )
-    # A serving node publishes when its timers are due. A node that is promoted in this cycle must
-    # not overwrite those times yet: it needs the previous active node's times to find missed jobs.
-    was_serving = state.role == RolePhase.SERVING
     while True:
         observation = yield poll
         # The next poll waits only for the peers that responded to this one in time.
         poll = PollPeers(frozenset(observation.effect_result.responses), is_first_poll=False)
         state, view = process_poll_responses(context, state, view, observation)
-        if was_serving and state.role == RolePhase.SERVING:
-            context = refresh_job_due_times(context, view.observation)
+        context = track_jobs(context, state, view.observation)
         decision = decide_role(context, state, view)
         view = view._replace(had_quorum=view.had_quorum or decision.has_quorum)
         reason = UNEXPLAINED_ROLE_REASON

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Grant, Markers
 from agent.protocol.rank import Tier
-from agent.protocol.state import ElectionState, RolePhase
+from agent.protocol.state import ElectionState, JobWait, RolePhase
 from agent.rules.observation import CycleView
 from agent.rules.role import Decision
 from agent.util.reason import Reason, format_reason
@@ -67,10 +67,19 @@ def explain_active_role(context: ClusterContext, decision: Decision) -> Reason:
         cause = None
         message = f"{node_name} is active and has quorum"
     successor = decision.preferred_candidate
-    if successor and state.job_wait and state.job_wait.jobs:
-        job = state.job_wait.jobs[0]
-        message += f"; the handover to {successor} is waiting for the job {job} to finish"
+    if successor and state.job_wait:
+        message += describe_awaited_job(state.job_wait, successor)
     return Reason("active", message, cause=cause)
+
+
+def describe_awaited_job(wait: JobWait, successor: str) -> str:
+    """Return the ending of a message that names the job that delays a handover, or ""."""
+    move = f"the {'failback' if wait.is_failback else 'handover'} to {successor}"
+    if wait.jobs:
+        return f"; {move} is waiting for the job {wait.jobs[0]} to finish"
+    if wait.due_timers:
+        return f"; {move} is waiting for the job of {wait.due_timers[0]}, which is about to be due"
+    return ""
 
 
 def collect_visible_votes(state: ElectionState, view: CycleView) -> list[Grant]:

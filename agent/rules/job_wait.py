@@ -1,25 +1,27 @@
-"""Decide how long a planned handover waits for running jobs.
+"""Decide how long a planned handover waits for jobs.
 
-No node would start an interrupted job again, so a handover waits for the jobs that are running when
-it becomes possible. Meanwhile the timers and path units are paused, so that no new job starts.
+No node would start an interrupted job again. So the active node pauses its timers and path units,
+and hands over once systemd shows that they are paused and that no job runs. A requested move pauses
+them at once, and waits for a limited time. A failback is never urgent, so it leaves them running
+until no job runs or is about to be due.
 """
 
 from agent.protocol.context import ClusterContext
+from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, JobWait, RolePhase
+from agent.rules.job_tracking import advance_due_times
 from agent.rules.observation import CycleView, Observation
 from agent.rules.ranking import find_local_fault
 from agent.service.status import ServiceState, ServiceStatus
-from agent.service.timers import advance_due_times
 
 MAX_JOB_WAIT_SECONDS = 3600.0
-"""A handover interrupts the jobs that are still running after it has waited for this long."""
+"""After this time, a requested move interrupts the running jobs, and a failback warns."""
 
 JOB_WAIT_GRACE_SECONDS = 30.0
-"""The triggers stay paused for this long after the handover last had to wait for a job.
+"""A wait outlasts its successor by this time, so that a brief absence does not restart it."""
 
-That leaves time for the handover itself, and a successor that is briefly unreachable does not
-restart the wait.
-"""
+TIMER_HANDOVER_SECONDS = 20.0
+"""Besides `stop_seconds`, a handover may take this long until the successor's timers run."""
 
 URGENT_AVOID_CODES = ("azure_event",)
 """The codes of `avoid_reason` for which a handover does not wait for a running job.
@@ -40,68 +42,66 @@ def update_job_wait(
     state: ElectionState,
     view: CycleView,
     *,
-    has_successor: bool,
+    successor: str | None,
     has_outage: bool,
 ) -> JobWait | None:
-    """Return the state of a handover's wait for running jobs, or None if there is no wait.
+    """Return the state of a handover's wait for jobs, or None if there is no wait.
 
-    A planned handover lets jobs such as a backup finish first. While the wait exists, the timers
-    are paused, so that no new job starts.
-
-    `has_successor` means that a better-ranked node is requesting votes. `has_outage` means that
-    this node does not fully serve its clients.
+    `successor` is a better-ranked node that is requesting votes. `has_outage` means that this node
+    does not fully serve its clients.
     """
     if state.role != RolePhase.SERVING:
         return None
     now = view.observation.now_seconds
-    service = view.observation.service
     wait = state.job_wait
-    if wait is None:
-        if not has_successor or not service.running_jobs:
-            return None
-        wait = JobWait(started_at=now, needed_at=now)
+    if successor:
+        # Any request or fault puts one of the two nodes in another tier.
+        is_failback = state.rank.tier == view.markers[successor].rank.tier == Tier.NORMAL
+        wait = wait or JobWait(started_at=now, needed_at=now)
+        # A request gets its full time, however long a failback has waited before it.
+        started_at = wait.started_at if wait.is_failback == is_failback else now
+        wait = wait._replace(started_at=started_at, needed_at=now, is_failback=is_failback)
+    elif wait is None or now - wait.needed_at >= JOB_WAIT_GRACE_SECONDS:
+        return None
 
+    # A node that must stop does so without a successor, so the wait may still be a failback's.
+    if wait.is_failback and not is_handover_urgent(context, view.observation.service):
+        wait = update_failback_wait(context, wait, view.observation)
+    else:
+        wait = update_requested_wait(context, wait, view.observation, has_outage=has_outage)
+    return wait if state.job_wait or wait.delays_handover else None
+
+
+def update_failback_wait(
+    context: ClusterContext, wait: JobWait, observation: Observation
+) -> JobWait:
+    """Return a failback's wait, with the jobs that run or would be due during the handover."""
+    service = observation.service
+    if service.state == ServiceState.UNKNOWN:
+        return wait._replace(is_closed=False)
+    due_times = advance_due_times(context.service.job_schedule.due_times, service.timer_deadlines)
+    resumed_at = observation.wall_seconds + context.timing.stop_seconds + TIMER_HANDOVER_SECONDS
+    return wait._replace(
+        jobs=service.running_jobs,
+        due_timers=tuple(timer for timer, due_at in due_times.items() if due_at < resumed_at),
+        is_closed=not service.armed_triggers,
+    )
+
+
+def update_requested_wait(
+    context: ClusterContext, wait: JobWait, observation: Observation, *, has_outage: bool
+) -> JobWait:
+    """Return the wait of any other move, with the jobs that run unless the move is urgent."""
+    service = observation.service
     avoid_reason = context.problems.avoid_reason
     is_vm_interruption_due = avoid_reason is not None and avoid_reason.code in URGENT_AVOID_CODES
-    has_timed_out = now - wait.started_at >= MAX_JOB_WAIT_SECONDS
+    has_timed_out = observation.now_seconds - wait.started_at >= MAX_JOB_WAIT_SECONDS
     if (
         has_outage
         or is_vm_interruption_due
         or has_timed_out
         or is_handover_urgent(context, service)
     ):
-        # The handover is urgent: begin no wait, and stop waiting for current and future jobs.
-        if state.job_wait is None:
-            return None
-        wait = wait._replace(jobs=(), is_closed=True)
-    elif service.state != ServiceState.UNKNOWN:
-        wait = update_awaited_jobs(wait, service)
-
-    is_wait_needed = has_successor and (wait.jobs or context.service.has_unflushed_data)
-    if is_wait_needed:
-        return wait._replace(needed_at=now)
-    # Keep the timers paused a little longer, or a new job could delay the handover again.
-    return wait if now - wait.needed_at < JOB_WAIT_GRACE_SECONDS else None
-
-
-def update_awaited_jobs(wait: JobWait, service: ServiceStatus) -> JobWait:
-    """Drop the jobs that have ended from a wait. Add new ones until the triggers are paused."""
-    if wait.is_closed:
-        return wait._replace(jobs=tuple(job for job in wait.jobs if job in service.running_jobs))
-    return wait._replace(jobs=service.running_jobs, is_closed=not service.armed_triggers)
-
-
-def refresh_job_due_times(context: ClusterContext, observation: Observation) -> ClusterContext:
-    """Return the context, updated with the time at which each of the service's timers is next due.
-
-    The active node publishes these times in its heartbeat, so that its successor can detect missed
-    runs. They are refreshed before every decision. Otherwise a handover right after a job ends
-    would make the successor report that job as missed.
-    """
-    service = observation.service
-    previous = context.service.job_due_times
-    # The timers can be read only while the service runs, and the service may have none.
-    if service.state != ServiceState.RUNNING or not (previous or service.timer_deadlines):
-        return context
-    due_times = advance_due_times(previous, service.timer_deadlines, observation.wall_seconds)
-    return context._replace(service=context.service._replace(job_due_times=due_times))
+        return wait._replace(jobs=(), due_timers=(), is_closed=True)
+    jobs = wait.jobs if service.state == ServiceState.UNKNOWN else service.running_jobs
+    return wait._replace(jobs=jobs, due_timers=(), is_closed=not service.armed_triggers)

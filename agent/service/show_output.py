@@ -1,5 +1,6 @@
 """Parse the output of `systemctl show`, which contains text from the operator's unit files."""
 
+import math
 import re
 
 SHOW_ENTRY_PATTERN = re.compile(
@@ -16,6 +17,26 @@ SHOW_ENTRY_PATTERN = re.compile(
 An entry is normally one line. But systemctl prints the arguments of a command such as `ExecStart=`
 unescaped, so a command extends to the fields that systemctl appends after the arguments.
 """
+
+SECONDS_PER_TIME_UNIT = {
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1,
+    "min": 60,
+    "h": 3600,
+    "d": 86_400,
+    "w": 604_800,
+    "month": 2_629_800,
+    "y": 31_557_600,
+}
+
+
+def parse_systemd_timespan(text: str) -> float:
+    """Convert a time span that systemctl prints, such as "1min 30s", to seconds, or else to 0."""
+    if text == "infinity":
+        return math.inf
+    parts = re.findall(r"(\d+(?:\.\d+)?)([a-z]+)", text)
+    return sum(float(number) * SECONDS_PER_TIME_UNIT.get(unit, 0) for number, unit in parts)
 
 
 def parse_show_output(output: str) -> list[dict[str, str]]:

@@ -1,35 +1,16 @@
 """Find the units that ask for more time to stop than the cluster allows."""
 
 import contextlib
-import math
 import re
 from collections.abc import Iterator
 
 from agent.service.records import known_units
+from agent.service.show_output import parse_systemd_timespan
 from agent.service.systemd import DISK_UNIT
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 
 STOP_TIMEOUT_SETTING_PATTERN = re.compile(r"^\s*Timeout(Stop)?Sec\s*=", re.MULTILINE)
-SECONDS_PER_TIME_UNIT = {
-    "us": 1e-6,
-    "ms": 1e-3,
-    "s": 1,
-    "min": 60,
-    "h": 3600,
-    "d": 86_400,
-    "w": 604_800,
-    "month": 2_629_800,
-    "y": 31_557_600,
-}
-
-
-def parse_systemd_timespan(text: str) -> float:
-    """Convert a time span that systemctl prints, such as "1min 30s", to seconds, or else to 0."""
-    if text == "infinity":
-        return math.inf
-    parts = re.findall(r"(\d+(?:\.\d+)?)([a-z]+)", text)
-    return sum(float(number) * SECONDS_PER_TIME_UNIT.get(unit, 0) for number, unit in parts)
 
 
 def query_explicit_stop_timeout(unit: str) -> str:

@@ -1,16 +1,19 @@
-"""Work out when the jobs of calendar timers are due."""
+"""Work out when the jobs of timers are due."""
 
 import calendar
+import math
 import re
 import time
-from collections.abc import Iterable, Mapping
 
-from agent.service.status import TimerDeadline
+from agent.service.show_output import parse_systemd_timespan
 from agent.service.systemd import Unit
 from agent.util.systemctl import run_systemd_command
 
 UTC_TIMESTAMP_PATTERN = re.compile(r"[A-Z][a-z]{2} (\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC")
 """Matches a time as systemd prints it in UTC, for example `Mon 2025-03-03 02:00:00 UTC`."""
+
+POLLING_INTERVAL_SECONDS = 60
+"""A relative timer with a shorter interval polls. A move of the role merely delays its next run."""
 
 
 def parse_utc_timestamps(text: str) -> list[int]:
@@ -26,21 +29,47 @@ def find_last_trigger_time(timer: Unit) -> int | None:
     return min(parse_utc_timestamps(timer["LastTriggerUSec"]), default=None)
 
 
-def find_due_time(timer: Unit) -> int | None:
+def find_start_time(timer: Unit) -> int:
+    """Return the Unix time at which a timer was last started, or 0 if systemd does not know."""
+    return min(parse_utc_timestamps(timer["InactiveExitTimestamp"]), default=0)
+
+
+def find_repeat_interval(timer: Unit) -> float:
+    """Return the seconds between two runs of a relative timer, or infinity if it has none."""
+    spans = re.findall(r"OnUnit(?:Active|Inactive)USec=(.*?) ; ", timer["TimersMonotonic"])
+    return min(map(parse_systemd_timespan, spans), default=math.inf)
+
+
+def is_repeating(timer: Unit) -> bool:
+    """Return whether a timer is meant to fire again and again."""
+    return find_repeat_interval(timer) < math.inf or "*" in timer["TimersCalendar"]
+
+
+def has_relative_due_times(timer: Unit) -> bool:
+    """Return whether a timer has relative settings, such as `OnActiveSec=`, and does not poll."""
+    is_polling = find_repeat_interval(timer) < POLLING_INTERVAL_SECONDS
+    return bool(timer["TimersMonotonic"]) and not is_polling
+
+
+def find_due_time(timer: Unit, *, is_job_running: bool) -> int | None:
     """Return the Unix time at which a timer's job is due, or None if it will not run again.
 
     While the job is running, the result is the time at which it was triggered.
     """
     last_trigger = find_last_trigger_time(timer)
-    # A timer is "running" while the unit that it triggered has not finished.
+    # A timer is "running" for as long as the unit that it triggered is active, even if it is idle.
     if timer["SubState"] == "running":
-        return last_trigger
+        return last_trigger if is_job_running else None
     # `RandomizedDelaySec=` delays a run past its calendar time. A failover during that delay loses
     # the run. So the run counts as due at the calendar time, which `TimersCalendar` shows.
     calendar_times = re.findall(r"next_elapse=(.*)", timer["TimersCalendar"])
     times = parse_utc_timestamps(" ".join([*calendar_times, timer["NextElapseUSecRealtime"]]))
     # An expression that will never match again keeps showing its last time.
-    return min((due_at for due_at in times if due_at > (last_trigger or 0)), default=None)
+    times = [due_at for due_at in times if due_at > (last_trigger or 0)]
+    monotonic_due_at = parse_systemd_timespan(timer["NextElapseUSecMonotonic"])
+    if has_relative_due_times(timer) and 0 < monotonic_due_at < math.inf:
+        times.append(int(monotonic_due_at + time.time() - time.monotonic()))
+    return min(times, default=None)
 
 
 def query_paused_due_time(timer: Unit) -> int | None:
@@ -61,27 +90,3 @@ def query_paused_due_time(timer: Unit) -> int | None:
     # The second kind of line is only printed if the local time zone is not UTC.
     next_times = re.findall(r"(?:Next elapse|\(in UTC\)):(.*)", output)
     return min(parse_utc_timestamps(" ".join(next_times)), default=None)
-
-
-def advance_due_times(
-    previous: Mapping[str, int], deadlines: Iterable[TimerDeadline], now: float
-) -> dict[str, int]:
-    """Return the time at which each timer's job is due, by timer name.
-
-    `deadlines` has what systemd reports now, and `previous` is the last result of this function. A
-    timer keeps its previous time until that run of its job has finished.
-    """
-    due_times = {}
-    for deadline in deadlines:
-        due_at = deadline.due_at
-        previous_due_at = previous.get(deadline.timer)
-        was_due = (previous_due_at or now) < now
-        # The timer has moved on to its next run, but units of the last run are still working.
-        is_unfinished = deadline.is_job_lingering and was_due
-        # A timer that the agent has stopped for a handover reports no time, but is still due.
-        is_paused = due_at is None and deadline.is_suspended
-        if is_unfinished or is_paused:
-            due_at = previous_due_at
-        if due_at is not None:
-            due_times[deadline.timer] = due_at
-    return due_times

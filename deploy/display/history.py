@@ -22,7 +22,7 @@ MIN_UNCERTAINTY_SHOWN_SECONDS = 0.1
 
 
 def render_history_table(history: RoleHistory) -> RenderableType:
-    """Return a table of the role changes, with notes on unreachable nodes, kills and patching."""
+    """Return a table of the role changes, with notes on absent nodes, kills, jobs and patching."""
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
     for heading in ("time", "from", "to", "no active node", "reason"):
         table.add_column(heading, overflow="fold")
@@ -48,7 +48,7 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         for name, error in history.fetch_errors.items()
     ]
     for event in history.events:
-        if event["event"] == "killed":
+        if event["event"] in ("killed", "job"):
             notes.append(Text(f"{event['node']}: {event.get('reason', '')}.", "bold yellow"))
     notes += [Text(line) for line in describe_patch_outages(history.role_changes)]
     return Group(

@@ -36,8 +36,8 @@ class HistoryEntry(NamedTuple):
     """One line of a node's event log, as written by agent/reporting/history.py."""
 
     at: Annotated[str, "at"]
-    # One of "role", "fence" (the lease expired), "killed" (units did not stop in time), "release",
-    # "refused", "check" and "clock".
+    # One of "role", "fence" (the lease expired), "killed" (units did not stop in time), "job" (a
+    # run was lost), "release", "refused", "check" and "clock".
     event: Annotated[str, "event"]
     node: Annotated[str, "node"]  # The node that logged the entry.
     active: Annotated[str, "active"] = ""

@@ -235,10 +235,10 @@ NEWS = loader.NotificationState(
     encrypted_webhook_url="aG9vaw==",
 )
 
-SCHEDULE = loader.TimerSchedule(
+SCHEDULE = loader.JobSchedule(
     term=44,
-    job_due_times={"backup.timer": 1_790_003_600},
-    missed_jobs={"report.timer": (1_789_990_001, 1_790_076_402)},
+    due_times={"backup.timer": 1_790_003_600},
+    lost_runs={"report.timer": loader.LostRun(1_789_990_001, 1_790_076_402)},
 )
 
 OVERDUE = loader.TaskFailures(

@@ -334,8 +334,9 @@ def test_webhook_delivery_state_is_parsed_from_golden_file(recorded, machine, pa
 
 def test_timer_job_schedule_is_written_as_in_golden_file(recorded, machine, paths):
     feature = make_feature(loader.MissedJobsFeature, machine)
-    feature.saved.value = loader.TimerSchedule(missed_jobs=examples.SCHEDULE.missed_jobs)
-    feature.after_cycle(make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER}))
+    feature.saved.value = loader.JobSchedule(lost_runs=examples.SCHEDULE.lost_runs)
+    result = make_outcome(machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
+    feature.after_cycle(result._replace(context=feature.before_cycle(result.context)))
     recorded.assert_kept("schedule.json", paths.schedule_state.read_bytes())
 
 

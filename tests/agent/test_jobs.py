@@ -12,6 +12,12 @@ TIMER = "nightly.timer"
 JOB = "nightly.service"
 STEP = "invoices.service"
 DAY = 86_400
+DAILY = {"TimersCalendar": "{ OnCalendar=*-*-* 02:00:00 ; next_elapse=n/a }"}
+EXITED = {"ActiveState": "active", "SubState": "exited", "RemainAfterExit": "yes"}
+
+
+def repeat_every(span):
+    return {"TimersMonotonic": f"{{ OnUnitActiveUSec={span} ; next_elapse=0 }}"}
 
 
 def evaluate(**changes):
@@ -39,13 +45,65 @@ def test_becoming_active_does_not_start_any_unit_of_a_timer_job():
     assert (status.running_jobs, status.warnings) == ((), ())
 
 
-def test_starting_a_timer_does_not_start_the_job_it_requires():
-    assert evaluate(timer={"Requires": JOB}).eager_job_units == (STEP, JOB)
+def test_starting_a_calendar_timer_does_not_start_the_job_it_requires():
+    assert evaluate(timer=DAILY | {"Requires": JOB}).eager_job_units == (STEP, JOB)
+
+
+def test_relative_timer_gets_the_first_run_that_it_requires():
+    assert evaluate(timer=repeat_every("2s") | {"Requires": JOB}).eager_job_units == ()
+
+
+@pytest.mark.parametrize(
+    ("timer", "job", "remedy"),
+    [
+        (repeat_every("1h") | {"SubState": "elapsed"}, {}, "OnActiveSec="),
+        (DAILY | {"SubState": "running"}, EXITED, "RemainAfterExit="),
+        (repeat_every("1h") | {"SubState": "elapsed"}, {"Job": "12"}, None),
+        (repeat_every("1h") | {"SubState": "waiting"}, {}, None),
+        ({"TimersMonotonic": "{ OnBootUSec=1s ; }", "SubState": "elapsed"}, {}, None),
+        ({"TimersCalendar": "{ OnCalendar=2020-01-01 ; }", "SubState": "elapsed"}, {}, None),
+    ],
+)
+def test_repeating_timer_without_next_time_causes_warning(timer, job, remedy):
+    status = evaluate(timer=timer, job=job)
+    assert list_codes(status) == (["timer_never_due"] if remedy else [])
+    assert all(remedy in warning.remedy for warning in status.warnings)
+
+
+@pytest.mark.parametrize(
+    ("timer", "is_advised"),
+    [
+        (repeat_every("1d"), True),
+        (repeat_every("1h"), True),
+        (repeat_every("59min 59s"), False),
+        (repeat_every("1d") | DAILY, False),
+        ({"TimersMonotonic": "{ OnBootUSec=1d ; next_elapse=0 }"}, False),
+    ],
+)
+def test_check_recommends_calendar_timer_for_long_interval(world, timer, is_advised):
+    world.join_unit(TIMER)
+    world.systemd.properties = {TIMER: timer}
+    assert ("Use OnCalendar= instead" in world.run("check").journal) == is_advised
+
+
+def test_job_counts_as_succeeded_only_after_a_clean_run_in_this_term():
+    timer = {loader.INACTIVE_EXIT: "100"}
+    ended = {loader.INACTIVE_ENTER: "200"}
+    assert evaluate(timer=timer, job=ended).succeeded_jobs == (JOB, TIMER)
+    for changes in (
+        {"job": {loader.INACTIVE_ENTER: "50"}},
+        {"job": ended, "target": {loader.ACTIVE_EXIT: "300"}},
+        {"job": ended | {"ActiveState": "failed"}},
+        {"job": ended | {"Result": "exec-condition"}},
+        {"job": ended, "step": {"ActiveState": "failed"}},
+        {"job": ended, "step": WORKING["simple"]},
+    ):
+        assert evaluate(timer=timer, **changes).succeeded_jobs == (), changes
 
 
 def test_queued_start_of_blocked_job_is_cancelled_before_unblocking(world, monkeypatch):
     controller = loader.ServiceController(world.paths, (TIMER,), None, None)
-    controller.status = evaluate(timer={"Requires": JOB}, job={"Job": "12"})
+    controller.status = evaluate(timer=DAILY | {"Requires": JOB}, job={"Job": "12"})
     controller.inhibit_units([JOB])
     held_job = world.paths.inhibited_units_dir / JOB
     calls = []
@@ -80,8 +138,7 @@ def test_timer_job_counts_as_running_while_any_of_its_units_runs(part, how):
 
 
 def test_exited_remain_after_exit_unit_does_not_count_as_running_job():
-    step = {"ActiveState": "active", "SubState": "exited", "RemainAfterExit": "yes"}
-    assert evaluate(step=step).running_jobs == ()
+    assert evaluate(step=EXITED).running_jobs == ()
 
 
 def test_unit_shared_with_main_service_does_not_count_as_running_timer_job():
@@ -99,6 +156,10 @@ def test_unit_enabled_as_part_of_service_is_not_treated_as_timer_job():
 def test_handover_does_not_pause_timer_if_running_job_is_bound_to_it():
     assert evaluate().armed_triggers == (TIMER,)
     assert evaluate(timer={"BoundBy": JOB}, job={"BindsTo": TIMER}).armed_triggers == ()
+
+
+def test_handover_does_not_wait_to_pause_timer_that_refuses_to_stop():
+    assert evaluate(timer={"CanStop": "no"}).armed_triggers == ()
 
 
 def test_service_stop_is_attributed_to_its_crashed_dependency():
@@ -136,14 +197,34 @@ def test_timer_job_due_time_ignores_randomized_delay():
         "TimersCalendar": format_calendar(900, 2000, 9000),
         "NextElapseUSecRealtime": format_time(2500),
     }
-    assert loader.find_due_time(loader.Unit(timer)) == 2000
+    assert loader.find_due_time(loader.Unit(timer), is_job_running=False) == 2000
 
 
-def test_timer_job_stays_due_until_its_last_step_has_finished():
-    timer = {"TimersCalendar": format_calendar(DAY), "SubState": "waiting"}
-    for step, due_at in ((WORKING["simple"], 1000), ({}, DAY)):
-        deadlines = evaluate(timer=timer, step=step).timer_deadlines
-        assert loader.advance_due_times({TIMER: 1000}, deadlines, 1100) == {TIMER: due_at}
+@pytest.mark.parametrize(("interval", "is_tracked"), [("1min", True), ("59s", False)])
+def test_relative_timer_has_due_times_unless_it_polls(interval, is_tracked):
+    timer = repeat_every(interval) | {"NextElapseUSecMonotonic": f"{time.monotonic() + 500:.3f}s"}
+    due_times = loader.advance_due_times({}, evaluate(timer=timer).timer_deadlines)
+    assert due_times == ({TIMER: pytest.approx(time.time() + 500, abs=60)} if is_tracked else {})
+
+
+def test_timer_whose_job_remains_active_is_not_due():
+    timer = DAILY | {"SubState": "running", "LastTriggerUSec": format_time(1000)}
+    for job, due_times in ((WORKING["simple"], {TIMER: 1000}), (EXITED, {})):
+        deadlines = evaluate(timer=timer, job=job).timer_deadlines
+        assert loader.advance_due_times({TIMER: 1000}, deadlines) == due_times
+
+
+@pytest.mark.parametrize(("triggered_at", "due_times"), [(999, {TIMER: 1000}), (1000, {})])
+def test_paused_timer_stays_due_unless_it_has_fired(triggered_at, due_times):
+    deadline = loader.TimerDeadline(TIMER, None, triggered_at=triggered_at, is_suspended=True)
+    assert loader.advance_due_times({TIMER: 1000}, [deadline]) == due_times
+
+
+def test_job_that_ends_while_service_goes_down_stays_outstanding():
+    schedule = loader.JobSchedule(running_since={JOB: 1000})
+    for state, running_since in (("running", {}), ("changing", {JOB: 1000})):
+        observation = loader.Observation(0, 2000, True, service=loader.ServiceStatus(state))
+        assert loader.advance_job_schedule(schedule, observation).running_since == running_since
 
 
 def test_systemctl_reports_times_in_utc_in_any_time_zone(tmp_path, monkeypatch):

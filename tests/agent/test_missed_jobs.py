@@ -1,10 +1,14 @@
-"""Tests for reporting timer jobs that were due while no node was active."""
+"""Tests for reporting the runs of jobs that were missed or interrupted."""
 
+import json
 import time
 
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.metrics import read_metrics
+from tests.agent.support.node_warnings import read_warnings
+from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 
 TIMER = "invoices.timer"
 JOB = "invoices.service"
@@ -26,10 +30,17 @@ def world(world):
     return world
 
 
-def take_over_and_read_warning(world, due):
-    """Fail over from node2, which advertised the due time, and return node1's warning."""
+def take_over_and_read_warning(world, due, **schedule):
+    """Fail over from node2, which advertised the due time, and return node1's warning.
+
+    Without further fields of the schedule, node2 has an agent that sends only due times.
+    """
     world.set_peer_active(
-        "node2", term=7, job_due_times={TIMER: due}, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1)
+        "node2",
+        term=7,
+        job_due_times={TIMER: due},
+        job_schedule=loader.JobSchedule(7, **schedule) if schedule else None,
+        rank=loader.Rank(loader.Tier.PREFERRED, 0, 1),
     )
     world.run()
     assert not world.is_active
@@ -40,21 +51,87 @@ def take_over_and_read_warning(world, due):
     return world.read_status()["warning"]
 
 
-def test_job_missed_during_failover_is_reported_until_next_due_time(world):
+def test_job_missed_during_failover_is_reported_until_it_has_succeeded(world):
     now = int(loader.time.time())
-    set_timer_due(world, now + 2 * HOUR)
+    set_timer_due(world, now + 72 * HOUR)
     warning = take_over_and_read_warning(world, now + 30)
     assert warning.startswith(
         f"the job that {TIMER} scheduled for {loader.format_utc(now + 30)} may have been missed"
     )
     assert JOB not in world.systemd.started
-    world.advance_clock(HOUR)
+    world.advance_clock(48 * HOUR)
+    world.run()
     world.run()
     assert world.read_status()["warning"] == warning
-    world.advance_clock(2 * HOUR)
-    world.set_peer_active("node2", term=8, rank=loader.Rank(loader.Tier.PREFERRED, 0, 1))
+    finish_job(world)
     world.run()
     assert world.read_status()["warning"] == ""
+    assert world.read_marker_for("node3").job_schedule.lost_runs == {}
+
+
+def finish_job(world):
+    world.systemd.properties[JOB][loader.INACTIVE_ENTER] = "5000000"
+
+
+def list_history_units(world):
+    lines = map(json.loads, world.paths.history.read_text().splitlines())
+    return [line["codes"]["reason"]["unit"] for line in lines if line["event"] == "job"]
+
+
+@pytest.mark.parametrize("due_seconds", [-5, HOUR], ids=["by its timer", "by hand"])
+def test_interrupted_job_reaches_status_history_and_metrics_once(world, due_seconds):
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    take_over_and_read_warning(world, now + due_seconds, running_since={JOB: now - 4})
+    world.run()
+    assert [*read_warnings(world)] == ["job_interrupted"]
+    assert read_metrics(world)["warning job_interrupted true"] == 1
+    assert list_history_units(world) == [JOB]
+    assert [*world.read_marker_for("node3").job_schedule.lost_runs] == [JOB]
+
+
+@pytest.mark.slow
+def test_interrupted_job_reaches_webhook_even_if_it_succeeds_right_afterwards(world):
+    configure_webhook(world)
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    finish_job(world)
+    take_over_and_read_warning(world, now + HOUR, running_since={JOB: now})
+    run_periods(world, 4)
+    assert read_warnings(world) == {}
+    assert sum(JOB in message for message in list_messages(world)) == 1
+
+
+@pytest.mark.parametrize(("unit", "codes"), [(JOB, ["job_interrupted"]), ("gone.service", [])])
+def test_next_active_node_inherits_warning_while_job_is_part_of_service(world, unit, codes):
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    take_over_and_read_warning(world, now + HOUR, lost_runs={unit: loader.LostRun(1000, 90_000)})
+    assert [*read_warnings(world)] == codes
+    assert list_history_units(world) == []
+
+
+def test_newest_record_of_running_jobs_decides_after_handover(world):
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    running = loader.JobSchedule(7, revision=1, running_since={JOB: now})
+    rank = loader.Rank(loader.Tier.PREFERRED, 0, 1)
+    world.set_peer_active("node2", term=7, job_schedule=running, rank=rank)
+    world.run()
+    world.set_peer_voting("node2", unfit=True, job_schedule=loader.JobSchedule(7, revision=2))
+    world.set_peer_voting("node3", job_schedule=running)
+    world.advance_clock(60)
+    world.run()
+    assert world.is_active
+    assert read_warnings(world) == {}
+
+
+def test_run_that_is_due_after_own_timer_has_started_is_not_reported(world):
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    started = time.strftime("%a %Y-%m-%d %H:%M:%S UTC", time.gmtime(now + 29))
+    world.systemd.properties[TIMER]["InactiveExitTimestamp"] = started
+    assert take_over_and_read_warning(world, now + 30) == ""
 
 
 def test_future_job_is_not_reported_as_missed(world):
@@ -67,6 +144,7 @@ def test_future_job_is_not_reported_as_missed(world):
 def test_active_node_tells_peers_when_timer_job_is_due(world, state, seconds):
     at = int(loader.time.time()) + seconds
     set_timer_due(world, at, state)
+    world.systemd.properties[JOB]["MainPID"] = "7" if state == "running" else "0"
     world.run()
     world.run()
     assert world.read_marker_for("node2").job_due_times == {TIMER: at}
@@ -87,9 +165,8 @@ def test_timer_job_finished_just_before_handover_is_not_reported_as_missed(world
 
 
 def begin_wait_for_job(world):
-    """Serve, start the job, and let node2 ask for the role. Return when the job was due."""
-    due_at = int(loader.time.time()) - 60
-    set_timer_due(world, due_at, "running")
+    """Serve, start the job, and let node2 ask for the role."""
+    set_timer_due(world, int(loader.time.time()) - 60, "running")
     world.run()
     world.systemd.units[JOB] = "activating"
     world.systemd.properties[JOB]["MainPID"] = "7"
@@ -98,11 +175,10 @@ def begin_wait_for_job(world):
     world.run()
     world.systemd.properties[TIMER]["SubState"] = "dead"
     world.run()
-    return due_at
 
 
 def test_timer_is_paused_while_handover_waits_for_running_job(world):
-    due_at = begin_wait_for_job(world)
+    begin_wait_for_job(world)
     status = world.read_status()
     assert world.is_active
     assert world.systemd.units[TIMER] == "inactive"
@@ -110,7 +186,7 @@ def test_timer_is_paused_while_handover_waits_for_running_job(world):
     assert status["reason"].endswith(
         f"the handover to node2 is waiting for the job {JOB} to finish"
     )
-    assert world.read_marker_for("node2").job_due_times == {TIMER: due_at}
+    assert [*world.read_marker_for("node2").job_schedule.running_since] == [JOB]
 
 
 def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
@@ -125,6 +201,7 @@ def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     world.run()
     assert not world.is_active
     assert world.read_marker_for("node2").job_due_times == {TIMER: 1_800_000_000}
+    assert world.read_marker_for("node2").job_schedule.running_since == {}
 
 
 def test_paused_job_timer_resumes_if_handover_is_cancelled(world):
@@ -136,3 +213,23 @@ def test_paused_job_timer_resumes_if_handover_is_cancelled(world):
     assert world.is_active
     assert world.systemd.units[TIMER] == "active"
     assert not world.paths.paused_triggers.exists()
+
+
+def test_failback_leaves_timer_running_and_warns_after_an_hour(open_node):
+    node = open_node(me="node2")
+    node.advance_clock(HOUR)
+    node.join_unit(TIMER)
+    node.systemd.units[JOB] = "inactive"
+    set_timer_due(node, int(loader.time.time()) - 60, "running")
+    node.set_peer_voting("node1", unfit=True)
+    node.run()
+    node.systemd.units[JOB] = "activating"
+    node.systemd.properties[JOB]["MainPID"] = "7"
+    node.set_peer_voting("node1", is_candidate=True)
+    node.run()
+    assert read_warnings(node) == {}
+    node.update_state(job_wait=node.read_state()["job_wait"] | {"since_seconds": 0})
+    node.run()
+    assert node.is_active
+    assert node.systemd.units[TIMER] == "active"
+    assert "switchover --to node1" in read_warnings(node)["failback_delayed"]["remedy"]

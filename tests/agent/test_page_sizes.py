@@ -18,10 +18,15 @@ def make_keys(count):
 
 def make_large_marker(world, timer_count, outage=""):
     timers = tuple(f"billing-report-{number:03}.timer" for number in range(timer_count))
+    lost = timers if outage else ()
     return world.make_marker(
         "node2",
         enabled_units=timers,
         job_due_times=dict.fromkeys(timers, 1_790_000_000),
+        job_schedule=loader.JobSchedule(
+            running_since=dict.fromkeys(lost, 1_790_000_000),
+            lost_runs=dict.fromkeys(lost, loader.LostRun(1_790_000_000, 1_790_086_400)),
+        ),
         node_outage=loader.parse_reason(outage),
         application_error=outage or None,
         rollout_step=loader.RolloutStep(reason=outage or None),

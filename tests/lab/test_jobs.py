@@ -11,11 +11,13 @@ from tests.lab.support.host import wait_for
 from tests.lab.support.marks import with_no_lab
 
 TRIGGERS = {
-    "missed.timer": "[Timer]\nOnCalendar={due}\nAccuracySec=10ms\nPersistent=true",
-    "deferred.timer": "[Timer]\nOnCalendar={later}\nAccuracySec=10ms",
+    "missed.timer": "[Timer]\nOnCalendar=2199-01-01\nAccuracySec=10ms\nPersistent=true",
+    "deferred.timer": "[Timer]\nOnCalendar=2199-01-01\nAccuracySec=10ms",
     "relative.timer": "[Timer]\nOnActiveSec=10ms\nAccuracySec=10ms",
     "boot.timer": "[Timer]\nOnBootSec=10ms\nAccuracySec=10ms",
     "eager.timer": "Requires=eager.service\n[Timer]\nOnCalendar=2199-01-01",
+    "chained.timer": "Requires=chained.service\n[Timer]\nOnUnitActiveSec=3\nAccuracySec=10ms",
+    "idle.timer": "[Timer]\nOnUnitActiveSec=1d",
     "inbox.path": "[Path]\nPathExists=/run/inbox",
 }
 
@@ -32,11 +34,9 @@ def sleep_until(at):
 @pytest.mark.parametrize("suite", list_test_suites())
 def test_triggered_systemd_jobs_stop_when_node_becomes_passive(suite):
     machine = job_events.create_machine(suite)
-    due_at = int(time.time()) + 12  # The first term must end before then, even on a busy host.
-    times = {"due": format_calendar(due_at), "later": format_calendar(due_at + 6)}
     for trigger, text in TRIGGERS.items():
         name = trigger.partition(".")[0]
-        machine.write(f"{UNIT_DIRECTORY}/{trigger}", JOINS_SERVICE + text.format(**times))
+        machine.write(f"{UNIT_DIRECTORY}/{trigger}", JOINS_SERVICE + text)
         command = f"/bin/sh -c 'rm -f /run/{name}; echo {name} >> /run/runs'"
         machine.write(f"{UNIT_DIRECTORY}/{name}.service", f"[Service]\nExecStart={command}\n")
     machine.write(f"{UNIT_DIRECTORY}/inbox.service.d/slow.conf", "[Service]\nExecStopPost=sleep 60")
@@ -54,37 +54,57 @@ def test_triggered_systemd_jobs_stop_when_node_becomes_passive(suite):
     def count_runs(name):
         return machine.run("cat /run/runs").split().count(name)
 
+    def schedule(timer):
+        """Make a timer due soon. The next steps must end before then, even on a busy host."""
+        due_at = int(time.time()) + 9
+        text = f"[Timer]\nOnCalendar={format_calendar(due_at)}"
+        machine.write(f"{UNIT_DIRECTORY}/{timer}.d/soon.conf", text)
+        machine.run("systemctl daemon-reload")
+        return due_at
+
     def promote(term):
         machine.call_agent("start", term)
         machine.run("systemctl start active.target")
         machine.call_agent("serve")
-        return machine.call_agent("observe_jobs", term, False)
+        return machine.call_agent("observe_jobs", term, "")
 
-    promote(1)
+    assert promote(1)["idle"] == ["idle.timer"]
     wait_for("both relative timers", lambda: count_runs("relative") == count_runs("boot") == 1, 5)
+    wait_for("the timer that counts from its first run", lambda: count_runs("chained") >= 2, 10)
+    due_at = schedule("missed.timer")
+    machine.call_agent("observe_jobs", 1, "")
     machine.call_agent("demote")
     sleep_until(due_at + 1)
-    assert promote(2)["missed"] == ["missed.timer"]
+    # The jobs of the relative timers may have been running at the last look.
+    assert {*promote(2)["lost"]} & {"missed.timer", "deferred.timer"} == {"missed.timer"}
     wait_for("the relative timer, again", lambda: count_runs("relative") == 2, 5)
 
     machine.run("touch /run/inbox")
     wait_for("the job of the path unit", lambda: count_runs("inbox") == 1, 5)
-    assert "inbox.service" in machine.call_agent("observe_jobs", 2, True)["awaited"]
-    sleep_until(due_at + 7)
-    assert machine.call_agent("observe_jobs", 2, True)["faults"] == []
+    due_at = schedule("deferred.timer")
+    assert "inbox.service" in machine.call_agent("observe_jobs", 2, "request")["awaited"]
+    sleep_until(due_at + 1)
+    assert machine.call_agent("observe_jobs", 2, "request")["faults"] == []
     assert count_runs("deferred") == 0
 
     machine.call_agent("end_job_wait")
-    machine.call_agent("observe_jobs", 2, False)
+    machine.call_agent("observe_jobs", 2, "")
     wait_for("the deferred job", lambda: count_runs("deferred") == 1, 5)
     assert count_runs("missed") == count_runs("eager") == 0
+
+    def is_reported():
+        return "missed.timer" in machine.call_agent("observe_jobs", 2, "")["lost"]
+
+    assert is_reported()
+    machine.run("systemctl start missed.service")
+    wait_for("its success", lambda: not is_reported(), 10)
 
 
 @pytest.mark.long
 @with_no_lab
 @pytest.mark.parametrize("suite", list_test_suites())
-def test_scheduled_jobs_never_run_twice_in_random_scenarios(suite):
+def test_jobs_run_once_or_are_reported_in_random_scenarios(suite):
     """tests/lab/experiments/job_events.py runs any other seeds."""
     machine = job_events.create_machine(suite)
     counts = [job_events.Case(machine, seed).run() for seed in (1, 2, 3)]
-    assert sum(started for started, _ in counts) > 0
+    assert sum(count["reports"] for count in counts) > 0

@@ -21,6 +21,42 @@ CONTROL = Mutation(
 # Each of these changes a row of the decision tables (test_decide.py).
 DECISIONS = by_name(
     Mutation(
+        "update_job_wait",
+        "state.rank.tier == view.markers[successor].rank.tier == Tier.NORMAL",
+        "state.rank.tier == Tier.NORMAL",
+        name="a switchover waits like a failback",
+    ),
+    Mutation(
+        "update_job_wait",
+        "wait.started_at if wait.is_failback == is_failback else now",
+        "wait.started_at",
+        name="the wait of a failback uses up the hour of a request",
+    ),
+    Mutation(
+        "update_failback_wait",
+        "service.state == ServiceState.UNKNOWN",
+        "False",
+        name="a failback does not wait for systemd's answer",
+    ),
+    Mutation(
+        "update_job_wait",
+        "not is_handover_urgent(context, view.observation.service)",
+        "True",
+        name="a failback's wait keeps an unfit node from stopping",
+    ),
+    Mutation(
+        "update_requested_wait",
+        "observation.now_seconds - wait.started_at >= MAX_JOB_WAIT_SECONDS",
+        "False",
+        name="a requested move waits for ever",
+    ),
+    Mutation(
+        "update_failback_wait",
+        "not service.armed_triggers",
+        "True",
+        name="a failback does not pause the timers and check again",
+    ),
+    Mutation(
         "iter_disqualifications",
         "context.node_name in context.drained",
         "False",
@@ -751,6 +787,28 @@ SERVICE_UNITS = by_name(
         "self.target_is_up or name in self.record.manually_stopped_units",
         "self.target_is_up",
         name="a manual stop is forgotten after a demotion",
+    ),
+)
+
+# Each of these lets a failback cost a job (test_jobs.py).
+FAILBACK_WAIT = by_name(
+    Mutation(
+        "JobWait.pauses_triggers",
+        "not (self.is_failback and (self.jobs or self.due_timers))",
+        "True",
+        name="a failback waits with the timers paused",
+    ),
+    Mutation(
+        "update_failback_wait",
+        "due_at < resumed_at",
+        "False",
+        name="a failback ignores a job that is about to be due",
+    ),
+    Mutation(
+        "update_failback_wait",
+        "service.running_jobs",
+        "()",
+        name="a failback ignores a running job",
     ),
 )
 

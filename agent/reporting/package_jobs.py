@@ -1,0 +1,119 @@
+"""Find the cron files and timers of the service's packages that run on passive nodes too."""
+
+import contextlib
+import gzip
+import re
+import time
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from agent.service.records import known_units
+from agent.service.systemd import ACTIVE_TARGET
+from agent.setup.hidden_changes import list_stored_directories
+from agent.util.commands import run_command
+from agent.util.files import read_optional_text
+from agent.util.http_types import RequestError
+from agent.util.paths import Paths
+
+NODE_PACKAGES = frozenset({"anacron", "apache2", "cron", "logrotate", "systemd"})
+"""The jobs of these packages look after the node itself."""
+
+CRON_GUARDS = (ACTIVE_TARGET, "/run/systemd/system")
+"""A cron file that tests for one of these runs on the active node only, or yields to a timer."""
+
+MAX_DPKG_LOG_BYTES = 10_000_000
+DPKG_QUERY_TIMEOUT_SECONDS = 30
+DPKG_INSTALL_PATTERN = re.compile(r"^(\S+ \S+) install ([^\s:]+)\S* <none> ", re.MULTILINE)
+
+PACKAGE_TIMER_ADVICE = (
+    "To run such a timer on the active node only, add it to `units` in the [service] table of"
+    f" cluster.toml. Or give it PartOf={ACTIVE_TARGET} in a drop-in, and have your setup script run"
+    f" `systemctl add-wants {ACTIVE_TARGET} NAME.timer`."
+)
+PACKAGE_CRON_ADVICE = (
+    "To run such a cron job on the active node only, replace it with a timer of your service. Or"
+    f" begin its commands with `systemctl is-active --quiet {ACTIVE_TARGET} &&`."
+)
+
+
+def find_package_owners(paths: Paths, patterns: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield each installed path that matches a pattern with its package, if it has only one."""
+    if not patterns:
+        return
+    database = Path(paths.root, "var/lib/dpkg")
+    argv = ["dpkg-query", f"--admindir={database}", "--search", "--", *patterns]
+    _, output = run_command(argv, timeout_seconds=DPKG_QUERY_TIMEOUT_SECONDS, LC_ALL="C")
+    for package, path in re.findall(r"^([a-z0-9.+-]+)(?::\w+)?: (/.*)", output, re.MULTILINE):
+        yield path, package
+
+
+def list_packages_added_to_node(paths: Paths) -> set[str]:
+    """Return the packages that were installed after the agent, as far back as dpkg's logs go."""
+    joined_at = min(path.lstat().st_ctime for path in paths.config_dir.iterdir())
+    since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(joined_at))
+    packages: set[str] = set()
+    for log in Path(paths.root, "var/log").glob("dpkg.log*"):
+        open_log = gzip.open if log.suffix == ".gz" else open
+        with contextlib.suppress(OSError, EOFError, zlib.error), open_log(log, "rb") as file:
+            text = file.read(MAX_DPKG_LOG_BYTES).decode(errors="replace")
+            packages.update(name for at, name in DPKG_INSTALL_PATTERN.findall(text) if at >= since)
+    return packages
+
+
+def format_unit_pattern(unit_name: str) -> str:
+    """Return the pattern of the file from which a package provides a unit."""
+    return "*/systemd/system/" + re.sub(r"@.*\.", "@.", unit_name)
+
+
+def list_service_packages(paths: Paths) -> set[str]:
+    """Return the packages that were added to the node, or own a unit or a shared directory."""
+    patterns = [format_unit_pattern(name) for name in known_units(paths)]
+    patterns += [f"/{path.relative_to(paths.root)}" for path in list_stored_directories(paths)]
+    owners = {package for _, package in find_package_owners(paths, patterns)}
+    return (owners | list_packages_added_to_node(paths)) - NODE_PACKAGES
+
+
+def list_unguarded_cron_files(paths: Paths) -> list[str]:
+    """Return the cron files that do something on every node."""
+    if not Path(paths.root, "usr/sbin/cron").exists():
+        return []
+    files = []
+    for path in Path(paths.root, "etc").glob("cron.*/*"):
+        text = re.sub(r"(?m)^\s*#.*", "", read_optional_text(path) or "")
+        # cron ignores a name with a dot, such as that of a backup.
+        is_run = text.strip() and "." not in path.name
+        if is_run and not any(guard in text for guard in CRON_GUARDS):
+            files.append(f"/{path.relative_to(paths.root)}")
+    return files
+
+
+def list_unguarded_timers(paths: Paths) -> list[str]:
+    """Return the timers that are enabled, but are not part of the service."""
+    links = paths.agent_unit.parent.glob("*.target.wants/*.timer")
+    # The link of a masked timer stays, and the timer's name then leads to /dev/null.
+    names = {
+        link.name for link in links if not (paths.agent_unit.parent / link.name).is_char_device()
+    }
+    return sorted(names - set(known_units(paths)))
+
+
+def describe_package_jobs(paths: Paths) -> Iterator[str]:
+    """Yield a line for each such cron file and timer, and then how to tie them to the service."""
+    patterns = list_unguarded_cron_files(paths)
+    patterns += map(format_unit_pattern, list_unguarded_timers(paths))
+    try:
+        packages = list_service_packages(paths)
+        owners = dict(find_package_owners(paths, patterns))
+    except (OSError, RequestError) as error:
+        yield f"Could not look for the jobs of the service's packages: {error}"
+        return
+    jobs = sorted(path for path, package in owners.items() if package in packages)
+    timers = [path for path in jobs if path.endswith(".timer")]
+    cron_files = [path for path in jobs if path not in timers]
+    for group, advice in ((timers, PACKAGE_TIMER_ADVICE), (cron_files, PACKAGE_CRON_ADVICE)):
+        for path in group:
+            name = Path(path).name if path in timers else path
+            yield f"Warning: {name} of the package {owners[path]} runs on passive nodes too."
+        if group:
+            yield advice
