@@ -12,7 +12,7 @@ import pytest
 from deploy.release.signing import encrypt_text
 from tests.agent.support import loader
 from tests.agent.support.world import kill_at_step
-from tests.agent.test_application_update import INSTALLING, NEW, OLD, STEP, list_setup_starts
+from tests.agent.test_application_update import NEW, OLD, STEP, list_setup_starts
 
 FIRST, CORRECTED = "1 0a0a0a0a", "2 0b0b0b0b"
 
@@ -52,7 +52,7 @@ def test_node_installs_corrected_version_if_no_node_has_been_active(world, knows
     assert run_and_read_selected_files(world) == NEW
     assert list_setup_starts(world)
     assert not (world.paths.config_dir / "setup.failed").exists()
-    assert world.read_status()["application_due"] == INSTALLING
+    assert world.read_codes("application_due") == ["application_set_up", "setup_unfinished"]
 
 
 @pytest.mark.parametrize(

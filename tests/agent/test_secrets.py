@@ -5,8 +5,6 @@ import pytest
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from tests.agent import test_application_update
 from tests.agent.test_application_update import (
-    INSTALLED,
-    INSTALLING,
     OLD,
     adopt_application,
     list_setup_starts,
@@ -32,16 +30,21 @@ def config_dir(world):
 def test_application_is_reinstalled_if_only_its_secrets_changed(world, config_dir):
     assert list_setup_starts(world)
     assert (config_dir / "setup.version").read_text() == "0b0b0b0b\n"
-    assert run_and_read_progress(world) == ("", INSTALLING)
+    assert run_and_read_progress(world)[0] == ""
+    assert world.read_codes("application_due")[0] == "application_set_up"
+    assert "setup_failed" not in world.read_codes("application_due")
     (config_dir / "secrets.version").write_text("0b0b0b0b\n")
     (config_dir / "setup.done").touch()
-    assert run_and_read_progress(world) == ("", INSTALLED)
+    assert run_and_read_progress(world)[0] == ""
+    assert world.read_codes("application_due") == ["application_on_trial"]
 
 
 def test_application_install_is_repeated_if_new_secrets_are_missing(world, config_dir):
     """The setup.sh of an older release ignores secrets."""
     (config_dir / "setup.done").touch()
-    assert run_and_read_progress(world) == ("", INSTALLING)
+    assert run_and_read_progress(world)[0] == ""
+    assert world.read_codes("application_due")[0] == "application_set_up"
+    assert "setup_failed" not in world.read_codes("application_due")
     assert not (config_dir / "setup.done").exists()
 
 
