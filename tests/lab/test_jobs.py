@@ -107,4 +107,4 @@ def test_jobs_run_once_or_are_reported_in_random_scenarios(suite):
     """tests/lab/experiments/job_events.py runs any other seeds."""
     machine = job_events.create_machine(suite)
     counts = [job_events.Case(machine, seed).run() for seed in (1, 2, 3)]
-    assert sum(count["reports"] for count in counts) > 0
+    assert sum(count["crashes"] + count["failbacks"] for count in counts) > 0

@@ -215,7 +215,7 @@ class Case:
         earliest_due = time.time() + SETUP_SECONDS
         self.jobs = [Job(f"job{seed}x{i}", self.rng, earliest_due) for i in range(job_count)]
         self.term = 100 * seed + 1
-        self.first_served_at = self.polled_at = self.disturbed_at = self.settled_at = 0.0
+        self.first_served_at = self.polled_at = self.settled_at = 0.0
         self.moves = []
         self.counts = Counter()
 
@@ -353,8 +353,9 @@ class Case:
             yield f"it ran {len(starts)} times, and under plain systemd {len(twin_starts)} times"
         if (job.trigger in report["idle"]) == bool(twin_starts):
             yield "the warning that it has no next time is wrong or missing"
+        # The twins start later, so each timer is counted from its own first run.
         first_counts = [
-            sum(start < self.disturbed_at for start in each) for each in (starts, twin_starts)
+            sum(start < each[0] + QUIET_SECONDS for start in each) for each in (starts, twin_starts)
         ]
         if abs(first_counts[0] - first_counts[1]) > (len(twin_starts) > 1):
             yield f"before the first move, it and its twin ran {first_counts} times"
@@ -401,8 +402,7 @@ class Case:
         try:
             self.set_up()
             self.serve(QUIET_SECONDS + 1)
-            self.disturbed_at = time.time()
-            while time.time() < max(job.due_at for job in self.jobs) + 1.5:
+            while not self.moves or time.time() < max(job.due_at for job in self.jobs) + 1.5:
                 self.start_unscheduled_jobs()
                 self.serve(self.rng.uniform(0.5, 3))
                 self.apply_random_event()
