@@ -7,8 +7,9 @@ import json
 
 import pytest
 
+from deploy.cli.lab import lab_command
 from tests.lab.prepare import DATABASE_SERVERS
-from tests.lab.support.cluster import BootedLab, run_cli, run_lab
+from tests.lab.support.cluster import BootedLab, boot_lock, run_cli
 from tests.lab.support.marks import with_no_lab
 
 SETTINGS = f"""\
@@ -21,13 +22,20 @@ ADVICE = '  directories = ["/var/lib/mysql", "/var/lib/postgresql", "/var/lib/re
 
 @pytest.mark.long
 @with_no_lab
-def test_lab_up_and_check_name_the_data_directories_that_are_left_out(tmp_path):
+def test_lab_up_and_check_name_the_data_directories_that_are_left_out(tmp_path, capsys):
     (tmp_path / "cluster.toml").write_text(SETTINGS)
-    output = run_lab("up", f"--config={tmp_path / 'cluster.toml'}")
+    arguments = ["up", f"--config={tmp_path / 'cluster.toml'}"]
+    with boot_lock():
+        assert not lab_command.main(arguments, standalone_mode=False)
+    output = capsys.readouterr().out
     assert output.count(ADVICE) == 1, output
     assert "  disk_gib = " in output
 
     cluster = BootedLab(3, 20, 2, demo=True)
-    cluster.wait_for("node1 active", cluster.try_fail_back)
+    cluster.start_sampling()
+    try:
+        cluster.wait_for("node1 active", cluster.try_fail_back)
+    finally:
+        cluster.stop_sampling()
     assert ADVICE in run_cli("check", "node1")
     assert "Advice" not in run_cli("check", "node2")
