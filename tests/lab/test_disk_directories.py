@@ -286,7 +286,8 @@ def test_node_that_could_not_unmount_the_disk_does_not_serve_without_it(tmp_path
 
 @with_no_lab
 def test_sandboxed_unit_uses_the_disk_and_removed_agent_leaves_no_cover(tmp_path):
-    recipe = re.search("```ini\n(.*?)```", (CHECKOUT / "docs/disk.md").read_text(), re.DOTALL)[1]
+    section = (CHECKOUT / "docs/setup-scripts.md").read_text().split("## Share a directory")[1]
+    recipe = re.search("```ini\n(.*?)```", section, re.DOTALL)[1]
     script = f"""#!/bin/sh -eu
 mkdir -p /var/lib/ledger
 {DISK} bind /var/lib/ledger
