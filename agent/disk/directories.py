@@ -42,6 +42,7 @@ from agent.disk.service_units import (
 from agent.disk.store import (
     CLAIM_PREFIX,
     FILL_PERMIT_PREFIX,
+    LEFT_PREFIX,
     SHARED_PREFIX,
     STORE_DIR,
     create_store,
@@ -198,7 +199,7 @@ def mount_directory(directory: Path) -> None:
     with contextlib.suppress(OSError):  # The disk may be full.
         if not get_stored_path(directory, SHARED_PREFIX).exists():
             get_stored_path(directory, SHARED_PREFIX).touch()
-    remove_flags(directory, CLAIM_PREFIX, FILL_PERMIT_PREFIX)
+    remove_flags(directory, CLAIM_PREFIX, FILL_PERMIT_PREFIX, LEFT_PREFIX)
 
 
 def fill_directory(directory: Path) -> None:

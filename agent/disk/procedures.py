@@ -50,6 +50,7 @@ from agent.disk.service_units import (
 from agent.disk.store import (
     CLAIM_PREFIX,
     FILL_PERMIT_PREFIX,
+    LEFT_PREFIX,
     SHARED_PREFIX,
     STORE_DIR,
     claim_directory,
@@ -294,9 +295,10 @@ def copy_directory_back(directory: Path) -> None:
             with defer_signals():
                 update_declarations(removed=[directory])
                 apply_covers()
+                get_stored_path(directory, LEFT_PREFIX).touch()
                 remove_flags(directory, SHARED_PREFIX, CLAIM_PREFIX)
     print(
-        f"{directory} is now on this node's own disk. Remove its `disk.py bind` line from your"
+        f"{directory} is now on this node's own disk. Remove it from `directories`, or from your"
         " setup script. The other nodes have stale copies, and do not take over until you run"
         f" `{DISK_COMMAND} unbind {directory}` on them."
     )

@@ -6,6 +6,7 @@ symlink, so it is complete or absent, and it is never replaced. Flag files next 
     .shared-NAME   The cluster has made the entry NAME. It is not somebody's safety copy.
     .claim-NAME    While the entry is absent, the node named in this file has the current data.
     .fill-NAME     While the entry is absent, any node may supply the initial data.
+    .left-NAME     `copy-back` has taken the entry away. If it reappears, its data is stale.
 """
 
 import socket
@@ -29,6 +30,7 @@ STORE_DIR = Path(MOUNT_POINT, STORE_NAME)
 SHARED_PREFIX = ".shared-"
 CLAIM_PREFIX = ".claim-"
 FILL_PERMIT_PREFIX = ".fill-"
+LEFT_PREFIX = ".left-"
 
 
 class Store(NamedTuple):
@@ -41,6 +43,8 @@ class Store(NamedTuple):
     claims: dict[Path, str]
     """The node that has the current data of each directory whose copy is unfinished."""
     fill_permits: frozenset[Path]
+    copied_back: frozenset[Path]
+    """The directories that an operator has taken off the disk."""
 
     def is_claimed_here(self, directory: Path) -> bool:
         """Return whether this node's local copy is the one that belongs on the disk."""
@@ -73,9 +77,9 @@ def read_store() -> Store:
     entries = list_named_directories(names)
     flagged = list_named_directories(names, SHARED_PREFIX)
     declared = read_declarations().directories
-    directories = frozenset(
-        entry for entry in entries if entry in flagged or is_older_entry(entry, entries, declared)
-    )
+    copied_back = frozenset(list_named_directories(names, LEFT_PREFIX))
+    older_entries = {entry for entry in entries if is_older_entry(entry, entries, declared)}
+    directories = frozenset((entries & flagged) | (older_entries - copied_back))
     visible_names = frozenset(name for name in names if not name.startswith("."))
     claims = {
         directory: read_disk_file(f"{STORE_NAME}/{get_stored_path(directory, CLAIM_PREFIX).name}")
@@ -86,6 +90,7 @@ def read_store() -> Store:
         unknown_names=visible_names.difference(map(encode_directory_name, directories)),
         claims=claims,
         fill_permits=frozenset(list_named_directories(names, FILL_PERMIT_PREFIX)),
+        copied_back=copied_back,
     )
 
 

@@ -74,11 +74,14 @@ def find_fill_obstacle(directory: Path, store: Store) -> DiskFinding | None:
     if directory.is_dir() and (directory in store.fill_permits or is_service_new()):
         return None
     if directory in read_declarations().stored:
+        undo = f"If {get_stored_path(directory)} was moved by mistake, move it back"
+        if directory in store.copied_back:
+            undo = f"To undo `copy-back`, run `{DISK_COMMAND} copy {directory}` where that ran"
         return DiskFinding(
             "disk_directory_gone",
             f"{directory} is no longer on the shared disk, and the node's local copy is stale",
-            f"If {get_stored_path(directory)} was moved by mistake, move it back. If the service"
-            f" may run with the stale copy, run `{DISK_COMMAND} unbind {directory}` on the node",
+            f"{undo}. If the service may run with the stale copy, run"
+            f" `{DISK_COMMAND} unbind {directory}` on the node",
             PromotionFailure.CERTAIN,
         )
     missing = {directory, *read_declarations().directories - store.directories - store.fill_permits}

@@ -4,6 +4,7 @@ import re
 import time
 
 from agent.config.release import Application, Release
+from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import SHELL_COMMAND
@@ -113,7 +114,11 @@ def describe_missing_directories(view: ClusterView) -> str:
         for warning in node.warnings:
             if warning.code == "disk_directory_missing":
                 shell = SHELL_COMMAND.format(view.active or "NODE").removesuffix(" --")
-                return f"{warning}. To get there, run `{shell}` in another terminal."
+                minutes = ROLLOUT_ABSENCE_TIMEOUT_SECONDS / 60
+                return (
+                    f"{warning}. To get there, run `{shell}` in another terminal. The rollout"
+                    f" waits for {minutes:g} minutes."
+                )
     return ""
 
 

@@ -343,6 +343,20 @@ def test_copy_back_keeps_the_data_on_the_active_node_only(sharing):
     assert node2.read() == "package of node2"
 
 
+def test_old_copy_that_is_moved_back_after_copy_back_is_never_served(sharing):
+    node1, node2 = sharing
+    node1.disk(f"copy-back {DATA}")
+    node1.write("later orders")
+    assert f"disk.py copy {DATA}`" in node2.disk("check")
+    node1.shell(f"mv /srv/active/*.old-*/shop {STORE}/var-lib-shop")
+    assert node1.refresh() == [("disk_unknown_name", "none")]
+    assert node2.refresh() == [("disk_directory_gone", "certain")]
+    assert not assert_only_current_data_is_served(sharing, "later orders")
+    node1.shell(f"rm -r {STORE}/var-lib-shop")
+    node1.disk(f"copy {DATA}")
+    assert assert_only_current_data_is_served(sharing, node1.read())
+
+
 def test_copy_back_is_discarded_if_the_directory_changes_meanwhile(sharing):
     node1, _ = sharing
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late > {STORE}/var-lib-shop/table')
