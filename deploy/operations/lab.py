@@ -56,6 +56,7 @@ from deploy.operations.lab_rollout import (
     follow_rollout,
     is_rollout_complete,
 )
+from deploy.operations.undelivered_settings import KEPT_APPLICATION_WARNING
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
     build_agent,
@@ -131,6 +132,8 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
         release = load_cached_release(LAB_STATE_DIR) if existing else None
         for message in review_secrets(secrets, release, LAB_STATE_DIR / "cluster.key"):
             console.print(message, markup=False)
+    elif config and existing and existing.setup:
+        console.print(KEPT_APPLICATION_WARNING, markup=False)
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 

@@ -14,6 +14,10 @@ REMEDY_BY_DELIVERY = {
     Delivery.FIRST_BOOT: "A node keeps the value that it was created with.",
 }
 LAB_REMEDY = "To apply the setting, run `lab down` and `lab up`."
+KEPT_APPLICATION_WARNING = (
+    "warning: the settings file has neither [service] nor `setup`, so the nodes keep running the"
+    " application that they have."
+)
 
 
 def describe_undelivered_settings(
@@ -24,6 +28,8 @@ def describe_undelivered_settings(
     Older versions saved few of these settings. One that is unknown counts as changed unless it has
     its default value.
     """
+    if release.application and "setup" not in settings.explicit_names:
+        yield KEPT_APPLICATION_WARNING
     deployed = read_deployed_settings(release, state)
     is_lab = release.cluster == LAB_CLUSTER_NAME
     for name in list_settings(*REMEDY_BY_DELIVERY):

@@ -15,6 +15,7 @@ import yaml
 from agent.installer.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import FILE_NAME_PATTERN
+from deploy.operations.undelivered_settings import KEPT_APPLICATION_WARNING
 from deploy.release.application import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
@@ -217,3 +218,13 @@ def test_publish_refuses_old_agents_and_installed_option(app):
     report_agent_version(app, "0.9.0")
     app.publish()
     assert f"{app.application.version}/{INSTALLER_NAME}" in app.decrypt_published_files()
+
+
+@pytest.mark.slow
+def test_publish_says_that_removing_the_table_removes_nothing(app):
+    (app.folder / "cluster.toml").write_text('[service]\nunits = "shop"')
+    assert KEPT_APPLICATION_WARNING not in app.publish()
+    version = app.application.version
+    (app.folder / "cluster.toml").write_text("")
+    assert KEPT_APPLICATION_WARNING in app.publish()
+    assert app.application.version == version
