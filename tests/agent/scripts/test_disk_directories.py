@@ -118,7 +118,7 @@ def test_possibly_stale_local_data_is_not_copied_to_shared_disk(nodes, evidence)
     assert node.disk("check") == ""
     node.shell(evidence)
     assert f"disk.py add {DATA}" in node.disk("check")
-    assert f"disk.py copy {DATA}" in node.disk("take", code=2)
+    assert f"disk.py add {DATA}" in node.disk("take", code=2)
     assert node.shell("find /srv/active -name table") == ""
 
 
