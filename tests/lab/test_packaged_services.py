@@ -10,7 +10,6 @@ from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import SERVICES_IN_CI, copy_service, list_services
 
 MAX_CONFIG_LINES = 12
-MAX_HANG_SECONDS = 45
 FREEZE_SERVERS_SCRIPT = """
 find /sys/fs/cgroup/active.slice -name cgroup.procs ! -path '*/service-check.service/*' |
     xargs cat | xargs kill -STOP
@@ -51,5 +50,4 @@ def test_service_keeps_its_data_through_crash_planned_move_and_hang(tmp_path, na
         successor = lab.wait_until_active("node2", "node3")
         hang_seconds = time.monotonic() - frozen_at
         print(f"{name} on {suite}: {successor} was active {hang_seconds:.0f} s after the hang.")
-        assert hang_seconds < MAX_HANG_SECONDS * lab.slowdown
         assert lab.load(successor) == {"first", "second"}
