@@ -1,6 +1,7 @@
 """Defines and validates a release: a signed, numbered configuration of the whole cluster."""
 
 import contextlib
+import functools
 import re
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, NamedTuple
@@ -278,10 +279,16 @@ def parse_release(data: bytes, source: str = "release.json") -> Release:
     return release
 
 
+@functools.lru_cache(maxsize=4)
+def parse_stored_release(data: bytes) -> Release:
+    """Parse a stored release. It is loaded several times in each pass, so the result is cached."""
+    return parse_release(data)
+
+
 def load_current_release(paths: Paths) -> Release | None:
     """Return the newest complete release stored on this node, or None if there is none."""
     releases = []
     for path in paths.releases_dir.glob("*/release.json"):
         with contextlib.suppress(ConfigError, OSError):
-            releases.append(parse_release(path.read_bytes()))
+            releases.append(parse_stored_release(path.read_bytes()))
     return max(releases, key=lambda release: release.generation, default=None)

@@ -13,6 +13,8 @@ from agent.util.systemctl import run_systemd_command
 
 FIRST_EPHEMERAL_PORT = 32_768  # The kernel assigns the ports from here on, so they never collide.
 MAX_SOCKETS = 1000
+# To fill a larger buffer, the kernel would search its whole table of connections, which takes 6 ms.
+SOCKET_LINE_BYTES = 150
 LISTENING_STATE_BY_TABLE = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}
 WILDCARD_ADDRESSES = ("*", "0.0.0.0")
 SS_LINE_PATTERN = re.compile(r"^(tcp|udp) +\S+ +\d+ +\d+ +(\S+):(\d{1,5}) +\S+(.*)", re.MULTILINE)
@@ -30,12 +32,12 @@ def iter_socket_inodes(paths: Paths) -> Iterator[str]:
     """Yield the inode of each listening socket. This is cheap, but does not tell the owner."""
     for table, listening_state in LISTENING_STATE_BY_TABLE.items():
         try:
-            file = Path(paths.root, "proc/net", table).open(encoding="ascii")  # noqa: SIM115
+            file = Path(paths.root, "proc/net", table).open("rb", SOCKET_LINE_BYTES)  # noqa: SIM115
         except FileNotFoundError:
             continue  # IPv6 is turned off.
         with file:
             for line in itertools.islice(file, 1, MAX_SOCKETS):
-                _, local_address, _, state, _, _, _, _, _, inode, *_ = line.split()
+                _, local_address, _, state, _, _, _, _, _, inode, *_ = line.decode().split()
                 if state != listening_state and table.startswith("tcp"):
                     break  # The kernel lists the listening sockets before all connections.
                 port = int(local_address.rpartition(":")[2], 16)

@@ -70,6 +70,16 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
+def _create_staged_file(path: str, mode: int) -> int:
+    """Create a new file in place of any existing one, and return its descriptor."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    try:
+        return os.open(path, flags, mode)
+    except FileExistsError:
+        remove_path(Path(path))  # A killed process or another user has left this file.
+        return os.open(path, flags, mode)
+
+
 def write_atomic(
     path: Path, content: str | bytes, *, sync: bool = False, mode: int = 0o644
 ) -> None:
@@ -78,19 +88,22 @@ def write_atomic(
     With `sync`, the new file also survives a power failure. Symlinks are not followed, which makes
     this safe in directories that other users can write to. Raises `OSError`.
     """
-    staged = path.with_name(f".{path.name}.tmp")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    # The agent writes 15 files in each cycle, and pathlib and file objects would double the cost.
+    directory, separator, name = os.fspath(path).rpartition("/")
+    staged = f"{directory}{separator}.{name}.tmp"
     data = content.encode() if isinstance(content, str) else content
     try:
-        remove_path(staged)  # A killed process or another user may have left this file.
-        with os.fdopen(os.open(staged, flags, mode), "wb") as file:
-            os.fchmod(file.fileno(), mode)  # The umask must not restrict the mode.
-            file.write(data)
-            if sync:
-                file.flush()
-                os.fsync(file.fileno())
+        descriptor = _create_staged_file(staged, mode)
         try:
-            os.replace(staged, path)  # noqa: PTH105 - pathlib is too slow for ten files per cycle.
+            os.fchmod(descriptor, mode)  # The umask must not restrict the mode.
+            while data:
+                data = data[os.write(descriptor, data) :]
+            if sync:
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+        try:
+            os.replace(staged, path)  # noqa: PTH105 - See above.
         except IsADirectoryError:
             remove_path(path)
             os.replace(staged, path)  # noqa: PTH105 - See above.
@@ -98,7 +111,7 @@ def write_atomic(
             sync_directory(path.parent)
     except OSError as error:
         with contextlib.suppress(OSError):
-            remove_path(staged)
+            remove_path(Path(staged))
         error.filename = str(path)  # An error from write() carries no file name.
         raise
 

@@ -20,19 +20,12 @@ SYSTEM_CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")  # Debian and Ubun
 CERTIFICATE_ERROR_PATTERN = re.compile("CERTIFICATE_VERIFY_FAILED|CertificateError")
 
 
-class NoRedirectSession(requests.Session):
-    """A session that ignores redirects, because requests would read their bodies without limit."""
-
-    def get_redirect_target(self, resp: requests.Response) -> None:
-        """Return None, so that requests treats no response as a redirect."""
-
-
 def create_session() -> requests.Session:
     """Create an HTTP session that ignores proxies and credentials from the environment.
 
     Azure's instance metadata service must be reached without a proxy.
     """
-    session = NoRedirectSession()
+    session = requests.Session()
     session.trust_env = False
     if SYSTEM_CA_BUNDLE.exists():
         # The bundle that pip installs lacks an organization's own certificate authorities.
@@ -57,15 +50,16 @@ def http_request(
     network, not the total time. To limit the total, send the request from a `BackgroundWorker`.
     """
     method = "GET" if content is None else "POST"
+    request = requests.PreparedRequest()
     try:
-        with session.request(
-            method,
-            url,
-            allow_redirects=False,
+        request.prepare(method, url, {**session.headers, **(headers or {})}, data=content)
+        # `session.request` would read the body of a redirect without limit, and is much slower.
+        with session.get_adapter(url).send(
+            request,
             stream=True,
-            headers=headers,
-            data=content,
             timeout=timeout_seconds,
+            verify=session.verify or True,
+            proxies=session.proxies,
         ) as response:
             return read_limited_response(response, max_body_bytes)
     except requests.Timeout as error:

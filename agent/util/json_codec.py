@@ -36,6 +36,7 @@ OMIT_IF_DEFAULT = object()
 """Put this after the key of a field that is only written if it differs from its default."""
 
 MAX_JSON_NUMBER = 1e12  # No clock reading or counter is this large.
+JSON_SCALAR_TYPES = frozenset({type(None), bool, int, float, str})
 
 _ARRAY_RECORDS: set[type] = set()
 
@@ -175,7 +176,8 @@ def _encode_record(record: Any, *, sparse: bool) -> Any:
                 value = member.conversion.encode(value)
             elif member.annotation in _ARRAY_RECORDS:
                 value = tuple(value)  # Only the order matters, so any tuple will do.
-            encoded[key] = to_json(value, sparse=sparse)
+            is_scalar = type(value) in JSON_SCALAR_TYPES  # Most are, so this saves many calls.
+            encoded[key] = value if is_scalar else to_json(value, sparse=sparse)
     if is_array:
         return list(encoded.values())
     return dict(sorted(encoded.items())) if sparse else encoded

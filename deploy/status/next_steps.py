@@ -171,7 +171,11 @@ def fetch_unverified_release(web_site: str) -> Release | None:
 
     url = f"{web_site.rstrip('/')}/{CURRENT_RELEASE_PATH}"
     session = create_session()
-    session.trust_env = True  # The operator's computer may need a proxy.
+    # The operator's computer may need a proxy, and that proxy's certificate.
+    session.trust_env = True
+    environment = session.merge_environment_settings(url, {}, stream=True, verify=None, cert=None)
+    session.proxies = environment["proxies"]
+    session.verify = environment["verify"]
     results: SimpleQueue[Release | None] = SimpleQueue()
 
     def fetch() -> None:

@@ -58,14 +58,13 @@ def instrument(source):
     return compile(tree, "loader.py", "exec")
 
 
-def send_without_socket(cloud, method, url, headers=None, data=None, **_):
+def send_without_socket(cloud, request, **_):
     """Answer a request of the agent straight from the pages of the world's web servers."""
-    parts = urlsplit(url)
+    parts = urlsplit(request.url)
     site = cloud.sites.get(parts.hostname)
     page = site.pages.get(parts.path, NOT_FOUND) if site else CLOSES
     if callable(page):
-        content = data if method == "POST" else None
-        page = page(RecordedRequest(parts.path, headers or {}, 0, 0, content, parts.query))
+        page = page(RecordedRequest(parts.path, request.headers, 0, 0, request.body, parts.query))
     if page.status <= 0:
         raise requests.ConnectionError
     body = page.body.encode() if isinstance(page.body, str) else page.body
@@ -230,7 +229,7 @@ def open_busy_node(root):
         monkeypatch.setattr(os, "fsync", lambda _: None)
         with open_world(root, monkeypatch, cycle_seconds=2) as world:
             send = staticmethod(functools.partial(send_without_socket, world.cloud))
-            monkeypatch.setattr(requests.Session, "request", send)
+            monkeypatch.setattr(requests.adapters.HTTPAdapter, "send", send)
             try:
                 yield BusyNode(world)
             finally:

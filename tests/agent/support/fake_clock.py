@@ -19,7 +19,7 @@ import requests
 from tests.support.patching import ExistingGlobals
 
 LONG = 1000  # Anything that takes this many real seconds is considered hung.
-REAL_REQUEST = requests.Session.request
+REAL_SEND = requests.adapters.HTTPAdapter.send
 
 
 def read_half_cpu_time():
@@ -84,11 +84,11 @@ class Clock:
         return self.monotonic() + self.ahead_seconds
 
 
-def make_request_method(clock):
-    """Return a replacement for `requests.Session.request` that times out on `clock`."""
+def make_send_method(clock):
+    """Return a replacement for `HTTPAdapter.send` that times out on `clock`."""
 
-    def request(*args, timeout, **options):
-        response = REAL_REQUEST(*args, timeout=LONG, **options)
+    def send(*args, timeout, **options):
+        response = REAL_SEND(*args, timeout=LONG, **options)
         if "Endless" in response.headers:
             clock.wait(float("inf"))
         late_seconds = float(response.headers.get("Late", 0))
@@ -99,7 +99,7 @@ def make_request_method(clock):
             raise requests.ReadTimeout
         return response
 
-    return request
+    return send
 
 
 def without_timeout(run_command):
@@ -145,7 +145,7 @@ def make_queue_class(clock):
 def install_clock(agent, clock):
     """Make `agent` use `clock`. This can't be undone, so call it only in a run's process."""
     clock.counted_cpu_time = clock.read_cpu_time()
-    requests.Session.request = make_request_method(clock)
+    requests.adapters.HTTPAdapter.send = make_send_method(clock)
     patched = ExistingGlobals(agent)
     patched.time = clock
     patched.run_command = without_timeout(agent.run_command)

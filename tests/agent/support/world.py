@@ -40,7 +40,7 @@ from tests.agent.support.fake_clock import (
     LONG,
     Clock,
     install_clock,
-    make_request_method,
+    make_send_method,
     without_timeout,
 )
 from tests.agent.support.fake_systemd import SYSTEMD_RUN, Systemd, call_systemd, write_program
@@ -768,7 +768,7 @@ def open_world(root, monkeypatch, *, real_clock=False, **options):
         ExistingGlobals(loader, monkeypatch).time = Clock(now, time.time() - now.value)
         ExistingGlobals(loader, monkeypatch).run_command = without_timeout(REAL_RUN_COMMAND)
         ExistingGlobals(loader, monkeypatch).decrypt_bytes = without_timeout(loader.decrypt_bytes)
-        monkeypatch.setattr(requests.Session, "request", make_request_method(loader.time))
+        monkeypatch.setattr(requests.adapters.HTTPAdapter, "send", make_send_method(loader.time))
     with open_web_servers() as cloud:
         world = World(root, cloud, **options)
         monkeypatch.setenv("PATH", str(world.bin_dir), prepend=":")
