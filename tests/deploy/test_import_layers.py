@@ -3,6 +3,7 @@
 import ast
 import subprocess
 import sys
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
@@ -14,6 +15,7 @@ from tests.deploy.support.imports import (
     find_imports,
     get_module_name,
     list_parent_packages,
+    parse_file,
 )
 
 LAYERS = {
@@ -50,22 +52,23 @@ FIRST_UI_LAYER = "display"
 """The lowest layer that may print, prompt or parse arguments."""
 
 
-SOURCES = {
-    get_module_name(path): ast.parse(path.read_text(encoding="utf-8"))
+MODULES = {
+    get_module_name(path): path
     for folder in ("agent", "deploy")
     for path in sorted(CHECKOUT.glob(f"{folder}/**/*.py"))
 }
 
 
-def find_dependencies(name, code):
-    """Return the project modules that a module depends on."""
-    found = find_imports(code) & SOURCES.keys()
-    return set().union(found, list_parent_packages(name), *map(list_parent_packages, found)) - {
-        name
-    }
+@cache
+def read_imports(name):
+    return find_imports(parse_file(MODULES[name]))
 
 
-DEPENDENCIES = {name: find_dependencies(name, code) for name, code in SOURCES.items()}
+def find_dependencies(name, imports):
+    """Return the project modules that a module with these imports depends on."""
+    found = imports & MODULES.keys()
+    packages = map(list_parent_packages, (name, *found))
+    return found.union(*packages) - {name}
 
 
 def find_layer(name):
@@ -81,17 +84,18 @@ def find_layer(name):
 
 
 def test_there_are_no_import_cycles():
+    dependencies = {name: find_dependencies(name, read_imports(name)) for name in MODULES}
     try:
-        order = [*TopologicalSorter(DEPENDENCIES).static_order()]
+        order = [*TopologicalSorter(dependencies).static_order()]
     except CycleError as cycle:
         pytest.fail(" -> ".join(cycle.args[1]))
-    assert set(order) == SOURCES.keys()
+    assert set(order) == MODULES.keys()
 
 
 def test_voting_rules_do_not_import_full_election_state():
     """This lets the type checker keep ranking fields out of the vote rules."""
-    assert "agent.protocol.state.SafetyState" in find_imports(SOURCES["agent.rules.votes"])
-    assert "agent.protocol.state.ElectionState" not in find_imports(SOURCES["agent.rules.votes"])
+    assert "agent.protocol.state.SafetyState" in read_imports("agent.rules.votes")
+    assert "agent.protocol.state.ElectionState" not in read_imports("agent.rules.votes")
 
 
 def test_dependency_scan_finds_local_and_dynamic_imports():
@@ -101,7 +105,7 @@ def later():
     from deploy.lab import cloud_services
     return importlib.import_module("deploy.operations.azure")
 """
-    assert find_dependencies("deploy.root_command", ast.parse(code)) == {
+    assert find_dependencies("deploy.root_command", find_imports(ast.parse(code))) == {
         "deploy",
         "deploy.util",
         "deploy.util.files",
@@ -112,21 +116,20 @@ def later():
     }
 
 
-@pytest.mark.parametrize("name", SOURCES)
+@pytest.mark.parametrize("name", MODULES)
 def test_module_respects_import_layers(name):
     """Modules below the display layer must also not import click or rich."""
-    assert [other for other in DEPENDENCIES[name] if find_layer(other) > find_layer(name)] == []
+    dependencies = find_dependencies(name, read_imports(name))
+    assert [other for other in dependencies if find_layer(other) > find_layer(name)] == []
     if find_layer(name) < [*LAYERS].index(FIRST_UI_LAYER):
-        roots = {imported.partition(".")[0] for imported in find_imports(SOURCES[name])}
+        roots = {imported.partition(".")[0] for imported in read_imports(name)}
         assert roots.isdisjoint({"click", "rich"})
 
 
-@pytest.mark.parametrize("name", [name for name in SOURCES if name.startswith("agent.rules.")])
+@pytest.mark.parametrize("name", [name for name in MODULES if name.startswith("agent.rules.")])
 def test_election_rules_import_no_io_modules(name):
     """The rules only decide, so they use no clock, file or network."""
-    others = {
-        imported for imported in find_imports(SOURCES[name]) if not imported.startswith("agent")
-    }
+    others = {imported for imported in read_imports(name) if not imported.startswith("agent")}
     roots = {imported.partition(".")[0] for imported in others}
     assert roots <= {"collections", "dataclasses", "logging", "enum", "math", "typing"}
 

@@ -111,8 +111,7 @@ class Systemd:
 
     def execute(self, program, verb, *argv):
         """Execute a command, and return its output."""
-        html = loader.Paths(self.paths.root).document_root
-        pages = " ".join(page.name for page in html.iterdir())
+        pages = " ".join(page.name for page in self._find_document_root().iterdir())
         call = " ".join([program, verb, *argv]) if program == "systemctl" else program
         (self.queries if verb == "show" else self.calls).append((call, pages))
         if verb in self.verbs_to_drop:
@@ -136,6 +135,11 @@ class Systemd:
         verbs |= {"reset-failed": self._reset_failed, "daemon-reload": self._reload}
         verbs["cat"] = lambda _, name: self.unit_files.get(name, "")
         return verbs[verb](*argv) if verb in verbs else self._accept_other_command(verb, *argv)
+
+    def _find_document_root(self):
+        """Return the document root, which changes once the cluster has its own Apache."""
+        has_own_apache = Path(self.paths.root, "etc/apache2-bootstrap").is_dir()
+        return Path(self.paths.root, "var/www", "bootstrap" if has_own_apache else "html")
 
     def _accept_other_command(self, *argv):
         expected = ("restart", "undo.timer"), ("restart", "rollback.timer"), ("reboot",)
@@ -167,7 +171,7 @@ class Systemd:
             return ""
         *_, script, term, html = argv
         assert options["unit"] == f"keeper-{term}"
-        assert html == str(loader.Paths(self.paths.root).document_root)
+        assert html == str(self._find_document_root())
         assert Path(script).read_text() == loader.EMBEDDED_FILES["stop.sh"]
         # The keeper must not depend on installed files, which may belong to another release.
         assert f"--property=ExecStopPost={' '.join(argv[-4:])}" in argv
@@ -185,10 +189,8 @@ class Systemd:
         assert properties == f"--property={','.join(loader.UNIT_PROPERTIES)}"
         assert end == "--"
         return "\n\n".join(
-            "\n".join(
-                f"{key}={self._get_properties(name).get(key, '')}" for key in loader.UNIT_PROPERTIES
-            )
-            for name in names
+            "\n".join(f"{key}={unit.get(key, '')}" for key in loader.UNIT_PROPERTIES)
+            for unit in map(self._get_properties, names)
         )
 
     def _get_properties(self, name):

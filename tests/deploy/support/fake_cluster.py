@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 import pytest
@@ -36,6 +37,12 @@ CLUSTER_KEY = "5e" * 32
 AGENT = build_agent()
 
 
+@lru_cache
+def parse_published(data):
+    """Parse a release. The fake nodes need it for every request, so the result is cached."""
+    return deserialize_release(data, "the web site")
+
+
 @dataclass
 class FakeCluster:
     """A state directory with a release site, and fake nodes that apply each release at once."""
@@ -53,9 +60,7 @@ class FakeCluster:
         return self.sites.state
 
     def read_release(self):
-        return deserialize_release(
-            (self.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH).read_bytes(), "the web site"
-        )
+        return parse_published((self.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH).read_bytes())
 
     def find_active_node(self):
         """Return the forced active node, or else the most preferred one that is not drained."""

@@ -3,8 +3,15 @@
 import ast
 from pathlib import Path
 
+from deploy.release.bundle import parse_source
+
 CHECKOUT = Path(__file__).parents[3]
 IMPORTING_NODES = {ast.Import, ast.ImportFrom, ast.Call}
+
+
+def parse_file(path):
+    """Return a module's syntax tree. It is shared with the bundler, so do not change it."""
+    return parse_source(path.read_text(encoding="utf-8"))
 
 
 def get_module_name(path):
