@@ -1,6 +1,9 @@
 """Check what a message stands for and what it names, so that its wording can change."""
 
 import re
+from contextlib import contextmanager
+
+import pytest
 
 
 def list_reason_codes(document, key):
@@ -25,3 +28,12 @@ def assert_names(message, *facts):
     __tracebackhide__ = True
     missing = [fact for fact in facts if not names(str(message), fact)]
     assert not missing, f"{missing} not in: {message}"
+
+
+@contextmanager
+def raises_naming(error_type, *facts):
+    """Expect the block to raise an error whose message names these files, values or commands."""
+    __tracebackhide__ = True
+    with pytest.raises(error_type) as raised:
+        yield raised
+    assert_names(raised.value, *facts)
