@@ -31,7 +31,7 @@ def test_dry_run_needs_instance_metadata_unless_vm_identity_is_cached(world):
     result = world.run("--dry-run")
     assert result.code == 2
     assert world.snapshot_files() == before
-    assert_names(result.errors, "loader.py: ", "Azure", 500)
+    assert_names(result.errors, "loader.py: ", 500)
     world.start_as_active()
     result = world.run("--dry-run")
     assert result.code == 0

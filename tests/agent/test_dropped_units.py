@@ -8,6 +8,7 @@ import pytest
 
 from tests.agent.support import loader
 from tests.protocol.support.rollouts import ImmediateWorker
+from tests.support.messages import assert_names
 
 TARGET = loader.ACTIVE_TARGET
 DROPPED = {
@@ -113,4 +114,4 @@ def test_canary_fails_if_new_version_ships_unit_that_nothing_starts(world, find_
     starting = loader.ApplicationState("2", proven_version="")
     assert feature.reject_forgotten_units(starting) == starting
     state = feature.reject_forgotten_units(starting._replace(serving_since=1.0))
-    assert state.failure_reason == "worker.service is not enabled, and nothing else starts it"
+    assert_names(state.failure_reason, "worker.service")

@@ -152,8 +152,9 @@ def fencing_during_renewal_is_noticed(node):
 def renewal_without_keeper_demotes_the_node(node):
     node.promote()
     node.world.systemd.kill_keeper()
-    with pytest.raises(OSError, match="keeper"):
+    with pytest.raises(OSError) as raised:
         node.renew()
+    assert raised.value.errno is None  # The agent has raised it, and no system call has failed.
     assert not node.is_served()
 
 

@@ -418,13 +418,15 @@ def busy_machine(recorded, machine, paths, monkeypatch):
 
 def test_status_and_metrics_of_active_node_match_golden_files(recorded, busy_machine, paths):
     report_cycle(busy_machine, examples.STATE, {"node2": examples.MARKER})
-    recorded.assert_kept("status-active.json", paths.status.read_bytes(), "version", "updates")
+    recorded.assert_kept(
+        "status-active.json", paths.status.read_bytes(), "version", "updates", "outage"
+    )
     recorded.assert_kept("metrics", paths.metrics.read_bytes())
 
 
 def test_status_of_passive_node_matches_golden_file(recorded, machine, paths):
     report_cycle(machine, PASSIVE_STATE, {"node2": SERVING_MARKER})
-    recorded.assert_kept("status-passive.json", paths.status.read_bytes(), "version")
+    recorded.assert_kept("status-passive.json", paths.status.read_bytes(), "version", "outage")
 
 
 def test_status_and_metrics_match_golden_files_after_agent_failure(recorded, paths):

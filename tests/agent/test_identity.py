@@ -29,9 +29,14 @@ def test_node_turns_passive_promptly_if_it_cannot_get_its_name_from_imds(world):
     assert not world.is_active
     role, _, message = result.journal.partition(": ")
     assert role == "passive"
-    assert "Azure" in message
     assert result.has_logged(f"ERROR - {message}")
     assert result.seconds < 0.95 * world.period
+
+
+@pytest.mark.wording
+def test_journal_blames_metadata_service_if_node_cannot_get_its_name(world):
+    world.serve_metadata(INSTANCE, Page("", 500))
+    assert "from the Azure instance metadata service" in world.run().journal
 
 
 @pytest.mark.parametrize("cycle_seconds", [2, 20])

@@ -42,7 +42,8 @@ def test_status_warns_about_killed_unit_for_one_day(node):
     assert [line["reason"] for line in lines if line["event"] == "killed"] == [message]
     node.advance_clock(loader.KILLED_STOP_WARNING_SECONDS)
     run_periods(node)
-    assert "killed" not in node.paths.status.read_text()
+    assert not node.read_status().get("killed_stop")
+    assert "stop_killed" not in node.paths.status.read_text()
 
 
 def test_killed_unit_is_reported_only_after_whole_service_has_stopped(node):

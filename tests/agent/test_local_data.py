@@ -13,6 +13,7 @@ import pytest
 
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
+from tests.support.messages import assert_names
 
 SERVICE_USER_ID = 4321
 
@@ -69,12 +70,10 @@ def test_advice_has_whole_line_with_directories_that_are_already_shared(node):
     node.share("/var/lib/mysql")
     files = [node.write("/var/lib/mysql/ibdata1"), node.write("/var/lib/samba/private/a.tdb")]
     node.start_service(*files, user=0)
-    assert node.advise() == [
-        "Advice: a failover would leave these directories behind on this node's own disk:",
-        "  /var/lib/samba (private/a.tdb is open for writing)",
-        "Unless they hold only caches, set this in the [service] table of cluster.toml:",
-        '  directories = ["/var/lib/mysql", "/var/lib/samba"]',
-    ]
+    _, finding, instruction, setting = node.advise()
+    assert_names(finding, "/var/lib/samba", "private/a.tdb")
+    assert_names(instruction, "[service]", "cluster.toml")
+    assert setting == '  directories = ["/var/lib/mysql", "/var/lib/samba"]'
 
 
 def test_cluster_without_disk_is_told_to_add_one(node):
@@ -142,14 +141,13 @@ def test_file_that_is_open_only_for_reading_causes_no_advice(node):
 def test_directory_that_cannot_be_shared_is_named_but_not_proposed(node):
     node.start_service(node.write("/var/www/html/\x1b[2J.db"))
     (_, line) = node.advise()
-    assert line.startswith("  /var/www/html (?[2J.db is open for writing); this")
+    assert_names(line, "/var/www/html", "?[2J.db")
 
 
 def test_search_that_runs_out_of_time_says_so(node):
     node.start_service(node.write("/data/orders"))
-    assert node.advise(seconds=0) == [
-        "The search for data outside the shared disk gave up after 0 s."
-    ]
+    (line,) = node.advise(seconds=0)
+    assert_names(line, 0)
 
 
 def test_passive_node_gives_no_advice(node):

@@ -23,6 +23,7 @@ EXPECTED_LOG_LINES = [
 """The log lines that operators search for, in order."""
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(
     ("me", "peer", "verdict"),
     [

@@ -99,10 +99,21 @@ INVALID_IDENTITIES = {
 
 
 @responses.activate
+@pytest.mark.parametrize("case", INVALID_IDENTITIES)
+def test_invalid_instance_metadata_raises(case):
+    response, _ = INVALID_IDENTITIES[case]
+    responses.get(INSTANCE_URL, **response)
+    with pytest.raises(RequestError):
+        loader.fetch_identity(loader.create_session())
+    assert len(responses.calls) == 1  # A redirect is not followed.
+
+
+@pytest.mark.wording
+@responses.activate
 @pytest.mark.parametrize(
     ("response", "reason"), INVALID_IDENTITIES.values(), ids=INVALID_IDENTITIES
 )
-def test_invalid_instance_metadata_raises_with_reason(response, reason):
+def test_invalid_instance_metadata_is_explained(response, reason):
     responses.get(INSTANCE_URL, **response)
     with pytest.raises(RequestError, match=reason):
         loader.fetch_identity(loader.create_session())
@@ -184,8 +195,19 @@ INVALID_EVENTS = {
 
 
 @responses.activate
+@pytest.mark.parametrize("case", INVALID_EVENTS)
+def test_invalid_scheduled_events_response_raises(case):
+    response, _ = INVALID_EVENTS[case]
+    responses.get(EVENTS_URL, **response)
+    with pytest.raises(RequestError):
+        loader.fetch_scheduled_events(loader.create_session())
+    assert len(responses.calls) == 1  # A redirect is not followed.
+
+
+@pytest.mark.wording
+@responses.activate
 @pytest.mark.parametrize(("response", "reason"), INVALID_EVENTS.values(), ids=INVALID_EVENTS)
-def test_invalid_scheduled_events_response_raises_with_reason(response, reason):
+def test_invalid_scheduled_events_response_is_explained(response, reason):
     responses.get(EVENTS_URL, **response)
     with pytest.raises(RequestError, match=reason):
         loader.fetch_scheduled_events(loader.create_session())

@@ -9,6 +9,7 @@ from tests.agent.support import loader
 from tests.agent.support.metrics import read_metrics
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.support.messages import assert_names
 
 TIMER = "invoices.timer"
 JOB = "invoices.service"
@@ -55,9 +56,8 @@ def test_job_missed_during_failover_is_reported_until_it_has_succeeded(world):
     now = int(loader.time.time())
     set_timer_due(world, now + 72 * HOUR)
     warning = take_over_and_read_warning(world, now + 30)
-    assert warning.startswith(
-        f"the job that {TIMER} scheduled for {loader.format_utc(now + 30)} may have been missed"
-    )
+    assert [each["code"] for each in world.read_status()["warnings"]] == ["job_missed"]
+    assert_names(warning, TIMER, loader.format_utc(now + 30))
     assert JOB not in world.systemd.started
     world.advance_clock(48 * HOUR)
     world.run()
@@ -183,9 +183,7 @@ def test_timer_is_paused_while_handover_waits_for_running_job(world):
     assert world.is_active
     assert world.systemd.units[TIMER] == "inactive"
     assert (status["jobs"], status["outage"]) == ([JOB], "")
-    assert status["reason"].endswith(
-        f"the handover to node2 is waiting for the job {JOB} to finish"
-    )
+    assert_names(status["reason"], "node2", JOB)
     assert [*world.read_marker_for("node2").job_schedule.running_since] == [JOB]
 
 

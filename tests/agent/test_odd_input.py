@@ -25,10 +25,15 @@ def node(tmp_path_factory):
         yield opened
 
 
+def assert_no_task_failed(node):
+    """Assert that the agent has contained no error. It logs each one with its traceback."""
+    assert b"Traceback" not in node.paths.logfile.read_bytes()
+
+
 def assert_serves_without_errors(node):
     assert node.run() == 0, node.world.read_log()[-5:]
     assert node.passes_probe, node.world.read_status()["reason"]
-    assert "the task" not in node.journal
+    assert_no_task_failed(node)
 
 
 # ---- Peers
@@ -141,7 +146,7 @@ def test_damaged_file_causes_no_internal_error(node, data):
     path.write_bytes(data.draw(mutate(path.read_bytes())))
     if path.name in SAFETY_FILES and path != node.paths.last_release_check:
         assert node.run() in (0, 2), node.world.read_log()[-5:]
-        assert "the task" not in node.journal
+        assert_no_task_failed(node)
     else:
         assert_serves_without_errors(node)
 

@@ -64,6 +64,13 @@ def test_node_with_too_many_keys_serves_and_warns(world):
     loader.write_keys(keys, world.paths)
     run_periods(world, 2)
     assert world.is_active
+    assert "heartbeat_shortened" in read_warnings(world)
+
+
+@pytest.mark.wording
+def test_remedy_for_too_many_keys_is_to_retire_them(world):
+    loader.write_keys([bytes.fromhex(world.keys[0]), *make_keys(12)], world.paths)
+    run_periods(world, 2)
     assert "retire" in read_warnings(world)["heartbeat_shortened"]["remedy"]
 
 

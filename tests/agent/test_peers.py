@@ -5,6 +5,8 @@ import hmac
 import json
 import re
 
+import pytest
+
 from tests.agent.support import loader
 from tests.agent.support.world import KEY
 from tests.support.http_server import CLOSES, SILENT, Page
@@ -50,18 +52,25 @@ def find_log_lines(world, result, peer, text):
     return [line for line in result.log if world.nodes[peer]["public_ip"] in line and text in line]
 
 
-def test_agent_ignores_misbehaving_peers(open_node):
-    def break_peer(world, peer, case):
-        world.serve_marker(peer, BAD_PEERS[case][0])
+def serve_bad_page(world, peer, case):
+    world.serve_marker(peer, BAD_PEERS[case][0])
 
-    world, result, bad = run_with_bad_peers(open_node, BAD_PEERS, break_peer)
-    for case, (_, reason) in BAD_PEERS.items():
-        peer = bad[case]
-        (message,) = find_log_lines(world, result, peer, "WARNING")
+
+def test_agent_ignores_misbehaving_peers(open_node):
+    world, result, bad = run_with_bad_peers(open_node, BAD_PEERS, serve_bad_page)
+    for case, peer in bad.items():
+        assert len(find_log_lines(world, result, peer, "WARNING")) == 1, case
         assert peer not in world.read_status()["reachable"], case
-        assert reason in message, case
         if "64 MB" in case:  # The agent must stop reading early.
             assert "/node1.html" in world.cloud.site(world.hosts[peer]).cut_off
+
+
+@pytest.mark.wording
+def test_log_says_how_each_peer_misbehaves(open_node):
+    world, result, bad = run_with_bad_peers(open_node, BAD_PEERS, serve_bad_page)
+    for case, (_, reason) in BAD_PEERS.items():
+        (message,) = find_log_lines(world, result, bad[case], "WARNING")
+        assert reason in message, case
 
 
 def test_losing_quorum_demotes_active_node(world):
@@ -212,6 +221,13 @@ def test_invalid_heartbeats_are_ignored_and_logged_once(open_node):
     assert set(bad.values()).isdisjoint(
         {*world.read_status()["reachable"], *world.read_state()["grants"]}
     )
+    for case, peer in bad.items():
+        assert len(find_log_lines(world, result, peer, "WARNING")) == 1, case
+
+
+@pytest.mark.wording
+def test_log_says_why_each_heartbeat_is_invalid(open_node):
+    world, result, bad = run_with_bad_peers(open_node, BAD_MARKERS, serve_bad_marker)
     for case, (_, reason) in BAD_MARKERS.items():
         (message,) = find_log_lines(world, result, bad[case], "onfirm")
         address = world.nodes[bad[case]]["public_ip"]

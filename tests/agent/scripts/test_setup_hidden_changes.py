@@ -15,6 +15,7 @@ from agent.setup.state import SetupPaths
 from tests.agent.scripts.test_setup import Node
 from tests.agent.test_apache_restart import run_until_warning_changes
 from tests.support.http_server import open_web_servers
+from tests.support.messages import assert_names, names
 
 FIRST_VERSION = "mkdir -p apps; echo 1 > apps/shop; echo seed > database; chmod 640 database"
 SECOND_VERSION = FIRST_VERSION.replace("echo 1", "echo 2")
@@ -171,9 +172,10 @@ def test_only_the_active_node_warns_and_it_names_a_few_files(world):
     save_hidden_changes(world.paths, changes)
     world.start_as_active()
     warning = run_until_warning_changes(world, "")["warning"]
-    assert (
-        f"{world.root}/data/a\\nb, {world.root}/data/c\\udcff, {world.root}/data/d and" in warning
+    assert_names(
+        warning, f"{world.root}/data/a\\nb, {world.root}/data/c\\udcff, {world.root}/data/d"
     )
+    assert not names(warning, files[-1])
     assert [each["code"] for each in world.read_status()["warnings"]] == ["setup_changes_hidden"]
     world.take_offline(*world.peers)
     assert run_until_warning_changes(world, warning)["warning"] == ""
