@@ -20,7 +20,7 @@ from deploy.cli.cluster_selection import (
 from deploy.operations import apply_release as order
 from deploy.root_command import root_command
 from deploy.state_dir import get_state_dir
-from tests.support.messages import assert_names
+from tests.support.messages import assert_names, raises_naming
 from tests.support.ssh_keys import make_ssh_key
 
 REFUSED = "refused"
@@ -161,8 +161,9 @@ def test_cluster_option_accepts_name_or_directory(create_scenario, tmp_path):
 
 def test_cluster_name_that_clashes_with_running_local_cluster_is_rejected(create_scenario):
     create_scenario(Scenario(("lab",), "up"))
-    with pytest.raises(CommandError, match="Both the local lab and another cluster are named lab"):
+    with raises_naming(CommandError, f"--cluster {get_state_dir('lab').path}") as raised:
         resolve_cluster("lab")
+    assert str(raised.value).count("--cluster /") == 2
 
 
 def test_selected_cluster_is_announced_on_stderr(create_scenario):

@@ -180,7 +180,8 @@ def test_uninstalling_agent_deletes_its_config_directory(machine):
     (machine.root / "etc/bootstrap/health.d").mkdir()  # systemd creates this for health.path.
     removal = machine.loader("remove")
     assert removal.returncode == 0, removal.stdout
-    assert "files that the cluster did not create" not in removal.stdout, removal.stdout
+    for directory in ("/etc/bootstrap", "/var/www", "/var/log/bootstrap"):
+        assert directory not in removal.stdout, "a directory is reported as kept"
     assert not (machine.root / "etc/bootstrap").exists()
 
 

@@ -27,7 +27,14 @@ from deploy.state_dir import StateDir
 from deploy.status import history
 from deploy.status.cluster_view import ClusterView, DemoWrites, parse_demo_writes
 from deploy.status.fetch import ClusterEndpoints, FetchResult, load_cluster_endpoints
-from deploy.status.node_view import NodeView, ReleaseStatus, VoteView, build_node_view
+from deploy.status.node_view import (
+    PEER_RESPONDS,
+    NodeView,
+    ReleaseStatus,
+    VoteView,
+    build_node_view,
+)
+from tests.support.messages import assert_names
 from tests.support.recordings import find_changes, for_versions_with, make_recordings_fixture
 
 RECORDED = Path(__file__).parent / "recorded"
@@ -340,16 +347,29 @@ def test_json_output_of_prove_command_keeps_its_keys(recorded):
     assert list(find_changes(to_json([PROVE_ROW]), checks)) == []
 
 
+RECORDED_PEER_RESPONDS = "it answers"
+
+
 @pytest.mark.parametrize(
     ("date", "name"), [("00:00:03", "fresh_node.json"), ("00:00:05", "stale_node.json")]
 )
 def test_every_field_of_a_node_status_is_read(recorded, date, name):
     view = read_node_status(recorded, date)
     if view.role == "unknown":  # The command words this reason itself, and quotes the node's.
-        assert "5 s" in view.reason
+        assert_names(view.reason, 5)
         assert "it has a majority" in view.reason
         view = view._replace(reason=json.loads(recorded.read(name))["reason"])
-    recorded.assert_kept(name, json.dumps(to_json(view)))
+    answers = {
+        peer: RECORDED_PEER_RESPONDS if answer == PEER_RESPONDS else answer
+        for peer, answer in view.peer_responses.items()
+    }
+    recorded.assert_kept(name, json.dumps(to_json(view._replace(peer_responses=answers))))
+
+
+@pytest.mark.wording
+def test_json_keeps_its_phrase_for_a_peer_that_responds():
+    """The phrase has no code, so operators' scripts may compare it."""
+    assert PEER_RESPONDS == RECORDED_PEER_RESPONDS
 
 
 def test_every_field_of_a_history_line_is_read(recorded):

@@ -9,6 +9,7 @@ from deploy.status.heartbeat_size import validate_room_for_key
 from tests.agent.format_examples import MARKER, loader
 from tests.deploy.support import fake_nodes
 from tests.support.http_server import CLOSES, Page
+from tests.support.messages import raises_naming
 
 cluster = fake_nodes.cluster
 
@@ -40,7 +41,7 @@ def test_key_that_fits_is_allowed_even_with_node_down(cluster, version, key_coun
 def test_refusal_names_node_that_keeps_old_keys_alive(cluster, version):
     cluster.nodes["node3"].pages["/status.json"] = CLOSES
     serve_heartbeat(cluster, version, key_count=6, timer_count=2)
-    with pytest.raises(CommandError, match="Start or replace node3"):
+    with raises_naming(CommandError, "node1", "node3"):
         validate(cluster)
 
 

@@ -12,6 +12,7 @@ from deploy.cli.status import history_command
 from tests.agent.support import loader
 from tests.deploy.support import fake_nodes
 from tests.support.http_server import Page
+from tests.support.messages import assert_names
 
 NOW = 0.0
 cluster = fake_nodes.cluster
@@ -123,15 +124,17 @@ def test_history_shows_which_operator_command_caused_a_handover(cluster):
 def test_history_table_shows_outage_duration(cluster):
     serve_histories(cluster, make_power_cut_histories("publish 2.1 3f2a9c01"), off="node1")
     output = cluster.run(history_command, columns=140).output
-    assert "publish 2.1 3f2a9c01, signed by alice@desk" in output
+    assert re.search("publish 2.1 3f2a9c01, .*alice@desk", output)
     assert "11.0 s ± 1.0" in output  # This is measured by node2, which saw node1 last.
-    assert "history of node1 (the agent has not recorded any history yet)" in output
+    assert re.findall(r"node\d", output.splitlines()[-1]) == ["node1"]  # Its history is missing.
 
 
 def test_since_option_hides_older_failovers(cluster):
     serve_histories(cluster, make_power_cut_histories())
     assert len(fetch_role_changes(cluster, "--since", "30m")) == 1
-    assert "No change of the active" in cluster.run(history_command, "--since", "1s").output
+    assert fetch_role_changes(cluster, "--since", "1s") == []
+    (line,) = cluster.run(history_command, "--since", "1s").output.splitlines()
+    assert "node2" not in line
     assert cluster.run(history_command, "--since", "soon").exit_code == 2
 
 
@@ -181,7 +184,9 @@ def test_chart_image_format_follows_file_extension(cluster, tmp_path, name, begi
     picture = (tmp_path / name).read_bytes()
     assert picture.startswith(begins)
     if name.endswith("svg"):
-        words = ("node1", "node2", "node3", "no active node", "11.0 s")
+        from deploy.display.history_plot import NO_ACTIVE_LABEL  # noqa: PLC0415 - needs matplotlib
+
+        words = ("node1", "node2", "node3", NO_ACTIVE_LABEL, "11.0 s")
         assert [word for word in words if f">{word}</text>" not in picture.decode()] == []
 
 
@@ -190,20 +195,18 @@ def test_chart_export_suggests_installing_matplotlib_if_missing(cluster, tmp_pat
     monkeypatch.delitem(sys.modules, "deploy.display.history_plot", raising=False)
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     result = cluster.run(history_command, "--picture", str(tmp_path / "past.svg"))
-    assert re.fullmatch(
-        r".* matplotlib\S*, which is not installed: .*\[picture\].*", str(result.exception)
-    )
+    assert_names(result.exception, "--picture", "matplotlib", "[picture]")
 
 
 def test_unsupported_chart_file_extension_is_rejected(cluster, tmp_path):
     serve_histories(cluster, make_power_cut_histories())
     result = cluster.run(history_command, "--picture", str(tmp_path / "past.gif"))
-    assert "must end in .svg or .png" in str(result.exception)
+    assert_names(result.exception, "past.gif", ".svg", ".png")
 
 
 def test_history_command_fails_if_no_node_has_recorded_events(cluster):
     result = cluster.run(history_command)
-    assert "history from any node (node1: the agent has not recorded any" in str(result.exception)
+    assert_names(result.exception, "node1", "node2", "node3", "`active-passive status`")
 
 
 def test_history_shows_which_systemd_unit_was_killed(cluster):

@@ -14,6 +14,7 @@ from deploy.cluster.setup_files import read_setup_files
 from deploy.release.signing import read_public_key, sign_data
 from deploy.util.files import write_atomically
 from tests.conftest import CHECKOUT
+from tests.support.messages import raises_naming
 from tests.support.ssh_keys import make_ssh_key
 
 NODES = (CHECKOUT / "nodes_info.json").read_text()
@@ -60,13 +61,21 @@ WRONG_SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize(("content", "reason"), WRONG_SCRIPTS.values(), ids=WRONG_SCRIPTS)
-def test_setup_script_with_crlf_or_bom_is_rejected(tmp_path, content, reason):
+@pytest.mark.parametrize("case", WRONG_SCRIPTS)
+def test_setup_script_with_crlf_or_bom_is_rejected(tmp_path, case):
+    content, _ = WRONG_SCRIPTS[case]
     script = tmp_path / "setup.sh"
     script.write_bytes(content)
-    with pytest.raises(
-        CommandError, match=f"cannot run on Linux because .*{reason}.*Save the file as UTF-8"
-    ):
+    with raises_naming(CommandError, script, "UTF-8", "LF"):
+        read_setup_files([str(script)])
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize(("content", "reason"), WRONG_SCRIPTS.values(), ids=WRONG_SCRIPTS)
+def test_error_says_what_is_wrong_with_encoding_of_setup_script(tmp_path, content, reason):
+    script = tmp_path / "setup.sh"
+    script.write_bytes(content)
+    with pytest.raises(CommandError, match=f"cannot run on Linux because .*{reason}.*Save"):
         read_setup_files([str(script)])
 
 
@@ -74,7 +83,7 @@ def test_unusable_ssh_signing_key_is_rejected(tmp_path):
     key = make_ssh_key(tmp_path / "id", "me")
     certificate = tmp_path / "id-cert.pub"
     certificate.write_text("ssh-ed25519-cert-v01@openssh.com AAAA me\n")
-    with pytest.raises(CommandError, match="is an SSH certificate, not a public key"):
+    with raises_naming(CommandError, certificate, " -cert "):
         read_public_key(certificate)
     key.chmod(0o777)
     with pytest.raises(CommandError, match=f"`chmod 600 {key}`"):

@@ -1,13 +1,14 @@
 """Commands that move the active role name the job that delays the move."""
 
+import re
+
 import pytest
 
 from deploy.operations import apply_release
 from tests.deploy.support import fake_cluster
+from tests.support.messages import assert_names, names
 
 cluster = fake_cluster.cluster
-
-NOTICE = "node1 hands over the active role only after nightly.service has finished"
 
 
 @pytest.fixture
@@ -26,9 +27,11 @@ def busy_cluster(cluster, monkeypatch):
 )
 def test_handover_commands_warn_about_running_scheduled_job(busy_cluster, args, code):
     output = busy_cluster.run_checked(*args, code=code)
-    assert output.index(NOTICE) < output.index("has applied release")
-    assert "The request remains in effect" in output
-    assert ("The switchover expires at" in output) == (args[0] == "switchover")
+    # The notice precedes the lines that time each node's progress.
+    assert output.index("nightly.service") < re.search(r"\d s  node\d", output).start()
+    notice = next(line for line in output.splitlines() if "nightly.service" in line)
+    assert_names(notice, "node1")
+    assert names(notice, "`--for 2h`") == (args[0] == "switchover")
 
 
 @pytest.mark.parametrize("args", [["drain", "node2"], ["switchover", "--to", "node1"]])

@@ -20,6 +20,7 @@ from deploy.release.application_files import build_application, renew_salt
 from deploy.release.edit import build_next_release, rotate_cluster_key
 from deploy.release.signing import compute_key_fingerprint, write_key_file
 from tests.deploy.support.releases import FIRST_RELEASE, NODES
+from tests.support.messages import names, raises_naming
 
 KEYS = [digit * 64 for digit in "1234"]
 SETUP = {"setup.sh": b"#!/bin/sh\n"}
@@ -77,13 +78,14 @@ def test_agent_reads_the_keys_that_the_operator_installs(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("names", "message"), [(["node1"], "majority"), (["node2", "node3"], "are drained")]
+    ("reached", "is_minority"), [(["node1"], True), (["node2", "node3"], False)]
 )
-def test_key_is_not_replaced_if_no_node_could_be_active(names, message):
+def test_key_is_not_replaced_if_no_node_could_be_active(reached, is_minority):
     release = FIRST_RELEASE._replace(drained=["node2", "node3"])
     validate_nodes_can_serve(release, ["node1", "node2"], "can be reached")
-    with pytest.raises(CommandError, match=message):
-        validate_nodes_can_serve(release, names, "can be reached")
+    with raises_naming(CommandError, "can be reached") as raised:
+        validate_nodes_can_serve(release, reached, "can be reached")
+    assert names(str(raised.value), 3) == is_minority  # Only that refusal counts the nodes.
 
 
 @pytest.mark.parametrize("name", ["setup", "notify"])

@@ -28,7 +28,7 @@ def test_patch_in_lab_names_command_that_starts_node(cluster, monkeypatch):
     monkeypatch.setattr(patch, "LAB_STATE_DIR", cluster.state)
     output = cluster.run_checked("patch")
     assert_names(output, "`lab on node3`", SKIP_COMMAND)
-    assert "A lab node stays powered off when it reboots" in output
+    assert_names(output, "`lab on NODE`")
 
 
 @pytest.mark.usefixtures("node3_is_off")

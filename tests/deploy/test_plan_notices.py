@@ -6,7 +6,7 @@ from deploy.cli.plan import plan_command
 
 
 def test_plan_command_warns_about_needrestart_unless_os_patching_is_scheduled():
-    assert "needrestart" in CliRunner().invoke(plan_command, []).output
+    assert "patch_window" in CliRunner().invoke(plan_command, []).output
     result = CliRunner().invoke(plan_command, ["--patch-window=Sun 02:00"])
     assert result.exit_code == 0
-    assert "needrestart" not in result.output
+    assert "patch_window" not in result.output

@@ -10,6 +10,7 @@ from deploy.status import port_probe
 from deploy.status.cluster_view import fetch_cluster_view, poll_cluster_views
 from deploy.status.fetch import FetchResult, load_cluster_endpoints
 from tests.deploy.support import fake_nodes
+from tests.support.messages import assert_names
 
 cluster = fake_nodes.cluster
 URL = "tcp://127.0.0.1:5432"
@@ -88,6 +89,6 @@ def test_mysql_port_is_never_connected_to(cluster, port):
     endpoints = load_cluster_endpoints(cluster.state)
     view = fetch_cluster_view(endpoints)
     assert view.verdict == "served"
-    assert "Port 3306 is not tested" in view.summary
+    assert_names(view.summary, 3306, "MySQL")
     assert BALANCER_TARGET not in AvailabilitySampler(endpoints).get_samples()
     assert port.connections == 0

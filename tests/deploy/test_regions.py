@@ -1,5 +1,6 @@
 """Test clusters that span regions: the DNS front end and the latency between nodes."""
 
+import re
 import socket
 
 import pytest
@@ -8,6 +9,7 @@ from deploy.operations import availability_sampler
 from deploy.operations.availability_sampler import BALANCER_TARGET, AvailabilitySampler
 from deploy.status.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_nodes
+from tests.support.messages import assert_names, names
 
 cluster = fake_nodes.cluster
 NAME = "billing.trafficmanager.net"
@@ -33,27 +35,43 @@ def dns_cluster(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("addresses", "verdict", "words"),
+    ("addresses", "verdict", "facts"),
     [
-        (["127.0.0.11"], "served", f"node1 is active, and the DNS name {NAME} points to it."),
-        (["127.0.0.13", "127.0.0.12", "127.0.0.11"], "served", "points to it"),
-        (["127.0.0.12"], "unserved", f"{NAME}: the DNS name points to node2, where the health"),
-        (["127.0.0.12"], "unserved", "After a failover, DNS can take 20 s"),
-        (["127.0.0.99"], "unserved", "resolves to 127.0.0.99, which is not a node's address"),
-        ([], "unserved", "the DNS name cannot be resolved"),
+        (["127.0.0.11"], "served", []),
+        (["127.0.0.13", "127.0.0.12", "127.0.0.11"], "served", []),
+        (["127.0.0.12"], "unserved", ["node2", 20]),  # DNS can take 20 s after a failover.
+        (["127.0.0.99"], "unserved", ["127.0.0.99"]),
+        ([], "unserved", []),
     ],
 )
 def test_status_command_checks_that_dns_name_points_to_active_node(
-    dns_cluster, addresses, verdict, words
+    dns_cluster, addresses, verdict, facts
 ):
     sites, known = dns_cluster
     known[:] = addresses
     view = sites.fetch_view()
     result = sites.run_status()
     assert view["verdict"] == verdict, view["sentence"]
-    assert words in view["sentence"], view["sentence"]
+    assert_names(view["sentence"], "node1", NAME, *facts)
     assert result.exit_code == (0 if verdict == "served" else 3)
-    assert "load balancer" not in view["sentence"]
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize(
+    ("addresses", "words"),
+    [
+        (["127.0.0.11"], f"node1 is active, and the DNS name {NAME} points to it."),
+        (["127.0.0.12"], f"{NAME}: the DNS name points to node2, where the health"),
+        (["127.0.0.99"], "resolves to 127.0.0.99, which is not a node's address"),
+        ([], "the DNS name cannot be resolved"),
+    ],
+)
+def test_summary_speaks_of_dns_name_instead_of_load_balancer(dns_cluster, addresses, words):
+    sites, known = dns_cluster
+    known[:] = addresses
+    summary = sites.fetch_view()["sentence"]
+    assert words in summary
+    assert "load balancer" not in summary
 
 
 def test_failover_drill_measures_availability_through_dns_name(dns_cluster, monkeypatch):
@@ -72,19 +90,22 @@ def test_failover_drill_measures_availability_through_dns_name(dns_cluster, monk
 
 
 @pytest.mark.parametrize(
-    ("milliseconds", "look_seconds", "remedy"),
+    ("milliseconds", "look_seconds", "is_too_slow", "suggested"),
     [
-        (200, 2, ""),
-        (240, 2, "set look_seconds = 20"),
-        (240, 10, "set look_seconds = 20"),
-        (350, 20, ""),
-        (2000, 2, "regions that are closer"),
+        (200, 2, False, []),
+        (240, 2, True, ["20"]),
+        (240, 10, True, ["20"]),
+        (350, 20, False, []),
+        (2000, 2, True, []),  # No setting allows for this latency.
     ],
 )
-def test_status_suggests_remedy_for_high_latency(cluster, milliseconds, look_seconds, remedy):
+def test_status_suggests_remedy_for_high_latency(
+    cluster, milliseconds, look_seconds, is_too_slow, suggested
+):
     peers = {"node1": {"sees": True, "round_trip_seconds": milliseconds / 1000}}
     times = {"period_seconds": 20, "look_seconds": look_seconds, "pause_seconds": 5}
     cluster.set_status("node3", "passive", peers=peers, **times)
     message = cluster.fetch_view()["sentence"]
-    assert (f"node3 and node1 takes {milliseconds} ms" in message) == bool(remedy)
-    assert remedy in message
+    assert names(message, milliseconds) == is_too_slow
+    assert names(message, "node3") == is_too_slow
+    assert re.findall(r"look_seconds = (\d+)", message) == suggested

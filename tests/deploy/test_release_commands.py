@@ -44,15 +44,39 @@ from tests.deploy.support import fake_cluster
 from tests.deploy.support.fake_cluster import AGENT, CLUSTER_KEY
 from tests.deploy.support.fake_nodes import NODES, serve_in_turn
 from tests.support.http_server import Page, make_status_page
-from tests.support.messages import assert_names
+from tests.support.messages import assert_names, names
 from tests.support.ssh_keys import make_ssh_key as make_operators_key
 
 cluster = fake_cluster.cluster
+
+
+def run_for_json(cluster, *words, code=0):
+    """Run a command with `--json`, assert its exit code, and return its result and its messages."""
+    result = cluster.run(*words, "--json")
+    assert result.exit_code == code, (result.output, result.exception)
+    return json.loads(result.stdout), result.stderr
+
+
+def find_lines(output, *facts):
+    """Return the lines that name all of these facts."""
+    return [line for line in output.splitlines() if all(names(line, fact) for fact in facts)]
+
 
 # ---- Publishing a change and waiting for it
 
 
 def test_order_command_changes_failover_priority_of_nodes(cluster):
+    result, _ = run_for_json(cluster, "order", "node3", "node1", "node2")
+    assert result["changes"] == ["order: node1 node2 node3 -> node3 node1 node2"]
+    assert (result["generation"], result["done"], result["active"]) == (2, True, "node3")
+    assert list(cluster.read_release().nodes) == ["node3", "node1", "node2"]
+    assert load_cached_release(cluster.state) == cluster.read_release()
+    cluster.run_checked("order", "node3", "node1", "node2")
+    assert cluster.read_release().generation == 2
+
+
+@pytest.mark.wording
+def test_admin_command_prints_each_step_on_its_own_line(cluster):
     output = cluster.run_checked("order", "node3", "node1", "node2")
     lines = output.splitlines()
     assert lines[0] == "order: node1 node2 node3 -> node3 node1 node2"
@@ -62,12 +86,9 @@ def test_order_command_changes_failover_priority_of_nodes(cluster):
         f"{name} has applied release 2" for name in NODES
     ]
     assert lines[-1] == "node3 is active, and the load balancer sends clients to it."
-    assert list(cluster.read_release().nodes) == ["node3", "node1", "node2"]
-    assert load_cached_release(cluster.state) == cluster.read_release()
     again = cluster.run_checked("order", "node3", "node1", "node2")
     assert again.startswith("Nothing to change: release 2 of lab is already up to date.\n")
     assert "node3 has applied release 2" in again
-    assert cluster.read_release().generation == 2
 
 
 COMMANDS = {
@@ -85,7 +106,7 @@ COMMANDS = {
 def test_admin_commands_print_the_config_change_they_make(words, line, cluster):
     output = cluster.run_checked(*words)
     assert line in output.splitlines()[0]
-    assert "\nUploaded " not in output  # Uploaded files are not listed.
+    assert "release.json" not in output  # Uploaded files are not listed.
     assert cluster.read_release().generation == 2
 
 
@@ -135,6 +156,7 @@ def test_dry_run_of_os_patching_is_refused_while_patching_is_in_progress(cluster
     assert result.exit_code == 0, result.output
 
 
+@pytest.mark.wording
 def test_cancelling_os_patching_reports_which_nodes_were_already_updated(cluster):
     request = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
     cluster.run("patch")
@@ -186,7 +208,7 @@ def test_maintenance_end_time_is_based_on_node_clocks_not_local_clock(cluster, m
             right(request), clock_seconds=hours
         )
     result = cluster.run("maintenance", "on", "--for", "30m")
-    assert re.search(r"warning: .* 2\d{4} s behind", result.output)
+    assert re.search(r"\b25[12]\d\d s\b", result.output)
     until = cluster.read_release().maintenance_until
     assert until - time.time() == pytest.approx(hours + 1800, abs=60)
 
@@ -215,7 +237,7 @@ def test_config_change_does_not_wait_for_pending_agent_update(cluster):
     build = cluster.read_release().files["loader.py"].sha256[:12]
     (line,) = [line for line in output.splitlines() if build in line]
     assert_names(line, "node2", "0123456789ab")
-    assert "node2 is running a new agent version" in cluster.sites.run_status().output
+    assert cluster.sites.fetch_view()["nodes"][1]["release"]["proven"] is False
 
 
 def test_wait_indicator_appears_only_on_terminal(cluster, monkeypatch):
@@ -238,13 +260,14 @@ def short_timeout(monkeypatch):
 
 def test_config_change_succeeds_unless_all_nodes_are_unreachable(cluster):
     cluster.sites.nodes["node3"].pages.clear()
-    output = cluster.run_checked("failback", "never")
-    reason = "the request for the node's status.json returned HTTP status 404"
-    assert f"node3 is unreachable ({reason}). It will apply the release when" in output
+    result, messages = run_for_json(cluster, "failback", "never")
+    assert [node["reached"] for node in result["nodes"].values()] == [True, True, False]
+    assert find_lines(messages, "node3", "status.json", 404)
     for site in cluster.sites.nodes.values():
         site.pages.clear()
-    output = cluster.run_checked("failback", "auto", code=1)
-    assert "No node is reachable from this computer, so it is unknown whether" in output
+    result, _ = run_for_json(cluster, "failback", "auto", code=1)
+    assert [node["reached"] for node in result["nodes"].values()] == [False, False, False]
+    assert not result["done"]
 
 
 LAGGING_NODES = {
@@ -258,13 +281,35 @@ LAGGING_NODES = {
 }
 
 
+def find_lagging_nodes(cluster):
+    """Publish a second release without waiting, and return why nodes have not applied it."""
+    session = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
+    apply_release.publish_change(session, lambda release: drain_node(release, "node3"))
+    view = cluster_view.fetch_cluster_view(fetch.load_cluster_endpoints(cluster.state))
+    return cluster_view.find_lagging_nodes(view, 2)
+
+
 @pytest.mark.usefixtures("short_timeout")
+def test_lagging_node_is_reported_with_reason(cluster):
+    cluster.release_overrides["node2"], _ = LAGGING_NODES["waits for peers"]
+    result, messages = run_for_json(cluster, "failback", "never", code=1)
+    reasons = {name: node["why_not"] for name, node in result["nodes"].items() if node["why_not"]}
+    assert list(reasons) == ["node2"]
+    assert_names(reasons["node2"], "node1", 2)
+    assert find_lines(messages, "node2", reasons["node2"])
+
+
+@pytest.mark.parametrize("case", LAGGING_NODES)
+def test_node_without_current_release_counts_as_lagging(case, cluster):
+    cluster.release_overrides["node2"], _ = LAGGING_NODES[case]
+    assert list(find_lagging_nodes(cluster)) == ["node2"]
+
+
+@pytest.mark.wording
 @pytest.mark.parametrize(("fields", "reason"), LAGGING_NODES.values(), ids=LAGGING_NODES)
-def test_lagging_node_is_reported_with_reason(fields, reason, cluster):
+def test_reason_of_lagging_node_says_what_it_lacks(fields, reason, cluster):
     cluster.release_overrides["node2"] = fields
-    output = cluster.run_checked("failback", "never", code=1)
-    assert f"node2 has not applied release 2: {reason}." in output
-    assert "node1 has applied release 2" in output
+    assert find_lagging_nodes(cluster)["node2"] == reason
 
 
 def test_admin_command_does_not_wait_for_node_that_rejects_config(cluster, monkeypatch):
@@ -276,9 +321,9 @@ def test_admin_command_does_not_wait_for_node_that_rejects_config(cluster, monke
         late, cluster.make_status_handler("node3")
     )
     began = time.monotonic()
-    output = cluster.run_checked("failback", "never", code=1)
-    assert f"node2 has not applied release 2: {reason}." in output
-    assert "node3 has applied release 2" in output
+    result, messages = run_for_json(cluster, "failback", "never", code=1)
+    assert [node["why_not"] for node in result["nodes"].values()] == ["", reason, ""]
+    assert find_lines(messages, "node2", reason)
     assert time.monotonic() - began < LONG  # The command did not wait for the timeout.
 
 
@@ -294,25 +339,45 @@ def test_admin_command_does_not_wait_for_node_that_rejects_config(cluster, monke
 )
 def test_admin_command_fails_if_requested_handover_does_not_happen(words, forced_active, cluster):
     cluster.forced_active = forced_active
-    output = cluster.run_checked(*words, code=1)
-    assert re.search(r"All reachable nodes have applied the release\. \w", output)
+    result, _ = run_for_json(cluster, *words, code=1)
+    assert not result["done"]
+    assert list(result["nodes"].values()) == [{"reached": True, "why_not": ""}] * 3
+
+
+@pytest.mark.wording
+@pytest.mark.usefixtures("short_timeout")
+def test_output_says_that_release_is_applied_but_handover_did_not_happen(cluster):
+    cluster.forced_active = "node1"
+    output = cluster.run_checked("drain", "node1", code=1)
+    assert "All reachable nodes have applied the release. No other node has taken over" in output
 
 
 UNFIT = "mail.service is enabled on node1, and not here"
 FAILED = "its new application failed: mail.service failed"
 SWITCHOVER_CASES = [
-    ({"unfit": UNFIT}, ["--to", "node2"], f"node2 cannot become active: {UNFIT}."),
-    ({"reason": UNFIT}, ["--to", "node2"], f"node2 cannot become active: {UNFIT}."),
-    ({"unfit": FAILED}, ["--to", "node2"], f"failed on it. The earlier failure was: {FAILED}."),
-    ({"unfit": "health check 10-db failed"}, [], "preferred: none -> node3"),
+    ({"unfit": UNFIT}, ["--to", "node2"], ["node2", UNFIT]),
+    ({"reason": UNFIT}, ["--to", "node2"], ["node2", UNFIT]),
+    ({"unfit": FAILED}, ["--to", "node2"], ["node2", FAILED]),
+    ({"unfit": "health check 10-db failed"}, [], ["preferred: none -> node3"]),
 ]
 
 
 @pytest.mark.usefixtures("short_timeout")
-@pytest.mark.parametrize(("fields", "words", "line"), SWITCHOVER_CASES)
-def test_switchover_command_takes_health_of_target_node_into_account(cluster, fields, words, line):
+@pytest.mark.parametrize(("fields", "words", "facts"), SWITCHOVER_CASES)
+def test_switchover_command_takes_health_of_target_node_into_account(cluster, fields, words, facts):
     cluster.extra_status = lambda name: fields if name == "node2" else {}
-    assert line in cluster.run("switchover", *words).output
+    assert find_lines(cluster.run("switchover", *words).output, *facts)
+
+
+@pytest.mark.wording
+@pytest.mark.usefixtures("short_timeout")
+@pytest.mark.parametrize(
+    ("unfit", "words"),
+    [(UNFIT, "node2 cannot become active"), (FAILED, "node2 will retry the application version")],
+)
+def test_switchover_says_whether_unfit_target_will_try(cluster, unfit, words):
+    cluster.extra_status = lambda name: {"unfit": unfit} if name == "node2" else {}
+    assert words in cluster.run("switchover", "--to", "node2").output
 
 
 def test_switchover_stops_waiting_when_target_fails(cluster):
@@ -381,9 +446,9 @@ REFUSED = {
     "no such public key": (["keys", "add", "his.pub"], ["his.pub"]),
     "remove unknown signer": (
         ["keys", "remove", "her.pub"],
-        ["her ", "operator"],
+        ["her ", "/state"],
     ),
-    "remove last signer": (["keys", "remove", "state/operator_key.pub"], ["the last signing key"]),
+    "remove last signer": (["keys", "remove", "state/operator_key.pub"], ["`keys add`"]),
 }
 
 
@@ -403,12 +468,14 @@ def test_invalid_duration_is_rejected_with_examples(text, cluster):
 
 
 def test_draining_last_node_is_refused(cluster):
-    warning = re.compile("warning: .*node3")
-    for name in ("node1", "node2"):
-        drained_one = cluster.run("drain", name)
-        assert drained_one.exit_code == 0
-        assert bool(warning.search(drained_one.output)) == (name == "node2")
-    assert not warning.search(cluster.run("failback", "never").output)
+    def warns_of_node3(*words):
+        """Return whether node3 is named before the nodes report that they have the release."""
+        output = cluster.run_checked(*words)
+        return names(re.split(r"\d s  node\d", output)[0], "node3")
+
+    assert not warns_of_node3("drain", "node1")
+    assert warns_of_node3("drain", "node2")
+    assert not warns_of_node3("failback", "never")
     result = cluster.run("drain", "node3")
     assert isinstance(result.exception, CommandError)
     assert cluster.read_release().drained == ["node1", "node2"]
@@ -536,6 +603,7 @@ def lab_state(tmp_path, monkeypatch):
     return state
 
 
+@pytest.mark.wording
 def test_lab_announces_only_rollouts_as_reaching_one_node_at_a_time(lab_state, capsys):
     plan = build_lab_plan()
     lab_operations.publish_lab_release(Lab(plan))
@@ -584,9 +652,9 @@ def test_status_command_shows_nodes_with_outdated_cluster_config(cluster):
         "node3": {"effective": 1, "waits_for": ["node1"], "refused": reason},
     }
     output = cluster.sites.run_status().output
-    assert "node1 has not applied release 2: the node still has release 1." in output
-    assert "node3 has not applied release 2: the node is waiting for node1 to get" in output
-    assert f"node3 rejected a release: {reason}" in output
+    assert find_lines(output, "node1", 2, 1)  # It still has release 1.
+    assert find_lines(output, "node3", "node1", 2)  # It waits for node1.
+    assert find_lines(output, "node3", reason)
 
 
 NO_FAILBACK_REASON = "maintenance until 2027-01-15T08:00:00Z and failback never"
@@ -598,15 +666,14 @@ def test_status_command_shows_manual_failover_overrides(cluster, fields):
     cluster.extra_status = lambda name: request | {"drained": name == "node2"}
     output = cluster.sites.run_status().output
     for line in (
-        "node2 is drained.",
-        "A switchover to node3 is in effect.",
-        f"even if another node is preferred: {NO_FAILBACK_REASON}.",
+        NO_FAILBACK_REASON,
         "`active-passive undrain node2`",
         "`active-passive switchover off`",
         "`active-passive maintenance off`",
         "`active-passive failback auto`",
     ):
         assert line in " ".join(output.split())
+    assert re.search(r"node3.*\n +`active-passive switchover off`", output)
 
 
 def test_status_command_warns_if_health_check_fails_on_all_passive_nodes(cluster):
@@ -615,7 +682,8 @@ def test_status_command_warns_if_health_check_fails_on_all_passive_nodes(cluster
         role = "passive" if unfit else "active"
         cluster.sites.set_status(name, role, unfit=unfit, warning="its clock is slow")
     output = cluster.sites.run_status().output
-    assert "web.sh fails on all passive nodes, which prevents a failback." in output
+    # One line is about the health check as such, and not about a node.
+    assert [line for line in find_lines(output, "web.sh") if not re.search(r"node\d", line)]
     assert "node1: its clock is slow." in output
 
 
@@ -628,11 +696,10 @@ def test_watch_command_shows_which_nodes_applied_new_cluster_config(cluster):
     }
     cluster.run("failback", "never")
     after = cluster_view.fetch_cluster_view(fetch.load_cluster_endpoints(cluster.state))
-    assert cluster_view.describe_view_changes(before, after) == [
-        "node1: applied release 2",
-        "node2: applied release 2",
-        "node3: rejected a release: generation 2: too warm",
-    ]
+    node1, node2, node3 = cluster_view.describe_view_changes(before, after)
+    assert_names(node1, "node1", 2)
+    assert node2 == node1.replace("node1", "node2")
+    assert_names(node3, "node3", "generation 2: too warm")
     assert cluster_view.describe_view_changes(after, after) == []
 
 

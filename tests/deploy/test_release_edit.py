@@ -140,9 +140,19 @@ def test_malformed_cluster_config_is_rejected(data):
 
 # ---- Validating one release
 
+ERRORS_WITHOUT_FACTS = {
+    # These errors name no value, so only their wording tells them apart.
+    "must be a positive integer": FIRST_RELEASE._replace(generation=0),
+    "a node that is not in the cluster": FIRST_RELEASE._replace(drained=["node9"]),
+    "contains a node twice": FIRST_RELEASE._replace(drained=["node1", "node1"]),
+    "all nodes would be drained": FIRST_RELEASE._replace(drained=[*FIRST_RELEASE.nodes]),
+    "a drained node cannot be the target of a switchover": FIRST_RELEASE._replace(
+        drained=["node1"], preferred=PreferredNode("node1", int(NOW))
+    ),
+}
 INVALID_RELEASES = [
-    (FIRST_RELEASE._replace(cluster="../x"), ["Azure"]),
-    (FIRST_RELEASE._replace(generation=0), ["generation"]),
+    *((release, []) for release in ERRORS_WITHOUT_FACTS.values()),
+    (FIRST_RELEASE._replace(cluster="../x"), ["'../x'"]),
     (FIRST_RELEASE._replace(generation="7"), ["'7'"]),
     (FIRST_RELEASE._replace(files={}), ["loader.py"]),
     (with_agent(size=0), ["loader.py", "4 MiB"]),
@@ -160,11 +170,11 @@ INVALID_RELEASES = [
     (with_settings(FIRST_RELEASE, scheduled_events=1), ["scheduled_events", "'1'"]),
     (
         with_settings(FIRST_RELEASE, failback="later"),
-        ["failback", 86400],
+        [1, 86400],
     ),
     (
         with_settings(FIRST_RELEASE, failback=0),
-        ["failback", 86400],
+        [1, 86400],
     ),
     (FIRST_RELEASE._replace(nodes=TWO_NODES), [3, 2]),
     (
@@ -174,19 +184,6 @@ INVALID_RELEASES = [
         ["node1", "node2", "public_ip"],
     ),
     (
-        FIRST_RELEASE._replace(drained=["node9"]),
-        ["the release drains or switches over to a node that is not in the cluster"],
-    ),
-    (FIRST_RELEASE._replace(drained=["node1", "node1"]), ["contains a node twice"]),
-    (
-        FIRST_RELEASE._replace(drained=[*FIRST_RELEASE.nodes]),
-        ["all nodes would be drained, but at least one node must be able to become active"],
-    ),
-    (
-        FIRST_RELEASE._replace(drained=["node1"], preferred=PreferredNode("node1", int(NOW))),
-        ["a drained node cannot be the target of a switchover"],
-    ),
-    (
         FIRST_RELEASE._replace(maintenance_until=1.5),
         ["maintenance_until", "'1.5'"],
     ),
@@ -194,7 +191,7 @@ INVALID_RELEASES = [
         FIRST_RELEASE._replace(files={**FIRST_RELEASE.files, "more.py": FIRST_RELEASE.agent_file}),
         ["loader.py"],
     ),
-    (with_signers("ssh-ed25519 * me"), ["a line that is not a valid signing key entry"]),
+    (with_signers("ssh-ed25519 * me"), ["allowed_signers"]),
     (with_signers(), ["allowed_signers"]),
     (
         FIRST_RELEASE._replace(allowed_signers=f"* {OWN_KEY}\n"),
@@ -212,6 +209,13 @@ def test_invalid_cluster_config_is_rejected_with_specific_message(release, facts
         validate_and_serialize_release(release)
     assert_names(refused.value, *facts)
     assert str(refused.value).count("\n") == 0
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize("words", ERRORS_WITHOUT_FACTS)
+def test_error_without_facts_says_which_rule_the_release_breaks(words):
+    with pytest.raises(CommandError, match=words):
+        validate_and_serialize_release(ERRORS_WITHOUT_FACTS[words])
 
 
 # ---- Validating a change
@@ -278,9 +282,9 @@ def test_draining_a_node_cancels_switchover_to_that_node():
 
 
 def test_switchover_is_refused_in_maintenance_or_to_drained_node():
-    with pytest.raises(CommandError, match="`maintenance off` first"):
+    with pytest.raises(CommandError, match="`maintenance off`"):
         set_preferred_node(with_maintenance(FIRST_RELEASE, int(NOW)), "node2", int(NOW))
-    with pytest.raises(CommandError, match="`undrain node2` first"):
+    with pytest.raises(CommandError, match="`undrain node2`"):
         set_preferred_node(drain_node(FIRST_RELEASE, "node2"), "node2", int(NOW))
 
 

@@ -1,9 +1,8 @@
 """Test finding and validating the operator's public SSH key."""
 
-import pytest
-
 from deploy import CommandError
 from deploy.release.signing import read_login_key, read_public_key
+from tests.support.messages import raises_naming
 from tests.support.packaging import run_command
 from tests.support.ssh_keys import make_ssh_key
 
@@ -23,8 +22,8 @@ def test_public_key_file_needs_no_pub_suffix(tmp_path):
 def test_login_key_unsupported_by_azure_is_rejected(tmp_path):
     make_ssh_key(tmp_path / "ecdsa", "me", kind="ecdsa")
     run_command("ssh-keygen", "-t", "rsa", "-b", "1024", "-N", "", "-f", "rsa", folder=tmp_path)
-    for name, kind in (("ecdsa", "ECDSA, 256 bits"), ("rsa", "RSA, 1024 bits")):
-        with pytest.raises(CommandError, match=f"{kind}.*Use an Ed25519 key, or an RSA key"):
+    for name, kind in (("ecdsa", "ECDSA, 256"), ("rsa", "RSA, 1024")):
+        with raises_naming(CommandError, f"{name}.pub", kind, "Ed25519", 2048):
             read_login_key(f"{tmp_path}/{name}.pub")
 
 
@@ -42,5 +41,5 @@ def test_malformed_public_key_is_rejected(tmp_path):
     for text in (*damaged, private.read_text(), f"{kind} {data}\n{kind} {data}"):
         file.write_text(f"{text}\n")
         for read_key, path in ((read_login_key, str(file)), (read_public_key, file)):
-            with pytest.raises(CommandError, match=r"is not an SSH public key.* Use the key's"):
+            with raises_naming(CommandError, file, "`ssh-ed25519 AAAA...`"):
                 read_key(path)

@@ -31,6 +31,7 @@ from tests.support.http_server import (
     Page,
     make_status_page,
 )
+from tests.support.messages import assert_names, names
 
 cluster = fake_nodes.cluster
 
@@ -39,14 +40,33 @@ cluster = fake_nodes.cluster
 
 @pytest.mark.parametrize("case", VERDICTS)
 def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
-    change, verdict, words = VERDICTS[case]
+    change, verdict, facts = VERDICTS[case]
     change(cluster)
     view = cluster.fetch_view()
     result = cluster.run_status()
     assert view["verdict"] == verdict
-    assert [each for each in words if each not in view["sentence"]] == []
+    assert_names(view["sentence"], *facts)
     assert view["sentence"] in " ".join(result.output.split())
     assert result.exit_code == (0 if verdict == "served" else 3)
+
+
+SUMMARY_PHRASES = {
+    "two nodes are active": "MORE THAN ONE NODE",
+    "the others wait for a lost node": "node1 stopped responding. The others wait until its lease",
+    "no majority sees each other": r"node1 cannot reach node2 and node3;.* cannot reach node1\.",
+    "TCP port refuses connections": "port 1 of the load balancer failed: connection refused",
+    "an internal load balancer is not reached": "from inside its virtual network",
+    "another host has the internal address": "from inside its virtual network",
+    "invalid load balancer host name": "no node responds through the load balancer: request failed",
+}
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize("case", SUMMARY_PHRASES)
+def test_summary_tells_states_with_the_same_verdict_apart(case, cluster):
+    change, _, _ = VERDICTS[case]
+    change(cluster)
+    assert re.search(SUMMARY_PHRASES[case], cluster.fetch_view()["sentence"])
 
 
 def test_status_mentions_azure_probe_ip_if_load_balancer_reaches_no_node(cluster):
@@ -69,40 +89,38 @@ HELD = {"held": 7, "effective": 7, "waits_for": []}
 NODE_PROBLEMS = [
     (
         {"unfit": FAILS},
-        f"node2: {FAILS}. To list all failed units, run:\n"
-        "  `active-passive shell node2 -- systemctl --failed`.\n"
-        "  Read the log of each failed unit, for example:\n"
-        "  `active-passive shell node2 -- journalctl -u app.service`",
+        [
+            f"node2: {FAILS}",
+            "\n  `active-passive shell node2 -- systemctl --failed`",
+            "\n  `active-passive shell node2 -- journalctl -u app.service`",
+            "\n  `active-passive shell node2 -- systemctl reset-failed app.service`",
+        ],
     ),
-    ({"unfit": FAILS}, "\n  `active-passive shell node2 -- systemctl reset-failed app.service`"),
     (
         {"unfit": NEW_FAILS},
-        f"node2: {NEW_FAILS}. To see why, run:\n"
-        "  `active-passive shell node2 -- journalctl -u app.service`",
+        [f"node2: {NEW_FAILS}", "\n  `active-passive shell node2 -- journalctl -u app.service`"],
     ),
-    ({"setup": "it has not succeeded yet"}, "not set up on node2: it has not succeeded yet"),
+    ({"setup": "it has not succeeded yet"}, ["node2: it has not succeeded yet"]),
     # The output of a failed program is never public.
     (
         {"setup": SETUP_FAILS},
-        f"{SETUP_FAILS}. To see the setup's last line of output,"
-        " run:\n  `active-passive shell node2 -- cat /etc/bootstrap/setup.said`.\n",
+        [SETUP_FAILS, "\n  `active-passive shell node2 -- cat /etc/bootstrap/setup.said`"],
     ),
     (
         {"unfit": CHECK_FAILS},
-        f"{CHECK_FAILS}. To see the health check's last line of output,"
-        " run:\n  `active-passive shell node2 -- cat /run/bootstrap/health.said`.\n",
+        [CHECK_FAILS, "\n  `active-passive shell node2 -- cat /run/bootstrap/health.said`"],
     ),
     (
         {"release": HELD | {"asked": "drain node1", "signed_by": "alice@desk"}},
-        "Release 7: drain node1, signed by alice@desk.",
+        ["7: drain node1", "alice@desk"],
     ),
 ]
 
 
-@pytest.mark.parametrize(("fields", "line"), NODE_PROBLEMS)
-def test_status_command_shows_node_problem_with_suggested_command(cluster, fields, line):
+@pytest.mark.parametrize(("fields", "facts"), NODE_PROBLEMS)
+def test_status_command_shows_node_problem_with_suggested_command(cluster, fields, facts):
     cluster.set_status("node2", "passive", **fields)
-    assert line in cluster.run_status(columns=200).output
+    assert_names(cluster.run_status(columns=200).output, *facts)
 
 
 def test_service_failing_on_all_nodes_gets_one_journalctl_hint(cluster):
@@ -126,14 +144,22 @@ def test_service_failing_on_all_nodes_gets_one_journalctl_hint(cluster):
 
 
 def test_status_warns_about_clock_skew(cluster):
-    assert "The clock" not in cluster.run_status().output
+    assert "`timedatectl`" not in cluster.run_status().output
     page = make_status_page("node2", "passive", clock_seconds=-7200)
     cluster.nodes["node2"].pages["/status.json"] = page
     output = " ".join(cluster.run_status().output.split())
-    assert re.search("clock of node2 is 7[12][09][0-9] s behind the other nodes", output), output
-    assert output.count("The clock") == 1
+    assert re.search(r"node2 \D*7[12][09][0-9] s .*`timedatectl`", output), output
+    assert output.count("`timedatectl`") == 1
 
 
+@pytest.mark.wording
+def test_clock_warning_says_in_which_direction_the_clock_is_wrong(cluster):
+    page = make_status_page("node2", "passive", clock_seconds=-7200)
+    cluster.nodes["node2"].pages["/status.json"] = page
+    assert " s behind the other nodes" in cluster.run_status(columns=200).output
+
+
+@pytest.mark.wording
 def test_reboot_after_os_updates_is_not_reported_as_agent_upgrade(cluster):
     release = {"held": 1, "effective": 1, "waits_for": [], "proven": False}
     cluster.set_status("node2", "passive", release=release)
@@ -151,7 +177,7 @@ def test_commands_do_not_wait_for_failback_to_node_that_recently_failed(cluster)
     view = fetch_cluster_view(load_cluster_endpoints(cluster.state))
     assert is_expected_node_active(view, release)
     (note,) = describe_nodes_in_backoff(view, release)
-    assert "10 min" in note
+    assert_names(note, 10)  # This is in minutes.
     assert "`switchover --to node1`" in note
     release = release._replace(drained=["node1"])
     assert [*describe_nodes_in_backoff(view, release)] == []
@@ -238,16 +264,23 @@ UNKNOWN = {
 }
 
 
-@pytest.mark.parametrize(("pages", "words"), UNKNOWN.values(), ids=UNKNOWN)
-def test_invalid_or_stale_status_makes_node_unknown(pages, words, cluster):
+@pytest.mark.parametrize("case", UNKNOWN)
+def test_invalid_or_stale_status_makes_node_unknown(case, cluster):
+    pages, _ = UNKNOWN[case]
     cluster.nodes["node1"].pages |= pages
     view = cluster.fetch_view()
     assert view["nodes"][0]["role"] == "unknown"
-    assert words in view["nodes"][0]["reason"]
     assert view["active"] is None
     result = cluster.run_status()
     assert "ACTIVE" not in result.output
     assert result.exit_code == 3
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize(("pages", "words"), UNKNOWN.values(), ids=UNKNOWN)
+def test_reason_says_why_role_is_unknown(pages, words, cluster):
+    cluster.nodes["node1"].pages |= pages
+    assert words in cluster.fetch_view()["nodes"][0]["reason"]
 
 
 def test_node_status_goes_stale_sooner_with_shorter_election_interval(cluster):
@@ -267,9 +300,10 @@ def test_status_times_out_on_trickling_response(cluster, monkeypatch):
     view = cluster.fetch_view()
     # Both nodes are fetched in parallel.
     assert time.monotonic() - started < FETCH_TIMEOUT_SECONDS + 1.5
-    timeout = "the node is unreachable: no response within 2 s"
-    assert view["nodes"][0]["reason"] == f"the node's health probe returns 200, but {timeout}"
-    assert view["nodes"][1]["reason"] == timeout
+    timeout = view["nodes"][1]["reason"]
+    assert_names(timeout, 2)
+    assert_names(view["nodes"][0]["reason"], 200, timeout)
+    assert [node["role"] for node in view["nodes"]] == ["unknown", "unknown", "passive"]
 
 
 def test_fetch_times_out_on_unresponsive_host():
@@ -278,8 +312,10 @@ def test_fetch_times_out_on_unresponsive_host():
         host, port = full.getsockname()
         began = time.monotonic()
         with socket.create_connection((host, port)):
-            assert "no response" in fetch_url(f"http://{host}:{port}/", timeout_seconds=0.2).error
-        assert time.monotonic() - began < 10  # The kernel would retry for minutes.
+            result = fetch_url(f"http://{host}:{port}/", timeout_seconds=0.2)
+        assert 0.2 <= time.monotonic() - began < 10  # The kernel would retry for minutes.
+    assert (result.status_code, result.is_refused) == (None, False)
+    assert result.error
 
 
 def test_unreachable_node_is_described_by_its_peers(cluster):
@@ -287,15 +323,18 @@ def test_unreachable_node_is_described_by_its_peers(cluster):
     silent = {"node1": {"sees": False, "silent": "no connection"}}
     cluster.set_status("node2", "passive", peers=silent)
     cluster.set_status("node3", "passive", peers=silent)
-    words = "; node2 and node3 cannot reach node1 either (no connection)"
-    assert cluster.fetch_view()["nodes"][0]["reason"].endswith(words)
-    assert cluster.run(watch_command, "--seconds", "1").output.count(words) == 1
+    reason = cluster.fetch_view()["nodes"][0]["reason"]
+    _, _, from_peers = reason.partition("; ")
+    assert_names(from_peers, "node2", "node3", "(no connection)")
+    assert cluster.run(watch_command, "--seconds", "1").output.count(from_peers) == 1
     cluster.set_status("node2", "passive", peers={"node1": {"sees": True}})
     # As older agents report it.
     cluster.set_status("node3", "passive", peers={"node1": {"sees": False}, "node2": 7})
     cluster.nodes["node1"].pages["/probe.html"] = Page("", 404)
     reason = cluster.fetch_view()["nodes"][0]["reason"]
-    assert reason.endswith("status.json returned HTTP status 404; node2 can reach node1")
+    from_here, _, from_peers = reason.partition("; ")
+    assert_names(from_here, "status.json", 404)
+    assert re.findall(r"node\d", from_peers) == ["node2", "node1"]  # node3 is not quoted.
 
 
 def test_status_command_shows_unknown_role_and_cause_if_agent_has_failed(cluster):
@@ -309,8 +348,7 @@ def test_status_command_shows_unknown_role_and_cause_if_agent_has_failed(cluster
     assert node["role"] == "unknown"
     assert node["unfit"] == unfit
     assert "reason" not in node["codes"]
-    last = r"the agent has not updated the node's status for \d s \(the last status was"
-    assert re.fullmatch(rf"{last} passive: {reason}\)", node["reason"])
+    assert re.search(rf"\d s .*passive: {reason}", node["reason"])
     assert "`active-passive logs node2`" in cluster.run_status().output
     assert f"node2: {cause}:\n  `sudo journalctl` there" in cluster.run_status().output
 
@@ -361,7 +399,7 @@ def test_status_command_shows_election_term_of_active_node(cluster):
     assert "29.5 s" in output
     assert "1811793600" in output
     assert "1811793500" not in output
-    assert "The shared disk is mounted on node1, and is 41 % full." in output
+    assert re.search(r"node1.* 41 %", output)
     assert [node["term"] for node in cluster.fetch_view()["nodes"]][:2] == [1811793600, 1811793500]
 
 
@@ -412,8 +450,8 @@ def test_status_fields_of_wrong_type_are_treated_as_missing(cluster):
 
 def test_status_queries_configured_cluster_port(cluster):
     cluster.set_endpoints(cluster_port="1")
-    reasons = [node["reason"] for node in cluster.fetch_view()["nodes"]]
-    assert reasons == ["the node refuses connections, so Apache is probably not running"] * 3
+    nodes = cluster.fetch_view()["nodes"]
+    assert [node["refuses_connections"] for node in nodes] == [True] * 3
 
 
 def test_status_command_shows_which_node_runs_example_service(cluster):
@@ -423,59 +461,63 @@ def test_status_command_shows_which_node_runs_example_service(cluster):
     writes["refused"] = "node2 with term 5, 3 s ago"
     cluster.balancer.pages["/"] = Page(json.dumps(writes))
     output = cluster.run_status().output
-    assert "node1 has been writing since 01:46:40Z in term 7" in output
+    assert re.search(r"node1 .*01:46:40Z .* 7\b", output)
     assert "node2 with term 5" in output
 
 
 @pytest.mark.parametrize(
-    ("page", "problem"), [(Page("{}"), ""), (Page("[]"), "parsed"), (NOT_FOUND, "404")]
+    ("page", "has_problem"), [(Page("{}"), False), (Page("[]"), True), (NOT_FOUND, True)]
 )
-def test_status_command_succeeds_if_example_service_data_is_unavailable(page, problem, cluster):
+def test_status_command_succeeds_if_example_service_data_is_unavailable(page, has_problem, cluster):
+    lines_without_demo = cluster.run_status(columns=200).output.count("\n")
     cluster.set_endpoints(collector=cluster.balancer.url)
     cluster.balancer.pages["/"] = page
     view = cluster.fetch_view()
-    result = cluster.run_status()
+    result = cluster.run_status(columns=200)
     assert view["writes"]["node"] == ""
-    assert problem in view["writes"]["problem"]
-    assert "Demo service" in result.output
+    problem = view["writes"]["problem"]
+    assert bool(problem) == has_problem
+    assert names(problem, 404) == (page is NOT_FOUND)
+    assert problem in result.output
+    assert result.output.count("\n") == lines_without_demo + 1
     assert result.exit_code == 0
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "words"),
+    ("name", "content", "facts"),
     [
-        ("endpoints.json", '{"load_balancer": "tcp://203.0.113.20"}', "tcp://HOST:PORT"),
+        ("endpoints.json", '{"load_balancer": "tcp://203.0.113.20"}', ["tcp://HOST:PORT"]),
         (
             "endpoints.json",
             '{"load_balancer": "http://203.0.113.20", "cluster_port": "http"}',
-            "must be a number from 1 to 65535, not 'http'",
+            ["cluster_port", 65535, "'http'"],
         ),
-        ("endpoints.json", None, "Cannot read"),
-        ("endpoints.json", "{", "is not valid JSON"),
-        ("endpoints.json", "[" * 30_000, "is not valid JSON"),
-        ("endpoints.json", "[]", "must contain a JSON object"),
-        ("endpoints.json", "{}", "load_balancer"),
+        ("endpoints.json", None, ["No such file or directory"]),
+        ("endpoints.json", "{", ["JSON", "line 1 column 2"]),
+        ("endpoints.json", "[" * 30_000, ["JSON"]),
+        ("endpoints.json", "[]", ["JSON"]),
+        ("endpoints.json", "{}", ["load_balancer"]),
         (
             "endpoints.json",
             '{"load_balancer": "http://203.0.113.20", "collector": "tcp://203.0.113.30:1"}',
-            "endpoints.json must be a URL that begins with http://",
+            ["collector", "http://"],
         ),
-        ("endpoints.json", '{"load_balancer": "203.0.113.20"}', "of the form http://HOST"),
+        ("endpoints.json", '{"load_balancer": "203.0.113.20"}', ["load_balancer", "http://HOST"]),
         (
             "endpoints.json",
             '{"load_balancer": "http://203.0.113.20:port"}',
-            "of the form http://HOST",
+            ["load_balancer", "http://HOST"],
         ),
         (
             "nodes_info.json",
             format_nodes_info("198.51.100.9{}"),
-            "must be an IPv4 address, not '198.51.100.911'.",
+            ["IPv4", "'198.51.100.911'"],
         ),
     ],
 )
-def test_status_rejects_invalid_state_file(name, content, words, cluster, expect_error):
+def test_status_rejects_invalid_state_file(name, content, facts, cluster, expect_error):
     path = cluster.state / name
     path.unlink()
     if content is not None:
         path.write_text(content)
-    assert words in expect_error("status", "--cluster", cluster.state)
+    assert_names(expect_error("status", "--cluster", cluster.state), path, *facts)

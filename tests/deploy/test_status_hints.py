@@ -7,9 +7,11 @@ import time
 import pytest
 
 from agent.service.diagnostics import describe_manual_stop
+from agent.util.clocks import format_utc
 from agent.util.json_codec import to_json
 from deploy.cli import status as status_cli
 from deploy.cluster.settings import Settings
+from deploy.display.status import HUNG_SERVICE_TIP
 from deploy.release.edit import build_first_release
 from deploy.release.signing import format_allowed_signers
 from deploy.status import cluster_view
@@ -19,6 +21,7 @@ from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support import fake_nodes, releases
 from tests.deploy.support.status_scenarios import cut_all_off, forward_tcp
 from tests.support.http_server import Page
+from tests.support.messages import assert_names, names
 
 cluster = fake_nodes.cluster
 
@@ -26,6 +29,12 @@ cluster = fake_nodes.cluster
 def read_status(cluster):
     """Return the output of `status` as one line."""
     return " ".join(cluster.run_status().output.split())
+
+
+def list_next_steps(cluster):
+    """Return the items in the list of what to do, each as one line."""
+    _, *steps = cluster.run_status().output.split("\n- ")
+    return [" ".join(step.split()) for step in steps]
 
 
 @pytest.fixture
@@ -61,7 +70,7 @@ def wait_for_updates(cluster):
 
 
 def test_healthy_cluster_gets_no_advice(cluster):
-    assert "What to do" not in read_status(cluster)
+    assert list_next_steps(cluster) == []
 
 
 @pytest.mark.parametrize(
@@ -101,7 +110,7 @@ def test_stopped_service_gets_start_command_and_no_firewall_advice(cluster):
     cluster.balancer.pages.clear()
     output = read_status(cluster)
     assert output.count("`active-passive shell node1 -- systemctl start shop.service`") == 1
-    assert "firewall" not in output
+    assert "168.63.129.16" not in output  # A firewall may drop probes from this address.
 
 
 @pytest.mark.parametrize("is_old_agent", [False, True])
@@ -153,8 +162,8 @@ def test_every_hint_is_for_a_documented_code_and_uses_its_documented_fields():
 @pytest.mark.usefixtures("node3_down")
 def test_node_that_is_down_gets_command_to_start_it(lab):
     output = read_status(lab)
-    assert "If node3 is powered off, start it: `active-passive lab on node3`." in output
-    assert "updates" not in output
+    assert "`active-passive lab on node3`" in output
+    assert "`active-passive patch" not in output
 
 
 def test_node_that_refuses_connections_gets_advice_on_apache(lab, monkeypatch):
@@ -166,8 +175,8 @@ def test_node_that_refuses_connections_gets_advice_on_apache(lab, monkeypatch):
     monkeypatch.setattr(cluster_view, "fetch_url", fetch)
     lab.set_status("node1", "active", peers={"node3": {"sees": False, "error": "refused"}})
     output = read_status(lab)
-    assert "node1 cannot reach node3 either" in output
-    assert "node3 is running, but its Apache is not." in output
+    assert_names(lab.fetch_view()["nodes"][2]["reason"], "node1", "node3")
+    assert "`active-passive shell node3 -- systemctl status 'apache2*'`" in output
     assert "lab on" not in output
 
 
@@ -176,20 +185,24 @@ def test_node_that_only_its_peers_reach_is_not_taken_for_powered_off(lab):
     lab.set_status("node1", "active", peers={"node3": {"sees": True}})
     wait_for_updates(lab)
     output = read_status(lab)
-    assert "firewall between this computer and node3" in output
+    (step,) = list_next_steps(lab)
+    assert_names(step, "node3")
+    assert "`" not in step  # No command repairs the network of this computer.
     assert "lab on" not in output
     assert "--without" not in output
 
 
 def test_failover_in_progress_needs_no_repair(cluster):
     cluster.set_status("node1", "passive", codes={"reason": {"code": "waits_for_votes"}})
-    assert "A failover is in progress" in read_status(cluster)
+    (step,) = list_next_steps(cluster)
+    assert_names(step, "`active-passive watch`")
 
 
 def test_failed_updates_get_command_to_repeat_them(cluster):
     codes = {"updates": {"code": "updates_failed"}}
     cluster.set_status("node2", "passive", updates="some text", codes=codes)
-    assert "on node2, start the updates again: `active-passive patch`" in read_status(cluster)
+    (step,) = list_next_steps(cluster)
+    assert_names(step, "node2", "`active-passive patch`")
 
 
 def test_stopped_agent_gets_command_to_start_it(cluster):
@@ -199,16 +212,16 @@ def test_stopped_agent_gets_command_to_start_it(cluster):
 
 def test_network_partition_is_named_once_per_pair_of_nodes(cluster):
     cut_all_off(cluster)
-    output = read_status(cluster)
-    assert output.count("between node1 and node2") == 1
-    assert "Check the firewalls and routes" in output
+    (step,) = list_next_steps(cluster)
+    nodes = re.findall(r"node\d", step)
+    assert nodes == ["node1", "node2", "node1", "node3", "node2", "node3"]
+    assert_names(step, "`active-passive check`")
 
 
 @pytest.mark.usefixtures("node3_down")
 def test_updates_that_wait_for_a_node_name_how_to_start_or_skip_it(lab):
     wait_for_updates(lab)
     output = read_status(lab)
-    assert "updates are waiting for node3" in output
     assert "`active-passive lab on node3`" in output
     assert "`active-passive patch --without node3`" in output
 
@@ -216,9 +229,10 @@ def test_updates_that_wait_for_a_node_name_how_to_start_or_skip_it(lab):
 @pytest.mark.usefixtures("node3_down")
 def test_updates_that_wait_for_the_last_node_name_how_to_start_or_skip_it(lab):
     """The other nodes have finished, so their status says nothing about updates."""
-    serve_release(lab, patch_requested_at=int(time.time()) - 60)
+    requested_at = int(time.time()) - 60
+    serve_release(lab, patch_requested_at=requested_at)
     output = read_status(lab)
-    assert re.search(r"updates that started at \S+ are waiting for node3", output)
+    assert_names(output, format_utc(requested_at))
     assert "`active-passive lab on node3`" in output
     assert "`active-passive patch off`" in output
 
@@ -227,7 +241,7 @@ def test_updates_that_wait_for_the_last_node_name_how_to_start_or_skip_it(lab):
 def test_updates_do_not_wait_for_a_skipped_node(cluster):
     wait_for_updates(cluster)
     serve_release(cluster, patch_requested_at=int(time.time()) - 60, patch_skipped_node="node3")
-    assert "waiting for node3" not in read_status(cluster)
+    assert "`active-passive patch" not in read_status(cluster)
 
 
 @pytest.mark.parametrize(("age_seconds", "is_dry_run"), [(86_400, False), (60, True)])
@@ -235,7 +249,7 @@ def test_updates_do_not_wait_for_a_skipped_node(cluster):
 def test_old_updates_and_dry_runs_wait_for_no_node(cluster, age_seconds, is_dry_run):
     requested_at = int(time.time()) - age_seconds
     serve_release(cluster, patch_requested_at=requested_at, patch_list_only=is_dry_run)
-    assert "updates" not in read_status(cluster)
+    assert "`active-passive patch" not in read_status(cluster)
 
 
 @pytest.mark.parametrize(
@@ -248,23 +262,22 @@ def test_invalid_release_on_web_site_does_not_affect_status(cluster, body):
     assert cluster.run_status().exit_code == 0
 
 
-def test_open_port_comes_with_manual_section_on_checking_responses(cluster):
-    forward_tcp(cluster)
-    pattern = r'To have the service\'s responses checked too, see "(.+?)" in (\S+)\.'
-    heading, page = re.search(pattern, read_status(cluster)).groups()
+@pytest.mark.wording
+def test_tip_on_checking_responses_quotes_heading_of_manual():
+    heading, page = re.search(r'"(.+?)".* (docs/\S+\.md)', HUNG_SERVICE_TIP).groups()
     assert f"# {heading}\n" in (CHECKOUT_DIR / page).read_text()
 
 
 def test_tip_on_checking_responses_never_precedes_a_problem(cluster):
-    assert "Tip:" not in read_status(cluster)  # An HTTP response is checked.
+    assert HUNG_SERVICE_TIP not in read_status(cluster)  # An HTTP response is checked.
     forward_tcp(cluster)
     cluster.set_status("node2", "passive", warning="some warning")
     output = read_status(cluster)
-    assert output.index("some warning") < output.index("Detect a hung service")
+    assert output.index("some warning") < output.index(HUNG_SERVICE_TIP)
     cluster.set_status("node2", "passive", codes={"reason": {"code": "leaving"}})
     output = read_status(cluster)
-    assert "What to do" in output
-    assert "Detect a hung service" not in output
+    assert list_next_steps(cluster)
+    assert HUNG_SERVICE_TIP not in output
 
 
 FAILED_MONITOR = {"code": "service_failed", "unit": "monitor.service"}
@@ -285,15 +298,15 @@ def test_hint_for_failed_service_leads_to_all_failed_units(cluster, name, role, 
     assert output.index("systemctl --failed") < output.index("journalctl -u monitor.service")
 
 
-def test_outage_says_clients_are_not_served_and_omits_failover_time(cluster):
+def test_outage_replaces_failover_time_in_summary(cluster):
     cluster.set_status("node2", "passive", worst_case_failover_seconds=12.8)
+    assert names(read_status(cluster), 12.8)
+    outage = "node1 is active, but the service was stopped"
+    cluster.set_status("node1", "active", outage=outage)
+    assert cluster.fetch_view()["verdict"] == "unserved"
     output = read_status(cluster)
-    assert "A failover takes at most" in output
-    assert "not served" not in output
-    cluster.set_status("node1", "active", outage="node1 is active, but the service was stopped")
-    output = read_status(cluster)
-    assert "Clients are not served. node1 is active, but the service was stopped" in output
-    assert "A failover takes at most" not in output
+    assert outage in output
+    assert not names(output, 12.8)
 
 
 def test_failed_application_version_in_lab_suggests_lab_up(lab):

@@ -1,5 +1,7 @@
 """Test the `watch` command against fake nodes on loopback addresses."""
 
+import pytest
+
 from deploy.cli.status import watch_command
 from deploy.status.cluster_view import (
     ClusterView,
@@ -38,6 +40,7 @@ def hand_over_to_node2(cluster):
     cluster.balancer.pages["/status.json"] = serve_in_turn(*served)
 
 
+@pytest.mark.wording
 def test_watch_command_prints_one_line_per_change_when_piped(cluster):
     hand_over_to_node2(cluster)
     result = cluster.run(watch_command, "--seconds", "4")
