@@ -44,6 +44,7 @@ def test_template_lists_every_key_of_the_service_table(tmp_path):
     assert [key for key in SERVICE_EXAMPLES if not getattr(service, key)] == []
 
 
+@pytest.mark.wording
 def test_table_of_settings_is_up_to_date():
     is_current = read_document("docs/settings.md") == render_settings()
     assert is_current, "Run `python -m tests.docs.commands`."

@@ -48,6 +48,7 @@ def test_command_reference_has_same_order_as_help():
     assert re.findall(r"^\| \[`(\S+)`\]", reference, re.MULTILINE) == listed_names
 
 
+@pytest.mark.wording
 def test_command_reference_is_up_to_date():
     is_current = REFERENCE.read_text(encoding="utf-8") == render_reference()
     assert is_current, "docs/commands.md is outdated: run `python -m tests.docs.commands`"

@@ -27,6 +27,7 @@ def extract_labels(svg):
     return labels
 
 
+@pytest.mark.wording
 def test_screenshot_of_watch_command_is_up_to_date():
     committed = extract_labels(watch.PICTURE.read_text(encoding="utf-8"))
     current = extract_labels(watch.render_picture())

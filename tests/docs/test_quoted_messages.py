@@ -56,17 +56,20 @@ def assert_messages_exist(messages):
     assert [part for message in messages for part in find_unknown_fragments(message)] == []
 
 
+@pytest.mark.wording
 def test_messages_quoted_in_runbook_appear_in_source():
     spans = set(INLINE_CODE.findall(read_document("docs/operate.md"))) - OPERATING_SYSTEM_MESSAGES
     assert_messages_exist([span for span in spans if " " in span and not COMMAND.match(span)])
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize("name", ["docs/disk.md", "docs/releases.md", "docs/secrets.md"])
 def test_messages_in_troubleshooting_tables_appear_in_source(name):
     rows = "".join(MESSAGE_TABLE.findall(read_document(name))).splitlines()
     assert_messages_exist([span for row in rows for span in INLINE_CODE.findall(row.split("|")[1])])
 
 
+@pytest.mark.wording
 def test_message_checker_ignores_example_values_and_rejects_other_wording():
     assert find_unknown_fragments("node2 has a newer release than node1") == []
     assert find_unknown_fragments("node2 has a later release") == ["has a later release"]
