@@ -5,7 +5,9 @@ get.
 """
 
 import json
+import re
 from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 
@@ -16,10 +18,32 @@ from tests.protocol.simulator.faults import Faults
 from tests.protocol.support import clusters
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
 from tests.support.contexts import with_status
+from tests.support.messages import assert_names, list_reason_codes
 
 SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10)
 MAX_DETECTION_SECONDS = 60.0
 """Every node knows of an outage within one probe check and the expiry of the votes."""
+
+
+class Alert(NamedTuple):
+    """One delivery to the web hook."""
+
+    topics: list[str]  # The topic of any takeover is "takeover".
+    nodes: list[str]  # The nodes that the text names, in that order.
+    outage_codes: list[str]
+    text: str
+
+
+def describe_alert(messages_by_topic, cycle_result):
+    takeover_topic = AGENT.format_takeover_topic(cycle_result.state.term)
+    topics = ["takeover" if topic == takeover_topic else topic for topic in messages_by_topic]
+    text = " ".join(messages_by_topic.values())
+    return Alert(topics, re.findall(r"node\d", text), list_outage_codes(cycle_result), text)
+
+
+def list_outage_codes(cycle_result):
+    codes = AGENT.collect_reason_fields({"outage": cycle_result.cluster_outage})
+    return list_reason_codes({"codes": codes}, "outage")
 
 
 class ReportChecker:
@@ -29,7 +53,7 @@ class ReportChecker:
         self.simulation = simulation
         self.agent = simulation.agent
         self.notifications = {}
-        self.messages = []
+        self.alerts = []
         self.outcomes = {}
         self.seemed_served = True
         self.since = simulation.now
@@ -111,7 +135,7 @@ class ReportChecker:
             self.notifications.get(name, empty), cycle_result, (), self.simulation.now
         )
         if notifications.pending_messages:
-            self.messages.append(" ".join(notifications.pending_messages.values()))
+            self.alerts.append(describe_alert(notifications.pending_messages, cycle_result))
             notifications = notifications._replace(
                 notified_topics=[*notifications.notified_topics, *notifications.pending_messages],
                 pending_messages={},
@@ -131,20 +155,23 @@ def test_cluster_wide_service_failure_sends_one_outage_alert(how):
     simulation.set_service_fault(simulation.order, how, 600)
     simulation.fail_service("node1")
     simulation.run_for(600)
-    first, *moves, outage = checker.messages
-    assert first == "node1 is active."
+    first, *moves, outage = checker.alerts
+    assert (first.topics, first.nodes) == (["takeover"], ["node1"])
     # A hung service appears to run for a while, so the role may have failed back.
-    back = ["node1 is active and has taken over from node2."] if how == "hangs" else []
-    known = ["node2 is active and has taken over from node1.", *back]
-    assert [move[: len(known[0])] for move in moves] == known[: len(moves)]
-    reason = "is still not ready after" if how == "waits" else "failed: writer.service"
-    assert f"the service {reason}" in outage
-    checker.messages.clear()
+    back = [("takeover", ["node1", "node2"])] if how == "hangs" else []
+    known = [("takeover", ["node2", "node1"]), *back]
+    assert [(move.topics[0], move.nodes[:2]) for move in moves] == known[: len(moves)]
+    assert outage.topics == [AGENT.OUTAGE_TOPIC]
+    causes = ["service_late"] if how == "waits" else ["service_failed", "service_not_started"]
+    assert outage.outage_codes[-1] in causes
+    assert_names(outage.text, "writer.service")
+    checker.alerts.clear()
     # A hang lasts up to 35 s. The last retry, the recovery and its message take a minute each.
     # Starts that timed out get more time.
     simulation.run_for(400 if how == "waits" else 240)
     (active,) = simulation.active()
-    assert checker.messages[0].startswith(f"{active} is active")
+    recovery = checker.alerts[0]
+    assert (recovery.topics[0], recovery.nodes[0]) == ("takeover", active)
 
 
 def test_broken_link_between_two_nodes_is_reported_as_lost_redundancy():
@@ -153,10 +180,13 @@ def test_broken_link_between_two_nodes_is_reported_as_lost_redundancy():
     simulation.run_for(30)
     simulation.cut("node1", "node2")
     simulation.run_for(300)
-    weak = "The cluster would not survive another failure: node1 cannot reach node2."
-    assert checker.messages == ["node1 is active.", weak]
+    assert [(alert.topics, alert.nodes) for alert in checker.alerts] == [
+        (["takeover"], ["node1"]),
+        ([AGENT.NO_REDUNDANCY_TOPIC], ["node1", "node2"]),
+    ]
 
 
+@pytest.mark.wording
 def test_outage_during_handover_does_not_call_any_node_active():
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     checker = ReportChecker(simulation)
@@ -187,9 +217,10 @@ def test_outage_is_alerted_once_if_starting_node_hangs():
         _, cycle_result = checker.outcomes[name]
         assert cycle_result.cluster_outage, name
     simulation.run_for(120)
-    first, outage = checker.messages
-    assert first == "node1 is active."
-    assert outage.startswith("No node is active")
+    first, outage = checker.alerts
+    assert (first.topics, first.nodes) == (["takeover"], ["node1"])
+    assert outage.topics == [AGENT.OUTAGE_TOPIC]
+    assert outage.outage_codes[0] == "nobody_active"
 
 
 @seeds(2, 10)

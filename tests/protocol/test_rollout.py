@@ -11,6 +11,7 @@ from tests.protocol.support.rollouts import (
     OUTAGE_SECONDS,
     make_rollout_cluster,
 )
+from tests.support.messages import names
 
 __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
@@ -64,7 +65,7 @@ def test_new_version_may_migrate_data_for_minutes_on_first_start(seed, make_roll
         simulation.rollout_log
     )
     assert simulation.active_history() == ["node1", "node2", "node1"], simulation.rollout_log
-    assert any("first start, which may take 10 minutes" in due for due in simulation.due_messages)
+    assert any(names(due, 10) for due in simulation.due_messages)  # The limit is in minutes.
 
 
 @seeds(1, 10)
@@ -77,7 +78,7 @@ def test_rollout_waits_for_running_timer_job(seed, make_rollout_cluster):
     simulation.publish_all(2, "two")
     simulation.run_for(1790)
     assert simulation.active_history() == ["node1"], simulation.rollout_log
-    assert any("when the job backup.service has finished" in due for due in simulation.due_messages)
+    assert any("backup.service" in due for due in simulation.due_messages)
     simulation.run_for(600)
     assert simulation.installed_versions() == ["two"] * len(simulation.order), (
         simulation.rollout_log

@@ -153,8 +153,8 @@ def test_agents_update_first_if_published_together_with_application(text, have, 
     assert upgraded.active() == ["node1"]
 
 
-@pytest.mark.parametrize(("text", "reason"), [("two", ""), ("bad", "the service did not start")])
-def test_old_agent_reads_application_state_written_by_new_agent(text, reason, upgraded):
+@pytest.mark.parametrize(("text", "has_failed"), [("two", False), ("bad", True)])
+def test_old_agent_reads_application_state_written_by_new_agent(text, has_failed, upgraded):
     for node in upgraded.nodes.values():
         node.build = NEW_BUILD
         upgraded.kill_agent(node.name)
@@ -165,9 +165,9 @@ def test_old_agent_reads_application_state_written_by_new_agent(text, reason, up
     old = load_released_agent(COMMIT)
     path = upgraded.paths["node2"].application_state
     known = get_fields(get(old, "read_json")(path, get(old, "VersionHere")))
-    assert known["runs"] == ("" if reason else known["version"])
-    assert known["why"].startswith(reason)
-    assert bool(known["why"]) == bool(reason)
+    assert known["runs"] == ("" if has_failed else known["version"])
+    assert known["why"] == (json.loads(path.read_text())["why"] or "")
+    assert bool(known["why"]) == has_failed
 
 
 def test_upgraded_agent_does_not_retry_failed_version(upgraded):

@@ -10,6 +10,7 @@ from tests.protocol.support.clusters import AGENT
 from tests.protocol.support.patching import is_fully_patched
 from tests.protocol.support.releases import NEW_BUILD, make_release, publish
 from tests.protocol.support.rollouts import RolloutCluster, make_rollout_cluster
+from tests.support.messages import assert_names
 
 __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
@@ -98,17 +99,17 @@ class SetupHangs(RolloutCluster):
 
 
 @pytest.mark.parametrize(
-    ("kind", "outage_seconds", "expected_reason"),
+    ("kind", "outage_seconds", "facts"),
     [
-        (ServiceExits, 15, "writer.service failed or exited"),
-        (NoUnitEnabled, 1, "the new version has not enabled any systemd unit in active.target"),
-        (StartCrashesVm, 25, AGENT.CanaryProblem.DEMOTED_TWICE),
-        (SetupBlocksNetwork, 1, None),
-        (SetupHangs, 1, "setup.sh did not finish within 60 minutes"),
+        (ServiceExits, 15, ["writer.service"]),
+        (NoUnitEnabled, 1, ["active.target"]),
+        (StartCrashesVm, 25, []),
+        (SetupBlocksNetwork, 1, []),
+        (SetupHangs, 1, ["setup.sh", 60]),
     ],
 )
 def test_silently_failing_version_stays_on_one_node(
-    kind, outage_seconds, expected_reason, make_rollout_cluster
+    kind, outage_seconds, facts, make_rollout_cluster
 ):
     pace = {"look_seconds": 20} if kind is SetupHangs else {}
     simulation = make_rollout_cluster(1, kind=kind, **pace)
@@ -118,12 +119,13 @@ def test_silently_failing_version_stays_on_one_node(
     assert simulation.active() == ["node1"]
     assert simulation.longest_outage_seconds < outage_seconds
     if kind is not SetupBlocksNetwork:  # An isolated node2 never learns of the failure.
-        assert get_failure_reason(simulation) == expected_reason
+        assert_names(get_failure_reason(simulation), *facts)
     if kind is ServiceExits:  # `status` names the unit whose journal to read.
         reason = simulation.contexts["node2"].problems.unhealthy_reason
         assert reason.code == "application_failed"
         assert reason.fields["unit"] == "writer.service"
     if kind is StartCrashesVm:
+        assert get_failure_reason(simulation) == AGENT.CanaryProblem.DEMOTED_TWICE
         assert simulation.kills == 2
     simulation.heal()
     simulation.publish_all(3, "one")  # The documented way to roll back.
@@ -188,7 +190,7 @@ def test_failed_installer_aborts_rollout_even_if_network_is_flaky(make_rollout_c
         simulation.run_for(25)
         simulation.heal()
     simulation.run_for(10)
-    assert get_failure_reason(simulation) == "setup.sh failed (exit code 100)"
+    assert_names(get_failure_reason(simulation), "setup.sh", 100)
 
 
 class SetupHangsOnNode3(RolloutCluster):
