@@ -13,6 +13,7 @@ from typing import Any
 
 from agent.config.settings import Delivery
 from deploy import PROJECT_NAME, CommandError
+from deploy.cluster.compat_0_6 import DEFAULT_REGION_UNTIL_0_6
 from deploy.cluster.nodes_info import NodesInfo
 from deploy.cluster.settings import Settings, list_settings
 from deploy.release.publish import CACHED_RELEASE_FILE, PENDING_PUBLICATION_FILE, SITE_DIR_NAME
@@ -29,9 +30,6 @@ from deploy.util.files import (
 )
 
 LOCK_FILE_NAME = ".lock"
-
-LEGACY_REGION = "westeurope"
-"""The default region of clusters whose state directory predates the `region` file."""
 
 
 class StateDir:
@@ -112,7 +110,7 @@ class StateDir:
         if not self.key_file.exists():
             return None
         if not self.region_file.exists():
-            return LEGACY_REGION
+            return DEFAULT_REGION_UNTIL_0_6
         return read_text_file(self.region_file).strip()
 
     def write_region(self, region: str) -> None:

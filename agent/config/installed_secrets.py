@@ -39,17 +39,3 @@ def read_setup_checksums(paths: Paths, version: str) -> str:
     if secrets_version and version.endswith(secrets_version.strip()):
         return checksums
     return ""
-
-
-def has_outdated_secrets(paths: Paths) -> bool:
-    """Return whether the application needs secrets that are missing or from another version.
-
-    An older agent installs an application without its secrets. `setup.version` names the version of
-    the application's files, and `secrets.version` that of the installed secrets.
-    """
-    if not has_secrets(read_optional_text(paths.setup_checksums) or ""):
-        return False
-    secrets_version = read_optional_text(paths.config_dir / "secrets.version")
-    setup_version = read_optional_text(paths.config_dir / "setup.version")
-    # Files that cloud-init installed at first boot have no `setup.version` to compare with.
-    return secrets_version is None or setup_version not in (None, secrets_version)

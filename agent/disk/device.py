@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 
 from agent.disk.filesystem import run_disk_command
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.reservation import DiskError
 
-MOUNT_POINT = "/srv/active"
 # In the lab's containers, a directory that all nodes share replaces the device.
 LAB_DISK_DIR = "/var/lib/lab-disk"
 DISK_RUNTIME_DIR = Path("/run/bootstrap")

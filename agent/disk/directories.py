@@ -20,7 +20,7 @@ from agent.disk.declarations import (
     read_declarations,
     update_declarations,
 )
-from agent.disk.device import MOUNT_POINT, is_disk_taken
+from agent.disk.device import is_disk_taken
 from agent.disk.filesystem import DISK_CHECK_FLAG_PATH, run_disk_command
 from agent.disk.holders import (
     Holder,
@@ -30,6 +30,7 @@ from agent.disk.holders import (
 )
 from agent.disk.local_copies import expose_local_copy
 from agent.disk.mounts import is_bound, read_mounts
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.reservation import DiskError
 from agent.disk.service_units import (
     SYSTEMCTL_TIMEOUT_SECONDS,

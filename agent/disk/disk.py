@@ -38,7 +38,6 @@ from agent.disk.device import (
     DISK_RUNTIME_DIR,
     DISK_TIMEOUT_SECONDS,
     LAB_DISK_DIR,
-    MOUNT_POINT,
     check_disk_readable,
     is_lab_container,
     print_disk_file,
@@ -68,6 +67,7 @@ from agent.disk.owners import (
     resolve_owner_names,
     warn_about_owner_mismatches,
 )
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.procedures import (
     add_directories,
     adopt_directory,

@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.disk.declarations import STORE_NAME
-from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR, MOUNT_POINT
+from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
 from agent.disk.filesystem import run_disk_command
+from agent.disk.path_rules import MOUNT_POINT
 
 UMOUNT_FAILED = 32  # This is an exit code of umount.
 

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.device import MOUNT_POINT, read_disk_file
+from agent.disk.device import read_disk_file
 from agent.disk.findings import DiskFinding, PromotionFailure
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.store import get_stored_path, read_store
 
 MAX_SCANNED_FILES = 1000  # This many files are looked at in each bound directory.

@@ -3,10 +3,11 @@
 import re
 from pathlib import PurePath, PurePosixPath
 
+MOUNT_POINT = "/srv/active"
 DIRECTORY_PATTERN = re.compile(r"(/[A-Za-z0-9_.+-]+)+")
 # A directory may not be one of these, contain one, or be inside one.
 RESERVED_TREES = (
-    "/srv/active",
+    MOUNT_POINT,
     "/boot",
     "/dev",
     "/etc/bootstrap",

@@ -24,7 +24,7 @@ from agent.disk.declarations import (
     update_declarations,
     validate_directory,
 )
-from agent.disk.device import DISK_RUNTIME_DIR, MOUNT_POINT, is_disk_taken
+from agent.disk.device import DISK_RUNTIME_DIR, is_disk_taken
 from agent.disk.directories import (
     copy_to_disk,
     copy_tree,
@@ -40,6 +40,7 @@ from agent.disk.filesystem import run_disk_command
 from agent.disk.holders import find_directory_users
 from agent.disk.local_copies import expose_local_copy
 from agent.disk.mounts import is_bound, try_unmount
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.service_units import (
     DISK_UNIT_LINK,
     call_systemctl,

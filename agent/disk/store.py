@@ -23,8 +23,9 @@ from agent.disk.declarations import (
     read_declarations,
     replace_file,
 )
-from agent.disk.device import MOUNT_POINT, list_disk_directory, read_disk_file, read_identity_value
+from agent.disk.device import list_disk_directory, read_disk_file, read_identity_value
 from agent.disk.filesystem import run_disk_command
+from agent.disk.path_rules import MOUNT_POINT
 
 STORE_DIR = Path(MOUNT_POINT, STORE_NAME)
 SHARED_PREFIX = ".shared-"

@@ -9,11 +9,12 @@ from pathlib import Path
 
 from agent.disk.covers import is_covered, mount_cover, unmount_cover
 from agent.disk.declarations import DISK_COMMAND, read_declarations
-from agent.disk.device import DISK_TIMEOUT_SECONDS, MOUNT_POINT, RELEASING_PATH, is_lab_container
+from agent.disk.device import DISK_TIMEOUT_SECONDS, RELEASING_PATH, is_lab_container
 from agent.disk.filesystem import run_disk_command
 from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.holders import describe_holders, find_device_users, find_directory_users
 from agent.disk.mounts import find_top_mount, list_disk_binds, try_unmount
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.reservation import DiskError
 from agent.disk.service_units import kill_service, stop_units_alone
 

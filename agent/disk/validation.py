@@ -15,7 +15,6 @@ from agent.disk.declarations import (
     validate_directory,
 )
 from agent.disk.device import (
-    MOUNT_POINT,
     is_disk_directory,
     is_disk_taken,
     list_disk_directory,
@@ -24,6 +23,7 @@ from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.holders import describe_holders, find_hidden_copy_holders
 from agent.disk.mounts import is_bound
 from agent.disk.owners import find_owner_mismatches, read_file_owners
+from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.service_units import DISK_UNIT_NAME, query_units
 from agent.disk.store import (
     STORE_DIR,

@@ -11,14 +11,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.application.setup_result import find_setup_problem
-from agent.config.installed_secrets import has_outdated_secrets
+from agent.disk.path_rules import MOUNT_POINT
+from agent.features.compat_0_8 import has_outdated_secrets
 from agent.features.periodic_check import PeriodicCheck
 from agent.service.records import enabled_units, known_units
 from agent.service.unit_settings import read_unit_settings
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 
-UNCHECKED_DIRECTORIES = ("/srv/active", "/run", "/tmp", "/var/tmp")  # noqa: S108
+UNCHECKED_DIRECTORIES = (MOUNT_POINT, "/run", "/tmp", "/var/tmp")  # noqa: S108
 """Files in these directories appear only on the active node, or are hidden from the agent."""
 
 CREDENTIAL_STORES = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")

@@ -12,8 +12,14 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from agent.installer.description import InstallError
-from agent.installer.tools import RECORDS_DIR, call_tool, load_record, save_record
-from agent.util.files import hash_file, sync_directory
+from agent.installer.tools import (
+    RECORDS_DIR,
+    call_tool,
+    create_records_dir,
+    load_record,
+    save_record,
+)
+from agent.util.files import EXECUTABLE_PREFIXES, hash_file, sync_directory
 
 FILES_RECORD = "files.json"
 
@@ -44,7 +50,7 @@ def write_like_original(path: Path, content: bytes) -> None:
             status = path.stat()
             os.fchown(file.fileno(), status.st_uid, status.st_gid)
             mode = stat.S_IMODE(status.st_mode)
-        if content.startswith((b"#!", b"\x7fELF")):
+        if content.startswith(EXECUTABLE_PREFIXES):
             mode |= (mode & 0o444) >> 2  # Whoever may read the program may run it.
         os.fchmod(file.fileno(), mode)
         file.write(content)
@@ -54,7 +60,7 @@ def write_like_original(path: Path, content: bytes) -> None:
 def install_files(root: Path, contents: Mapping[str, bytes]) -> None:
     """Write files by their absolute paths, and record them. Raises `InstallError` or `OSError`."""
     record = load_record(root, FILES_RECORD)
-    save_record(root, FILES_RECORD, record)  # This creates the private directory of the originals.
+    create_records_dir(root)  # It keeps the originals private.
     digests = {target: hashlib.sha256(content).hexdigest() for target, content in contents.items()}
     for target, digest in digests.items():
         path = root / target.lstrip("/")

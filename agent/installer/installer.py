@@ -127,6 +127,7 @@ def install_service(service: NodeService) -> None:
         bind_directory(directory)
     update_apache(service)
     unit_files = render_unit_files(units, service, Path(CHECK_PROGRAM_NAME).read_bytes())
+    # The guards stay in the drop-ins until the units are enabled, and generator.sh takes over.
     install_files(ROOT, unit_files | guards)
     enable_units(units, has_check=bool(service.check))
     install_files(ROOT, unit_files)

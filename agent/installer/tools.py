@@ -31,8 +31,13 @@ def load_record(root: Path, name: str) -> dict[str, Any]:
         raise InstallError(f"{path} is damaged; restore or delete that file") from None
 
 
-def save_record(root: Path, name: str, record: dict[str, Any]) -> None:
-    """Replace a record, so that it survives a power cut."""
+def create_records_dir(root: Path) -> Path:
+    """Return the directory of the records, which only root can enter."""
     directory = root / RECORDS_DIR
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_atomic(directory / name, json.dumps(record), sync=True)
+    return directory
+
+
+def save_record(root: Path, name: str, record: dict[str, Any]) -> None:
+    """Replace a record, so that it survives a power cut."""
+    write_atomic(create_records_dir(root) / name, json.dumps(record), sync=True)

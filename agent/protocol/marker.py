@@ -48,7 +48,7 @@ class Grant(NamedTuple):
     request_ms: Annotated[int, "stamp"]
     promise_seconds: Annotated[float, "promise_seconds"]
     remaining_seconds: Annotated[float, "left_seconds"]  # This is only for display.
-    term: Annotated[int | None, "term"] = None  # Older agents send no term.
+    term: Annotated[int | None, "term"] = None  # Agent 0.2.0 may send no term.
 
 
 class Marker(NamedTuple):

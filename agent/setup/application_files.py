@@ -13,7 +13,7 @@ from agent.config.decryption import decrypt_bytes
 from agent.config.keys import read_keys
 from agent.setup.programs import TOOL_TIMEOUT_SECONDS, run_program
 from agent.setup.state import SetupError, SetupPaths, read_checksums, read_version
-from agent.util.files import hash_file, write_atomic
+from agent.util.files import EXECUTABLE_PREFIXES, hash_file, write_atomic
 from agent.util.http_types import RequestError
 
 
@@ -41,7 +41,7 @@ def store_download(paths: SetupPaths, name: str, digest: str) -> None:
         )
     # As in the first-boot document, only programs are executable: systemd warns about executable
     # unit files.
-    is_program = content.startswith((b"#!", b"\x7fELF"))
+    is_program = content.startswith(EXECUTABLE_PREFIXES)
     write_atomic(paths.files_dir / name, content, mode=0o755 if is_program else 0o644)
 
 

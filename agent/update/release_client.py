@@ -31,6 +31,7 @@ from agent.config.release import (
     parse_release,
     parse_unverified_generation,
 )
+from agent.update.compat_0_1 import adopt_first_signers
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS, run_command
 from agent.util.containment import contain
 from agent.util.files import (
@@ -271,13 +272,13 @@ class ReleaseClient(NamedTuple):
         `allowed_signers` file, which cloud-init writes at first boot and which each accepted
         release overwrites.
         """
+        if (first_signers := adopt_first_signers(self.paths, latest_json, current)) is not None:
+            return first_signers
         signers = ""
         if os.path.lexists(self.paths.allowed_signers):
             signers = read_required_text(
                 self.paths.allowed_signers, "The file must list the trusted signing keys."
             )
-        elif not current:  # A node from before signed releases trusts the first one it sees.
-            return parse_release(latest_json).allowed_signers
         if not current:
             # No release is stored yet, so only the file can say whom to trust.
             return signers

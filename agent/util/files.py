@@ -10,6 +10,8 @@ from pathlib import Path
 
 from agent import ConfigError
 
+EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")  # A script or a compiled program begins like this.
+
 
 def read_required_text(path: Path, hint: str) -> str:
     """Return the text of a file, or raise a `ConfigError` whose message ends with `hint`."""

@@ -3,13 +3,13 @@
 import json
 import logging
 import os
-import re
 import sys
 from typing import TextIO
 
 from agent.util.files import open_regular_file, read_optional_text, try_write_atomic
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
+from agent.util.reason import remove_durations
 
 
 def log_to_journal(message: str, *, warning: bool = False) -> None:
@@ -32,8 +32,7 @@ def log_role(
     if role != last_role:
         logging.warning("Role changed from %s to %s", last_role, role)
         try_write_atomic(paths.last_logged_role, json.dumps(role))
-    # A countdown such as "30 s" changes in every cycle, so it is left out of the comparison.
-    stable_text = re.sub(r"\d+ s\b", "", line)
+    stable_text = remove_durations(line)
     if force or role != last_role or stable_text != read_optional_text(paths.last_journal_line):
         log_to_journal(line, warning=warning or role != last_role)
         try_write_atomic(paths.last_journal_line, stable_text)

@@ -1,8 +1,11 @@
 """Explain a state or a decision with a message for people and a code for programs."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Optional
+
+DURATION_PATTERN = re.compile(r"\b\d+ ?s(?:ec(?:onds?)?)?\b")
 
 
 @dataclass(frozen=True, init=False)
@@ -56,6 +59,11 @@ def parse_reason(message: str | None) -> Reason | None:
 def format_reason(reason: Reason | None) -> str:
     """Return the message of a reason, or "" if there is no reason."""
     return str(reason) if reason else ""
+
+
+def remove_durations(message: str) -> str:
+    """Return a message without its durations, so that a countdown does not make it look new."""
+    return DURATION_PATTERN.sub("", message)
 
 
 def collect_reason_fields(entries: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,16 +10,15 @@ from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
 from agent.util.json_codec import json_fields, keys_to_attributes
+from deploy.azure.compat_0_4 import SKUS_UNTIL_0_4
 
 STORAGE_ACCOUNT_PATTERN = re.compile(r"storage account (cluster[0-9a-f]{16,17})")
 """Identifies the cluster's account by name, because a policy may copy tags to any resource."""
 
 NAT_GATEWAY_IP_NAME = "natGatewayPublicIp"
 
-SINGLE_ZONE_SKUS = {"storage_sku": "Standard_LRS", "gateway_sku": "Standard"}
-"""The SKUs of older clusters, whose `endpoints.json` does not record any."""
-
 ZONE_REDUNDANT_SKUS = {"storage_sku": "Standard_ZRS", "gateway_sku": "StandardV2"}
+SINGLE_ZONE_GATEWAY_SKU = "Standard"
 
 REGIONS_WITHOUT_NAT_V2 = frozenset({"indonesiacentral", "qatarcentral"})
 """The regions that have zones but no StandardV2 NAT gateway.
@@ -55,9 +54,9 @@ def resolve_immutable_settings(
     """
     values = {"storage_account": f"cluster{account_suffix}", **ZONE_REDUNDANT_SKUS}
     if region in REGIONS_WITHOUT_NAT_V2:
-        values["gateway_sku"] = SINGLE_ZONE_SKUS["gateway_sku"]
+        values["gateway_sku"] = SINGLE_ZONE_GATEWAY_SKU
     if endpoints:
-        values.update(SINGLE_ZONE_SKUS)
+        values.update(SKUS_UNTIL_0_4)
         values.update(endpoints)
 
     matches = map(STORAGE_ACCOUNT_PATTERN.fullmatch, sorted(existing))

@@ -53,8 +53,9 @@ from deploy.release.publish import (
 )
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.application_support import validate_agents_support_application
-from deploy.status.cluster_view import fetch_cluster_view, list_unsupported_settings
+from deploy.status.cluster_view import fetch_cluster_view
+from deploy.status.compat_0_5 import list_unsupported_settings
+from deploy.status.compat_0_8 import validate_agents_support_application
 from deploy.status.fetch import load_cluster_endpoints
 
 PLACEHOLDER_KEY = "0" * 64

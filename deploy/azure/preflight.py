@@ -7,6 +7,7 @@ from agent.config.release import parse_cluster_id
 from agent.config.settings import format_setting_value
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
+from deploy.azure.compat_0_1 import add_missing_group_tags
 from deploy.azure.disk import validate_disk_for_new_nodes
 from deploy.azure.inventory import (
     AzureCluster,
@@ -19,8 +20,6 @@ from deploy.azure.resources import (
     NETWORK_NAME,
     get_provisioning_state,
 )
-from deploy.cluster.ports import HTTP_PORT
-from deploy.cluster.settings import Settings
 from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint
 
 
@@ -121,14 +120,7 @@ def get_cluster_wide_settings(
     cluster: AzureCluster, group_tags: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the deployed settings on which all nodes agree, keyed by resource group tag name."""
-    # A group without these tags predates the settings. Its nodes run one election cycle per period,
-    # and use the default pause and port.
-    settings = {
-        "look-seconds": str(group_tags.get("period-seconds")),
-        "pause-seconds": str(Settings.pause_seconds),
-        "cluster-port": str(HTTP_PORT),
-        **group_tags,
-    }
+    settings = add_missing_group_tags(group_tags)
     if cluster.latest_release:
         # A release can change the timing without updating the tags.
         timing = cluster.latest_release.release.settings.base_timing

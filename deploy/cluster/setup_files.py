@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Any
 
 from agent.installer.description import CHECK_PROGRAM_NAME, INSTALLER_NAME
+from agent.util.files import EXECUTABLE_PREFIXES
 from deploy import CommandError
 from deploy.util.files import UTF16_BOMS, expand_user_path
 
@@ -25,7 +26,6 @@ CHECKSUM_FILE_NAME = "setup.sha256"
 
 FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
 MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/download.py has the same limit.
-EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")
 
 
 def read_setup_files(paths: Iterable[str], *, has_script: bool = True) -> dict[str, bytes]:

@@ -26,6 +26,7 @@ from deploy.status.cluster_view import (
     format_name_list,
     format_release_refusal,
 )
+from deploy.status.compat_0_2 import get_version_and_build
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS
 from deploy.status.hints import (
     APPLICATION_FAILURE_CODES,
@@ -326,13 +327,7 @@ def _render_node_cells(node: NodeView, *, is_served: bool) -> list[Text]:
     """Return the cells of a node's row in the status table, matching `STATUS_COLUMNS`."""
     style = ROLE_STYLES[node.role]
     role = "ACTIVE" if node.role == "active" else node.role
-    if node.build:
-        version = node.version or "-"
-        build = node.build
-    else:
-        # The oldest agents have no version, and send their build hash in its place.
-        version = "-"
-        build = node.version or "-"
+    version, build = get_version_and_build(node)
     return [
         Text.assemble((node.node, style), f"\nzone {node.zone}"),
         Text(f"{node.public_ip}\n{node.private_ip}"),

@@ -62,8 +62,8 @@ from deploy.release.edit import (
     build_agent,
     build_first_release,
     build_next_release,
-    describe_release_changes,
     drop_expired_directives,
+    find_release_changes,
     set_agent_and_addresses,
 )
 from deploy.release.publish import (
@@ -280,8 +280,8 @@ def publish_lab_release(lab: Lab) -> Release:
     )
     if previous:
         current = drop_expired_directives(previous.release, now)
-        for change in describe_release_changes(current, release):
-            if change.partition(":")[0] in list_shared_settings(Delivery.AT_ONCE):
+        for name, change in find_release_changes(current, release).items():
+            if name in list_shared_settings(Delivery.AT_ONCE):
                 console.print(f"Changing a setting on all nodes at once: {change}")
             else:
                 console.print(f"Rolling out a change to one node at a time: {change}")

@@ -1,11 +1,14 @@
 """Follow the installation of an application version in the lab, and report it for `lab up`."""
 
-import re
 import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from deploy.operations.rollout_progress import describe_hidden_changes, describe_missing_directories
+from deploy.operations.rollout_progress import (
+    ProgressLog,
+    describe_hidden_changes,
+    describe_missing_directories,
+)
 from deploy.status.cluster_view import ClusterView, Verdict, format_name_list
 from deploy.status.hints import (
     APPLICATION_FAILURE_CODES,
@@ -88,22 +91,16 @@ def follow_rollout(
     views: Iterable[ClusterView], version: str | None, echo: Callable[[str], None]
 ) -> ClusterView:
     """Print each node's progress until the rollout succeeds or fails, and return the last view."""
-    started_at = time.monotonic()
-    last_progress_at = started_at
-    last_messages: dict[str, str] = {}
+    progress = ProgressLog(echo)
+    last_progress_at = time.monotonic()
     hidden_changes = None
     for view in views:
         now = time.monotonic()
-        messages = {node.node: describe_node_progress(node, version) for node in view.nodes}
-        messages["action needed"] = describe_missing_directories(view)
-        for name, message in messages.items():
-            without_durations = re.sub("[0-9]+ s", "", message)
-            if message and last_messages.get(name) != without_durations:
-                echo(f"{now - started_at:6.1f} s  {name}: {message}")
-                last_messages[name] = without_durations
         for node in view.nodes:
+            progress.report(node.node, describe_node_progress(node, version))
             if node.application == version:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
+        progress.report("action needed", describe_missing_directories(view))
         if is_rollout_complete(view, version):
             break
         grace_seconds = choose_grace_seconds(view, version)

@@ -56,13 +56,13 @@ from deploy.release.publish import SITE_DIR_NAME, DirectorySite, fetch_and_cache
 from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.application_support import validate_agents_support_application
 from deploy.status.cluster_view import (
     ClusterView,
     fetch_cluster_view,
     find_lagging_nodes,
-    list_unsupported_settings,
 )
+from deploy.status.compat_0_5 import list_unsupported_settings
+from deploy.status.compat_0_8 import validate_agents_support_application
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from deploy.util.environment import get_program_command

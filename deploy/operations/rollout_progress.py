@@ -1,10 +1,11 @@
 """Follow the rollout of a new application version, and print its progress for `publish`."""
 
-import re
 import time
+from collections.abc import Callable
 
 from agent.config.release import Application, Release
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
+from agent.util.reason import remove_durations
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import SHELL_COMMAND
@@ -16,13 +17,28 @@ MAX_OUTAGE_SECONDS = 60.0
 ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
 
 
+class ProgressLog:
+    """Prints what each node is doing, with the time since the rollout began."""
+
+    def __init__(self, echo: Callable[[str], None]) -> None:
+        self.echo = echo
+        self.started_at = time.monotonic()
+        self.last_messages: dict[str, str] = {}
+
+    def report(self, name: str, message: str) -> None:
+        """Print a message, unless it is empty or repeats the last one apart from durations."""
+        stable_text = remove_durations(message)
+        if message and self.last_messages.get(name) != stable_text:
+            self.echo(f"{time.monotonic() - self.started_at:6.1f} s  {name}: {message}")
+            self.last_messages[name] = stable_text
+
+
 class RolloutMonitor:
     """Tracks the rollout of an application version through the status that the nodes report."""
 
     def __init__(self, session: ClusterSession) -> None:
         self.session = session
-        self.started_at = time.monotonic()
-        self.last_messages: dict[str, str] = {}
+        self.progress = ProgressLog(session.echo)
         self.is_on_all_nodes = False
         self.has_printed_hidden_changes = False
         # This stays None if the load balancer cannot be reached from this computer.
@@ -50,19 +66,19 @@ class RolloutMonitor:
         if is_served:
             self.last_served_at = time.monotonic()
         elif self.last_served_at is not None:
-            self.print_progress("clients", view.summary.rstrip("."))
+            self.progress.report("clients", view.summary.rstrip("."))
         self.is_on_all_nodes = True
         for node in view.nodes:
             if not node.is_reachable:
                 continue
             if node.application == version:
-                self.print_progress(node.node, f"application version {version} is installed")
+                self.progress.report(node.node, f"application version {version} is installed")
                 self.print_hidden_changes(node)
                 continue
-            self.print_progress(node.node, node.application_due or "")
+            self.progress.report(node.node, node.application_due or "")
             if not node.drained:
                 self.is_on_all_nodes = False
-        self.print_progress("action needed", describe_missing_directories(view))
+        self.progress.report("action needed", describe_missing_directories(view))
         return self.is_on_all_nodes and (is_served or self.last_served_at is None)
 
     def print_hidden_changes(self, node: NodeView) -> None:
@@ -70,13 +86,6 @@ class RolloutMonitor:
         if not self.has_printed_hidden_changes and (message := describe_hidden_changes(node)):
             self.session.echo(message)
             self.has_printed_hidden_changes = True
-
-    def print_progress(self, name: str, message: str) -> None:
-        """Print a node's progress message, unless it repeats the last one apart from durations."""
-        without_durations = re.sub("[0-9]+ s", "", message)
-        if message and self.last_messages.get(name) != without_durations:
-            self.session.echo(f"{time.monotonic() - self.started_at:6.1f} s  {name}: {message}")
-        self.last_messages[name] = without_durations
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether a node rejected the new version or agent, or a long outage followed it."""
@@ -88,14 +97,14 @@ class RolloutMonitor:
         for node in view.nodes:
             if has_refused_release(node, release):
                 refusal = node.release.refused if node.release else ""
-                self.print_progress(
+                self.progress.report(
                     node.node,
                     "the application cannot be updated because the node rejected the release or"
                     f" its agent ({refusal})",
                 )
                 return True
             if node.node not in lagging_nodes and has_version_failed(node, release.application):
-                self.print_progress(node.node, node.application_due or "")
+                self.progress.report(node.node, node.application_due or "")
                 return True
         return False
 

@@ -561,21 +561,26 @@ def set_signers(release: Release, keys: list[str], identity: str = "") -> Releas
 # ---- Descriptions for the operator
 
 
-def describe_release_changes(before: Release | None, after: Release) -> list[str]:
-    """Return a "name: old -> new" line for each difference between two releases.
+def find_release_changes(before: Release | None, after: Release) -> dict[str, str]:
+    """Return a "name: old -> new" line for each difference between two releases, by name.
 
     If `before` is None, return a "name: value" line for everything that is set.
     """
     previous = describe_release(before) if before else {}
-    lines = []
+    lines = {}
     for name, value in describe_release(after).items():
         if value == previous.get(name, UNSET_LABEL):
             continue
         if name in previous:
-            lines.append(f"{name}: {previous[name]} -> {value}")
+            lines[name] = f"{name}: {previous[name]} -> {value}"
         else:
-            lines.append(f"{name}: {value}")
+            lines[name] = f"{name}: {value}"
     return lines
+
+
+def describe_release_changes(before: Release | None, after: Release) -> list[str]:
+    """Return a line for each difference between two releases."""
+    return list(find_release_changes(before, after).values())
 
 
 def describe_release(release: Release) -> dict[str, str]:

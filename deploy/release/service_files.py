@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+from agent.disk.path_rules import MOUNT_POINT
 from agent.installer.units import UNIT_DIR
 from agent.update.render_files import render_node_files
 from deploy import CommandError
@@ -22,7 +23,6 @@ SKIPPED_NAMES = (".git", "__pycache__")
 MAX_FILE_STEM_CHARS = 80
 UNIX_ZIP_SYSTEM = 3
 
-SHARED_DISK_MOUNT_POINT = "/srv/active"
 TEMPORARY_TREES = ("/dev", "/proc", "/run", "/sys", "/tmp")  # noqa: S108
 HEALTH_CHECKS_DIR = "/etc/bootstrap/health.d"
 CLUSTER_TREES = (
@@ -158,7 +158,7 @@ class ServiceFiles:
 
     def validate_target(self, target: PurePosixPath) -> None:
         """Raise `CommandError` if a file at this path would be hidden, be lost, or do harm."""
-        for directory in (*self.service.directories, SHARED_DISK_MOUNT_POINT):
+        for directory in (*self.service.directories, MOUNT_POINT):
             if target.is_relative_to(directory):
                 raise CommandError(
                     f"{target} is inside {directory}, so the shared disk would hide it. Choose a"

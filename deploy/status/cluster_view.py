@@ -6,7 +6,6 @@ it. A node counts as active only if its status is fresh and its probe agrees.
 
 import csv
 import itertools
-import re
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,9 +16,7 @@ from http import HTTPStatus
 from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
-from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.util.json_codec import from_json
-from deploy.release.edit import APPLICATION_SETTINGS
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import (
     FETCH_TIMEOUT_SECONDS,
@@ -42,10 +39,6 @@ from deploy.status.port_probe import PortProbe, is_untestable_port
 
 AZURE_PROBE_SOURCE_IP = "168.63.129.16"
 """The source of Azure's health probes. A firewall that drops it does not affect our requests."""
-MIN_VERSION_FOR_TIMING = (0, 4)
-"""The first agent version that accepts new timing settings and installs system updates."""
-MIN_VERSION_FOR_APPLICATION = (0, 6)
-"""The first agent version that installs the operator's application from a release."""
 
 
 class Verdict(str, Enum):
@@ -492,33 +485,6 @@ def format_release_refusal(node: NodeView) -> str:
     if node.release is None:
         return ""
     return node.release.refused + format_hint(node.get_reason_fields("refused"), node.node)
-
-
-def find_nodes_with_older_agent(
-    view: ClusterView, min_version: tuple[int, int] = MIN_VERSION_FOR_TIMING
-) -> list[str]:
-    """Return the names of the reachable nodes whose agent is older than `min_version`."""
-    return [
-        node.node
-        for node in view.nodes
-        if node.is_reachable and is_version_older(node.version, min_version)
-    ]
-
-
-def list_unsupported_settings(view: ClusterView) -> tuple[str, ...]:
-    """Return the names of the settings that the oldest running agent would reject or ignore."""
-    names: list[str] = []
-    if find_nodes_with_older_agent(view, MIN_VERSION_FOR_TIMING):
-        names.extend(BASE_TIMING_SETTINGS)
-    if find_nodes_with_older_agent(view, MIN_VERSION_FOR_APPLICATION):
-        names.extend(APPLICATION_SETTINGS)
-    return tuple(names)
-
-
-def is_version_older(version: str | None, min_version: tuple[int, int]) -> bool:
-    """Return whether an agent version is below `min_version`. A missing version counts as older."""
-    match = re.fullmatch(r"(\d+)\.(\d+)\.\d+", version or "")
-    return match is None or (int(match[1]), int(match[2])) < min_version
 
 
 def describe_view_changes(before: ClusterView | None, after: ClusterView) -> list[str]:

@@ -19,7 +19,8 @@ from agent.protocol.marker import (
 )
 from agent.util.json_codec import from_json, json_fields
 from deploy import CommandError
-from deploy.status.cluster_view import fetch_cluster_view, format_name_list, is_version_older
+from deploy.status.agent_versions import is_version_older
+from deploy.status.cluster_view import fetch_cluster_view, format_name_list
 from deploy.status.fetch import PARSE_ERRORS, ClusterEndpoints, fetch_url
 from deploy.util.environment import get_program_command
 

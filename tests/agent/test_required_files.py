@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.installed_secrets import SECRET_NAMES_FILE, has_outdated_secrets
+from agent.config.installed_secrets import SECRET_NAMES_FILE
+from agent.features.compat_0_8 import has_outdated_secrets
 from agent.features.required_files import find_missing_files
 from agent.util.paths import Paths
 from tests.agent.support.fake_systemd import write_program

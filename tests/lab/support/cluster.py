@@ -74,7 +74,7 @@ def run_cli(*args, code=0, checkout=CHECKOUT):
     return run_and_check([sys.executable, "-m", "deploy", *args], code, checkout)
 
 
-def run_and_check(command, code=0, checkout=CHECKOUT):
+def run_and_check(command, code=0, checkout=CHECKOUT, timeout_seconds=COMMAND_TIMEOUT_SECONDS):
     """Run a command, assert its exit code, and return its stdout and stderr."""
     result = subprocess.run(
         command,
@@ -83,7 +83,7 @@ def run_and_check(command, code=0, checkout=CHECKOUT):
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=COMMAND_TIMEOUT_SECONDS,
+        timeout=timeout_seconds,
         check=False,
     )
     assert result.returncode == code, f"{' '.join(command)}: {result.returncode}: {result.stdout}"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from deploy.cluster.settings import load_settings
 from deploy.lab import LAB_STATE_DIR
-from tests.lab.support.cluster import CHECKOUT, BootedLab, boot_lock
+from tests.lab.support.cluster import CHECKOUT, BootedLab, boot_lock, run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS
 
 SERVICES_DIR = Path(__file__).parents[1] / "services"
@@ -44,10 +44,8 @@ def start_command(*args, checkout=CHECKOUT):
 
 def run_slow_command(*args, code=0, checkout=CHECKOUT):
     """Run a command that may wait for a rollout, assert its exit code, and return its output."""
-    with start_command(*args, checkout=checkout) as process:
-        output = process.stdout.read()
+    output = run_and_check([sys.executable, "-m", "deploy", *args], code, checkout, ROLLOUT_SECONDS)
     print(output, flush=True)
-    assert process.returncode == code, output
     return output
 
 

@@ -1,4 +1,4 @@
-"""Checks that the agents on the nodes can install an application, before it is published."""
+"""Refuse to publish an application that agents up to 0.8.0 would install wrongly."""
 
 from hashlib import sha256
 
@@ -6,7 +6,8 @@ from deploy import CommandError
 from deploy.cluster.service import SERVICE_TABLE
 from deploy.cluster.settings import Settings
 from deploy.release.edit import build_agent
-from deploy.status.cluster_view import ClusterView, find_nodes_with_older_agent
+from deploy.status.agent_versions import find_nodes_with_older_agent
+from deploy.status.cluster_view import ClusterView
 from deploy.util.environment import get_program_command
 
 MIN_AGENT_VERSION = (0, 9)

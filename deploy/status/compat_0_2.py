@@ -1,0 +1,10 @@
+"""Read the status of agents up to 0.2.0, which identify their build under the key `version`."""
+
+from deploy.status.node_view import NodeView
+
+
+def get_version_and_build(node: NodeView) -> tuple[str, str]:
+    """Return the version and the build of a node's agent, with "-" for what it does not report."""
+    if node.build:
+        return node.version or "-", node.build
+    return "-", node.version or "-"
