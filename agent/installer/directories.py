@@ -15,6 +15,7 @@ DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
 DISK_EXIT_REFUSED = 2
 OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/disk/owners.py writes these.
 TYPO_SIMILARITY = 0.8
+STATE_ROOT = Path("/var/lib")
 
 
 def has_shared_disk() -> bool:
@@ -32,15 +33,42 @@ def read_disk_ids() -> dict[str, dict[str, int]]:
     return disk_ids
 
 
+def list_unshared_directories(parent: Path, shared: Collection[str]) -> list[Path]:
+    """Return the directories in `parent` that belong to a service's user, and are not shared."""
+    return [
+        path
+        for path in sorted(parent.glob("*"))
+        if path.is_dir()
+        and path.lstat().st_uid != 0
+        and not any(Path(name).is_relative_to(path) for name in shared)
+    ]
+
+
 def find_intended_directory(missing: Path, shared: Collection[str]) -> Path | None:
     """Return a service's unshared directory whose name is nearly that of a missing one, or None."""
-    names = [
-        path.name
-        for path in missing.parent.glob("*")
-        if path.is_dir() and path.lstat().st_uid != 0 and str(path) not in shared
-    ]
+    names = [path.name for path in list_unshared_directories(missing.parent, shared)]
     matches = get_close_matches(missing.name.lower(), names, n=1, cutoff=TYPO_SIMILARITY)
     return missing.with_name(matches[0]) if matches else None
+
+
+def find_unshared_state_directory(
+    state_root: Path, units: ServiceUnits, shared: Collection[str]
+) -> Path | None:
+    """Return the directory that a package has made for one of its servers, unless it is shared.
+
+    Debian names it after the server or its user, as in /var/lib/postgresql and /var/lib/mysql.
+    """
+    for unit in units.all:
+        if unit["Id"] not in units.servers or unit["FragmentPath"].startswith(UNIT_DIR):
+            continue
+        names = {re.split(r"[-@.]", unit["Id"])[0], unit.get("User")}
+        # The server's data may be in another place, such as /var/spool/postfix.
+        if any(names.intersection(Path(name).parts) and Path(name).exists() for name in shared):
+            continue
+        for path in list_unshared_directories(state_root, shared):
+            if path.name in names:
+                return path
+    return None
 
 
 def create_missing_directories(service: NodeService, units: ServiceUnits) -> None:
@@ -48,8 +76,10 @@ def create_missing_directories(service: NodeService, units: ServiceUnits) -> Non
     for directory in service.directories:
         if Path(directory).exists():
             continue
-        # After a typo, an empty directory would be shared, and a failover would lose the data.
-        if intended := find_intended_directory(Path(directory), service.directories):
+        # After a slip, an empty directory would be shared, and a failover would lose the data.
+        similar = find_intended_directory(Path(directory), service.directories)
+        intended = similar or find_unshared_state_directory(STATE_ROOT, units, service.directories)
+        if intended:
             raise InstallError(
                 f"{directory} does not exist, but {intended} does; correct `directories`, or list"
                 " both"

@@ -13,6 +13,7 @@ import zipfile
 from pathlib import Path
 
 from agent.installer.accounts import align_account_ids, record_new_accounts
+from agent.installer.boot_links import keep_new_servers_disabled
 from agent.installer.description import (
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
@@ -42,10 +43,13 @@ from agent.installer.units import (
     load_service_units,
     render_unit_files,
 )
-from agent.util.files import write_atomic
+from agent.util.files import read_optional_text, write_atomic
 
 ROOT = Path("/")
 PROBLEM_PATH = Path("/etc/bootstrap", PROBLEM_FILE_NAME)
+LOADER_CONF_PATH = Path("/etc/bootstrap/loader.conf")
+# The agent's parser is of no use here, because it would reject the settings of a newer agent.
+START_SECONDS_PATTERN = re.compile(r"^start_seconds *= *(\d+)", re.MULTILINE)
 
 
 def validate_node(service: NodeService) -> None:
@@ -112,7 +116,8 @@ def install_service(service: NodeService) -> None:
     call_tool("systemctl", "daemon-reload")
     operator_files = read_operator_files(service)
     with record_new_accounts(ROOT):
-        install_packages(ROOT, service.packages)
+        with keep_new_servers_disabled(ROOT):
+            install_packages(ROOT, service.packages)
         install_files(ROOT, operator_files)
         # The script may write a file that an earlier version had in `files`.
         withdraw_other_files(ROOT, {*operator_files, *guards, *CHECK_PATHS})
@@ -135,10 +140,22 @@ def install_service(service: NodeService) -> None:
     call_tool("systemctl", "daemon-reload")
 
 
+def read_service_description() -> NodeService:
+    """Return the content of service.json, with the `start_seconds` that applies to the check.
+
+    A cluster keeps that setting if a later cluster.toml leaves it out. And a node may get a new
+    value only after this installation. So the larger of the two values counts.
+    """
+    service = NodeService(**json.loads(Path(DESCRIPTION_NAME).read_bytes()))
+    match = START_SECONDS_PATTERN.search(read_optional_text(LOADER_CONF_PATH) or "")
+    node_seconds = int(match[1]) if match else 0
+    return service._replace(start_seconds=max(service.start_seconds, node_seconds))
+
+
 def main() -> None:
     """Install the service, and leave the reason for a failure where the agent publishes it."""
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    service = NodeService(**json.loads(Path(DESCRIPTION_NAME).read_bytes()))
+    service = read_service_description()
     try:
         install_service(service)
     except (InstallError, OSError, subprocess.TimeoutExpired) as error:

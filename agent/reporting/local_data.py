@@ -202,16 +202,21 @@ def format_local_data_advice(paths: Paths, found: dict[Path, str]) -> Iterator[s
         yield 'For a running cluster, see "Add the disk to an existing cluster" in docs/disk.md.'
 
 
-def advise_on_local_data(paths: Paths, seconds: float = LOCAL_DATA_SEARCH_SECONDS) -> list[str]:
-    """Return the lines of advice, which are none on a passive node or if all data is shared."""
+def prepare_local_data_search(paths: Paths, seconds: float) -> LocalDataSearch | None:
+    """Return a search for the service's data, or None if the service does not run on this node."""
     try:
         started_at = paths.start_allowed_flag.stat().st_mtime
     except FileNotFoundError:
-        return []
+        return None
     pids = read_service_pids(paths)
-    if not pids:
+    return LocalDataSearch(paths, pids, started_at, seconds) if pids else None
+
+
+def advise_on_local_data(paths: Paths, seconds: float = LOCAL_DATA_SEARCH_SECONDS) -> list[str]:
+    """Return the lines of advice, which are none on a passive node or if all data is shared."""
+    search = prepare_local_data_search(paths, seconds)
+    if not search:
         return []
-    search = LocalDataSearch(paths, pids, started_at, seconds)
     found = search.run()
     lines = list(format_local_data_advice(paths, found)) if found else []
     if search.is_overdue():

@@ -26,7 +26,7 @@ from deploy.status.cluster_view import (
     format_name_list,
     format_release_refusal,
 )
-from deploy.status.compat_0_2 import get_version_and_build
+from deploy.status.compat_0_1 import get_version_and_build
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS
 from deploy.status.hints import (
     APPLICATION_FAILURE_CODES,

@@ -81,7 +81,7 @@ class NodeView(NamedTuple):
     pause_seconds: Annotated[float | None, "pause_seconds"] = None
     # Whether the node has a clock that keeps running while the hypervisor pauses the VM.
     host_clock: Annotated[bool | None, "host_clock"] = None
-    # The agent's version. The oldest agents send their build hash here.
+    # The agent's version. Agent 0.1.0 sends its build hash here.
     version: Annotated[str | None, "version"] = None
     build: Annotated[str | None, "generation"] = None  # The agent's hash.
     reachable: Annotated[list[str] | None, "reachable"] = None

@@ -1,5 +1,6 @@
 """A `[service]` table through the life of a cluster: changes, stops by hand, and conversion."""
 
+import json
 import shutil
 import time
 
@@ -7,7 +8,9 @@ import pytest
 
 from agent.installer.accounts import derive_id
 from deploy.lab import LAB_STATE_DIR
-from tests.lab.support.cluster import CHECKOUT, repeat_in_background, run_cli, run_lab
+from deploy.lab.rootfs import get_host_codename
+from tests.lab.prepare import DATABASE_SERVERS
+from tests.lab.support.cluster import CHECKOUT, boot_lock, repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import DISK, SLOW_SECONDS, run_script, succeeds, switch_over
 from tests.lab.support.joining import is_active, join_machines, run_on_node
 from tests.lab.support.marks import with_no_lab
@@ -20,6 +23,7 @@ from tests.lab.support.service_lab import (
 )
 from tests.lab.support.upgrades import extract_release_with_lab
 from tests.lab.test_applications import Client
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.long
 
@@ -190,3 +194,35 @@ def test_joined_machines_install_the_same_table(tmp_path, monkeypatch):
     lab.store("node1", "first")
     run_slow_command("switchover", "--to=node2", f"--cluster={state}", key)
     assert lab.load("node2") == {"first"}
+
+
+@with_no_lab
+def test_wrong_directory_is_refused_and_unlisted_server_never_starts(tmp_path):
+    lab = copy_service("mariadb", tmp_path, get_host_codename())
+    lab.edit('["mariadb-server"]', json.dumps(DATABASE_SERVERS))
+    lab.edit("/var/lib/mysql", "/var/lib/mariadb")
+    with boot_lock():
+        output = run_slow_command("lab", "up", f"--config={lab.config}", code=1)
+    assert_names(output, "/var/lib/mariadb", "/var/lib/mysql")
+    lab.edit("/var/lib/mariadb", "/var/lib/mysql")
+    with lab.run():
+        lab.store("node1", "first")
+        lab.power_off("node1")
+        assert lab.load(lab.wait_until_active("node2", "node3")) == {"first"}
+        lab.power_on("node1")
+        assert not succeeds(lab, "node1", "systemctl is-active redis-server postgresql")
+
+
+@with_no_lab
+def test_service_that_ignores_its_shared_directory_causes_warning(tmp_path):
+    lab = write_notes_service(tmp_path)
+    with (tmp_path / "notes.service").open("a") as unit:
+        unit.write("StateDirectory=drafts\n")
+
+    def list_codes():
+        return [warning["code"] for warning in lab.fetch_status("node1")["warnings"]]
+
+    with lab.run():
+        lab.wait_for("the warning", lambda: "data_not_shared" in list_codes(), SLOW_SECONDS)
+        run_script(lab, "node1", "touch /var/lib/notes/first")
+        lab.wait_for("no warning", lambda: not list_codes())

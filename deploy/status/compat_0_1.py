@@ -1,4 +1,4 @@
-"""Read the status of agents up to 0.2.0, which identify their build under the key `version`."""
+"""Read the status of agent 0.1.0, which sends its build hash in place of a version."""
 
 from deploy.status.node_view import NodeView
 

@@ -1,0 +1,87 @@
+"""Test how the installer of `[service]` keeps a slip in the table from costing data."""
+
+import json
+import os
+
+import pytest
+
+from agent.installer import installer
+from agent.installer.boot_links import keep_new_servers_disabled, list_boot_links
+from agent.installer.description import DESCRIPTION_NAME, NodeService
+from agent.installer.directories import find_unshared_state_directory
+from agent.installer.units import ServiceUnits
+
+WANTS = "etc/systemd/system/multi-user.target.wants"
+
+
+def add_links(root, *names):
+    for name in names:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).symlink_to("/nowhere")
+
+
+def test_only_servers_that_packages_have_just_enabled_are_disabled(tmp_path):
+    add_links(tmp_path, f"{WANTS}/ssh.service")
+    kept = ["etc/systemd/system/redis.service", "etc/systemd/system/timers.target.wants/a.timer"]
+    with keep_new_servers_disabled(tmp_path):
+        add_links(tmp_path, f"{WANTS}/redis-server.service", "etc/rc2.d/S01slapd", *kept)
+        add_links(tmp_path, "etc/systemd/system/sockets.target.wants/beanstalkd.socket")
+    assert list_boot_links(tmp_path) == {f"{WANTS}/ssh.service"}
+    assert all((tmp_path / name).is_symlink() for name in (*kept, "etc/rc2.d/K01slapd"))
+
+
+def test_server_that_was_enabled_between_two_installations_stays_enabled(tmp_path):
+    with keep_new_servers_disabled(tmp_path):
+        pass
+    add_links(tmp_path, f"{WANTS}/exporter.service")
+    with keep_new_servers_disabled(tmp_path):
+        pass
+    assert list_boot_links(tmp_path) == {f"{WANTS}/exporter.service"}
+
+
+def test_server_is_disabled_after_power_cut_during_its_installation(tmp_path):
+    interrupted = keep_new_servers_disabled(tmp_path)
+    interrupted.__enter__()
+    add_links(tmp_path, f"{WANTS}/redis-server.service")
+    with keep_new_servers_disabled(tmp_path):
+        pass
+    assert list_boot_links(tmp_path) == set()
+
+
+@pytest.mark.parametrize(
+    ("unit", "user", "shared", "forgotten"),
+    [
+        ("/lib/mariadb.service", "mysql", ["lib/mariadb"], "mysql"),
+        ("/lib/postgresql@17-main.service", "", ["lib/pgsql"], "postgresql"),
+        ("/lib/mariadb.service", "mysql", ["lib/redis", "srv/db"], "mysql"),
+        ("/lib/mariadb.service", "mysql", ["lib/mysql", "srv/uploads"], None),
+        ("/lib/postgresql.service", "", ["lib/postgresql/17/main", "srv/uploads"], None),
+        ("/lib/postfix.service", "", ["spool/postfix", "srv/mail"], None),
+        ("/lib/nginx.service", "", ["srv/www"], None),
+        ("/etc/systemd/system/backup.service", "mysql", ["srv/backups"], None),
+    ],
+)
+def test_data_directory_of_packaged_server_is_recognized(tmp_path, unit, user, shared, forgotten):
+    for name in ("lib/mysql", "lib/postgresql", "lib/postfix", "lib/redis", "spool/postfix"):
+        (tmp_path / name).mkdir(parents=True)
+        os.chown(tmp_path / name, os.getuid() or 104, -1)
+    properties = {"Id": unit.rpartition("/")[2], "FragmentPath": unit, "Type": "simple"}
+    units = ServiceUnits([properties | {"User": user}], [], [])
+    directories = [str(tmp_path / name) for name in shared]
+    found = find_unshared_state_directory(tmp_path / "lib", units, directories)
+    assert found == (forgotten and tmp_path / "lib" / forgotten)
+
+
+@pytest.mark.parametrize(
+    ("in_file", "on_node", "expected"),
+    [(60, "start_seconds = 300\n", 300), (300, "start_seconds = 90\n", 300), (20, "", 20)],
+)
+def test_check_may_start_for_as_long_as_file_or_cluster_allows(
+    tmp_path, monkeypatch, in_file, on_node, expected
+):
+    description = dict.fromkeys(NodeService._fields) | {"start_seconds": in_file}
+    (tmp_path / DESCRIPTION_NAME).write_text(json.dumps(description))
+    (tmp_path / "loader.conf").write_text(f"[loader]\n{on_node}")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(installer, "LOADER_CONF_PATH", tmp_path / "loader.conf")
+    assert installer.read_service_description().start_seconds == expected
