@@ -125,6 +125,14 @@ def format_journal_command(view: ClusterView, name: str) -> str:
     return f"{get_program_command()} {arguments}"
 
 
+def describe_node_failure(node: NodeView, version: str | None) -> str | None:
+    """Return why a node does not run `version`, as far as it says."""
+    # A node whose first setup has failed would otherwise only say that it waits for its turn.
+    if node.setup and has_local_failure(node) and not has_failed_version(node, version):
+        return node.setup
+    return node.application_due or node.setup
+
+
 def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:
     """Yield the lines that say why a rollout did not succeed, and what to do next."""
     nodes_by_message: dict[str, list[str]] = {}
@@ -133,7 +141,7 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
         reason = node.get_reason_fields("application_due")
         if has_failed_version(node, version) or has_local_failure(node):
             failed_node = reason.get("node", node.node)
-        if message := node.application_due or node.setup:
+        if message := describe_node_failure(node, version):
             nodes_by_message.setdefault(message, []).append(node.node)
     yield view.summary
     yield f"The rollout of application version {version} failed."

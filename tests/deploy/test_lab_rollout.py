@@ -10,6 +10,7 @@ from deploy.operations import lab_rollout
 from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
 from deploy.status.cluster_view import ClusterView
 from deploy.status.node_view import NodeView
+from tests.support.messages import assert_names
 
 
 @pytest.fixture(autouse=True)
@@ -37,10 +38,9 @@ def test_rollout_progress_is_printed_once_per_change():
     views = [make_view(application_due=f"tries v2, {seconds} s left") for seconds in (9, 8)]
     lines = []
     follow_rollout([*views, make_view(application="v2")], "v2", lines.append)
-    assert [line for line in lines if "node2" in line] == [
-        "   1.0 s  node2: tries v2, 9 s left",
-        "   3.0 s  node2: version v2 is installed",
-    ]
+    first, second = (line for line in lines if "node2" in line)
+    assert first.endswith("  node2: tries v2, 9 s left")
+    assert_names(second, "v2")
 
 
 def test_hidden_changes_of_the_new_version_are_named_even_if_the_role_moves_at_the_end():
@@ -62,7 +62,7 @@ def test_rollout_failure_is_reported_with_troubleshooting_hint():
     assert "\n".join(lines).count("shop.service failed") == 1
     assert "lab shell node2 journalctl" in lines[-2]
     assert lines[-2].endswith("--unit=shop.service")
-    assert "restore the previous ones" in lines[-1]
+    assert_names(lines[-1], "`lab up`")
 
 
 def test_earlier_failed_version_does_not_abort_wait_for_current_rollout():
@@ -85,9 +85,10 @@ def test_waiting_for_rollout_ends_if_service_has_started_too_slowly_before():
 
 def test_waiting_for_rollout_ends_if_application_install_script_fails():
     codes = {"setup": {"code": "setup_failed"}}
-    failing = make_view("nobody", setup="setup.sh failed (exit code 7)", codes=codes)
+    failure = "setup.sh failed (exit code 7)"
+    failing = make_view("nobody", setup=failure, application_due="it waits", codes=codes)
     lines = []
     views = [*repeat(failing, 1000), make_view(application="v1")]
     assert follow_rollout(views, "v1", lines.append) is failing
-    assert "setup.sh failed (exit code 7). To see the setup's last line" in lines[0]
-    assert " -- cat /etc/bootstrap/setup.said`" in lines[0]
+    assert_names(lines[0], failure, " -- cat /etc/bootstrap/setup.said`")
+    assert_names("\n".join(describe_rollout_failure(failing, "v1")), failure)

@@ -15,6 +15,7 @@ PLACEHOLDER = re.compile(
 """The example values in a quoted message: node names, paths, units, scripts and numbers."""
 
 COMMAND = re.compile(r"(?:sudo|active-passive|systemctl|journalctl|loader\.py|ss) |--|\w+ = ")
+MODULES_WITH_OLD_WORDING = ("agent/*/compat_*.py", "deploy/status/compat_0_6.py")
 OPERATING_SYSTEM_MESSAGES = {"Address already in use"}
 MESSAGE_TABLE = re.compile(r"^\| (?:Message|The log contains) \|.*\n((?:\|.*\n)+)", re.MULTILINE)
 
@@ -23,11 +24,11 @@ MESSAGE_TABLE = re.compile(r"^\| (?:Message|The log contains) \|.*\n((?:\|.*\n)+
 def collect_source_strings():
     """Return the string literals of the agent and the command, except docstrings.
 
-    The compatibility modules are left out, because they hold the wording of older versions.
+    The modules that hold the wording of older versions are left out.
     """
     strings = []
     for path in [*CHECKOUT.glob("agent/**/*.py"), *CHECKOUT.glob("deploy/**/*.py")]:
-        if path.name.startswith("compat_"):
+        if any(map(path.match, MODULES_WITH_OLD_WORDING)):
             continue
         nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
