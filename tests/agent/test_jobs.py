@@ -83,7 +83,7 @@ def test_repeating_timer_without_next_time_causes_warning(timer, job, remedy):
 def test_check_recommends_calendar_timer_for_long_interval(world, timer, is_advised):
     world.join_unit(TIMER)
     world.systemd.properties = {TIMER: timer}
-    assert ("Use OnCalendar= instead" in world.run("check").journal) == is_advised
+    assert ("OnCalendar=" in world.run("check").journal) == is_advised
 
 
 def test_job_counts_as_succeeded_only_after_a_clean_run_in_this_term():

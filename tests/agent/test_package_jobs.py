@@ -1,6 +1,7 @@
 """Tests for the advice of `loader.py check` on the jobs of packages. They use the real dpkg."""
 
 import gzip
+import re
 import shutil
 import time
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.agent.support import loader
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.skipif(not shutil.which("dpkg-query"), reason="needs dpkg")
 
@@ -46,20 +48,20 @@ def enable(paths, unit, target="timers.target"):
 
 
 def list_findings(paths):
-    lines = loader.describe_package_jobs(paths)
-    return [line.split()[1] for line in lines if line.startswith("Warning: ")]
+    """Return the timer or cron file that each warning names."""
+    advice = (loader.PACKAGE_TIMER_ADVICE, loader.PACKAGE_CRON_ADVICE)
+    warnings = [line for line in loader.describe_package_jobs(paths) if line not in advice]
+    return [re.search(r"/etc/\S+|\S+\.timer", line)[0] for line in warnings]
 
 
 def test_jobs_of_added_package_are_listed_with_advice_until_they_are_tied(paths):
     timer_file = "/lib/systemd/system/poll.timer"
     install_package(paths, "poller", {"/etc/cron.d/poller": CRON_LINE, timer_file: ""})
     enable(paths, "poll.timer")
-    assert [*loader.describe_package_jobs(paths)] == [
-        "Warning: poll.timer of the package poller runs on passive nodes too.",
-        loader.PACKAGE_TIMER_ADVICE,
-        "Warning: /etc/cron.d/poller of the package poller runs on passive nodes too.",
-        loader.PACKAGE_CRON_ADVICE,
-    ]
+    timer, timer_advice, cron_file, cron_advice = loader.describe_package_jobs(paths)
+    assert_names(timer, "poll.timer", " poller")
+    assert_names(cron_file, "/etc/cron.d/poller", " poller")
+    assert (timer_advice, cron_advice) == (loader.PACKAGE_TIMER_ADVICE, loader.PACKAGE_CRON_ADVICE)
     enable(paths, "poll.timer", "active.target")
     guarded = CRON_LINE.replace("poll", "systemctl is-active --quiet active.target && poll")
     Path(paths.root, "etc/cron.d/poller").write_text(guarded)

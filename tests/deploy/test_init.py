@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from deploy import CommandError
 from deploy.operations.init import EXAMPLES_DIR, NewFile, create_new_files, list_examples
 from deploy.root_command import root_command
+from tests.support.messages import raises_naming
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +29,7 @@ def run(*arguments):
 @pytest.mark.usefixtures("home")
 @pytest.mark.parametrize("example", list_examples())
 def test_copied_example_is_complete(example):
-    assert "Read README.md" in run("init", example)
+    assert run("init", example).count("README.md") == 2  # It is created, and recommended.
     assert Path("README.md").read_bytes() == (EXAMPLES_DIR / example / "README.md").read_bytes()
     assert "node1" in run("plan")
 
@@ -36,7 +37,7 @@ def test_copied_example_is_complete(example):
 @pytest.mark.usefixtures("home")
 def test_starter_file_asks_for_units_and_works_once_they_are_filled_in():
     run("init")
-    with pytest.raises(CommandError, match="Add a line like units = "):
+    with raises_naming(CommandError, "cluster.toml", "[service]", ' = ["'):
         run("plan")
     config = Path("cluster.toml")
     text = re.sub(r"(?m)^#(?=\w+ = )", "", config.read_text())
@@ -46,7 +47,7 @@ def test_starter_file_asks_for_units_and_works_once_they_are_filled_in():
 
 
 def test_each_copy_gets_its_own_private_secret(tmp_path, monkeypatch):
-    assert "db-password holds a new random password" in run("init", "mariadb")
+    assert run("init", "mariadb").count("db-password") == 2  # It is created, and explained.
     first = Path("db-password").absolute()
     monkeypatch.chdir(tmp_path)
     run("init", "mariadb")
@@ -60,14 +61,14 @@ def test_each_copy_gets_its_own_private_secret(tmp_path, monkeypatch):
 )
 def test_existing_file_is_kept_and_nothing_is_written(project, arguments, name):
     Path(name).write_text("mine")
-    with pytest.raises(CommandError, match=f"already contains {name}, so nothing was written"):
+    with raises_naming(CommandError, name, "`init`"):
         run("init", *arguments)
     assert {path.name: path.read_text() for path in project.iterdir()} == {name: "mine"}
 
 
 def test_dangling_link_counts_as_existing_file():
     Path("cluster.toml").symlink_to("elsewhere")
-    with pytest.raises(CommandError, match="already contains"):
+    with raises_naming(CommandError, "cluster.toml", "`init`"):
         run("init")
 
 
@@ -79,5 +80,5 @@ def test_failed_write_leaves_no_partial_copy(project):
 
 @pytest.mark.parametrize("name", ["maria", "parts", "..", ""])
 def test_unknown_example_is_refused_with_the_list_of_examples(name):
-    with pytest.raises(CommandError, match=r"Choose one of .*mariadb, postgresql"):
+    with raises_naming(CommandError, repr(name), "mariadb, postgresql"):
         run("init", name)

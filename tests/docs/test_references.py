@@ -69,6 +69,7 @@ def test_referenced_section_numbers_exist():
     assert broken == []
 
 
+@pytest.mark.wording
 def test_sections_that_messages_quote_exist():
     sources = [*CHECKOUT.glob("agent/**/*.py"), *CHECKOUT.glob("deploy/**/*.py")]
     references = {match for path in sources for match in QUOTED_SECTION.findall(path.read_text())}
