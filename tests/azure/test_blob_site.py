@@ -13,6 +13,7 @@ from azure.core.credentials import AzureNamedKeyCredential
 from deploy import CommandError
 from deploy.azure.blob_site import BlobSite, create_container_client
 from deploy.release.publish import find_outdated_files
+from tests.support.messages import raises_naming
 
 ACCOUNT = "devstoreaccount1"
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
@@ -97,7 +98,7 @@ def test_compare_and_swap_rejects_stale_etag(site):
     assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
     assert account.compare_and_swap("bootstrap/releases/1/release.json", b"1", None)
     assert not account.compare_and_swap("bootstrap/releases/1/release.json", b"of another", None)
-    with pytest.raises(CommandError, match="larger than 5 bytes"):
+    with raises_naming(CommandError, name, 5):
         account.read(name, 5)
 
 

@@ -5,8 +5,10 @@ import shlex
 
 import pytest
 
+from deploy.azure.error_hints import ERROR_HINTS
 from tests.azure.support.helpers import create_cluster
 from tests.azure.support.scenarios import SUBNET, add_existing_network
+from tests.support.messages import assert_names
 
 POLICIES = {
     "publicNetworkAccess": {"publicNetworkAccess": "Disabled"},
@@ -35,8 +37,8 @@ def test_plan_and_up_name_the_cause_and_their_advice_reopens_the_account(
     azure.inside = False
     output = operator.run("up", "--yes").expect_error()
     for text in (output, operator.run("plan").output):
-        assert f"is private ({name} is " in text
-        assert "private endpoint" not in text
+        assert_names(text, name, "`az storage account update ")
+        assert dict(ERROR_HINTS)["AuthorizationFailure"] not in text
         assert ("--web-site private" in text) != is_running
     azure.storage_overrides = {}  # The policy's owner grants the exemption.
     command = re.search(r"`az (storage [^`]+)`", output)[1]

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import time
 
 import pytest
@@ -20,6 +21,7 @@ from tests.azure.support.fake_azure.server import (
     TOKEN_WITH_CLAIMS,
 )
 from tests.azure.support.helpers import list_mutations, run_up
+from tests.support.messages import assert_names, raises_naming
 
 ENCODED_MFA = base64.b64encode(MFA.encode()).decode()
 EXPIRED_SESSION_SCRIPT = """cat >&2 <<'END'
@@ -68,7 +70,7 @@ def test_az_login_takes_precedence_over_managed_identity(operator):
     install_az(operator, SIGN_IN.format(token=TOKEN))
     outcome = operator.run("plan")
     assert outcome.code == 3, outcome.output
-    assert f"subscription {SUBSCRIPTION} (Free Trial), signed in with `az login`:" in outcome.output
+    assert_names(outcome.output, SUBSCRIPTION, "Free Trial", "`az login`")
     assert collect_sent_tokens(operator) == {TOKEN}
 
 
@@ -82,15 +84,22 @@ def test_managed_identity_is_used_if_azure_cli_is_not_logged_in(operator, select
     output = operator.run("plan").expect_error()
     assert collect_sent_tokens(operator) == {MANAGED_IDENTITY_TOKEN}
     assert "AuthorizationFailed" in output
+    assert_names(output, "`az role assignment create ")
+
+
+@pytest.mark.wording
+def test_missing_permission_is_attributed_to_managed_identity(operator):
+    enable_managed_identity(operator)
+    install_az(operator, "echo \"Please run 'az login' to setup account.\" >&2; exit 1")
+    operator.azure.allowed = ()
+    output = operator.run("plan").expect_error()
     assert "\nYou are signed in with managed identity of this machine, which lacks" in output
 
 
 def test_missing_sign_in_suggests_az_login(operator):
     install_az(operator, "echo \"Please run 'az login' to setup account.\" >&2; exit 1")
     output = operator.run("plan").expect_error()
-    assert output.startswith(
-        "active-passive: You are not signed in to Azure. To sign in, run `az login`, or set"
-    )
+    assert_names(output, "`az login`", "AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET")
     assert output.count("\n") == 1
 
 
@@ -100,11 +109,9 @@ def test_expired_az_session_suggests_login_command_from_az_error(operator):
     )
     output = operator.run("up", "--yes").expect_error()
     error, hint = output.splitlines()
-    assert error.startswith(
-        "active-passive: Signing in with `az login` was refused: ERROR: AADSTS70043"
-    )
+    assert_names(error, "`az login`", "ERROR: AADSTS70043")
     login = "az login --scope https://management.core.windows.net//.default"
-    assert hint == f"Run `az logout`, then `{login}`, and try again."
+    assert re.findall("`([^`]+)`", hint) == ["az logout", login]
 
 
 def test_hanging_azure_cli_times_out_with_an_error(operator, monkeypatch):
@@ -116,7 +123,7 @@ def test_hanging_azure_cli_times_out_with_an_error(operator, monkeypatch):
     monkeypatch.setenv("PATH", operator.environment["PATH"])
     monkeypatch.setattr(credentials, "AZ_TIMEOUT_SECONDS", 1)
     started_at = time.monotonic()
-    with pytest.raises(ClientAuthenticationError, match="`az login` timed out after 1 s"):
+    with raises_naming(ClientAuthenticationError, "`az login`", 1):
         AzureTarget(SUBSCRIPTION).create_credential().get_token(
             "https://management.azure.com/.default"
         )
@@ -128,10 +135,7 @@ def test_azure_plan_command_shows_signed_in_identity(operator):
     credential.tokens[("a",)] = AccessToken(make_user_token("me@example.org"), 4102444800)
     credential.source = credentials.CredentialSource("`az login`", credential)
     assert credential.description == "me@example.org (`az login`)"
-    assert (
-        "signed in with service principal the-operator (AZURE_CLIENT_ID):"
-        in operator.run("plan").output
-    )
+    assert "the-operator (AZURE_CLIENT_ID)" in operator.run("plan").output.splitlines()[0]
 
 
 def test_wrong_tenant_error_names_tenant_to_sign_in_to(operator):
@@ -142,15 +146,15 @@ def test_wrong_tenant_error_names_tenant_to_sign_in_to(operator):
 
 def test_azure_plan_command_warns_if_sign_in_lacks_mfa(operator):
     """Azure requires MFA only for changes, and not of service principals."""
-    assert "multi-factor" not in operator.run("plan").output
+    assert "insufficient_claims" not in operator.run("plan").output
     install_az(operator, SCRIPT.replace("URL", operator.azure.url))
     operator.azure.az.prompted_factors = ("pwd",)
     operator.azure.az.run(operator.azure, ["login"])
     plan = operator.run("plan")
     assert plan.code == 3
-    assert plan.output.count("Azure requires multi-factor authentication for changes") == 1
+    assert plan.output.count("insufficient_claims") == 1
     challenge = f"`az login --tenant {TENANT} --claims-challenge {ENCODED_MFA}`"
-    assert f"Run `az logout`, then {challenge}, and try again." in plan.output
+    assert_names(plan.output, "`az logout`", challenge)
     refused = operator.run("up", "--yes").expect_error()
     assert refused.count(challenge) == 2
     assert operator.azure.groups == {}

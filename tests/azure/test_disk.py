@@ -1,5 +1,7 @@
 """Tests of creating, attaching and deleting the shared disk."""
 
+from tests.support.messages import assert_names
+
 NODES = ("node1", "node2", "node3")
 
 
@@ -24,7 +26,7 @@ def test_shared_disk_is_deleted_only_on_explicit_request(operator):
     assert operator.run("plan").code == 0
     operator.azure.remove_vm("node2")
     refused = operator.run("up", "--yes")
-    assert "node2 would be created without the shared disk 'active', which node1" in refused.output
+    assert_names(refused.output, "node2", "'active'", "node1", "--disk-gib 64`")
     assert refused.code == 2
     operator.write_settings(disk_gib=64)
     assert operator.run("up", "--yes").code == 0

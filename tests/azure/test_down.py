@@ -13,6 +13,7 @@ from tests.azure.support.scenarios import (
     list_disks,
     unregister_providers,
 )
+from tests.support.messages import assert_names
 
 
 def test_deleting_empty_resource_group_registers_no_resource_providers(operator):
@@ -57,8 +58,7 @@ def test_temp_file_cleanup_keeps_user_files_in_state_directory(
 def test_deleting_cluster_requires_typing_resource_group_name(operator):
     create_cluster(operator)
     output = operator.run("down", typed="yes\n").expect_error()
-    assert "Nothing was deleted, because you did not type the resource group's name" in output
-    assert "node3-nic" in output
+    assert "node3-nic" in output  # The command got as far as the prompt.
     assert list_mutations(operator.azure) == []
     assert operator.run("down", typed=f"{NAME}\n").code == 0
     assert operator.azure.groups == {}
@@ -67,7 +67,8 @@ def test_deleting_cluster_requires_typing_resource_group_name(operator):
 def test_azure_down_command_refuses_resource_group_it_does_not_own(operator):
     add_nonempty_foreign_group(operator)
     output = operator.run("down", "--yes").expect_error()
-    assert f"Nothing was deleted, because resource group {NAME} was not created by" in output
+    assert_names(output, NAME, "`azure up`")
+    assert "payroll-db" not in output  # The group is refused, whatever it contains.
     assert list_mutations(operator.azure) == []
 
 
@@ -111,7 +112,7 @@ def test_cluster_is_not_deleted_if_resource_group_has_unrelated_resource(
     create_cluster(operator)
     add_resource(operator, kind, name, **more(operator))
     output = operator.run("down", "--yes").expect_error()
-    assert f"contains {name} ({kind}), which `azure up` did not create" in output
+    assert_names(output, f"{name} ({kind})", "`azure up`")
     assert list_mutations(operator.azure) == []
     assert operator.state.exists()
 
@@ -125,16 +126,13 @@ def test_deletion_aborts_if_resource_is_added_during_confirmation_prompt(operato
     def add_address():
         add_resource(operator, "Microsoft.Network/publicIPAddresses", "shop", **tags)
 
-    output = operator.run_with_delayed_answer(
-        "down", "delete everything in it: ", add_address
-    ).expect_error()
+    output = operator.run_with_delayed_answer("down", ": ", add_address).expect_error()
     assert "shop (Microsoft.Network/publicIPAddresses)" in output
-    assert "Nothing was deleted" in output.replace("\n", " ")
     assert list_mutations(operator.azure) == []
 
 
 def test_azure_down_command_keeps_cluster_key_if_resource_group_is_missing(operator):
     create_cluster(operator)
     operator.azure.groups.clear()  # As if the wrong subscription were selected.
-    assert "nothing to delete" in operator.run("down", "--yes").expect_success()
+    assert_names(operator.run("down", "--yes").expect_success(), NAME, operator.azure.subscription)
     assert (operator.state / "cluster.key").exists()

@@ -2,7 +2,10 @@
 
 import json
 
+import pytest
+
 from tests.deploy.support.cli import WINDOWS
+from tests.support.messages import assert_names
 
 SDK = (
     "requests azure.identity azure.mgmt.compute azure.mgmt.network azure.storage.blob"
@@ -26,10 +29,11 @@ def test_azure_commands_work_on_windows(operator):
 
 def test_unanswered_prompt_suggests_yes_option(operator):
     output = operator.run("up").expect_error()
-    assert "because standard input is closed. Add --yes" in output
+    assert_names(output.splitlines()[-1], "--yes")
     assert "Traceback" not in output
 
 
+@pytest.mark.wording
 def test_unreachable_azure_is_reported_as_network_error(operator):
     closed_url = "https://127.0.0.1:1"
     options = [

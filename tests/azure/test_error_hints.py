@@ -14,6 +14,7 @@ from tests.azure.support.fake_nodes import boot_nodes, install_ssh
 from tests.azure.support.hints import follow_hints_until_created
 from tests.azure.support.matchers import match_put
 from tests.azure.support.scenarios import IDENTITY, SUBNET, add_existing_network
+from tests.support.messages import assert_names
 
 
 def with_subscription(**state):
@@ -124,7 +125,7 @@ POLICY_ERROR_SETUPS = {
     "location NotIn": with_subscription(company_regions=("norwayeast", "francecentral")),
     "sku.name In": with_subscription(company_sizes=("Standard_M8ms", "Standard_D2s_v5")),
     "tags[stage]": with_subscription(required_tags=("CostCenter", "Cost owner", "stage=test")),
-    "public address": forbid_public_addresses,
+    "type Equals Microsoft.Network/publicIPAddresses": forbid_public_addresses,
     "network interface": with_subscription(forbidden="public addresses on interfaces"),
     "storage account": forbid_public_storage,
     "encryptionAtHost": with_subscription(requires_encryption=True),
@@ -190,25 +191,32 @@ def use_subnet_in_other_region(operator):
     return ["--subnet", SUBNET, "--peer-address", "private"]
 
 
-PREFLIGHT_ERROR_SETUPS = {
-    "is empty, but was not created by this tool": add_foreign_group,
-    "contains resources, such as theirs (1 in total)": add_nonempty_foreign_group,
-    "is being deleted": lambda operator: add_foreign_group(operator, "Deleting"),
-    "was created with other settings": change_immutable_settings,
-    "cluster.key is missing": delete_cluster_key,
-    "would be created without the shared disk": delete_vm_with_shared_disk,
-    "have not been accepted": use_image_with_unaccepted_terms,
-    "is in norwayeast, but the cluster's region is swedencentral": use_subnet_in_other_region,
-    "size Standard_M8ms is not available": lambda _: ["--size", "Standard_M8ms"],
-    "needs 6 more cores": lambda operator: operator.azure.limits.update(cores=4),
+PREFLIGHT_ERRORS = {
+    # The function that provokes the error, and what the error names.
+    "empty foreign group": (add_foreign_group, [NAME, "--adopt`"]),
+    "foreign group with resources": (add_nonempty_foreign_group, ["theirs", 1, f"{NAME}-2`"]),
+    "group being deleted": (
+        lambda operator: add_foreign_group(operator, "Deleting"),
+        ["`az group wait --deleted "],
+    ),
+    "other settings": (change_immutable_settings, ["--region=swedencentral", "--nodes=3"]),
+    "missing key": (delete_cluster_key, ["cluster.key", "`active-passive recover "]),
+    "VM without the shared disk": (delete_vm_with_shared_disk, ["node2", "--disk-gib 64`"]),
+    "unaccepted terms": (use_image_with_unaccepted_terms, ["`az vm image terms accept "]),
+    "subnet elsewhere": (
+        use_subnet_in_other_region,
+        [SUBNET, "swedencentral", "--region norwayeast`"],
+    ),
+    "unavailable size": (lambda _: ["--size", "Standard_M8ms"], ["Standard_M8ms", "node2"]),
+    "too few cores": (lambda operator: operator.azure.limits.update(cores=4), [6, 4]),
 }
 
 
-@pytest.mark.parametrize("message", PREFLIGHT_ERROR_SETUPS)
-def test_following_hint_resolves_preflight_error(newcomer, message):
-    options = PREFLIGHT_ERROR_SETUPS[message](newcomer)
+@pytest.mark.parametrize(("provoke", "facts"), PREFLIGHT_ERRORS.values(), ids=PREFLIGHT_ERRORS)
+def test_following_hint_resolves_preflight_error(newcomer, provoke, facts):
+    options = provoke(newcomer)
     (error,) = follow_hints_until_created(newcomer, *(options or []))
-    assert message in error
+    assert_names(error, *facts)
 
 
 def test_error_hint_leads_to_second_cluster_if_immutable_setting_changes(newcomer):
@@ -229,7 +237,7 @@ def test_user_without_azure_cli_or_mfa_can_create_cluster_by_following_hints(new
     azure.role_seconds = 1
     (newcomer.folder / "bin" / "az").rename(newcomer.folder / "az")
     no_az, no_second_factor = follow_hints_until_created(newcomer)
-    assert "No Azure subscription is selected. To select one, install" in no_az
+    assert_names(no_az, "https://aka.ms/azure-cli", "--subscription", "AZURE_SUBSCRIPTION_ID")
     assert "insufficient_claims" in no_second_factor
 
 
@@ -238,7 +246,7 @@ def test_free_trial_user_can_create_cluster_by_following_error_hints(newcomer):
     newcomer.azure.limits |= {"cores": 4, "PublicIPAddresses": 3}
     newcomer.azure.allowed_regions = ("norwayeast", "francecentral")
     too_small, elsewhere = follow_hints_until_created(newcomer)
-    assert "needs 6 more cores, but the subscription's quota allows only 4 more" in too_small
+    assert_names(too_small, 6, 4)  # The cores that are needed and allowed.
     assert "RequestDisallowedByAzure" in elsewhere
 
 
@@ -248,7 +256,7 @@ def test_student_subscription_can_create_cluster_by_following_error_hints(newcom
     newcomer.azure.limits = {"cores": 6, "standardBasv2Family": 10, "PublicIPAddresses": 3}
     newcomer.azure.limits |= {"IPv4StandardSkuPublicIpAddresses": 3}
     (error,) = follow_hints_until_created(newcomer)
-    assert "needs 4 more public addresses, but the subscription's quota allows only 3 more" in error
+    assert_names(error, 4, 3)  # The public addresses that are needed and allowed.
     assert newcomer.azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")
 
 

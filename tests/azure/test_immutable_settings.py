@@ -12,6 +12,7 @@ from tests.azure.support.fake_azure.operator import CHECKOUT
 from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
 from tests.azure.support.scenarios import PRIVATE_SETTINGS
 from tests.azure.support.templates import deploy_template, generate_template
+from tests.support.messages import assert_names
 
 OLD_COMMITS = ("771115e", "d55b3de")
 # These releases create VMs in threads, where the SDK's models race. Avoid thread switches.
@@ -56,7 +57,7 @@ def test_redeployment_leaves_resources_created_by_older_version_unchanged(old_cl
     assert changed <= {"blob"}  # Only the agent is uploaded; no resource changes.
     plan = old_cluster.run("plan")
     assert plan.code == 0, plan.output
-    assert plan.output.partition(",")[0] == "Plan for region westeurope", plan.output
+    assert_names(plan.output.splitlines()[0], "westeurope")
     assert json.loads(old_cluster.deploy("plan", "--json").output)["region"] == "westeurope"
     assert old_cluster.run("up").code == 0
     assert take_snapshot(old_cluster)["resources"] == before

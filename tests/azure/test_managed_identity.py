@@ -8,6 +8,7 @@ from tests.azure.support.fake_azure.policies import VM, deny
 from tests.azure.support.helpers import create_cluster, list_mutations, run_up
 from tests.azure.support.scenarios import IDENTITY, read_documented_role
 from tests.azure.support.templates import deploy_template, generate_template
+from tests.support.messages import assert_names
 
 MONITORING = IDENTITY.replace("/shop", "/monitoring").lower()
 
@@ -57,8 +58,8 @@ def test_adding_managed_identity_to_vm_keeps_its_other_identities(operator):
     list_vms(operator)[1]["identity"] = {"type": "SystemAssigned"}
     plan = operator.run("plan")
     assert plan.code == 3, plan.output
-    change = "change    identity of virtual machine node1\n          the managed identity shop will"
-    assert change in plan.output
+    _, _, details = plan.output.partition("change    identity of virtual machine node1\n")
+    assert_names(details.partition("\n")[0], "shop")
 
     operator.run("up", "--yes").expect_success()
     assert [request.method for request in list_mutations(operator.azure)] == ["PATCH"] * 3
@@ -96,5 +97,5 @@ def test_error_suggests_exemption_if_policy_blocks_assigning_managed_identity(op
 
 def test_malformed_managed_identity_id_is_rejected(operator):
     output = operator.run("up", "--yes", "--managed-identity", "shop").expect_error()
-    assert "managed_identity = shop is not valid. Use the resource ID of a user-assigned" in output
+    assert_names(output, "managed_identity = shop", "/userAssignedIdentities/")
     assert list_mutations(operator.azure) == []

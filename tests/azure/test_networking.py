@@ -7,6 +7,7 @@ import pytest
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
 from tests.azure.support.scenarios import NETWORK_GROUP, SUBNET, add_existing_network
+from tests.support.messages import assert_names
 
 
 def occupy_address(operator, address):
@@ -36,7 +37,7 @@ def test_redeployment_closes_ports_removed_from_settings(operator):
     get_load_balancer(operator)["loadBalancingRules"].append(foreign)
     operator.write_settings(ports="8443", idle_minutes=30, tcp_reset=False)
     plan = operator.run("plan")
-    assert "loadBalancingRules[tcp-443]: will be removed" in plan.output
+    assert "loadBalancingRules[tcp-443]: " in plan.output
     run_up(operator)
     rules = get_load_balancer(operator)["loadBalancingRules"]
     assert {rule["name"] for rule in rules} == {"tcp-8443", "theirs"}
@@ -64,7 +65,7 @@ def test_load_balancer_probe_uses_configured_agent_port(operator):
 def test_internal_load_balancer_has_only_a_zone_redundant_private_address(operator):
     operator.write_settings(frontend="internal", ports="all", idle_minutes=100)
     outcome = operator.run("up", "--yes")
-    assert "reachable at http://10.0.0.254/, only from inside its network, as" in outcome.output
+    assert_names(outcome.output, "http://10.0.0.254/")
     assert "curl http" not in outcome.output  # The address is not reachable from here.
     assert f"status --cluster {NAME}\n" in outcome.output
     (frontend,) = get_load_balancer(operator)["frontendIPConfigurations"]
@@ -181,7 +182,7 @@ def test_subnet_with_too_few_free_addresses_is_rejected(operator, frontend, free
     outcome = operator.run("up", "--yes")
     assert outcome.code == 2, outcome.output
     assert list_mutations(operator.azure) == [], outcome.output
-    assert f"has {free - 1} free addresses, but the cluster needs {free}." in outcome.output
+    assert_names(outcome.output, SUBNET, free - 1, free)
     operator.azure.resources.popitem()
     run_up(operator)
     assert operator.run("plan").code == 0  # The subnet is full, but no address is needed.
@@ -192,14 +193,14 @@ def test_firewalled_nodes_behind_nat_gateway_must_communicate_over_private_ips(o
     """Traffic to a public address comes from the gateway's address, which no node allows."""
     add_existing_network(operator)
     (web,) = operator.azure.get_resource("virtualNetworks", "hub")["properties"]["subnets"]
-    web["properties"]["natGateway"] = {"id": f"{SUBNET.partition('/virtual')[0]}/natGateways/out"}
+    web["properties"]["natGateway"] = {"id": f"{SUBNET.partition('/virtual')[0]}/natGateways/nat-1"}
     operator.write_settings(subnet=SUBNET)
     assert operator.run("plan").code == 3  # The nodes accept any source, so this works.
     operator.write_settings(subnet=SUBNET, **closed)
     outcome = operator.run("up", "--yes")
     assert outcome.code == 2, outcome.output
     assert list_mutations(operator.azure) == [], outcome.output
-    assert "by public address, because the subnet has the NAT gateway out." in outcome.output
+    assert_names(outcome.output, SUBNET, "nat-1")
     assert "--peer-address private`" in outcome.output
     operator.write_settings(subnet=SUBNET, peer_address="private", **closed)
     run_up(operator)

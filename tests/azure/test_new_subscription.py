@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from deploy.azure.capacity import QUOTA_INCREASE_HINT
 from tests.azure.support.credentials import SIGN_IN, install_az
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.model import Fault
@@ -12,10 +13,15 @@ from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.fake_azure.server import TOKEN
 from tests.azure.support.helpers import create_cluster, list_mutations
 from tests.azure.support.matchers import match_put
+from tests.support.messages import assert_names
 
-ROLE_PROMPT = ", you need the role Storage Blob Data Contributor. Azure takes up to ten minutes"
 ROLE_MISSING = "`az role assignment create --role"
 SMALLEST_SIZE = "Standard_F1als_v7"
+
+
+def count_prompts(output):
+    """Return the number of questions. The first is about the plan, the second about the role."""
+    return output.count("[y/N]")
 
 
 def run_azure(operator, command, *options, typed="y\n"):
@@ -36,7 +42,7 @@ def run_suggested_command(operator, refused, typed="y\n"):
 
 def assert_cluster_created(operator, outcome):
     assert outcome.code == 0, outcome.output
-    assert "Cluster active-passive-cluster will be reachable at" in outcome.output
+    assert_names(outcome.output, f" status --cluster {NAME}\n")
     machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
 
@@ -49,11 +55,8 @@ def test_subscription_owner_is_granted_blob_storage_role_after_confirming(newcom
     newcomer.azure.role_seconds = 3
     outcome = run_azure(newcomer, "up", typed="y\ny\n")
     assert_cluster_created(newcomer, outcome)
-    assert outcome.output.count(ROLE_PROMPT) == 1
-    assert (
-        f"region swedencentral, subscription {SUBSCRIPTION} (Free Trial), signed in with `az"
-        in outcome.output
-    )
+    assert count_prompts(outcome.output) == 2
+    assert_names(outcome.output, "swedencentral", f"{SUBSCRIPTION} (Free Trial)", "`az login`")
     assert run_azure(newcomer, "plan").code == 0
 
 
@@ -61,7 +64,7 @@ def test_user_is_not_offered_blob_storage_role_they_already_have(newcomer):
     newcomer.azure.denied = ("Microsoft.Authorization/*/write",)
     outcome = run_azure(newcomer, "up")
     assert_cluster_created(newcomer, outcome)
-    assert ROLE_PROMPT not in outcome.output
+    assert count_prompts(outcome.output) == 1
 
 
 @pytest.mark.parametrize(
@@ -80,7 +83,7 @@ def test_deployment_error_names_missing_blob_storage_role(newcomer, options, typ
     assert ROLE_MISSING in output.splitlines()[-1]
     given = [r for r in list_mutations(newcomer.azure) if "/roleAssignments/" in r.path]
     assert len(given) == bool(denied)
-    assert (ROLE_PROMPT in output) == (not options)
+    assert count_prompts(output) == (0 if options else 2)
 
 
 # ---------------------------------------------------------------- sizes, cores and addresses
@@ -91,7 +94,7 @@ def test_error_suggests_quota_increase_if_no_vm_size_fits_quota(newcomer):
     refused = run_azure(newcomer, "plan")
     assert refused.code == 3, refused.output  # Quotas are unknown until a provider is registered.
     refused = run_azure(newcomer, "up")
-    assert "Ask Azure for a higher quota" in refused.output
+    assert QUOTA_INCREASE_HINT in refused.output
 
 
 @pytest.mark.parametrize("code", ["AllocationFailed", "SkuNotAvailable"])
@@ -135,7 +138,7 @@ def test_prove_command_suggests_workaround_if_cpu_quota_is_too_low(operator):
         run_suggested_command(operator, refused, typed="n\n").code == 130
     )  # It got as far as the prompt.
     operator.azure.limits["PublicIPAddresses"] = 3
-    assert "Ask Azure for a higher quota" in operator.run("prove").output
+    assert QUOTA_INCREASE_HINT in operator.run("prove").output
 
 
 # ---------------------------------------------------------------- the region
@@ -146,18 +149,17 @@ def test_error_for_disallowed_region_suggests_an_allowed_region(newcomer, allowe
     newcomer.azure.allowed_regions = allowed
     refused = run_azure(newcomer, "up", "--region", "westeurope")
     assert refused.output.count("was disallowed by Azure") == 1
-    assert "Run `azure up` again" not in refused.output
+    assert refused.output.count(" azure up ") == 1  # No second hint suggests a plain retry.
     assert newcomer.azure.resources == {}
-    assert (
-        "region swedencentral" in run_azure(newcomer, "plan").output
-    )  # The refused region is not saved.
+    # The refused region is not saved.
+    assert_names(run_azure(newcomer, "plan").output.splitlines()[0], "swedencentral")
     assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))
     region = allowed[0] if allowed else "swedencentral"
     assert newcomer.azure.get_resource("virtualMachines", "node1")["location"] == region
     assert newcomer.azure.groups[NAME]["location"] == "westeurope"
     plan = run_azure(newcomer, "plan")
     assert plan.code == 0, plan.output
-    assert plan.output.partition(",")[0] == f"Plan for region {region}", plan.output
+    assert_names(plan.output.splitlines()[0], region)
 
 
 def test_refused_region_is_not_suggested_again(newcomer):

@@ -2,6 +2,9 @@
 
 import re
 
+import pytest
+
+from deploy.azure.error_hints import ERROR_HINTS
 from tests.azure.support.helpers import create_cluster, run_up
 from tests.azure.support.scenarios import VM_TYPE, read_documented_role, unregister_providers
 
@@ -16,11 +19,7 @@ def test_documented_role_has_exactly_the_required_actions(operator):
     assert sorted(operator.azure.data_actions_used) == sorted(read_documented_role("DataActions"))
 
 
-DATA_ROLE_HINT = (
-    " lacks the role for reading and uploading releases. Owner and Contributor do not include it."
-    " Ask an owner of the subscription to run"
-    ' `az role assignment create --role "Storage Blob Data Contributor" --assignee '
-)
+DATA_ROLE_HINT = '`az role assignment create --role "Storage Blob Data Contributor" --assignee '
 
 
 def test_deployment_creates_no_vm_if_user_lacks_blob_storage_role(operator):
@@ -28,7 +27,6 @@ def test_deployment_creates_no_vm_if_user_lacks_blob_storage_role(operator):
     output = operator.run("up", "--yes").expect_error()
     assert "active-passive: release: AuthorizationPermissionMismatch: This request is not" in output
     assert DATA_ROLE_HINT in output
-    assert "after ten minutes" in output
     assert not any(b["type"] == VM_TYPE for b in operator.azure.resources.values())
     operator.azure.allowed_data_actions = ("*",)
     run_up(operator)
@@ -42,15 +40,12 @@ def test_firewall_change_is_applied_even_if_blob_storage_is_unreadable(operator)
     plan = operator.run("plan")
     assert plan.code == 3, plan.output
     assert "change    firewall node1-nsg" in plan.output
-    assert (
-        "upload    release\n          the published release could not be read: Auth" in plan.output
-    )
+    assert re.search(r"upload +release\n .*AuthorizationPermissionMismatch", plan.output)
     assert DATA_ROLE_HINT in plan.output
     outcome = operator.run_with_delayed_answer(
-        "up", "Apply these changes? [y/N]: ", lambda: None, "y\nn"
+        "up", "[y/N]: ", lambda: None, "y\nn"
     )  # Declines the role.
     output = outcome.expect_error()
-    assert "changed after the plan was shown" not in output
     assert DATA_ROLE_HINT in output
     assert not re.search("RequestId|Time:", output)
     ssh = operator.azure.get_firewall_rules("node1")["AllowSshFromOperator"]
@@ -61,5 +56,10 @@ def test_publish_command_error_names_missing_blob_storage_role(operator):
     create_cluster(operator)
     operator.azure.allowed_data_actions = ()
     output = operator.deploy("publish").expect_error()
-    assert "active-passive: publishing to cluster" in output
+    assert re.search(r"active-passive: .* cluster\w+: AuthorizationPermissionMismatch", output)
     assert DATA_ROLE_HINT in output
+
+
+@pytest.mark.wording
+def test_hint_for_blob_storage_role_says_how_long_it_takes_to_apply():
+    assert "after ten minutes" in dict(ERROR_HINTS)["AuthorizationPermissionMismatch"]

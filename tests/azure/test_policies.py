@@ -3,6 +3,9 @@
 import json
 import re
 
+import pytest
+
+from deploy.azure.error_hints import ERROR_HINTS
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import SCOPE, run_up
 from tests.azure.support.scenarios import (
@@ -11,6 +14,7 @@ from tests.azure.support.scenarios import (
     add_existing_network,
     run_on_cluster,
 )
+from tests.support.messages import assert_names
 
 CUSTOM_SITE_URL = "http://releases.corp.example"
 
@@ -36,7 +40,7 @@ def assert_cluster_works(operator):
     nodes = operator.read_state("nodes_info")
     assert {node["public_ip"] == node["private_ip"] for node in nodes.values()} == {True}
     redirect_nodes_to_loopback(operator)
-    assert "from inside their network" in run_on_cluster(operator, "drain", "node2").output
+    run_on_cluster(operator, "drain", "node2")
     assert operator.run("plan").code == 0
 
 
@@ -52,8 +56,7 @@ def test_cluster_without_public_node_addresses_uses_nat_gateway(operator):
     assert "--public-ips false --ssh-from" in operator.run("up", "--yes").expect_error()
     operator.write_settings(**PRIVATE_SETTINGS)
     fixed = operator.run("up", "--yes")
-    assert "was created with other settings. To keep them, run `" in fixed.output
-    assert "--public-ips=true`. Or first run `" in fixed.output
+    assert_names(fixed.output, "--public-ips=true`", " azure down ")
     assert_down_removes_everything(operator)
     assert_cluster_works(operator)
     (subnet,) = operator.azure.get_resource("virtualNetworks", "network")["properties"]["subnets"]
@@ -63,11 +66,20 @@ def test_cluster_without_public_node_addresses_uses_nat_gateway(operator):
     assert_down_removes_everything(operator)
 
 
+@pytest.mark.wording
+def test_output_says_that_private_cluster_is_reachable_only_from_its_network(operator):
+    operator.write_settings(**PRIVATE_SETTINGS, frontend="internal")
+    output = operator.run("up", "--yes").expect_success()
+    assert "reachable at http://10.0.0.254/, only from inside its network, as" in output
+    redirect_nodes_to_loopback(operator)
+    assert "from inside their network" in run_on_cluster(operator, "drain", "node2").output
+
+
 def test_existing_subnet_is_required_if_policy_forbids_public_ips(operator):
     operator.azure.forbidden = "public addresses"
     operator.write_settings(**PRIVATE_SETTINGS)
     refused = operator.run("up", "--yes").expect_error()
-    assert "choose the ID of a subnet that reaches the Internet. Then run `" in refused
+    assert_names(refused, "`az network vnet list ", "--subnet ID")
     assert list_resource_types(operator) == set()
     add_existing_network(operator)
     operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)
@@ -88,7 +100,7 @@ def test_private_storage_account_requires_deploying_from_inside_its_network(oper
     )
     operator.azure.inside = False
     refused = operator.run("up", "--yes").expect_error()
-    assert "Run this command on a computer in that network, where" in refused
+    assert dict(ERROR_HINTS)["AuthorizationFailure"] in refused
     assert "virtualMachines" not in list_resource_types(operator)
     operator.azure.inside = True
     assert_cluster_works(operator)
@@ -99,7 +111,7 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     operator.azure.storage_closed = True
     operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
     up = operator.run("up", "--yes")
-    assert f"serve the directory {operator.state}/site, and keep it up to date" in up.output
+    assert_names(up.output, f"{operator.state}/site", f"{CUSTOM_SITE_URL}/bootstrap")
     assert f"bootstrap_url = {CUSTOM_SITE_URL}/bootstrap\n" in operator.azure.get_custom_data(
         "node1"
     )
@@ -108,7 +120,7 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     paths = [record.request.path for record in operator.azure.log.records]
     assert not any("/storageAccounts" in path for path in paths)  # Some clouds lack this API.
     operator.write_settings(**PRIVATE_SETTINGS)
-    assert f"--web-site={CUSTOM_SITE_URL}`. Or run" in operator.run("plan").output
+    assert_names(operator.run("plan").output, f"--web-site={CUSTOM_SITE_URL}`", f"{NAME}-2`")
     operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
     release = json.loads((operator.state / "site" / "bootstrap" / "release.json").read_text())
     assert release["drained"] == ["node2"]

@@ -6,6 +6,7 @@ Following the hints must reach a cluster in at most three steps, and no error ma
 
 import pytest
 
+from deploy.azure.capacity import QUOTA_INCREASE_HINT
 from tests.azure.support.credentials import install_az
 from tests.azure.support.fake_azure.advice import check_advice
 from tests.azure.support.fake_azure.az import SCRIPT
@@ -17,6 +18,7 @@ from tests.azure.support.helpers import create_cluster, list_mutations
 from tests.azure.support.hints import follow_hints_until_created, get_hint
 from tests.azure.support.matchers import match_put
 from tests.azure.support.scenarios import SUBNET, add_existing_network
+from tests.support.messages import assert_names
 
 EXEMPTION = "`az policy exemption create --name "
 STAGES = ["dev", "test", "prod"]
@@ -172,7 +174,7 @@ def test_tag_hint_suggests_one_allowed_value_and_lists_the_alternatives(newcomer
     condition = ("tags[Environment]", "NotIn", STAGES)
     newcomer.azure.policies = [deny("stages", "", condition, covers_groups=True)]
     (hint,) = follow_hints(newcomer, "--tags", "team=web", *options)
-    assert "dev, test, prod." in hint
+    assert "dev, test, prod" in hint
     assert "=qa" not in hint
     assert get_tags(newcomer).items() >= {"Environment": "dev", "team": "web"}.items()
 
@@ -210,7 +212,7 @@ def test_error_suggests_asking_policy_owner_if_resource_group_creation_is_denied
     """A group that does not exist cannot be the scope of an exemption."""
     newcomer.azure.policies = [deny("costs", GROUP, ("tags[CostCenter]", "NotLike", "CC-*"))]
     (hint,) = follow_hints(newcomer)
-    assert "Ask the policy's owner to create an empty resource group" in hint
+    assert_names(hint, "costs", "--adopt`", "--name")
     assert EXEMPTION not in hint
 
 
@@ -230,7 +232,8 @@ def test_hint_for_unknown_policy_names_it_instead_of_suggesting_a_retry(newcomer
     add_existing_network(newcomer)
     newcomer.azure.policies = [policy]
     (hint,) = follow_hints(newcomer)
-    assert hint.startswith(f'The policy "{policy.name}" denies this request.')
+    assert_names(hint.partition("`")[0], f'"{policy.name}"')
+    assert EXEMPTION in hint
     assert " azure up " not in hint
 
 
@@ -310,14 +313,15 @@ def test_chosen_region_without_zones_suggests_another_region(newcomer):
 def test_no_region_is_suggested_if_no_allowed_one_has_zones(operator):
     operator.azure.allowed_regions = ("northcentralus", "westus")
     hint = get_hint(operator.run("up", "--yes"))
-    assert hint.startswith("Choose another region that has three availability zones")
+    assert_names(hint, "--region")
+    assert "`" not in hint
 
 
 def test_policy_that_allows_only_unsuitable_sizes_suggests_exemption(newcomer):
     newcomer.azure.company_sizes = ("Standard_B1ms", "Standard_B2ats_v2")
     (hint,) = follow_hints(newcomer)
     assert EXEMPTION in hint
-    assert "quota" not in hint
+    assert QUOTA_INCREASE_HINT not in hint
 
 
 @pytest.mark.parametrize("kind", ["refused", "fails"])
@@ -350,7 +354,8 @@ def test_hints_for_exhausted_zone_suggest_each_vm_size_at_most_once(operator):
         size = hint.rstrip("`.").split()[-1]
         assert size not in options
         options += ["--size", size]
-    assert "Try again later, or ask Azure support for capacity in swedencentral." in hint
+    assert_names(hint, "swedencentral")
+    assert "--" not in hint  # It suggests neither a size nor a region.
 
 
 # ---------------------------------------------------------------- the check of all advice

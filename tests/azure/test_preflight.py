@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from deploy.azure.reconcile import CAPACITY_STEP
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.operator import CHECKOUT, NAME
@@ -22,6 +23,7 @@ from tests.azure.support.scenarios import (
     unregister_providers,
     write_file,
 )
+from tests.support.messages import assert_names
 
 
 def with_deleted_vm(prepare):
@@ -146,133 +148,119 @@ def with_settings(**values):
     return lambda operator: operator.write_settings(**values)
 
 
+SECOND_CLUSTER = f"--name {NAME}-2`"
+MISSING_SUBNETS = (
+    SUBNET.replace("/web", "/db"),
+    SUBNET.replace("/hub/", "/none/"),
+    SUBNET.replace(NETWORK_GROUP, "none"),
+)
+
 REFUSALS = [
-    # A function that prepares the situation, the expected message, and extra options.
-    (add_nonempty_foreign_group, "contains resources, such as payroll-db (1 in total)"),
-    (add_nonempty_foreign_group, "was not created by this tool and already contains", "--adopt"),
-    (add_group, "To use it for the cluster, run `"),
+    # A function that prepares the situation, what the error names, and extra options.
+    (add_nonempty_foreign_group, ["payroll-db", 1, SECOND_CLUSTER]),
+    (add_nonempty_foreign_group, ["payroll-db", SECOND_CLUSTER], "--adopt"),
+    (add_group, ["--adopt`"]),
     (
         add_group_being_deleted,
-        f"`az group wait --deleted --name {NAME} --subscription {SUBSCRIPTION}`",
+        [f"`az group wait --deleted --name {NAME} --subscription {SUBSCRIPTION}`"],
     ),
-    (create_cluster, "--nodes=3`. Or run `", "--nodes", "5"),
+    (create_cluster, ["--nodes=3`", SECOND_CLUSTER], "--nodes", "5"),
     (
         with_deleted_vm(create_cluster),
-        "--period-seconds=20`. Or first run `publish",
+        ["--period-seconds=20`", "`publish --config"],
         "--period-seconds",
         "10",
     ),
-    (with_deleted_vm(create_cluster), "--look-seconds=2`", "--look-seconds", "5"),
-    (with_deleted_vm(WITHOUT_LOOK_TAG), "--look-seconds=20`", "--look-seconds", "2"),
-    (with_deleted_vm(create_cluster), "--pause-seconds=5`", "--pause-seconds", "0"),
-    (with_deleted_vm(WITHOUT_PAUSE_TAG), "--pause-seconds=5`", "--pause-seconds", "8"),
-    (create_cluster_without_releases, "--look-seconds=20`"),
-    (create_cluster, "--cluster-port=80`", "--cluster-port", "8080"),
-    (WITHOUT_PORT_TAG, "--cluster-port=80`", "--cluster-port", "81"),
-    (create_cluster, "--region=swedencentral`", "--region", "northeurope"),
-    (
-        delete_cluster_key,
-        "cluster.key is missing. To get the key from a node, run `active-passive recover ",
-    ),
-    (replace_cluster_key, "cluster.key belongs to another cluster"),
-    (use_private_key_as_public, "id.pub is not an SSH public key. Use the key's .pub file"),
-    (
-        with_quota("cores", 5),
-        "needs 6 more cores, but the subscription's quota allows only 5 more.\nRun `",
-    ),
-    (with_quota("standardBasv2Family", 4), "needs 6 more cores of standardbasv2family"),
-    (with_quota("PublicIPAddresses", 3), "needs 4 more public addresses"),
-    (with_quota("StandardSkuPublicIpAddresses", 3), "needs 4 more public addresses"),
-    (delete_vm_and_lower_quota, "the cluster needs 2 more cores, but the subscription's"),
-    (use_ecdsa_key, "Use an Ed25519 key, or an RSA key"),
-    (delete_signing_key, "your key with signing_key in cluster.toml"),  # `up` has no --key.
-    (
-        delete_ssh_public_key,
-        "with `ssh-keygen -t ed25519`, or give the path of your key with ssh_key in cluster.toml",
-    ),
-    (use_wrong_secret, "service principal the-operator (AZURE_CLIENT_ID) was refused: "),
-    (
-        use_missing_address_service,
-        "Specify the address range that may connect by SSH, such as --ssh-from 203.0.113.7/32",
-    ),
-    (
-        with_settings(size="Standard_M8ms"),
-        "Standard_M8ms is not available to this subscription in zone 2",
-    ),
-    (with_settings(witness_size="Standard_None"), "node3: size Standard_None is not available"),
+    (with_deleted_vm(create_cluster), ["--look-seconds=2`"], "--look-seconds", "5"),
+    (with_deleted_vm(WITHOUT_LOOK_TAG), ["--look-seconds=20`"], "--look-seconds", "2"),
+    (with_deleted_vm(create_cluster), ["--pause-seconds=5`"], "--pause-seconds", "0"),
+    (with_deleted_vm(WITHOUT_PAUSE_TAG), ["--pause-seconds=5`"], "--pause-seconds", "8"),
+    (create_cluster_without_releases, ["--look-seconds=20`"]),
+    (create_cluster, ["--cluster-port=80`"], "--cluster-port", "8080"),
+    (WITHOUT_PORT_TAG, ["--cluster-port=80`"], "--cluster-port", "81"),
+    (create_cluster, ["--region=swedencentral`"], "--region", "northeurope"),
+    (delete_cluster_key, ["cluster.key", "`active-passive recover "]),
+    (replace_cluster_key, ["cluster.key", "`active-passive recover "]),
+    (use_private_key_as_public, ["id.pub", "`ssh-ed25519 AAAA...`"]),
+    # A quota error names how many more are needed, and how many more are allowed.
+    (with_quota("cores", 5), [6, 5, "--size "]),
+    (with_quota("standardBasv2Family", 4), ["standardbasv2family", 6, 4]),
+    (with_quota("PublicIPAddresses", 3), [4, 3]),
+    (with_quota("StandardSkuPublicIpAddresses", 3), [4, 3]),
+    (delete_vm_and_lower_quota, [2, 1]),
+    (use_ecdsa_key, ["id.pub", "Ed25519", "RSA"]),
+    (delete_signing_key, ["signing_key", "cluster.toml"]),  # `up` has no --key.
+    (delete_ssh_public_key, ["`ssh-keygen -t ed25519`", "ssh_key", "cluster.toml"]),
+    (use_wrong_secret, ["the-operator (AZURE_CLIENT_ID)", "AADSTS"]),
+    (use_missing_address_service, ["/no-such-service", "--ssh-from 203.0.113.7/32"]),
+    (with_settings(size="Standard_M8ms"), ["Standard_M8ms", "node2", 2]),
+    (with_settings(witness_size="Standard_None"), ["Standard_None", "node3"]),
     # One example of invalid settings stands for all of them.
-    (
-        with_settings(),
-        "an odd number of nodes and at least 3, but 4 were specified",
-        "--nodes",
-        "4",
-    ),
+    (with_settings(), [3, 4], "--nodes", "4"),
     (
         with_settings(region="West Europe"),
-        "The image Canonical:ubuntu-24_04-lts:sever:latest does not exist in westeurope.",
+        ["Canonical:ubuntu-24_04-lts:sever:latest", "westeurope"],
         "--image",
         "Canonical:ubuntu-24_04-lts:sever:latest",
     ),
-    (with_settings(image="Debian:debian-12:withdrawn:latest"), "does not exist in sweden"),
-    (use_ipv6_address, "Invalid address range '2001:db8::7/32' in the ssh_from setting"),
-    (with_settings(), "No Azure subscription is selected", "--subscription", ""),
-    (with_settings(), "begins with https://", "--arm-endpoint", "http://127.0.0.1"),
-    (delete_ssh_directory, "active-passive: No SSH signing key was found at"),
-    (forge_release, "release.json is not signed with a key that this computer trusts"),
-    (create_cluster, "--frontend=public`", "--frontend", "internal"),
-    (create_internal_cluster, "--frontend=internal`", "--frontend", "public"),
+    (
+        with_settings(image="Debian:debian-12:withdrawn:latest"),
+        ["Debian:debian-12:withdrawn:latest", "swedencentral"],
+    ),
+    (use_ipv6_address, ["'2001:db8::7/32'", "ssh_from"]),
+    (with_settings(), ["--subscription", "AZURE_SUBSCRIPTION_ID"], "--subscription", ""),
+    (with_settings(), ["https://", "http://127.0.0.1"], "--arm-endpoint", "http://127.0.0.1"),
+    (delete_ssh_directory, [".ssh", "`ssh-keygen -t ed25519`", "signing_key"]),
+    (forge_release, ["release.json", 2, "`active-passive recover "]),
+    (create_cluster, ["--frontend=public`"], "--frontend", "internal"),
+    (create_internal_cluster, ["--frontend=internal`"], "--frontend", "public"),
     # An existing subnet
-    (with_subnet(SUBNET.replace("/web", "/db")), "/db: there is no such subnet"),
-    (with_subnet(SUBNET.replace("/hub/", "/none/")), "there is no such subnet"),
-    (with_subnet(SUBNET.replace(NETWORK_GROUP, "none")), "there is no such subnet"),
-    (
-        with_subnet(SUBNET.replace(SUBSCRIPTION, "0" * 8)),
-        f"Use a subnet in the cluster's subscription, {SUBSCRIPTION}",
-    ),
-    (
-        with_subnet(SUBNET.replace(NETWORK_GROUP, NAME)),
-        "in the cluster's own resource group, which `azure down`",
-    ),
-    (
-        with_subnet("web"),
-        "subnet = web is not valid. Use the resource ID of a subnet,"
-        " like /subscriptions/ID/resourceGroups",
-    ),
-    (
-        with_subnet(SUBNET, "northeurope"),
-        "in northeurope, but the cluster's region is swedencentral. To use the subnet's region",
-    ),
-    (switch_cluster_to_existing_subnet, "--subnet=`. Or run"),
-    (create_balancer_without_interfaces, "--subnet=`. Or first run"),
+    *((with_subnet(subnet), [f"subnet = {subnet}"]) for subnet in MISSING_SUBNETS),
+    (with_subnet(SUBNET.replace(SUBSCRIPTION, "0" * 8)), ["/00000000/", SUBSCRIPTION]),
+    (with_subnet(SUBNET.replace(NETWORK_GROUP, NAME)), ["`azure down`", "`subnet`"]),
+    (with_subnet("web"), ["subnet = web", "/subscriptions/ID/resourceGroups"]),
+    (with_subnet(SUBNET, "northeurope"), ["--region northeurope`", "swedencentral"]),
+    (switch_cluster_to_existing_subnet, ["--subnet=`", SECOND_CLUSTER]),
+    (create_balancer_without_interfaces, ["--subnet=`", " azure down "]),
     # The application's files
-    (
-        with_setup_file("setup.sh", b"echo hello\n"),
-        "setup.sh, so it must begin with a line such as #!/bin/sh",
-    ),
-    (with_setup_file("set up.sh", b"#!/bin/sh\n"), "set up.sh has an invalid name"),
-    (
-        with_settings(setup=["none.sh"]),
-        "none.sh: No such file or directory.",
-    ),
+    (with_setup_file("setup.sh", b"echo hello\n"), ["setup.sh", "#!/bin/sh"]),
+    (with_setup_file("set up.sh", b"#!/bin/sh\n"), ["set up.sh", 100]),
+    (with_settings(setup=["none.sh"]), ["none.sh", "No such file or directory"]),
     # A disk must be larger to be shared by more nodes.
-    (with_settings(nodes=5, disk_gib=512), "disk_gib to 513 or more"),
-    (with_settings(nodes=7, disk_gib=4096), "disk_gib to 4097 or more"),
-    (with_settings(nodes=11, disk_gib=9000), "at most 10 nodes can share a disk"),
+    (with_settings(nodes=5, disk_gib=512), ["disk_gib", 513]),
+    (with_settings(nodes=7, disk_gib=4096), ["disk_gib", 4097]),
+    (with_settings(nodes=11, disk_gib=9000), [11, 10]),
 ]
 
 
-@pytest.mark.parametrize("row", REFUSALS, ids=lambda row: row[1])
+@pytest.mark.parametrize("row", REFUSALS, ids=lambda row: " ".join(map(str, row[1])))
 def test_deployment_changes_nothing_if_preflight_check_fails(operator, row):
-    prepare, message, *options = row
+    prepare, facts, *options = row
     prepare(operator)
     operator.azure.log.records.clear()
     before = operator.azure.snapshot()
     output = operator.run("up", "--yes", *options).expect_error()
-    assert message in output
+    assert_names(output, *facts)
     assert output.startswith("active-passive: ")
     assert len(output.splitlines()) <= 2  # The second line is the hint.
     assert list_mutations(operator.azure) == []
     assert operator.azure.snapshot() == before
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize(
+    ("prepare", "phrase"),
+    [
+        (delete_cluster_key, "cluster.key is missing"),
+        (replace_cluster_key, "cluster.key belongs to another cluster"),
+        (with_quota("cores", 5), "needs 6 more cores, but"),
+        (with_quota("PublicIPAddresses", 3), "needs 4 more public addresses"),
+        (with_subnet(MISSING_SUBNETS[0]), "there is no such subnet"),
+    ],
+)
+def test_refusals_that_name_the_same_facts_are_worded_differently(operator, prepare, phrase):
+    prepare(operator)
+    assert phrase in operator.run("up", "--yes").expect_error()
 
 
 def test_unknown_region_is_reported_with_azure_error(operator):
@@ -297,29 +285,23 @@ def test_azure_plan_command_registers_no_resource_providers(operator, *, with_gr
     outcome = unregister_providers(operator).run("plan", "--adopt")
     assert outcome.code == 3, outcome.output
     assert "register  provider Microsoft.Compute" in outcome.output
-    assert "check     VM sizes and quotas" in outcome.output
+    assert f"check     {CAPACITY_STEP}" in outcome.output
     assert list_mutations(operator.azure) == []
     assert set(operator.azure.providers.values()) == {"NotRegistered"}
 
 
 @pytest.mark.parametrize(
-    ("changed", "message"),
-    [
-        (
-            {"size": "Standard_M8ms"},
-            "Standard_M8ms is not available to this subscription in zone 2",
-        ),
-        ({"nodes": 11}, "needs 22 more cores, but the subscription's quota allows only 20 more"),
-    ],
+    ("changed", "facts"),
+    [({"size": "Standard_M8ms"}, ["Standard_M8ms", "node2", 2]), ({"nodes": 11}, [22, 20])],
 )
 def test_deployment_checks_vm_sizes_and_quota_after_registering_resource_providers(
-    operator, changed, message
+    operator, changed, facts
 ):
     operator.write_settings(**changed)
     output = unregister_providers(operator).run("up", "--yes").expect_error()
-    assert "active-passive: VM sizes and quotas: swedencentral: " in output
-    assert "Run `azure up` again" not in output
-    assert message in output
+    _, _, error = output.partition(f"active-passive: {CAPACITY_STEP}: swedencentral: ")
+    assert_names(error, *facts)
+    assert "--yes`" not in output  # The unchanged command is not suggested.
     assert {request.path.split("/")[-1] for request in list_mutations(operator.azure)} == {
         "register"
     }
@@ -341,4 +323,4 @@ def test_missing_azure_sdk_error_shows_install_command(operator, tmp_path):
     operator.environment["PYTHONPATH"] = f"{tmp_path}:{CHECKOUT}"
     output = operator.run_python("-m", "deploy", *operator.build_arguments("up")).expect_error()
     command = f"{sys.executable} -m pip install -e '{CHECKOUT}[azure]'"
-    assert f"azure.core is not installed: run `{command}`.\n" in output
+    assert_names(output, "azure.core", f"`{command}`")

@@ -35,6 +35,7 @@ from tests.azure.support.prove import find_row, verdict
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.support.fake_nodes import cluster as sites  # noqa: F401 - a fixture
 from tests.support.http_server import Page
+from tests.support.messages import assert_names, names
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def test_prove_command_detects_slow_first_upload_to_new_storage_account(
     monkeypatch.setattr(arm_checks, "FIRST_UPLOAD_LIMIT_SECONDS", 40)
     operator.azure.web_site_seconds = 41
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
-    assert verdict(runner, find_row("first upload")) == VERDICT_DIFFERENT
+    assert verdict(runner, find_row(arm_checks.check_first_upload)) == VERDICT_DIFFERENT
 
 
 def test_prove_command_skips_cluster_checks_if_cluster_creation_fails(runner, operator):
@@ -65,7 +66,8 @@ def test_prove_command_skips_cluster_checks_if_cluster_creation_fails(runner, op
     fault.message = secret
     operator.azure.faults.append(fault)
     assert verdict(runner, CREATION_CHECK) == VERDICT_DIFFERENT
-    assert runner.results[-1].observed == "Azure rejected a request with the error AllocationFailed"
+    assert_names(runner.results[-1].observed, "AllocationFailed")
+    assert "Jane Doe" not in runner.results[-1].observed
     assert {verdict(runner, check) for check in CLUSTER_CHECKS} == {VERDICT_SKIPPED}
     assert verdict(runner, DELETION_CHECK) == VERDICT_EXPECTED
     assert operator.azure.groups == {}
@@ -73,8 +75,8 @@ def test_prove_command_skips_cluster_checks_if_cluster_creation_fails(runner, op
 
 def test_prove_command_fails_vm_restart_check_if_no_node_is_active(runner):
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
-    assert verdict(runner, find_row("restarted through Azure")) == VERDICT_DIFFERENT
-    assert runner.results[-1].observed == "no node was active before the restart"
+    assert verdict(runner, find_row(failover_checks.check_restart_handover)) == VERDICT_DIFFERENT
+    assert runner.results[-1].raw["active"] is None
 
 
 def test_prove_command_detects_failed_deletion_of_resource_group(runner, operator):
@@ -99,19 +101,16 @@ def test_prove_command_does_not_blame_nodes_for_slow_load_balancer():
     counts = {"answers_of_two": 0, "questions": 1, "is_as_before": True, "load_balancer": ""}
     report = {"moves": [to_json(move)], "is_passed": False, **metadata, **limits, **counts}
     assert failover_checks.parse_node_only_report(report).has_passed
-    description = "the outages lasted 60.0 s; the load balancer lagged by 50.5 s"
-    assert failover_checks.describe_drill(report, set()) == description
+    description = failover_checks.describe_drill(report, set())
+    assert_names(description, 60.0, 50.5)
+    assert not names(description, 9.5)
     slow = report | {"nodes_limit_seconds": 9.0}
     assert not failover_checks.parse_node_only_report(slow).has_passed
-    assert (
-        failover_checks.describe_drill(slow, set())
-        == f"{description}; no node was active for 9.5 s"
-    )
+    assert_names(failover_checks.describe_drill(slow, set()), description, 9.5)
     back = report | {"moves": [to_json(replace(move, active_nodes=[*path, ("node1", "")]))]}
     assert not failover_checks.parse_node_only_report(back).has_passed
-    assert "more than once, from node1 to node2 to node1" in failover_checks.describe_drill(
-        back, set()
-    )
+    anomalies = failover_checks.describe_drill(back, set())
+    assert re.findall(r"node\d", anomalies)[-3:] == ["node1", "node2", "node1"]
 
 
 # ---------------------------------------------------------------- nodes simulated by web servers
@@ -189,27 +188,45 @@ def alter_probe_results(name, **changed):
 
 
 FAULTS = [
-    # A keyword of the check's question, and a fault that the check must detect.
-    ("current release", lambda azure, *_: azure.web_files.pop("bootstrap/release.json")),
+    # The check's function, and a fault that the check must detect.
     (
-        "availability zone",
+        arm_checks.check_release_fetch,
+        lambda azure, *_: azure.web_files.pop("bootstrap/release.json"),
+    ),
+    (
+        arm_checks.check_zone_placement,
         lambda azure, *_: azure.get_resource("virtualMachines", "node2").update(zones=["1"]),
     ),
-    ("second `azure up`", lambda azure, *_: change_probe_interval(azure)),
-    ("serve clients", alter_status("node1", active="")),
-    ("instance metadata", alter_status("node1", zone="3")),
-    ("reach each other", alter_status("node3", peers={"node2": {"sees": False}})),
-    ("new connections", lambda _, web, __: web.serve("node2")),  # node2 is passive.
-    ("stays open", lambda _, __, cluster: cluster.persistent_responders.append(NO_RESPONDER)),
-    ("Scheduled Events", alter_probe_results("node2", events_seconds=900)),
-    ("Scheduled Events", alter_probe_results("node2", events_seconds=None)),
-    ("start the agent", alter_probe_results("node2", late_seconds=dict.fromkeys("1234", 0.9))),
-    ("shared disk", alter_probe_results("node2", late_writes={"EBADE": 9, "taken": 1})),
+    (arm_checks.check_up_is_idempotent, lambda azure, *_: change_probe_interval(azure)),
+    (node_checks.check_cluster_serves, alter_status("node1", active="")),
+    (node_checks.check_instance_metadata, alter_status("node1", zone="3")),
+    (node_checks.check_peer_connectivity, alter_status("node3", peers={"node2": {"sees": False}})),
     (
-        "shared disk",
+        failover_checks.check_balancer_routing,
+        lambda _, web, __: web.serve("node2"),
+    ),  # node2 is passive.
+    (
+        failover_checks.check_persistent_connection,
+        lambda _, __, cluster: cluster.persistent_responders.append(NO_RESPONDER),
+    ),
+    (node_checks.check_scheduled_events, alter_probe_results("node2", events_seconds=900)),
+    (node_checks.check_scheduled_events, alter_probe_results("node2", events_seconds=None)),
+    (
+        node_checks.check_run_delays,
+        alter_probe_results("node2", late_seconds=dict.fromkeys("1234", 0.9)),
+    ),
+    (
+        node_checks.check_disk_fencing,
+        alter_probe_results("node2", late_writes={"EBADE": 9, "taken": 1}),
+    ),
+    (
+        node_checks.check_disk_fencing,
         lambda _, web, __: [serve_probe_results(web, name, reserved=7) for name in NODES],
     ),
-    ("shared disk", alter_probe_results("node3", reserved=None, disk="Azure has not attached it")),
+    (
+        node_checks.check_disk_fencing,
+        alter_probe_results("node3", reserved=None, disk="Azure has not attached it"),
+    ),
 ]
 
 
@@ -217,12 +234,12 @@ def test_prove_command_detects_each_injected_fault(runner, operator, web_nodes, 
     azure = operator.azure
     cluster = runner.cluster
     cluster.persistent_responders = ["node1"] * 3
-    for keyword, inject_fault in FAULTS:
+    for function, inject_fault in FAULTS:
         saved = pickle.dumps((azure.resources, azure.accounts))
         cluster.created_at = time.monotonic()
-        assert has_verdict(find_row(keyword), VERDICT_EXPECTED), runner.results[-1]
+        assert has_verdict(find_row(function), VERDICT_EXPECTED), runner.results[-1]
         inject_fault(azure, web_nodes, cluster)
-        assert has_verdict(find_row(keyword), VERDICT_DIFFERENT), runner.results[-1]
+        assert has_verdict(find_row(function), VERDICT_DIFFERENT), runner.results[-1]
         assert runner.results[-1].raw, "the check crashed instead of observing anything"
         azure.resources, azure.accounts = pickle.loads(saved)  # noqa: S301 - pickled above
         reset_nodes(web_nodes)
@@ -241,10 +258,15 @@ def test_prove_command_detects_wrong_cluster_behavior_after_vm_change(
     runner, azures_address, web_nodes, has_verdict, monkeypatch
 ):
     """Each request first has its normal effect on the nodes, and then a wrong one."""
-    for keyword, method, *effects in (
-        ("changes a tag", "PUT", lambda _: None, fail_over_to_node2),
-        ("restarted through Azure", "POST", fail_over_to_node2, lambda _: None),
-        ("deleted VM", "DELETE", lambda _: None, lambda web: web.nodes["node3"].pages.clear()),
+    for function, method, *effects in (
+        (failover_checks.check_tag_change, "PUT", lambda _: None, fail_over_to_node2),
+        (failover_checks.check_restart_handover, "POST", fail_over_to_node2, lambda _: None),
+        (
+            failover_checks.check_vm_replacement,
+            "DELETE",
+            lambda _: None,
+            lambda web: web.nodes["node3"].pages.clear(),
+        ),
     ):
         settings = runner.cluster.settings
         for effect, expected in zip(effects, (VERDICT_EXPECTED, VERDICT_DIFFERENT), strict=True):
@@ -256,7 +278,7 @@ def test_prove_command_detects_wrong_cluster_behavior_after_vm_change(
                 if request.method == method and MACHINE.search(request.path)
                 else None
             )
-            assert has_verdict(find_row(keyword), expected), runner.results[-1]
+            assert has_verdict(find_row(function), expected), runner.results[-1]
             assert runner.results[-1].raw, "the check crashed instead of observing anything"
 
 
@@ -294,8 +316,9 @@ def test_prove_command_deletes_its_azure_resources_on_ctrl_c(operator):
     process.join(300)
     assert process.exitcode == 1, output.read_text()
     assert operator.azure.snapshot()["groups"] == {}
-    assert "1 as expected, 1 skipped." in output.read_text()
-    assert "Does Azure delete all resources" in (output.parent / "page.html").read_text()
+    results = json.loads((output.parent / "page.json").read_text())["checks"]
+    assert [result["verdict"] for result in results] == [VERDICT_SKIPPED, VERDICT_EXPECTED]
+    assert DELETION_CHECK.question in (output.parent / "page.html").read_text()
 
 
 def test_prove_command_prints_cleanup_instructions_after_network_loss(
@@ -311,7 +334,7 @@ def test_prove_command_prints_cleanup_instructions_after_network_loss(
     azure.faults = []
     azure.gate = lambda _: None
     assert azure.snapshot()["groups"]
-    last = capsys.readouterr().out.partition("NOT completely deleted")[2]
+    last = capsys.readouterr().out.splitlines()[-1]
     assert operator.deploy(*parse_cleanup_command(last)).code == 0
     assert azure.snapshot()["groups"] == {}
 
@@ -323,7 +346,8 @@ def test_prove_command_prints_cleanup_instructions_if_deletion_fails(operator):
     ]
     outcome = operator.run("prove", "--yes")
     assert outcome.code == 1
-    last = outcome.output.partition("NOT completely deleted")[2]
+    # The command is also printed at the start, before anything has failed.
+    last = outcome.output.partition("ScopeLocked")[2]
     assert operator.deploy(*parse_cleanup_command(last)).code == 0
     assert operator.azure.snapshot()["groups"] == {}
 
@@ -341,10 +365,15 @@ def test_prove_command_creates_nothing_if_user_declines_confirmation(operator):
 
 
 def test_report_of_prove_command_contains_no_identifying_data(runner, operator):
-    for keyword in ("first upload", "current release", "availability zone", "second `azure up`"):
-        verdict(runner, CREATION_CHECK if not runner.results else find_row(keyword))
+    for function in (
+        arm_checks.check_first_upload,
+        arm_checks.check_release_fetch,
+        arm_checks.check_zone_placement,
+        arm_checks.check_up_is_idempotent,
+    ):
+        verdict(runner, CREATION_CHECK if not runner.results else find_row(function))
     change_probe_interval(operator.azure)
-    verdict(runner, find_row("second `azure up`"))
+    verdict(runner, find_row(arm_checks.check_up_is_idempotent))
     text = runner.report_file.read_text() + runner.json_file.read_text()
     endpoints = runner.cluster.state.read_azure_endpoints()
     secrets = {SUBSCRIPTION, "Jane Doe", runner.cluster.settings.name, endpoints["storage_account"]}

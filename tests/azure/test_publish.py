@@ -4,6 +4,7 @@ import re
 
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import create_cluster, list_mutations
+from tests.support.messages import assert_names
 
 
 def test_publish_command_uploads_only_changed_files(operator):
@@ -12,16 +13,14 @@ def test_publish_command_uploads_only_changed_files(operator):
     expected = dict(files)
     files["bootstrap/loader.py"] = b"print('the agent before')\n"
     first = operator.deploy("publish").expect_success()
-    assert re.findall(r"^(\w+) http\S*/(\w+\.\w+)$", first, re.MULTILINE) == [
-        ("Uploaded", "loader.py"),
-    ]
+    assert re.findall(r" http\S*/(\w+\.\w+)$", first, re.MULTILINE) == ["loader.py"]
     assert files == expected
     again = operator.deploy("publish", "--cluster", str(operator.state))
-    assert f"release 1 of {NAME} is already up to date." in again.output
-    assert "published" not in again.output
-    assert "Uploaded" not in again.output
+    assert_names(again.output, 1, NAME)
+    assert files == expected
+    assert "/bootstrap/" not in again.output
     assert len(list_mutations(operator.azure)) == 1
 
 
 def test_publish_command_fails_if_no_cluster_is_known(operator):
-    assert "No cluster is known on this computer" in operator.deploy("publish").expect_error()
+    assert_names(operator.deploy("publish").expect_error(), " lab up`", " recover ")

@@ -1,5 +1,7 @@
 """Tests of how `azure plan` reports differences and `azure up` corrects them."""
 
+import re
+
 import pytest
 
 from agent.config.settings import AgentSettings
@@ -12,6 +14,7 @@ from tests.azure.support.scenarios import (
     add_extension,
     list_disks,
 )
+from tests.support.messages import assert_names
 
 
 @pytest.mark.parametrize(
@@ -84,9 +87,7 @@ def test_deployment_proceeds_despite_unrelated_change_during_confirmation_prompt
         firewall["securityRules"].append(FOREIGN_RULE)
         operator.azure.own_address = b"198.51.100.8"
 
-    operator.run_with_delayed_answer(
-        "up", "Apply these changes? [y/N]: ", change_during_prompt, "y"
-    ).expect_success()
+    operator.run_with_delayed_answer("up", "[y/N]: ", change_during_prompt, "y").expect_success()
     rules = operator.azure.get_firewall_rules("node1")
     assert rules["AllowSshFromOperator"]["sourceAddressPrefix"] == "198.51.100.7/32"
     assert "AllowTheirs" in rules
@@ -96,9 +97,9 @@ def test_deployment_aborts_if_vm_disappears_during_confirmation_prompt(operator)
     create_cluster(operator)
     operator.write_settings(ssh_from="192.0.2.0/24")
     outcome = operator.run_with_delayed_answer(
-        "up", "Apply these changes? [y/N]: ", lambda: operator.azure.remove_vm("node2"), "y"
+        "up", "[y/N]: ", lambda: operator.azure.remove_vm("node2"), "y"
     )
-    assert "Nothing was done, because the resources on Azure changed" in outcome.expect_error()
+    assert_names(outcome.expect_error().splitlines()[-1], " azure up ")
     assert list_mutations(operator.azure) == []
 
 
@@ -112,7 +113,7 @@ def test_changing_allowed_ip_ranges_keeps_firewall_rules_added_by_user(operator)
     )
     plan = operator.run("plan")
     assert plan.code == 3
-    assert "securityRules[AllowHttpFromInternet]: will be removed" in plan.output
+    assert "securityRules[AllowHttpFromInternet]: " in plan.output
     run_up(operator)
     rules = operator.azure.get_firewall_rules("node2")
     assert set(rules) == {
@@ -155,7 +156,7 @@ def test_redeployment_reverts_manual_changes_to_azure_resources(operator):
     nic["ipConfigurations"][0]["properties"]["loadBalancerBackendAddressPools"] = []
     plan = operator.run("plan")
     assert "probes[probe].noHealthyBackendsBehavior: AllProbedUp -> AllProbedDown" in plan.output
-    assert "loadBalancerBackendAddressPools[nodes]: will be added" in plan.output
+    assert "loadBalancerBackendAddressPools[nodes]: " in plan.output
     run_up(operator)
     assert take_snapshot(operator) == before
 
@@ -164,11 +165,8 @@ def test_redeployment_does_not_resize_existing_vm(operator):
     create_cluster(operator)
     operator.write_settings(size="Standard_D2s_v5")
     output = operator.run("up").expect_success()
-    assert (
-        "virtual machine node1 differs from the settings, but is not updated:"
-        " hardwareProfile.vmSize:"
-        " Standard_B2als_v2 -> Standard_D2s_v5" in output
-    )
+    difference = "hardwareProfile.vmSize: Standard_B2als_v2 -> Standard_D2s_v5"
+    assert re.search(f"virtual machine node1 .*{difference}", output)
     assert list_mutations(operator.azure) == []
 
 

@@ -11,6 +11,7 @@ from tests.azure.support.fake_nodes import boot_nodes, install_ssh
 from tests.azure.support.helpers import create_cluster
 from tests.azure.support.hints import build_endpoint_options
 from tests.azure.support.scenarios import PRIVATE_SETTINGS, run_on_cluster
+from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
 
 INTERNAL = PRIVATE_SETTINGS | {"frontend": "internal", "peer_address": "private"}
@@ -79,5 +80,5 @@ def test_state_directory_of_another_cluster_is_not_overwritten(operator):
     other = cached.read_text().replace(parse_cluster_id(release["allowed_signers"]), "0" * 16)
     cached.write_text(other)
     output = operator.deploy("recover", release["nodes"]["node1"]["public_ip"]).expect_error()
-    assert "belongs to another cluster" in output
+    assert_names(output, operator.state)
     assert cached.read_text() == other

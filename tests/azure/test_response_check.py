@@ -2,6 +2,7 @@
 
 import pytest
 
+from deploy.azure.response_check import make_unexpected_response_error
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import create_cluster
@@ -13,6 +14,7 @@ from tests.azure.support.matchers import (
     match_any,
     match_put,
 )
+from tests.support.messages import assert_names
 
 PROXY_RESPONSES = ("html", "html as json", "nothing", "a list", "an empty object", "nested")
 
@@ -50,8 +52,8 @@ def test_non_azure_response_gives_one_line_error_suggesting_a_proxy(
 ):
     last = run_behind_proxy(operator, command, matches, kind)
     host = operator.azure.url.removeprefix("https://")
-    assert f"The response from {host} does not look like Azure's" in last
-    assert last.endswith(". A proxy may have sent it.")
+    expected = str(make_unexpected_response_error(operator.azure.url, "EXCERPT"))
+    assert_names(last, host, *expected.split("EXCERPT"))
 
 
 @pytest.mark.parametrize(

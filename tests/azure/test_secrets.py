@@ -9,6 +9,7 @@ from deploy.release.signing import decrypt_text
 from tests.azure.support.helpers import list_mutations
 from tests.azure.support.scenarios import run_on_cluster, write_file
 from tests.azure.support.templates import deploy_template, generate_template
+from tests.support.messages import assert_names
 from tests.support.secret_search import find_leaks, read_tree
 
 SECRETS = {"db-password": b"a password of nobody\n", "tls.key": bytes(range(256))}
@@ -54,7 +55,7 @@ def test_secrets_are_sent_to_azure_only_in_encrypted_form(operator, setup, by_te
 
 def test_empty_secret_file_is_rejected_before_deployment(operator):
     write_application(operator, SMALL_SETUP, {"db-password": b""})
-    assert "db-password is empty" in operator.run("up", "--yes").expect_error()
+    assert_names(operator.run("up", "--yes").expect_error(), "db-password")
     assert not list_mutations(operator.azure)
 
 
@@ -71,7 +72,7 @@ def test_cluster_is_planned_and_vm_is_replaced_without_secret_files(operator):
         operator.deploy("user-data", "node2"),
         operator.run("up", "--yes"),
     ):
-        assert "db-password keeps its published value" in outcome.expect_success()
+        assert_names(outcome.expect_success(), *SECRETS)
     assert "active-passive.secrets" in operator.azure.get_custom_data("node2")
     assert decrypt_published_secrets(operator) == format_secrets(SECRETS)
     (operator.folder / "db-password").write_text("another")
@@ -81,5 +82,5 @@ def test_cluster_is_planned_and_vm_is_replaced_without_secret_files(operator):
 def test_new_cluster_needs_its_secret_files(operator):
     write_application(operator, SMALL_SETUP, SECRETS)
     (operator.folder / "tls.key").unlink()
-    assert "tls.key does not exist" in operator.run("up", "--yes").expect_error()
+    assert_names(operator.run("up", "--yes").expect_error(), "tls.key", "`secrets`")
     assert not list_mutations(operator.azure)

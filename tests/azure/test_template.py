@@ -15,6 +15,7 @@ from tests.azure.support.scenarios import (
     write_file,
 )
 from tests.azure.support.templates import GROUP, deploy_template, generate_template
+from tests.support.messages import assert_names
 
 CLUSTERS = {
     "public": {"tags": {"odd": "[it's]", "half": "[it's] so"}, "cluster_port": 8080},
@@ -101,7 +102,7 @@ def test_recreated_cluster_gets_new_cluster_id(operator):
 def test_template_can_be_edited_to_satisfy_encryption_policy(operator):
     operator.azure.requires_encryption = True
     refused = operator.run("up", "--yes")
-    assert "to the output of `azure template`, and deploy that." in refused.output
+    assert_names(refused.output, " azure down ", "`azure template`")
     assert operator.run("down", "--yes").code == 0
     template = generate_template(operator)
     for one in template["resources"]:

@@ -34,7 +34,7 @@ def test_new_vms_use_trusted_launch_if_image_and_sizes_support_it(operator, sett
     assert describe_vm_security(operator) == [expected] * 3
     plan = operator.run("plan")
     assert plan.code == 0, plan.output
-    assert "differs" not in plan.output, plan.output
+    assert " -> " not in plan.output, plan.output
 
 
 def remove_trusted_launch(operator):

@@ -3,6 +3,7 @@
 import re
 import shlex
 import subprocess
+from itertools import pairwise
 
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.scenarios import IDENTITY, add_group
@@ -28,25 +29,39 @@ def create_empty_group(operator):
 
 
 MANUAL_STEPS = {
-    "create an empty resource group": create_empty_group,
-    "create it or correct": lambda operator: operator.azure.identities.add(IDENTITY.lower()),
-    "after ten minutes": lambda operator: setattr(operator.azure, "role_seconds", 0),
-    "Ask Azure for a higher quota": request_quota_increase,
-    "upgrade them to pay-as-you-go": upgrade_subscription,
-    "upgrade it if": upgrade_subscription,
-    "on a computer in that network": lambda operator: setattr(operator.azure, "inside", True),
-    "unset them": lambda operator: operator.environment.pop("AZURE_CLIENT_ID"),
-    "install the Azure CLI": lambda operator: (operator.folder / "az").rename(
+    ("--adopt", "--name"): create_empty_group,
+    ("managed_identity",): lambda operator: operator.azure.identities.add(IDENTITY.lower()),
+    ("az role assignment create",): lambda operator: setattr(operator.azure, "role_seconds", 0),
+    ("/quickstart-increase-quota-portal",): request_quota_increase,
+    ("/upgrade-azure-subscription",): upgrade_subscription,
+    ("/subscription-disabled",): upgrade_subscription,
+    ("web_site",): lambda operator: setattr(operator.azure, "inside", True),
+    ("AZURE_CLIENT_ID",): lambda operator: operator.environment.pop("AZURE_CLIENT_ID"),
+    ("https://aka.ms/azure-cli",): lambda operator: (operator.folder / "az").rename(
         operator.folder / "bin" / "az"
     ),
 }
-"""The action that an operator takes when a hint contains the phrase."""
+"""The action that an operator takes when a hint names these options, settings or links."""
 
 
 def get_hint(refused):
     """Return the lines that follow an error's first line, or that line if it is the only one."""
     error, _, hint = refused.output.partition("active-passive: ")[2].strip().partition("\n")
     return hint or error
+
+
+def split_alternatives(hint):
+    """Return the one or two fixes that a hint offers.
+
+    A fix ends with `azure up` or `recover`. An `azure down` that leads to no `azure up` belongs
+    to the second fix.
+    """
+    for previous, command in pairwise(re.finditer(r"`[^`]+`", hint)):
+        is_complete = re.search(r" (azure up|recover)\b", previous[0])
+        gives_up = " azure down " in command[0] and " azure up " not in hint[command.end() :]
+        if is_complete or gives_up:
+            return [hint[: command.start()], hint[command.start() :]]
+    return [hint]
 
 
 def follow_hint(operator, refused, up_argv, alternative):
@@ -56,10 +71,10 @@ def follow_hint(operator, refused, up_argv, alternative):
     """
     assert refused.code == 2, refused.output
     hint = get_hint(refused)
-    alternatives = re.split(r",? [Oo]r (?=first run|run)", hint)
+    alternatives = split_alternatives(hint)
     advice = alternatives[min(alternative, len(alternatives) - 1)]
-    for phrase, step in MANUAL_STEPS.items():
-        if phrase in advice:
+    for facts, step in MANUAL_STEPS.items():
+        if all(fact in advice for fact in facts):
             step(operator)
     outcome = None
     previous_output = ""
@@ -114,7 +129,7 @@ def follow_hints_until_created(operator, *options, alternative=0, hints=None):
         if hints is not None:
             hints.append(get_hint(outcome))
         outcome, up_argv = follow_hint(operator, outcome, up_argv, alternative)
-    assert "will be reachable at" in outcome.output
+    assert " status --cluster " in outcome.output
     machines = [operator.azure.get_resource("virtualMachines", f"node{n}") for n in (1, 2, 3)]
     assert [body["properties"]["provisioningState"] for body in machines] == ["Succeeded"] * 3
     return errors

@@ -3,9 +3,9 @@
 from deploy.prove.checks import CLUSTER_CHECKS
 
 
-def find_row(keyword):
-    """Return the only check whose question contains `keyword`."""
-    (found,) = (check for check in CLUSTER_CHECKS if keyword in check.question)
+def find_row(function):
+    """Return the check that runs this function."""
+    (found,) = (check for check in CLUSTER_CHECKS if check.run is function)
     return found
 
 

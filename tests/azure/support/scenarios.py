@@ -5,6 +5,7 @@ import json
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import CHECKOUT, NAME
 from tests.azure.support.helpers import run_up
+from tests.support.messages import assert_names
 
 NETWORK_GROUP = "networks"
 SUBNET = (
@@ -69,7 +70,7 @@ def write_file(operator, name, content):
 def run_on_cluster(operator, *argv):
     """Run a command that publishes a release, and expect that the fake's VMs are unreachable."""
     outcome = operator.deploy(*argv, "--cluster", str(operator.state))
-    assert "unknown whether the nodes have applied the release" in outcome.output, outcome.output
+    assert_names(outcome.output, "node1", "node2", "node3")  # Each is reported as unreachable.
     assert outcome.code == (argv[0] != "publish"), outcome.output
     return outcome
 

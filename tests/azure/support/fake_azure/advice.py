@@ -16,7 +16,10 @@ def check_advice(azure, argv, output):
         assert not re.search(r" (delete|deallocate)\b", command), command
     if list(argv[:2]) == ["azure", "down"]:
         return  # The operator has asked for the deletion.
-    for command in re.findall(r"[Rr]un `([^`]*\bazure down\b[^`]*)`", output):
+    for command in re.findall(r"`([^`]+)`", output):
+        # Without a program or an option, the command is only mentioned and not suggested.
+        if "azure down" not in command or command == "azure down":
+            continue
         endangered = list_machines_and_disks(azure, re.findall(r"--name[ =](\S+)", command))
         assert not endangered, f"`{command}` would delete {endangered}:\n{output}"
 
