@@ -8,6 +8,7 @@ import pytest
 
 from tests.lab.support.cluster import CHECKOUT, COMMAND_TIMEOUT_SECONDS
 from tests.lab.support.marks import with_no_lab
+from tests.support.messages import assert_names
 
 LAB = f"{sys.executable} -m deploy lab"
 
@@ -68,14 +69,13 @@ def replace_conflicting_addresses(checkout):
 def test_local_cluster_refuses_ip_addresses_that_conflict_with_host_routes(checkout):
     fixes = replace_conflicting_addresses(checkout)
     output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
-    assert "addresses 198.51.100.4, 198.51.100.5 conflict with this machine's route to" in output
-    assert "198.51.100.4/31 on vpn. Choose other addresses in nodes_info.json" in output
+    assert_names(output, "198.51.100.4, 198.51.100.5", "198.51.100.4/31", "vpn", "nodes_info.json")
     next(fixes)
     output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
-    assert "203.0.113.20 on vpn. Choose other addresses in deploy/lab/__init__.py" in output
+    assert_names(output, "203.0.113.20", "vpn", "deploy/lab/__init__.py")
     next(fixes)
     output = run_with_vpn_routes(checkout, f"{LAB} up", code=2)
-    assert "203.0.113.254 conflict with this machine's route to 203.0.113.128/25 on vpn" in output
+    assert_names(output, "203.0.113.254", "203.0.113.128/25", "vpn")
 
 
 @pytest.mark.long

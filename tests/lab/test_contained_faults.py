@@ -73,7 +73,8 @@ def test_program_on_service_port_keeps_passive_nodes_out_of_planned_moves(cluste
     cluster.shell("node1", "systemctl", "start", "web.service")
     ports_file = cluster.get_root("node1") / "var/www/html/node2.html"
     cluster.wait_for("advertised", lambda: '"ports": "8443/tcp"' in ports_file.read_text())
-    assert "A failover takes" in " ".join(run_cli("status").split())
+    run_cli("status")
+    assert not cluster.fetch_status("node1").get("no_failover")
     for name in ("node2", "node3"):
         assert list_warning_codes(cluster, name) == []
         cluster.shell(name, "systemd-run", "--unit=stray", *LISTEN.format(8443).split())
@@ -82,9 +83,9 @@ def test_program_on_service_port_keeps_passive_nodes_out_of_planned_moves(cluste
         lambda: all(cluster.fetch_status(name).get("unfit") for name in ("node2", "node3")),
     )
     cluster.wait_for("at risk", lambda: cluster.fetch_status("node1").get("no_failover"))
-    print(output := run_cli("status"))
-    assert "A failover takes" not in " ".join(output.split())
+    print(run_cli("status"))
     nodes = json.loads(run_cli("status", "--json"))["nodes"]
+    assert nodes[0]["no_failover"]
     assert [warning["code"] for warning in nodes[1]["warnings"]] == ["port_in_use"]
 
     started_at = time.time()

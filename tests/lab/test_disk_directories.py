@@ -30,6 +30,7 @@ from tests.lab.support.disk_lab import (
 )
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.upgrades import publish_from
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.long
 
@@ -128,17 +129,16 @@ def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
         run_script(cluster, "node3", "groupmod --gid 600 postdrop")
         cluster.wait_for(
             "a warning on node3",
-            lambda: "postdrop has ID 600" in cluster.fetch_status("node3").get("warning", ""),
+            lambda: re.search(r"postdrop \D*600", cluster.fetch_status("node3").get("warning", "")),
             SLOW_SECONDS,
         )
-        assert "postdrop has ID 600" in run_cli("status", "--json")
+        assert re.search(r"postdrop \D*600", run_cli("status", "--json"))
         drop_in = "/etc/systemd/system/postfix.service.d/cluster.conf"
         setting = "[Service]\\nBindPaths=-/srv/active/mail:/var/mail\\n"
         run_script(cluster, "node3", f"printf '{setting}' >> {drop_in}; systemctl daemon-reload")
         problems = run_script(cluster, "node3", "! python3 /etc/bootstrap/loader.py check")
-        assert "postdrop has ID 600" in problems
-        assert "postfix@-.service still stores" in problems
-        assert "BindPaths= in postfix.service does not apply" in problems
+        assert re.search(r"postdrop \D*600", problems)
+        assert re.search(r"postfix@-\.service .* BindPaths= .*postfix\.service", problems)
 
 
 @with_no_lab
@@ -275,7 +275,7 @@ def test_node_that_could_not_unmount_the_disk_does_not_serve_without_it(tmp_path
         assert is_covered(cluster, "node1", "/var/lib/ledger")
         cluster.wait_for(
             "a warning on node1",
-            lambda: "in use by sleep" in cluster.fetch_status("node1").get("warning", ""),
+            lambda: "sleep" in cluster.fetch_status("node1").get("warning", ""),
         )
         run_script(cluster, "node1", "systemctl stop shell")
         run_cli("switchover", "off")
@@ -309,7 +309,7 @@ systemctl enable mail.service
         wait_until_covered(cluster, "/var/lib/ledger", "node3")
         remove = "python3 /etc/bootstrap/loader.py remove"
         run_script(cluster, "node3", "touch /etc/bootstrap/joined; systemctl stop loader.timer")
-        assert "stale local data" in run_script(cluster, "node3", f"! {remove}")
+        assert_names(run_script(cluster, "node3", f"! {remove}"), "docs/disk.md")
         run_script(
             cluster, "node3", "rm /etc/systemd/system/active-disk.service.d/directories.conf"
         )

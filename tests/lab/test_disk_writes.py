@@ -32,6 +32,7 @@ from tests.lab.support.disk_lab import (
     wait_until_active,
     wait_until_covered,
 )
+from tests.lab.support.host import fetch_cluster_status
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.os_updates import offer_updates, wait_for_patch_steps
 from tests.lab.support.upgrades import extract_release_with_lab, publish_from
@@ -244,9 +245,12 @@ class RandomOperator:
         self.cluster.power_on(name)
 
     def is_failover_promised(self):
-        command = [sys.executable, "-m", "deploy", "status"]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        return "A failover takes at most" in " ".join(result.stdout.split())
+        """Return whether `status` states how long a failover takes."""
+        view = fetch_cluster_status()
+        active = [node for node in view["nodes"] if node["node"] == view["active"]]
+        if not active or active[0]["outage"] or active[0]["no_failover"]:
+            return False
+        return any(node["worst_case_failover_seconds"] for node in view["nodes"])
 
     def switch_over(self):
         if self.is_shared:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.rules.ranking import LEAVING_REASON
 from deploy.lab import demo
 from tests.conftest import select_cases_for_run
 from tests.lab.support.cluster import run_cli, run_lab
@@ -70,7 +71,8 @@ def kill_agent_and_expect_restart(cluster):
 def kill_service_and_expect_reason_in_status(cluster):
     cluster.shell("node1", "systemctl", "kill", "--signal=KILL", demo.DEMO_UNIT_NAME)
     cluster.wait_until_settled("node2")
-    assert f"node1: the service failed: {demo.DEMO_UNIT_NAME}" in run_cli("status")
+    status = " ".join(run_cli("status").split())
+    assert f"shell node1 -- systemctl reset-failed {demo.DEMO_UNIT_NAME}`" in status
     cluster.shell("node1", "systemctl", "reset-failed", demo.DEMO_UNIT_NAME)
 
 
@@ -122,8 +124,7 @@ def shut_down_active_node_and_expect_handover(cluster):
     cluster.shell("node1", "systemctl", "--no-block", "poweroff")
     cluster.wait_until_settled("node2")
     cluster.wait_for("off", lambda: cluster.sampler.get_latest("node1").status is None)
-    reason = "node1 stays passive because the node or its agent is shutting down"
-    assert reason in cluster.read_log("node1")
+    assert LEAVING_REASON.message in cluster.read_log("node1")
     cluster.power_on("node1")
 
 

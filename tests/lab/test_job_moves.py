@@ -3,6 +3,7 @@
 tests/agent/test_missed_jobs.py and tests/protocol/test_jobs.py have the quick tests.
 """
 
+import re
 import time
 from pathlib import Path
 
@@ -79,8 +80,8 @@ def test_crash_reports_its_job_and_failback_costs_none(tmp_path):
     with boot_with_setup(tmp_path, SETUP) as cluster:
         cluster.wait_for("the queue", lambda: len(read_runs("queue", "ended")) >= 2, SLOW_SECONDS)
         advice = run_script(cluster, "node1", "python3 /etc/bootstrap/loader.py check")
-        assert "poll.timer of the package poller runs on passive nodes too" in advice
-        assert "export.timer starts counting anew" in advice
+        assert re.search(r"poll\.timer .* poller", advice)
+        assert re.search(r"export\.timer .* OnCalendar=", advice)
         assert advice.count("Warning: ") == 2
 
         start_held_job(cluster, "node1", "export")
@@ -89,16 +90,16 @@ def test_crash_reports_its_job_and_failback_costs_none(tmp_path):
         cluster.power_off("node1")
         wait_until_active(cluster, "node2")
         cluster.wait_for("the warning", lambda: is_export_reported(cluster, "node2"))
-        assert "node2: the job export.service" in run_cli("history")
+        assert re.search(r"node2: .*export\.service", run_cli("history"))
 
         start_held_job(cluster, "node2", "backup")
         cluster.power_on("node1")
-        wait_for_reason(cluster, "node2", "the failback to node1 is waiting for the job backup")
+        wait_for_reason(cluster, "node2", "backup.service")
         script = SCHEDULE_BILLING.format(due_at=int(time.time()) + 28)
         for name in ("node2", "node1"):
             run_script(cluster, name, script)
         (DISK / "hold-backup").unlink()
-        wait_for_reason(cluster, "node2", "billing.timer, which is about to be due")
+        wait_for_reason(cluster, "node2", "billing.timer")
         wait_until_active(cluster, "node1")
         assert read_runs("backup", "ended") == read_runs("billing", "ended") == ["node2"]
 

@@ -11,6 +11,7 @@ from deploy.lab import process
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
 from tests.lab.support.host import CURL, build_shell_command, find_lab_leftovers, start_lab_up
 from tests.lab.support.marks import with_no_lab, with_running_lab
+from tests.support.messages import assert_names
 
 
 @with_no_lab
@@ -40,7 +41,7 @@ NO_MOUNT = (
 @with_no_lab
 @pytest.mark.parametrize(
     ("prepare", "message"),
-    [(NO_CGROUP, "a writable cgroup2 file system"), (NO_MOUNT, "Operation not permitted")],
+    [(NO_CGROUP, "cgroup2"), (NO_MOUNT, "Operation not permitted")],
     ids=["cgroup", "mount"],
 )
 def test_starting_local_cluster_reports_missing_host_privileges(prepare, message):
@@ -67,16 +68,16 @@ def test_local_cluster_can_be_removed_after_its_start_was_killed():
 
 @with_no_lab
 @pytest.mark.parametrize(
-    ("args", "message"),
+    ("args", "facts"),
     [
-        (("up", "--nodes", "4"), "odd number"),
-        (("up", "--period-seconds", "7"), "divisor of 60"),
-        (("off", "node1"), "No lab is running"),
-        (("shell", "node1"), "No lab is running"),
+        (("up", "--nodes", "4"), [3, 4]),
+        (("up", "--period-seconds", "7"), [60]),
+        (("off", "node1"), [" lab up`"]),
+        (("shell", "node1"), [" lab up`"]),
     ],
 )
-def test_invalid_local_cluster_command_is_rejected(args, message):
-    assert message in run_lab(*args, code=2)
+def test_invalid_local_cluster_command_is_rejected(args, facts):
+    assert_names(run_lab(*args, code=2), *facts)
     assert find_lab_leftovers() == []
 
 
@@ -151,7 +152,7 @@ def test_connections_to_powered_off_node_time_out_without_reset(cluster):
     # curl exits with 28 on a timeout. A reset would give 7, or 56 on an open connection.
     run_lab("shell", "node1", *CURL, "http://198.51.100.5/", code=28)
     run_lab("shell", "node1", *CURL, "http://10.0.0.5/", code=28)
-    assert "node2 is powered off" in run_lab("freeze", "node2", code=2)
+    assert "`lab on node2`" in run_lab("freeze", "node2", code=2)
 
 
 @with_running_lab

@@ -11,7 +11,9 @@ from deploy import CommandError
 from deploy.lab import cloud_services, network, state
 from deploy.operations.lab import resolve_lab_config
 from deploy.status.fetch import load_cluster_endpoints
+from deploy.util.environment import RootRequiredError
 from tests.lab.support.host import write_lab_state
+from tests.support.messages import assert_names, raises_naming
 
 SERVICE_SETTINGS = {
     "ports": ("443", "udp/5060"),
@@ -33,7 +35,7 @@ def lab_dir(tmp_path, monkeypatch):
 
 def test_local_cluster_commands_suggest_sudo_if_not_root(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    with pytest.raises(CommandError, match="Run the command with sudo"):
+    with pytest.raises(RootRequiredError):
         state.require_root_and_tools()
 
 
@@ -53,25 +55,31 @@ def test_running_local_cluster_accepts_new_application_version(lab_dir, tmp_path
     assert resolve_lab_config() == run_lab
     assert resolve_lab_config(setup=(str(script),), **SERVICE_SETTINGS) == run_lab
     assert run_lab.setup == {"setup.sh": b"#!/bin/sh\n"}
-    with pytest.raises(CommandError, match=r"already running.*`lab down` first"):
+    with raises_naming(CommandError, "`lab down`"):
         resolve_lab_config(ports=("443",))
     script.write_text("#!/bin/sh\necho another\n")
     newer = resolve_lab_config(setup=(str(script),), start_seconds=90)
     assert newer.setup == {"setup.sh": script.read_bytes()}
     assert newer.plan.settings.start_seconds == 90
-    with pytest.raises(CommandError, match=r"already running.*`lab down` first"):
+    with raises_naming(CommandError, "`lab down`"):
         resolve_lab_config(demo=True)
 
 
 def test_local_cluster_refuses_example_service_together_with_custom_application(lab_dir):
     run_lab = resolve_lab_config(demo=True, lived_in=True)
-    assert "with the demo service, configured like company servers" in str(run_lab)
     state.save_lab(run_lab)
     state.save_endpoints(run_lab)
     assert resolve_lab_config() == run_lab
     assert load_cluster_endpoints(lab_dir).collector == "http://203.0.113.30:7001"
-    with pytest.raises(CommandError, match="cannot be combined with --setup"):
+    with raises_naming(CommandError, "--demo", "--setup"):
         resolve_lab_config(setup=("setup.sh",), demo=True)
+
+
+@pytest.mark.wording
+@pytest.mark.usefixtures("lab_dir")
+def test_description_of_local_cluster_names_its_variants():
+    lab = resolve_lab_config(demo=True, lived_in=True)
+    assert "with the demo service, configured like company servers" in str(lab)
 
 
 def test_haproxy_config_listens_on_forwarded_tcp_ports():
@@ -103,13 +111,13 @@ def test_local_cluster_endpoints_include_load_balancer_address():
 
 
 def test_local_cluster_refuses_to_forward_all_ports():
-    with pytest.raises(CommandError, match="does not support ports = all"):
+    with raises_naming(CommandError, " = all"):
         resolve_lab_config(ports=("all",), frontend="internal")
 
 
 @pytest.mark.parametrize("port", ["8404", "tcp/8404"])
 def test_forwarded_port_must_not_clash_with_haproxy_statistics_port(port):
-    with pytest.raises(CommandError, match="cannot forward port 8404, because its load balancer"):
+    with raises_naming(CommandError, 8404, "`ports`"):
         resolve_lab_config(ports=("443", port))
     for elsewhere in ({"ports": (port,), "frontend": "internal"}, {"ports": ("udp/8404",)}):
         binds = cloud_services.render_haproxy_config(resolve_lab_config(**elsewhere).plan)
@@ -179,8 +187,7 @@ def test_running_local_cluster_refuses_change_of_election_timing(written, times,
     for requested in others:
         with pytest.raises(CommandError) as refused:
             resolve_lab_config(**dict(zip(BASE_TIMING_SETTINGS, requested, strict=True)))
-        assert f"already running ({description};" in str(refused.value)
-        assert str(refused.value).endswith("Run `lab down` first.")
+        assert_names(refused.value, f"({description};", "`lab down`")
 
 
 def test_local_cluster_can_forward_299_ports(lab_dir):

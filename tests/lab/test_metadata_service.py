@@ -268,8 +268,8 @@ def test_only_first_scheduled_events_response_is_delayed(events_file):
 @pytest.mark.parametrize(
     ("kind", "seconds", "message"),
     [
-        ("Party", 1, "'Party'. Use one of Freeze, "),
-        ("Freeze", -1, "must be between 0 and .*, not -1"),
+        ("Party", 1, "'Party'.* Freeze, "),
+        ("Freeze", -1, "--not-before .* -1"),
     ],
 )
 def test_fake_scheduled_event_needs_known_type_and_non_negative_lead_time(

@@ -18,6 +18,7 @@ from deploy.azure.client import AzureTarget
 from deploy.cli.azure import create_plain_console
 from deploy.cluster.settings import load_settings
 from deploy.lab import cloud_services, container, network, rootfs
+from deploy.prove import failover_checks, node_checks
 from deploy.prove.checks import CREATION_CHECK, DELETION_CHECK
 from deploy.prove.failover_checks import wait_until_served
 from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED
@@ -73,7 +74,8 @@ def test_prove_command_finds_no_deviation_when_azure_behaves_correctly(booting_o
     raw = (booting_operator.folder / "page.json").read_text()
     rows = {row["question"]: row for row in json.loads(raw)["checks"]}
     disk, runs = (
-        rows.pop(find_row(keyword).question) for keyword in ("shared disk", "start the agent")
+        rows.pop(find_row(function).question)
+        for function in (node_checks.check_disk_fencing, node_checks.check_run_delays)
     )
     assert {row["verdict"] for row in rows.values()} == {VERDICT_EXPECTED}, output.read_text()
     assert NO_DISK in disk["came"]
@@ -130,23 +132,23 @@ def patch_azure(azure, **values):
 
 FAULTS = {
     "a load balancer that follows late": (
-        ["and the failback"],
+        [failover_checks.check_switchover],
         lambda azure: patch_load_balancer(azure, delay_probe_failure),
     ),
     "a load balancer that cuts connections": (
-        ["and the failback", "stays open"],
+        [failover_checks.check_switchover, failover_checks.check_persistent_connection],
         lambda azure: patch_load_balancer(azure, cut_connections_on_failure),
     ),
     "a load balancer that leads to passive nodes": (
-        ["loses power"],
+        [failover_checks.check_crash_failover],
         lambda azure: patch_load_balancer(azure, forward_to_all_when_down),
     ),
     "power that is not cut": (
-        ["loses power"],
+        [failover_checks.check_crash_failover],
         lambda azure: patch_azure(azure, cuts_power=False),
     ),
     "a web site that serves old files": (
-        ["order of preference"],
+        [failover_checks.check_order_change],
         lambda azure: patch_azure(azure, serves_uploads=False),
     ),
 }
@@ -156,10 +158,10 @@ FAULTS = {
 @pytest.mark.parametrize("fault", FAULTS)
 def test_prove_command_detects_each_injected_azure_fault(runner, booting_operator, fault):
     assert wait_until_served(runner.cluster, "node1").verdict == "served"
-    keywords, inject = FAULTS[fault]
+    functions, inject = FAULTS[fault]
     with inject(booting_operator.azure):
-        verdicts = [verdict(runner, find_row(keyword)) for keyword in keywords]
-    assert verdicts == [VERDICT_EXPECTED] * (len(keywords) - 1) + [VERDICT_DIFFERENT], (
+        verdicts = [verdict(runner, find_row(function)) for function in functions]
+    assert verdicts == [VERDICT_EXPECTED] * (len(functions) - 1) + [VERDICT_DIFFERENT], (
         runner.results[-1]
     )
     assert runner.results[-1].raw, "the check failed without recording any evidence"

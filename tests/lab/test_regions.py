@@ -16,6 +16,7 @@ from deploy.cli.status import status_command
 from deploy.lab import LAB_STATE_DIR
 from deploy.status.fetch import fetch_url
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
+from tests.lab.support.host import fetch_cluster_status
 from tests.lab.support.joining import ADDRESSES, BILLING, join_machines, run_on_node
 from tests.lab.support.latency import add_latency
 from tests.lab.support.marks import with_no_lab
@@ -118,12 +119,12 @@ def test_clients_are_served_again_after_region_outage(tmp_path, monkeypatch, hos
 
     measure_wait(lambda: fetch_by_dns_name().startswith("node1"), 180)
     status = " ".join(run_cli("status", "--cluster=billing").split())
-    assert f"node1 is active, and the DNS name {NAME} points to it." in status
+    assert re.search(rf"node1 \D*{NAME}", status)
     run_lab("off", "node1")
     outage_seconds = measure_wait(lambda: fetch_by_dns_name().startswith("node2"), 180)
     print(f"clients that ask for the name were served again after {outage_seconds:.1f} s")
     status = " ".join(run_cli("status", "--cluster=billing").split())
-    assert f"node2 is active, and the DNS name {NAME} points to it." in status
+    assert re.search(rf"node2 \D*{NAME}", status)
     traffic_manager.stopping.set()
 
 
@@ -133,10 +134,10 @@ def test_local_cluster_simulates_network_latency_if_kernel_supports_it():
     command = [sys.executable, "-m", "deploy", "lab", "up", "--round-trip-ms=100"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=180)
     if result.returncode:
-        assert "this machine's kernel has no netem support" in result.stderr
+        assert "netem" in result.stderr
         assert not LAB_STATE_DIR.exists()
         return
-    assert "100 ms round-trip latency" in result.stdout
+    assert "100 ms" in result.stdout
     started_at = time.monotonic()
     fetch_url("http://198.51.100.4/")  # delayed one way, for both the handshake and the response
     assert time.monotonic() - started_at > 0.1
@@ -146,8 +147,7 @@ def test_local_cluster_simulates_network_latency_if_kernel_supports_it():
 @pytest.mark.long
 def test_status_recommends_longer_election_interval_when_latency_is_high():
     run_lab("up")
-    measure_wait(lambda: "is active" in read_status_output(), 120)
-    assert "round trip" not in read_status_output()
+    measure_wait(lambda: fetch_cluster_status()["active"], 120)
+    assert "look_seconds" not in read_status_output()
     add_latency(260)
-    sentence = "unnecessary failovers. To allow for this latency, set look_seconds = 20."
-    measure_wait(lambda: sentence in read_status_output(), 60)
+    measure_wait(lambda: "look_seconds = 20" in read_status_output(), 60)

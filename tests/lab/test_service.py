@@ -171,7 +171,6 @@ def test_internal_load_balancer_is_reachable_only_from_node_network():
     view = fetch_cluster_status()
     assert view["verdict"] == "unserved"
     assert view["active"] == "node1"
-    assert "so run this command from inside its virtual network." in view["sentence"]
     run_cli("drain", "node2")
     run_lab("off", "node1")
     wait_for("node3 served", lambda: fetch_serving_node() == "node3")

@@ -20,6 +20,7 @@ from tests.lab.support.cluster import run_cli
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.operators import Computer, start_sshd
 from tests.lab.test_secrets import FAST_LAB, SecretRollout
+from tests.support.messages import assert_names
 
 WEBHOOK_URL = "http://127.0.0.1:9/hook"
 
@@ -149,7 +150,7 @@ def test_shell_logs_and_check_work_over_ssh_with_one_node_down(tmp_path):
         cluster.power_off("node3")
         follower = alice.start("logs", "--follow")
         try:
-            assert "Could not reach node3" in read_until(follower, ": second")
+            assert_names(read_until(follower, ": second"), "node3", "~/.ssh/config")
             log("node2", "fourth")
             assert ": second" not in read_until(follower, ": fourth")
         finally:
@@ -158,7 +159,7 @@ def test_shell_logs_and_check_work_over_ssh_with_one_node_down(tmp_path):
         output = alice.run("shell", "all", "--", "hostname", code=255)
         assert "node2:\nnode2\n" in output
         assert "ssh_from" in output
-        assert "Could not reach node3" in alice.run("check", code=2)
+        assert_names(alice.run("check", code=2), "node3", "~/.ssh/config")
 
         # Behind a jump host, only SSH reaches the nodes.
         endpoints = json.loads((alice.state / "endpoints.json").read_text())
@@ -167,6 +168,12 @@ def test_shell_logs_and_check_work_over_ssh_with_one_node_down(tmp_path):
 
         (alice.folder / ".ssh/known_hosts").write_text("")
         assert "Host key verification failed" in alice.run("logs", "node1", code=2)
+
+
+def assert_publishes_nothing(operator, *args):
+    release = operator.read_release()
+    operator.run(*args)
+    assert operator.read_release() == release
 
 
 @pytest.mark.long
@@ -184,18 +191,18 @@ def test_removed_operator_and_lost_computer_reveal_no_later_secret(tmp_path):
         assert "secret db-password: changed" in alice.run(*publish)
         with (bob.folder / "cluster.toml").open("a") as file:
             file.write(f'notify = "{WEBHOOK_URL}"\n')
-        assert "db-password keeps its published value" in bob.run(*publish)
+        assert_names(bob.run(*publish), "db-password")
         assert read_passwords(cluster) == {"right-second"}
 
         alice.run("keys", "rotate")
         assert "keys replace" in alice.run("keys", "remove", "bob")
         started_at = time.time()
-        assert "SSH logins" in alice.run("keys", "replace")
+        assert "`active-passive recover ADDRESS`" in alice.run("keys", "replace")
         key = (alice.state / "cluster.key").read_text().strip()
         assert [read_node_keys(cluster, node) for node in cluster.nodes] == [{key}] * 3
         url = alice.read_release()["notify"]
         assert decrypt_text(url, alice.state / "cluster.key", WEBHOOK_URL_PATTERN) == WEBHOOK_URL
-        assert "Nothing to change" in alice.run(*publish)
+        assert_publishes_nothing(alice, *publish)
         cluster.wait_for("two periods", lambda: time.time() > started_at + 30, 60)
         cluster.assert_served(started_at)
 

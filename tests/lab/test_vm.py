@@ -13,6 +13,7 @@ from tests.lab.experiments.pauses import NEVER, measure_pause
 from tests.lab.support.cluster import run_lab
 from tests.lab.support.host import CURL, find_lab_leftovers, write_lab_state
 from tests.lab.support.marks import make_lab_spec, parametrize_lab, with_no_lab
+from tests.support.messages import raises_naming
 from tests.support.scsi_target import find_target_daemon
 
 VM_LAB_SPEC = pytest.param(make_lab_spec(20, machines=("node1",)), marks=pytest.mark.long)
@@ -30,9 +31,7 @@ def test_missing_qemu_is_reported_with_install_command(monkeypatch):
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": "debian"})
     monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(
-        CommandError, match=r"not installed: qemu-system-x86_64.*`apt-get install .*"
-    ):
+    with pytest.raises(CommandError, match=r"qemu-system-x86_64.*`apt-get install .*"):
         qemu.require_vm_support()
 
 
@@ -58,15 +57,13 @@ def test_running_local_cluster_refuses_to_turn_container_node_into_vm(tmp_path, 
     )
     assert resolve_lab_config().machines == {"node1"}
     assert resolve_lab_config(machines=("node1",)).machines == {"node1"}
-    with pytest.raises(CommandError, match=r"3 nodes, node1 as a VM.*`lab down` first"):
+    with raises_naming(CommandError, "node1", "`lab down`"):
         resolve_lab_config(machines=("node2",))
 
 
 def test_vm_option_refuses_unknown_node(tmp_path, monkeypatch):
     monkeypatch.setattr(state, "LAB_STATE_DIR", tmp_path)
-    with pytest.raises(
-        CommandError, match=r"no node named 'node9'\. Its nodes are node1, node2, node3"
-    ):
+    with raises_naming(CommandError, "'node9'", "node1, node2, node3"):
         resolve_lab_config(machines=("node9",))
 
 
@@ -99,7 +96,7 @@ def test_vm_node_keeps_its_files_after_power_loss(cluster):
     cluster.shell("node1", "sh", "-c", "touch /root/kept && sync /root/kept /root")
     cluster.power_off("node1")  # Unsynced data is lost.
     run_lab("shell", "node2", *CURL, "http://10.0.0.4/", code=28)
-    assert "node1 is powered off" in run_lab("pause", "node1", "1", code=2)
+    assert "`lab on node1`" in run_lab("pause", "node1", "1", code=2)
     cluster.wait_until_settled("node2")
     cluster.power_on("node1")
     cluster.shell("node1", "test", "-e", "/root/kept")
@@ -148,7 +145,7 @@ def test_old_active_node_steps_down_when_its_clock_is_corrected_after_vm_pause(c
 @pytest.mark.lab
 @vm_lab
 def test_pause_command_rejects_container_node(cluster):  # noqa: ARG001 - a lab
-    assert "recreate the lab with `lab up --vm node2`" in run_lab("pause", "node2", "1", code=2)
+    assert "`lab up --vm node2`" in run_lab("pause", "node2", "1", code=2)
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from zoneinfo import ZoneInfo
 from agent.config.settings import AgentSettings
 from agent.config.timing import compute_max_failover_seconds, derive_timing
 from agent.reporting.history import MAX_HISTORY_BYTES
+from agent.rules.role import LEASE_EXPIRED_REASON
 from agent.util.clocks import format_utc
 from deploy.cli.lab import lab_command
 from deploy.cluster.settings import Settings
@@ -56,10 +57,12 @@ systemctl start --no-block loader.service
 """
 """Deletes the agent's state, so that a node that lost the role can take it again at once."""
 
-LEASE_EXPIRED_MESSAGES = (
+LEASE_EXPIRED_MESSAGES = {
+    LEASE_EXPIRED_REASON.message,
+    # The upgrade tests run released agents.
     "the lease expired before the agent renewed it",
-    "its lease ended before it was renewed",  # The upgrade tests run released agents.
-)
+    "its lease ended before it was renewed",
+}
 """Logged by a node that lost the role because its agent ran late, as on a busy host."""
 
 

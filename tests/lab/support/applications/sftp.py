@@ -7,6 +7,7 @@ from tempfile import TemporaryDirectory
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from deploy.lab.disk import SHARED_DIR
 from tests.lab.support.applications import run
+from tests.support.messages import assert_names
 
 KEY = LAB_STATE_DIR / "partner"
 AUTHORIZED_KEYS = SHARED_DIR / "cluster-directories/srv-sftp/keys/partner"
@@ -60,7 +61,7 @@ def check(cluster):
     cluster.shell("node1", "env", "PYTHONPATH=/etc/bootstrap", "python3", "-B", "-c", RECORD_OWNERS)
     check_disk = "python3", "/etc/bootstrap/disk.py", "check"
     assert cluster.shell("node1", *check_disk).strip() == ""
-    assert "on the shared disk belong to user redis" in cluster.shell("node2", *check_disk)
+    assert_names(cluster.shell("node2", *check_disk), "redis")
 
 
 def read(address):
