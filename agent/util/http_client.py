@@ -1,6 +1,7 @@
 """Send the agent's HTTP requests, with limits on waiting time and response size."""
 
 import contextlib
+import functools
 import re
 from collections.abc import Callable, Mapping
 from http.client import HTTPException
@@ -35,6 +36,15 @@ def create_session() -> requests.Session:
     return session
 
 
+@functools.lru_cache(maxsize=64)
+def build_http_request(
+    url: str, headers: tuple[tuple[str, Any], ...], content: str | None
+) -> requests.PreparedRequest:
+    """Return a request that is ready to be sent. Most recur in every cycle, so it is cached."""
+    method = "GET" if content is None else "POST"
+    return requests.Request(method, url, dict(headers), data=content).prepare()
+
+
 def http_request(
     session: requests.Session,
     url: str,
@@ -49,10 +59,9 @@ def http_request(
     Raises `RequestError` if no valid response arrives. `timeout_seconds` limits each wait for the
     network, not the total time. To limit the total, send the request from a `BackgroundWorker`.
     """
-    method = "GET" if content is None else "POST"
-    request = requests.PreparedRequest()
+    all_headers = {**session.headers, **(headers or {})}
     try:
-        request.prepare(method, url, {**session.headers, **(headers or {})}, data=content)
+        request = build_http_request(url, tuple(all_headers.items()), content)
         # `session.request` would read the body of a redirect without limit, and is much slower.
         with session.get_adapter(url).send(
             request,

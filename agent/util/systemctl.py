@@ -8,13 +8,16 @@ import subprocess
 # The election cycle is blocked while systemd accepts a command, so this timeout is short.
 SYSTEMD_COMMAND_TIMEOUT_SECONDS = 2.0
 SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # This applies to `systemctl show`.
+SYSTEMCTL_VARIABLES = {
+    "TZ": "UTC",  # Times in other zones cannot be parsed unambiguously.
+    "LC_ALL": "C",  # Any other locale makes each call load a dozen files.
+}
 
 
 def run_systemd_command(*argv: str) -> str:
     """Run a systemd tool and return its output. Raise `OSError` if it fails or times out."""
     timeout = SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in argv else SYSTEMD_COMMAND_TIMEOUT_SECONDS
-    # systemctl prints times in its own time zone, and only UTC can be parsed unambiguously.
-    environment = os.environ | {"TZ": "UTC"} if argv[0] == "systemctl" else None
+    environment = os.environ | SYSTEMCTL_VARIABLES if argv[0] == "systemctl" else None
     try:
         process = subprocess.run(
             argv, env=environment, capture_output=True, timeout=timeout, check=False
