@@ -6,6 +6,7 @@ service when the lease expires, even if the agent hangs or has crashed.
 
 import logging
 import os
+import re
 import time
 
 from agent.service.query import refresh_service_status
@@ -45,6 +46,18 @@ def write_lease_deadlines(
     write_atomic(paths.lease, f"{term} {int(stop_at * 100)} {int(kill_at * 100)}\n")
 
 
+def is_process_running(pid: str) -> bool:
+    """Return whether a text is the ID of an existing process."""
+    if not re.fullmatch("[1-9][0-9]{0,8}", pid):
+        return False
+    try:
+        # Signal 0 only tests that the process exists. /proc may hide it (hidepid).
+        os.kill(int(pid), 0)
+    except OSError:
+        return False
+    return True
+
+
 def has_keeper_started(paths: Paths, term: int) -> bool:
     """Return whether the keeper, the process that enforces this term's lease, has started.
 
@@ -54,12 +67,9 @@ def has_keeper_started(paths: Paths, term: int) -> bool:
     keeper_term, _, pid = (read_optional_text(paths.keeper) or "").strip().partition(" ")
     if keeper_term != str(term) or not pid:
         return False
-    try:
-        # Signal 0 only tests that the process exists. /proc may hide it (hidepid).
-        os.kill(int(pid), 0)
-    except OSError:
+    if not is_process_running(pid):
         demote_node(paths)
-        raise OSError("the watchdog process (keeper) that enforces the lease has died") from None
+        raise OSError("the watchdog process (keeper) that enforces the lease has died")
     return True
 
 

@@ -113,3 +113,12 @@ def test_agent_loop_is_not_delayed_by_unresponsive_local_apache(world):
     assert world.read_status()["probe_expires"] is None
     assert not result.has_logged(loader.LEASE_IGNORED_REASON.message)
     assert result.seconds < 0.5 * world.period
+
+
+@pytest.mark.parametrize("pid", ["0", "-1", "11\n\ufeff", "9" * 30])
+def test_damaged_process_id_counts_as_dead_keeper(world, pid):
+    world.start_as_active()
+    world.paths.keeper.write_text(f"7 {pid}\n")
+    with pytest.raises(OSError, match="keeper"):
+        loader.has_keeper_started(world.paths, 7)
+    assert not world.is_active
