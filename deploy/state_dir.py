@@ -159,7 +159,7 @@ class StateDir:
         except CommandError as error:
             raise CommandError(
                 f"Could not read the cluster's addresses from {self.endpoints_file}. To create the"
-                " cluster, run `azure up`. To select an existing cluster, use --cluster. To"
+                " cluster, run `$ azure up`. To select an existing cluster, use --cluster. To"
                 " publish to the directory of your own web server, use `publish --to`."
                 f" {RECOVER_HINT}"
             ) from error

@@ -210,7 +210,7 @@ def format_capacity_hint(capacity: Capacity) -> str:
     """Return a hint to use another VM size or region, or to raise a quota that is exceeded."""
     size_options = find_size_options(capacity)
     if size_options:
-        return f"Run `azure up {shlex.join(size_options)}`."
+        return f"Run `$ azure up {shlex.join(size_options)}`."
     if capacity.find_exceeded_quotas() and capacity.has_required_zones():
         return QUOTA_INCREASE_HINT
     return format_region_hint(capacity.cluster)
@@ -265,15 +265,15 @@ def format_region_hint(cluster: AzureCluster) -> str:
             f" give it with --region.{subnet_note if cluster.settings.subnet else ''}"
         )
     if cluster.existing:
-        return f"{format_restart_step(cluster)} Then run `azure up {shlex.join(options)}`."
-    return f"Run `azure up {shlex.join(options)}`."
+        return f"{format_restart_step(cluster)} Then run `$ azure up {shlex.join(options)}`."
+    return f"Run `$ azure up {shlex.join(options)}`."
 
 
 def format_restart_step(cluster: AzureCluster) -> str:
     """Return the advice to delete an unfinished cluster. It must not have a VM or a disk."""
     return (
         "The cluster has no VMs or disks yet. To remove its other resources, run"
-        f" `azure down --name {cluster.settings.name}`."
+        f" `$ azure down --name {cluster.settings.name}`."
     )
 
 

@@ -35,6 +35,7 @@ MFA_CLAIMS = '{"access_token":{"acrs":{"essential":true,"values":["p1"]}}}'
 """The claims challenge for multi-factor authentication, which users need to change resources."""
 
 TOKEN_REFRESH_MARGIN_SECONDS = 300
+PRINCIPAL_REFUSED = "ServicePrincipalRefused"
 
 
 class CredentialSource(NamedTuple):
@@ -42,6 +43,7 @@ class CredentialSource(NamedTuple):
 
     description: str
     credential: TokenCredential
+    refusal_code: str = "SignInRefused"  # This selects the hint for a refused sign-in.
 
 
 def iter_credential_sources(subscription: str, authority: str | None) -> Iterator[CredentialSource]:
@@ -56,9 +58,9 @@ def iter_credential_sources(subscription: str, authority: str | None) -> Iterato
         # Instance discovery would fail, because Microsoft does not list a custom authority.
         options = {"authority": authority, "disable_instance_discovery": True}
     principal = f"service principal {os.environ.get('AZURE_CLIENT_ID')} (AZURE_CLIENT_ID)"
-    yield CredentialSource(principal, EnvironmentCredential(**options))
+    yield CredentialSource(principal, EnvironmentCredential(**options), PRINCIPAL_REFUSED)
     if os.environ.get("AZURE_FEDERATED_TOKEN_FILE"):
-        yield CredentialSource(principal, WorkloadIdentityCredential(**options))
+        yield CredentialSource(principal, WorkloadIdentityCredential(**options), PRINCIPAL_REFUSED)
     yield CredentialSource(
         "`az login`",
         AzureCliCredential(subscription=subscription, process_timeout=AZ_TIMEOUT_SECONDS),
@@ -181,7 +183,7 @@ def request_token(source: CredentialSource, scopes: tuple[str, ...], **options: 
                 f" the sign-in service. Check the network and proxy settings. ({detail})"
             ) from error
         raise ClientAuthenticationError(
-            f"Signing in with {source.description} was refused: {detail}"
+            f"{source.refusal_code}: Signing in with {source.description} was refused: {detail}"
         ) from error
 
 

@@ -25,12 +25,12 @@ AuthorizationPermissionMismatch
     and Contributor do not include it. Ask an owner of the subscription to run `az role assignment
     create --role "Storage Blob Data Contributor" --assignee {id} --scope {group} --subscription
     {subscription}`, and try again after ten minutes.
-does not look like Azure's
+UnexpectedResponse:
     Sign in to the proxy, or use another network, and try again.
-\(AZURE_CLIENT_ID\) was refused:
+ServicePrincipalRefused:
     Correct the environment variables AZURE_TENANT_ID, AZURE_CLIENT_ID and AZURE_CLIENT_SECRET, or
     unset them and run `az login`.
-(login`|PowerShell|machine) was refused:
+SignInRefused:
     Run `az login`, and try again.
 userAssignedIdentities/assign/action.* linked scope\(s\) '(?P<identity>/[\w./()-]+)
     You are signed in with {whose}, which may not assign the managed identity.
@@ -57,18 +57,19 @@ ByAzure.* region|NoRegisteredProviderFound.* location
 AllocationFailed|Overconstrained\w*AllocationRequest|SkuNotAvailable
     {size}
 CountLimitReached|exceeding approved
-    Run `azure up` again. It checks the subscription's quotas and suggests settings that fit.
+    Run `$ azure up` again. It checks the subscription's quotas and suggests settings that fit.
 """
 """Unindented regular expressions, each followed by its indented hint.
 
-The expressions are searched for in "step name: error message", and the first match wins. A
-`{field}` in a hint is filled from a named group of the expression, or by the caller.
+The expressions are searched for in "step name: error message", and the first match wins. They
+match the codes and texts of Azure, but only the codes of this project's own errors. A `{field}` in
+a hint is filled from a named group of the expression, or by the caller.
 """
 
 RAW_HINT_ROWS = re.findall(r"^(\S.*)\n((?: .*\n)+)", HINT_TABLE, re.MULTILINE)
 ERROR_HINTS = [(pattern, " ".join(text.split())) for pattern, text in RAW_HINT_ROWS]
 
-RESUME_HINT = "Run `azure up` again to continue from this step."
+RESUME_HINT = "Run `$ azure up` again to continue from this step."
 
 CLUSTER_SELECTION_OPTIONS = (
     "--config",
@@ -101,18 +102,19 @@ def find_error_hint(message: str, fields: Mapping[str, str | Callable[[str], str
 
 
 def expand_hint_commands(text: str) -> str:
-    """Expand each "run `azure up`" or "run `azure down`" in a text into a full command line.
+    """Expand each `$ azure up` or `$ azure down` in a text into a full command line.
 
-    The command gets the program name and the options of the current invocation.
+    The command gets the program name and the options of the current invocation. A text that merely
+    mentions a command leaves out the `$`.
     """
 
     def expand_command(match: re.Match[str]) -> str:
-        run_word, subcommand, extra_options = match.groups()
+        subcommand, extra_options = match.groups()
         argv = drop_replaced_options(build_rerun_argv(subcommand), extra_options)
         arguments = shlex.join(argv)
-        return f"{run_word} `{get_program_command()} {arguments}{extra_options}`"
+        return f"`{get_program_command()} {arguments}{extra_options}`"
 
-    return re.sub(r"([Rr]un) `azure (up|down)\b([^`]*)`", expand_command, text)
+    return re.sub(r"`\$ azure (up|down)\b([^`]*)`", expand_command, text)
 
 
 def drop_replaced_options(argv: list[str], extra_options: str) -> list[str]:

@@ -77,7 +77,7 @@ def suggest_policy_fix(cluster: AzureCluster, violations: list[Violation], step_
     if cluster.client.may_hold_machines_or_disks():
         return hint
     return (
-        f"{hint} Or run `azure down --name {cluster.settings.name}`, as the cluster has no VMs or"
+        f"{hint} Or run `$ azure down --name {cluster.settings.name}`, as the cluster has no VMs or"
         " disks yet. Then add what the policy requires to the output of `azure template`, and"
         " deploy that."
     )
@@ -88,8 +88,8 @@ def format_denied_group_hint(cluster: AzureCluster, violations: list[Violation])
     names = " and ".join(f'"{violation.name}"' for violation in violations)
     return (
         f"The policy {names} denies the resource group itself. Ask the policy's owner to create an"
-        " empty resource group for the cluster. Then run `azure up --adopt`, and add --name if that"
-        f" group is not called {cluster.settings.name}."
+        " empty resource group for the cluster. Then run `$ azure up --adopt`, and add --name if"
+        f" that group is not called {cluster.settings.name}."
     )
 
 
@@ -115,7 +115,7 @@ def format_fixes(cluster: AzureCluster, fixes: list[Fix]) -> str:
             " subnet that reaches the Internet."
         )
     arguments = " ".join(map(shlex.join, options))
-    steps.append(f"{'Then run' if steps else 'Run'} `azure up {arguments}`.")
+    steps.append(f"{'Then run' if steps else 'Run'} `$ azure up {arguments}`.")
     steps.extend(dict.fromkeys(fix.note for fix in fixes if fix.note))
     return " ".join(steps)
 

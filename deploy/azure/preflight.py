@@ -60,11 +60,11 @@ def validate_unchanged_settings(cluster: AzureCluster, group_tags: Mapping[str, 
     if all(name.endswith("_seconds") for name, _ in conflicts):
         alternative = "first run `publish --config FILE` to change the timing"
     elif cluster.client.may_hold_machines_or_disks():
-        alternative = f"run `azure up --name {cluster_name}-2` to create a second cluster"
+        alternative = f"run `$ azure up --name {cluster_name}-2` to create a second cluster"
     else:
-        alternative = f"first run `azure down --name {cluster_name}` to start again"
+        alternative = f"first run `$ azure down --name {cluster_name}` to start again"
     raise CommandError(
-        f"{cluster.group_step_name} was created with other settings. To keep them, run `azure up"
+        f"{cluster.group_step_name} was created with other settings. To keep them, run `$ azure up"
         f" {shlex.join(options)}`. Or {alternative}."
     )
 
@@ -154,12 +154,12 @@ def validate_group_adoption(cluster: AzureCluster, *, adopt: bool) -> None:
         raise CommandError(
             f"{cluster.group_step_name} was not created by this tool and already contains"
             f" resources, such as {resources[0]['name']} ({len(resources)} in total). To use"
-            f" another name, run `azure up --name {cluster.settings.name}-2`."
+            f" another name, run `$ azure up --name {cluster.settings.name}-2`."
         )
     if not adopt:
         raise CommandError(
             f"{cluster.group_step_name} is empty, but was not created by this tool. To use it for"
-            " the cluster, run `azure up --adopt`. The group is then deleted together with the"
+            " the cluster, run `$ azure up --adopt`. The group is then deleted together with the"
             " cluster."
         )
 

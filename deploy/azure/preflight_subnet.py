@@ -51,7 +51,7 @@ def validate_subnet(cluster: AzureCluster) -> None:
     if network["location"].lower() != cluster.settings.region:
         raise CommandError(
             f"{setting}: the subnet is in {network['location']}, but the cluster's region is"
-            f" {cluster.settings.region}. To use the subnet's region, run `azure up --region"
+            f" {cluster.settings.region}. To use the subnet's region, run `$ azure up --region"
             f" {network['location']}`."
         )
     validate_free_addresses(cluster, subnet["properties"])
@@ -94,5 +94,5 @@ def validate_peer_routing(plan: Plan, subnet: Body) -> None:
         raise CommandError(
             f"subnet = {plan.settings.subnet}: the nodes cannot reach each other by public"
             f" address, because the subnet has the NAT gateway {gateway}. To use private"
-            " addresses, run `azure up --peer-address private`."
+            " addresses, run `$ azure up --peer-address private`."
         )

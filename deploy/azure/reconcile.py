@@ -69,7 +69,7 @@ from deploy.release.published_secrets import compare_applications
 from deploy.release.signing import compute_key_fingerprint
 
 CONCURRENT_CHANGE_MESSAGE = (
-    "Another `azure up` changed the resource group at the same time. Run `azure up` again."
+    "Another `azure up` changed the resource group at the same time. Run `$ azure up` again."
 )
 
 CAPACITY_STEP = "VM sizes and quotas"

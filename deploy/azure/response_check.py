@@ -63,6 +63,6 @@ def make_unexpected_response_error(url: str, detail: str) -> AzureError:
     excerpt = collapse_whitespace(detail)[:MAX_EXCERPT_LENGTH]
     host = urlsplit(url).netloc or "the server"
     return AzureError(
-        f"The response from {host} does not look like Azure's ({excerpt}). A proxy may have sent"
-        " it."
+        f"UnexpectedResponse: The response from {host} does not look like Azure's ({excerpt}). A"
+        " proxy may have sent it."
     )

@@ -52,8 +52,8 @@ def validate_no_new_resources(confirmed: list[Body], current: list[Body]) -> Non
         if body["id"].lower() not in confirmed_ids:
             raise CommandError(
                 f"Nothing was deleted, because {body['name']} ({body['type']}) was added to the"
-                " resource group while `azure down` was waiting for confirmation. Run `azure"
-                " down` again to review the resources."
+                " resource group while `azure down` was waiting for confirmation. Run"
+                " `$ azure down` again to review the resources."
             )
 
 

@@ -94,7 +94,7 @@ def deploy_cluster(
             if current_changes != changes:
                 raise CommandError(
                     "Nothing was done, because the resources on Azure changed after the plan was"
-                    " shown. To see the new plan, run `azure up` again."
+                    " shown. To see the new plan, run `$ azure up` again."
                 )
         started_at = time.monotonic()
         apply_changes(cluster, console, interactive=not yes)

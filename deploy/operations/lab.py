@@ -89,6 +89,9 @@ BOOT_TIMEOUT_SECONDS = 120.0
 VM_BOOT_TIMEOUT_SECONDS = 600.0  # A VM boots in about 40 s on an idle host.
 MAX_WAIT_SECONDS = 3600
 
+NETWORK_STEP = "Creating the network"
+SERVICES_STEP = "Starting the load balancer, release web site and metadata service"
+
 TERMINATION_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
 
 LIVE_SETTINGS = tuple(
@@ -227,10 +230,10 @@ def bring_up_lab(lab: Lab) -> None:
         provide_service_packages(lab, lab.plan.settings.service)
     save_lab(lab)
     ensure_generated_key(LAB_STATE_DIR)
-    with show_timed_step("Creating the network"):
+    with show_timed_step(NETWORK_STEP):
         ensure_network(lab)
         disk.ensure_shared_disk(lab)
-    with show_timed_step("Starting the load balancer, release web site and metadata service"):
+    with show_timed_step(SERVICES_STEP):
         user_data_by_node = prepare_user_data(lab)
         cloud_services.start_services(
             lab.checkout, lab.plan, rootfs.get_cache_path(lab.suite), packages.CACHE_BIND_OPTION

@@ -47,4 +47,4 @@ def test_unreachable_azure_is_reported_as_network_error(operator):
     output = operator.deploy("azure", "plan", *options).expect_error()
     assert output.count("\n") == 1
     assert "cannot reach the sign-in service" in output
-    assert "was refused" not in output
+    assert "Refused:" not in output

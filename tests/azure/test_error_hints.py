@@ -78,7 +78,7 @@ AZURE_ERROR_SETUPS = {
     "insufficient_claims": [with_az_session(factors=("pwd",))],
     "AADSTS": [with_az_session(failure_message=EXPIRED)],
     "(login`": [with_az_session(failure_message="Can't get the attribute.")],
-    "does not look like": [add_proxy_response],
+    "UnexpectedResponse": [add_proxy_response],
     r"\(AZURE": [use_wrong_secret],
     "Subscription": [make_guest],
     "AuthorizationPermissionMismatch": [

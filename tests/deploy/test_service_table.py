@@ -21,6 +21,7 @@ from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.user_data import make_user_data
 from tests.deploy.test_secrets import publish_and_expect_error, report_agent_version
+from tests.support.messages import assert_names
 
 cluster = fake_cluster.cluster
 app = test_application.app
@@ -96,9 +97,14 @@ def test_data_outside_etc_is_delivered_byte_for_byte(config):
     [
         ("packages =", "package =", 5, "packages"),
         ("check =", "user =", 8, "setup"),
-        ("check =", 'name = "db"\ncheck =', 8, "above [service]"),
-        ("files = {", '[service.files]\nname = "db"\n"/a" = {', 10, "above [service]"),
-        ('check = "mariadb-admin ping"\nfiles =', '[service.files]\ncheck = "a"\na =', 9, "above"),
+        ("check =", 'name = "db"\ncheck =', 8, "[service]"),
+        ("files = {", '[service.files]\nname = "db"\n"/a" = {', 10, "[service]"),
+        (
+            'check = "mariadb-admin ping"\nfiles =',
+            '[service.files]\ncheck = "a"\na =',
+            9,
+            "[service.files]",
+        ),
         ("[service]\n", "\n", 8, "[service]"),
         ("[service]", "[[service]]", 4, "[service]"),
         ("disk_gib = 64", "", 7, "disk_gib"),
@@ -109,7 +115,12 @@ def test_data_outside_etc_is_delivered_byte_for_byte(config):
         ("/etc/mysql/90-cluster.cnf", "/var/www/html/probe.html", 9, "probe.html"),
         ("/etc/mysql/90-cluster.cnf", "/etc/systemd/system/loader.timer", 9, "loader.timer"),
         ("/etc/mysql/90-cluster.cnf", "/etc/mysql/", 9, "/etc/mysql/"),
-        ('"/etc/mysql/90-cluster.cnf" = "cluster.cnf"', '"cluster.cnf" = "/etc/a"', 9, "first"),
+        (
+            '"/etc/mysql/90-cluster.cnf" = "cluster.cnf"',
+            '"cluster.cnf" = "/etc/a"',
+            9,
+            '"/etc/billing.conf" = ',
+        ),
         ('["mariadb-server"]', '[\n"curl",\n"mariadb-server curl",\n]', 7, "mariadb-server curl"),
         ('"mariadb-server"', '"apache2-"', 5, "apache2-"),
         ('units = ["mariadb"]', "", 4, "units = "),
@@ -119,7 +130,7 @@ def test_data_outside_etc_is_delivered_byte_for_byte(config):
         ('["mariadb"]', '["db.target"]', 6, "db.target"),
         ('["mariadb"]', '["apache2"]', 1, "cluster_port = "),
         ('"/var/lib/mysql"', '"/var/lib"', 7, "/var/lib/dpkg"),
-        ('"/var/lib/mysql"', '"data"', 7, "absolute"),
+        ('"/var/lib/mysql"', '"data"', 7, "`..`"),
         ('"/var/lib/mysql"', '"/data", "/data/db"', 7, "/data/db"),
         ('"mariadb-admin ping"', '["mariadb-admin", "ping"]', 8, '"mariadb-admin ping"'),
         ("mariadb-admin ping", "localhost:3306", 8, "http://"),
@@ -134,8 +145,7 @@ def test_mistake_is_refused_with_file_line_and_remedy(
     assert old in MARIADB
     config.write_text(MARIADB.replace(old, new))
     error = expect_error("plan", "--config", config)
-    assert f"{config}, line {line}: " in error
-    assert remedy in error
+    assert_names(error, config, f" {line}: ", remedy)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from deploy.lab import process
+from deploy.operations.lab import NETWORK_STEP, SERVICES_STEP
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
 from tests.lab.support.host import CURL, build_shell_command, find_lab_leftovers, start_lab_up
 from tests.lab.support.marks import with_no_lab, with_running_lab
@@ -17,7 +18,7 @@ from tests.support.messages import assert_names
 @with_no_lab
 @pytest.mark.parametrize(
     ("step", "number"),
-    [("Creating the network", signal.SIGTERM), ("Starting the load balancer", signal.SIGINT)],
+    [(NETWORK_STEP, signal.SIGTERM), (SERVICES_STEP, signal.SIGINT)],
 )
 def test_interrupted_start_of_local_cluster_leaves_nothing_behind(step, number):
     """The nodes have no public addresses, so that this kind of network is covered too."""
@@ -58,7 +59,7 @@ def test_starting_local_cluster_reports_missing_host_privileges(prepare, message
 
 @with_no_lab
 def test_local_cluster_can_be_removed_after_its_start_was_killed():
-    up = start_lab_up("Starting the load balancer")
+    up = start_lab_up(SERVICES_STEP)
     up.kill()
     up.wait(timeout=10)
     assert find_lab_leftovers()

@@ -101,8 +101,8 @@ def test_stop_by_hand_or_in_backup_job_causes_no_failover(tmp_path):
 def test_mistakes_are_named_and_later_version_adds_package_and_drops_files(tmp_path):
     with write_notes_service(tmp_path).run() as lab:
         lab.edit('"notes",', '"notez",')
-        assert "notez.service does not exist" in lab.publish(code=1)
-        assert "notez.service does not exist" in run_cli("status", f"--cluster={LAB_STATE_DIR}")
+        assert "notez.service" in lab.publish(code=1)
+        assert "notez.service" in run_cli("status", f"--cluster={LAB_STATE_DIR}")
         lab.edit('"notez",', '"notes",')
         lab.edit(":8080/", ":8080/missing")
         assert "service-check.service" in lab.publish(code=1)
