@@ -294,6 +294,7 @@ def get_last_output_line(result: "subprocess.CompletedProcess[bytes]") -> str:
 
 def compute_key_fingerprint(key: str) -> str:
     """Return a short hash that identifies a cluster key without revealing it."""
+    # Releases and Azure tags store the result, so the prefix must not change.
     return sha256(f"fingerprint of {key}".encode()).hexdigest()[:16]
 
 

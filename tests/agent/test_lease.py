@@ -7,6 +7,7 @@ import pytest
 
 from tests.agent.support import loader
 from tests.support.http_server import SILENT, Page
+from tests.support.messages import raises_naming
 
 
 def test_fencing_is_armed_before_health_probe_page_is_created(world):
@@ -119,6 +120,6 @@ def test_agent_loop_is_not_delayed_by_unresponsive_local_apache(world):
 def test_damaged_process_id_counts_as_dead_keeper(world, pid):
     world.start_as_active()
     world.paths.keeper.write_text(f"7 {pid}\n")
-    with pytest.raises(OSError, match="keeper"):
+    with raises_naming(OSError):
         loader.has_keeper_started(world.paths, 7)
     assert not world.is_active

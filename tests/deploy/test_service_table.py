@@ -123,7 +123,7 @@ def test_data_outside_etc_is_delivered_byte_for_byte(config):
         ),
         ('["mariadb-server"]', '[\n"curl",\n"mariadb-server curl",\n]', 7, "mariadb-server curl"),
         ('"mariadb-server"', '"apache2-"', 5, "apache2-"),
-        ('units = ["mariadb"]', "", 4, "units = "),
+        ('units = ["mariadb"]', "", 4, '["mariadb"]'),
         ('["mariadb"]', "7", 6, '["mariadb"]'),
         ('["mariadb"]', '["units/db.service"]', 6, "units/db.service"),
         ('["mariadb"]', '["db@"]', 6, "worker@1"),

@@ -1014,7 +1014,7 @@ EXECUTOR = by_name(
         name="a stop revives a lease that has ended",
     ),
     Mutation(
-        "has_keeper_started",
+        "is_process_running",
         "os.kill(int(pid), 0)",
         "None",
         name="a dead keeper goes unnoticed",
