@@ -299,6 +299,7 @@ class RandomOperator:
         self.active = self.clients.assert_nothing_lost()
 
 
+@pytest.mark.wording
 @with_no_lab
 @pytest.mark.parametrize(("seed", "steps"), [(1, 14), (2, 40)])
 def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, steps):

@@ -114,6 +114,7 @@ def node1_reaches_all_nodes(cluster):
     return len(cluster.fetch_status("node1").get("reachable", [])) == len(cluster.nodes)
 
 
+@pytest.mark.wording
 @with_running_lab
 def test_shell_command_runs_programs_on_local_cluster_node():
     """A single argument is run as a shell line, and several as a program with arguments."""
@@ -136,6 +137,7 @@ def test_powering_on_node_during_its_shutdown_boots_it_again(command):
     run_lab("shell", "node3", "test", "-e", "/run/before", code=1)
 
 
+@pytest.mark.wording
 @with_running_lab
 def test_active_node_hands_over_before_approving_azure_maintenance_event(cluster):
     run_lab("announce", "node1", "Freeze")

@@ -12,6 +12,7 @@ from tests.lab.support.cluster import boot_lock
 from tests.lab.support.marks import with_no_lab
 
 
+@pytest.mark.wording
 @pytest.mark.long
 @with_no_lab
 def test_new_version_of_example_app_is_rejected_if_it_answers_502(tmp_path, monkeypatch, capsys):

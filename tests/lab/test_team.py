@@ -237,6 +237,7 @@ def test_removed_operator_and_lost_computer_reveal_no_later_secret(tmp_path):
         assert "right-fourth" not in decrypt_all_passwords(carol.state / "cluster.key")
 
 
+@pytest.mark.wording
 @pytest.mark.long
 @with_no_lab
 def test_recoveries_survive_interruption_and_node_that_is_down(tmp_path):

@@ -67,6 +67,7 @@ def test_vm_option_refuses_unknown_node(tmp_path, monkeypatch):
         resolve_lab_config(machines=("node9",))
 
 
+@pytest.mark.wording
 @pytest.mark.lab
 @vm_lab
 def test_vm_node_supports_same_commands_as_container_node(cluster):
