@@ -77,9 +77,9 @@ AZURE_ERROR_SETUPS = {
     "FailedIdentityOperation": [lambda _: ["--managed-identity", IDENTITY]],
     "insufficient_claims": [with_az_session(factors=("pwd",))],
     "AADSTS": [with_az_session(failure_message=EXPIRED)],
-    "(login`": [with_az_session(failure_message="Can't get the attribute.")],
+    "SignInRefused": [with_az_session(failure_message="Can't get the attribute.")],
     "UnexpectedResponse": [add_proxy_response],
-    r"\(AZURE": [use_wrong_secret],
+    "ServicePrincipalRefused": [use_wrong_secret],
     "Subscription": [make_guest],
     "AuthorizationPermissionMismatch": [
         with_subscription(allowed_data_actions=(), denied=("Microsoft.Auth*/write",))

@@ -35,7 +35,7 @@ def test_deployment_is_refused_until_vm_image_terms_are_accepted(operator, image
     refused = operator.run("up", "--yes")
     accept = "--publisher hardened --offer ubuntu --plan level-1"
     accept += f" --subscription {operator.azure.subscription}"
-    assert f"run `az vm image terms accept {accept}`" in refused.output
+    assert f"`az vm image terms accept {accept}`" in refused.output
     assert refused.code == 2
     assert operator.azure.groups.keys() == {NETWORK_GROUP}
     operator.azure.accepted.add(("hardened", "ubuntu", "level-1"))

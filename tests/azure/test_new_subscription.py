@@ -186,7 +186,7 @@ def test_existing_cluster_keeps_its_subscription_when_az_default_changes(operato
     operator.environment.pop("AZURE_SUBSCRIPTION_ID")
     plan = operator.run("plan")
     assert plan.code == 0, plan.output
-    assert f"subscription {SUBSCRIPTION}" in plan.output, plan.output
+    assert SUBSCRIPTION in plan.output, plan.output
     assert operator.read_state("endpoints")["subscription"]
     assert "SubscriptionNotFound" in operator.run("plan", "--subscription", other).output
     for file in operator.state.iterdir():

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.docs.support.tutorial import (
     AZURE_HEADING,
     FILES_HEADING,
@@ -25,6 +27,7 @@ esac
 """
 
 
+@pytest.mark.wording
 def test_tutorial_commands_print_shown_output_on_azure(newcomer):
     azure, home = newcomer.azure, newcomer.folder
     azure.az.run(azure, ["logout"])

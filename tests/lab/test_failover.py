@@ -41,7 +41,6 @@ def test_highest_priority_node_is_active_only_while_quorum_exists(cluster):
     cluster.wait_until_settled("node1")
 
 
-@pytest.mark.wording
 @fast_lab
 def test_node_frozen_past_its_lease_stays_passive_after_thaw(cluster):
     cluster.freeze("node1")

@@ -31,6 +31,7 @@ def create_checkout(directory):
 
 
 @pytest.mark.long
+@pytest.mark.wording
 @with_no_lab
 def test_tutorial_commands_print_shown_output_in_lab(tmp_path):
     checkout = tmp_path / "checkout"
