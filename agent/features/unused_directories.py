@@ -39,7 +39,7 @@ def find_unused_directories(paths: Paths) -> list[NodeWarning]:
         "data_not_shared",
         f"the service has data on this node's own disk and none in {names}, so a failover"
         " would leave the data behind",
-        "run `active-passive check` to see where the data is, and correct `directories`",
+        "set `directories` as `active-passive check` advises",
     )
     return [warning]
 

@@ -53,7 +53,7 @@ DISK_WARNING_PERCENT = 90
 MAX_SECONDS_SHOWN = 600
 """Ages of this length or more are shown in minutes."""
 HUNG_SERVICE_TIP = (
-    "Tip: This command tests only the port. To have the service's responses checked too, see"
+    "Tip: This command tests only the port. If your service has no `check` of its responses, see"
     ' "Detect a hung service" in docs/service.md.'
 )
 
