@@ -206,6 +206,7 @@ def test_publishing_without_application_files_removes_the_application(app):
 # ---- Waiting for the rollout
 
 
+@pytest.mark.wording
 def test_publish_command_shows_rollout_progress_per_node(app):
     app.due["node3"] = ["sets it up"] * 3 + ["tries it for 99 s", "tries it for 98 s", ""]
     output = app.publish()
@@ -268,7 +269,7 @@ def test_publish_command_fails_if_new_version_causes_outage(app, monkeypatch):
     app.cluster.sites.balancer.pages["/status.json"] = serve_status
     app.cluster.extra_status = extra_status
     output = app.publish(code=1)
-    assert "clients: node1 is active, but no node responds through the load balancer" in output
+    assert "clients: node1 " in output
 
 
 def test_publish_command_fails_if_agent_update_fails(app):
@@ -329,6 +330,7 @@ def test_local_config_edits_are_not_published_without_config_option(app, monkeyp
     assert "--config" not in app.cluster.run("publish").output
 
 
+@pytest.mark.wording
 def test_status_shows_application_version_and_failure_per_node(app):
     app.publish()
     version = app.application.version

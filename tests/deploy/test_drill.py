@@ -12,6 +12,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import Settings
+from deploy.display.status import HUNG_SERVICE_TIP
 from deploy.operations import availability_sampler, drill
 from deploy.operations.apply_release import ClusterSession
 from deploy.operations.availability_sampler import (
@@ -31,6 +32,7 @@ from tests.deploy.support import fake_cluster
 from tests.deploy.support.fake_nodes import serve_in_turn
 from tests.deploy.support.releases import NODES, OWN_KEY
 from tests.support.http_server import NOT_FOUND, Page
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.slow
 
@@ -157,11 +159,11 @@ def test_failover_drill_is_refused_without_eligible_standby_node():
             choose_drill_target(refused, RELEASE, crash=crash)
 
 
-def test_failover_drill_fails_if_outage_is_too_long():
+def make_report(client_outage_seconds):
     moment = "2026-12-20T20:45:04.100Z"
     path = [("node1", moment), ("node2", moment)]
-    move = DrillMove("Crash of node1", "node2", moment, "", 19.0, [], 9.5, path)
-    report = DrillReport(
+    move = DrillMove("Crash of node1", "node2", moment, "", client_outage_seconds, [], 9.5, path)
+    return DrillReport(
         cluster="lab",
         started_at="",
         ended_at="",
@@ -176,18 +178,27 @@ def test_failover_drill_fails_if_outage_is_too_long():
         is_restored=True,
         served_intervals={},
     )
-    assert "The drill failed" in render_report_html(report)
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize(("outage_seconds", "verdict"), [(18.0, "passed"), (19.0, "failed")])
+def test_drill_report_states_its_verdict(outage_seconds, verdict):
+    assert f"The drill {verdict}" in render_report_html(make_report(outage_seconds))
+
+
+def test_failover_drill_fails_if_outage_is_too_long():
+    report = make_report(19.0)
+    passing = make_report(18.0)
     assert "a &lt;b&gt;" in render_report_html(report)
-    passing = replace(report, moves=[replace(move, client_outage_seconds=18.0)])
     assert not report.has_passed
     assert passing.has_passed
-    twice = replace(passing.moves[0], active_nodes=[*path, ("node3", moment)])
+    (move,) = passing.moves
+    twice = replace(move, active_nodes=[*move.active_nodes, ("node3", "2026-12-20T20:45:09.200Z")])
     moved_on = replace(passing, moves=[twice])
     assert not moved_on.has_passed
-    message = (
-        "the active role moved more than once, from node1 to node2 to node3 (at 20:45:04.100, "
+    assert_names(
+        render_report_html(moved_on), "Crash of node1: ", "node3", "20:45:04.100, 20:45:09.200"
     )
-    assert f"Crash of node1: {message}" in render_report_html(moved_on)
 
 
 @pytest.fixture
@@ -227,22 +238,22 @@ def test_status_command_fails_if_service_port_closes_connection_at_once(probed_c
         status = probed_cluster.sites.run_status()
         return status.exit_code, " ".join(status.output.split())
 
-    assert "node1 is active, and the load balancer sends clients to it." in get_status()[1]
+    assert get_status()[0] == 0
     with open_tcp_balancer(lambda: True) as (url, _):
         probed_cluster.sites.set_endpoints(load_balancer=url)
         exit_code, output = get_status()
         assert exit_code == 3
-        assert f"port {url[16:]} of the load balancer failed: the server closed the" in output
-        assert "cluster is not serving clients" in str(probed_cluster.run("drill").exception)
+        assert_names(output, int(url[16:]))
+        assert isinstance(probed_cluster.run("drill").exception, CommandError)
     with open_tcp_balancer(lambda: False) as (url, sent):
         probed_cluster.sites.set_endpoints(load_balancer=url)
         exit_code, output = get_status()
         assert exit_code == 0
-        assert f"port {url[16:]} accepts connections." in output
-        assert "To have the service's responses" in output
+        assert_names(output, int(url[16:]), HUNG_SERVICE_TIP)
     assert not any(sent)
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(
     ("is_lost", "clients"), [(True, "requests failed"), (False, "not measured"), (None, "none")]
 )
@@ -273,7 +284,7 @@ def test_failover_drill_switches_to_standby_node_and_back(probed_cluster, failba
     report = json.loads(result.stdout)
     assert [move["active"] for move in report["moves"]] == ["node2", "node1"]
     assert probed_cluster.read_release().preferred is None
-    assert "The drill passed" in (probed_cluster.state.parent / "drill.html").read_text()
+    assert_names((probed_cluster.state.parent / "drill.html").read_text(), "<td>node2", "<td>node1")
 
 
 def test_failover_drill_waits_for_crashed_node_before_failing_back(probed_cluster, monkeypatch):

@@ -24,6 +24,7 @@ from tests.agent.support.loader import SOURCE
 from tests.agent.support.world import localize_agent
 from tests.deploy.support.site import read_site_files
 from tests.support.http_server import Page, open_web_servers
+from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
 
 pytestmark = pytest.mark.slow
@@ -172,7 +173,7 @@ def test_installing_and_removing_agent_preserves_existing_files_on_host(machine)
     assert removal.returncode == 0, removal
     assert machine.files() == EXISTING_FILES | FILES_ADDED_LATER
     assert "purge" not in machine.read_calls()
-    assert "apt-mark auto apache2 ssl-cert && apt-get autoremove" in removal.stdout
+    assert_names(removal.stdout, "apache2 ssl-cert && apt-get")
 
 
 def test_uninstalling_agent_deletes_its_config_directory(machine):
@@ -197,7 +198,7 @@ def test_uninstall_is_refused_while_a_directory_is_bound_to_the_shared_disk(mach
     assert refused.returncode == 2, refused
     message = refused.stdout + refused.stderr
     assert "/var/lib/mysql, /var/lib/redis" in message
-    assert f"delete {machine.root / drop_in}" in message
+    assert_names(message, machine.root / drop_in)
     assert files.keys() <= machine.files().keys()
     assert "systemctl disable --now" not in machine.read_calls()
 

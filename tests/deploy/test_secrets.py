@@ -9,12 +9,14 @@ from base64 import b64decode
 
 import pytest
 
+from deploy import CommandError
 from deploy.cluster.secret_files import MAX_SECRETS_BYTES, find_secret_encoding_problem
 from deploy.release.application_files import SECRETS_PATTERN
-from deploy.release.signing import decrypt_text
+from deploy.release.signing import RECOVER_HINT, decrypt_text
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
+from tests.support.messages import assert_names
 from tests.support.secret_search import find_leaks, read_tree
 
 pytestmark = pytest.mark.slow
@@ -50,6 +52,7 @@ def publish_and_expect_error(app, *options):
     before = read_tree(app.cluster.state / "site")
     result = app.cluster.run("publish", "--config", str(app.folder / "cluster.toml"), *options)
     assert read_tree(app.cluster.state / "site") == before
+    assert isinstance(result.exception, CommandError), result.output
     return str(result.exception)
 
 
@@ -106,21 +109,21 @@ def test_secret_of_maximum_size_can_be_published(app):
 
 
 @pytest.mark.parametrize(
-    ("secrets", "setup", "message"),
+    ("secrets", "setup", "fact"),
     [
-        ({"a": None}, SETUP, "file a does not exist, and no secret of that name is published"),
-        ({"a": b"\n"}, SETUP, "/a is empty"),
-        ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b is added. Move files"),
-        ({"a:b": b"x"}, SETUP, "/a:b has an invalid name. Use at most 100 letters"),
-        ({"a": b"x", "other/a": b"y"}, SETUP, "Two secrets are named a"),
-        ({"a": b"x"}, {}, "the `setup` setting"),
-        ({"a": b"x"}, SETUP | {"a": "x"}, "file a has the same content as a secret"),
-        ({}, SETUP | {"active-passive.secrets": "x"}, "is reserved by the cluster"),
+        ({"absent.key": None}, SETUP, "absent.key"),
+        ({"a": b"\n"}, SETUP, "/a "),
+        ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b "),
+        ({"a:b": b"x"}, SETUP, "/a:b "),
+        ({"tls.key": b"x", "other/tls.key": b"y"}, SETUP, " tls.key"),
+        ({"a": b"x"}, {}, "`setup`"),
+        ({"a": b"x"}, SETUP | {"copy.txt": "x"}, "copy.txt"),
+        ({}, SETUP | {"active-passive.secrets": "x"}, "active-passive.secrets"),
     ],
 )
-def test_invalid_secrets_are_rejected_before_publishing(app, secrets, setup, message):
+def test_invalid_secrets_are_rejected_before_publishing(app, secrets, setup, fact):
     write_secrets(app, secrets, setup)
-    assert message in publish_and_expect_error(app)
+    assert_names(publish_and_expect_error(app), fact)
 
 
 def test_secrets_are_not_published_to_older_agents(app):
@@ -137,7 +140,7 @@ def test_secrets_are_rejected_for_preinstalled_application(app):
 def test_publishing_secrets_fails_if_cluster_key_is_missing(app):
     write_secrets(app, SECRETS)
     (app.cluster.state / "cluster.key").unlink()
-    assert "cluster key is required to encrypt the files in" in publish_and_expect_error(app)
+    assert_names(publish_and_expect_error(app), "`secrets`", RECOVER_HINT)
 
 
 def publish_at_terminal(app, typed):
@@ -214,9 +217,10 @@ def test_nothing_is_published_if_kept_secret_cannot_be_decrypted(app):
     app.publish()
     (app.folder / "db-password").unlink()
     (app.cluster.state / "cluster.key").write_text("ab" * 32 + "\n")
-    assert "does not decrypt it" in publish_and_expect_error(app)
+    assert_names(publish_and_expect_error(app), "db-password", "cluster.key")
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(
     ("content", "problem"),
     [

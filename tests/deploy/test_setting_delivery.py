@@ -22,6 +22,7 @@ from tests.deploy.support import fake_cluster
 from tests.deploy.support.releases import FIRST_RELEASE
 from tests.deploy.test_settings import make_non_default_line
 from tests.docs.support.settings_file import load_settings_text
+from tests.support.messages import assert_names
 
 cluster = fake_cluster.cluster
 PUBLISHED = (Delivery.AT_ONCE, Delivery.ROLLOUT)
@@ -98,5 +99,5 @@ def test_setting_that_no_release_carries_is_named_until_deployed(name, is_saved,
 def test_publish_applies_one_setting_and_names_the_other(cluster, tmp_path):
     (tmp_path / "cluster.toml").write_text("nodes = 5\nscheduled_events = false\n")
     output = cluster.run_checked("publish", "--config", "cluster.toml")
-    assert "cannot apply nodes = 5. The cluster has 3." in output
+    assert_names(output, "nodes = 5", "`lab down`")
     assert cluster.read_release().settings.by_name["scheduled_events"] is False

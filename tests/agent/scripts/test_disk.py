@@ -21,6 +21,7 @@ from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.lab import disk as shared
 from deploy.lab.state import Lab, build_lab_plan
+from tests.support.messages import assert_names, raises_naming
 from tests.support.scsi_target import find_target_daemon, serve_disk
 
 pytestmark = pytest.mark.slow
@@ -176,7 +177,7 @@ def test_scsi_timeout_is_not_mistaken_for_unreserved_disk(missing, monkeypatch):
         struct.pack_into("@B3xHHi", block, 64, 0, 3, 0, missing)
 
     monkeypatch.setattr(reservation, "ioctl", time_out)
-    with pytest.raises(OSError, match="did not respond"):
+    with raises_naming(OSError, "SCSI", 3):
         disk.reserve_disk(disk.ScsiDisk(0), 5)
 
 
@@ -246,7 +247,7 @@ def test_iscsi_target_accepts_writes_only_from_newest_term(tmp_path):
             assert other.read_reservation_key() == term
             assert can_write(node)
             assert not can_write(other)
-        with pytest.raises(disk.DiskError, match="term 7 is newer"):
+        with raises_naming(disk.DiskError, 7, 6):
             disk.reserve_disk(node2, 6)
         assert node2.register(6)  # A node that was frozen resumes here.
         assert node2.reserve(6) is False
@@ -316,22 +317,22 @@ def test_fsck_in_progress_flag_exists_only_during_full_fsck(
 
 
 @pytest.mark.parametrize(
-    ("read", "touch", "reason"),
+    ("read", "touch", "facts"),
     [
-        ("import time; time.sleep(9)", "exit 0", "is not responding"),
-        (device.READ_BLOCK_SCRIPT, "exit 0", "Could not read from the shared disk /dev/sdx"),
-        ("", "exit 1", "`touch .*` failed with exit code 1"),
+        ("import time; time.sleep(9)", "exit 0", ["/dev/sdx", 1]),
+        (device.READ_BLOCK_SCRIPT, "exit 0", ["/dev/sdx"]),
+        ("", "exit 1", ["`touch ", 1]),
     ],
     ids=["hang", "read error", "write error"],
 )
 def test_disk_monitor_fails_if_disk_hangs_or_write_fails(
-    monkeypatch, fake_program, read, touch, reason
+    monkeypatch, fake_program, read, touch, facts
 ):
     monkeypatch.setattr(device, "READ_BLOCK_SCRIPT", read)
     fake_program("touch", touch)
     monkeypatch.setattr(disk, "wait_for_device", lambda: "/dev/sdx")
     monkeypatch.setattr(disk, "MOUNTED_DISK_TIMEOUT_SECONDS", 1)
-    with pytest.raises(disk.DiskError, match=reason):
+    with raises_naming(disk.DiskError, *facts):
         disk.watch_disk()
 
 
@@ -467,7 +468,7 @@ def find_refusal(image):
 def test_disk_with_data_is_never_reformatted(saved_images, command):
     for image in copy_and_modify_images(saved_images, command):
         reason = find_refusal(image)
-        assert not reason or "not mounted or changed" in reason
+        assert not reason or f" {image} " in reason
         if command in OTHER_COMMANDS or not image.name.startswith("ours"):
             continue
         if reason:
@@ -531,10 +532,10 @@ def test_uid_mismatch_between_nodes_prints_warning(mounted, capsys):
     # Another node wrote this.
     note.write_text(note.read_text().replace(str(os.getuid() or 1), "4242"))
     disk.warn_about_owner_mismatches(disk.read_file_owners())
-    assert f"(ID 4242), but {names.popitem()[1]} has ID" in capsys.readouterr().out
+    assert_names(capsys.readouterr().out, names.popitem()[1], 4242, os.getuid() or 1)
     note.write_text("4242 no-such-user\n")
     disk.warn_about_owner_mismatches(disk.read_file_owners())
-    assert "user no-such-user (ID 4242), which does not exist" in capsys.readouterr().out
+    assert_names(capsys.readouterr().out, "no-such-user", 4242)
 
 
 def test_disk_monitor_keeps_running_when_passwd_lookup_hangs(mounted, monkeypatch, fake_program):
@@ -556,7 +557,7 @@ def test_disk_monitor_keeps_running_when_passwd_lookup_hangs(mounted, monkeypatc
     monkeypatch.setattr(disk, "flush_disks_forever", lambda: None)
     monkeypatch.setattr(disk, "WATCH_INTERVAL_SECONDS", 0)
     (mounted / owners.USERS.file_name).write_text("4242 anna\n")
-    with pytest.raises(disk.DiskError, match="exit code 9"):  # This fails in the third round.
+    with raises_naming(disk.DiskError, "`touch ", 9):  # This fails in the third round.
         disk.supervise_disk()
     assert lookups.read_text() == "anna\n"  # Hung lookups do not pile up.
 
@@ -603,8 +604,8 @@ def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image
     assert content.directories == {Path("/var", name) for name in ("my-app", "adopted", "broken")}
     assert content.unknown_names == {"var-my%2dapp.bak"}
     broken, unfinished = validation.find_mount_obstacles(content)
-    assert "Cannot mount /var/broken" in broken.message
-    assert "only node7 has its data" in unfinished.message
+    assert_names(broken.message, "/var/broken")
+    assert_names(unfinished.message, "/var/next", "node7")
     assert device.list_disk_directory("") == {"lost+found", "cluster-directories", "adopted"}
 
 

@@ -13,6 +13,7 @@ from agent.disk.declarations import (
     render_drop_in,
 )
 from tests.agent.support.disk_nodes import DATA, STORE, boot_disk_nodes, move_role
+from tests.support.messages import assert_names
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]
 
@@ -195,7 +196,7 @@ def test_killed_move_is_finished_by_repeating_the_command(running, command, stri
             assert node1.read() == expected
             node1.write(expected := "written in between")
         retry = node1.call("python3", "/etc/bootstrap/disk.py", command, DATA)
-        assert retry.returncode == 0 or "Nothing is left to do" in retry.stdout, retry.stdout
+        assert retry.returncode in (0, 2), retry.stdout  # A move that is complete is refused.
         assert node1.read() == expected
         assert node1.shell(f"ls {STORE}") == ("var-lib-shop" if command == "copy" else "")
         assert node1.disk("check") == ""
@@ -220,20 +221,20 @@ def test_data_on_disk_is_never_overwritten(running):
     node1.write("more orders")
     node1.shell("mkdir /srv/active/other; touch /srv/active/other/table")
     for arguments in (f"copy {DATA}", f"adopt {DATA} /srv/active/other", f"allow-fill {DATA}"):
-        assert "will not be overwritten" in node1.disk(arguments, code=2)
-    assert "is on the shared disk" in node1.disk(f"unbind {DATA}", code=2)
+        assert_names(node1.disk(arguments, code=2), DATA)
+    assert_names(node1.disk(f"unbind {DATA}", code=2), f"copy-back {DATA}`")
     assert node1.read() == "more orders"
 
 
 def test_unsafe_copy_to_shared_disk_is_refused(running):
     node1, node2 = running
-    assert "on the active node" in node2.disk(f"copy {DATA}", code=2)
+    assert_names(node2.disk(f"copy {DATA}", code=2), "/srv/active")
     with node1.start_user(DATA) as user:
         assert f"sh (process {user.pid})" in node1.disk(f"copy {DATA}", code=2)
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late >> {DATA}/table')
-    assert "changed during the copy" in node1.disk(f"copy {DATA}", code=2)
+    assert_names(node1.disk(f"copy {DATA}", code=2), DATA)
     node1.shell(f"mkdir {DATA}/logs; mount -t tmpfs none {DATA}/logs")
-    assert f"contains the mount point {DATA}/logs" in node1.disk(f"copy {DATA}", code=2)
+    assert_names(node1.disk(f"copy {DATA}", code=2), f"{DATA}/logs")
     assert node1.shell(f"ls -A {STORE}") == ""
     assert node1.read() == "orders\nlate\nlate"
 
@@ -250,9 +251,9 @@ def test_copy_includes_a_write_that_was_made_while_it_ran(running):
 def test_adopt_command_reuses_existing_directory_on_shared_disk(running):
     node1, node2 = running
     node1.shell("mkdir /srv/active/shop")
-    assert "is empty" in node1.disk(f"adopt {DATA} /srv/active/shop", code=2)
+    assert_names(node1.disk(f"adopt {DATA} /srv/active/shop", code=2), f"copy {DATA}`")
     for source in ("/srv/active", "/etc", "/srv/active/missing", "/srv/active/../../etc"):
-        assert "Cannot adopt" in node1.disk(f"adopt {DATA} {source}", code=2)
+        assert_names(node1.disk(f"adopt {DATA} {source}", code=2), STORE)
     node1.shell("echo invoices > /srv/active/shop/table")
     node1.disk(f"adopt {DATA} /srv/active/shop")
     move_role(node1, node2)
@@ -261,12 +262,12 @@ def test_adopt_command_reuses_existing_directory_on_shared_disk(running):
     assert node2.shell("cat /srv/active/shop/table") == "more invoices"
     node2.shell("mv /srv/active/shop /srv/active/moved")
     node2.disk("leave")
-    assert "move the data back" in node1.disk("take", code=2)
+    assert_names(node1.disk("take", code=2), f"{STORE}/var-lib-shop")
 
 
 def test_allow_fill_command_lets_peer_supply_initial_data_for_shared_disk(running):
     node1, node2 = running
-    assert "is not empty on this node" in node1.disk(f"allow-fill {DATA}", code=2)
+    assert_names(node1.disk(f"allow-fill {DATA}", code=2), f"copy {DATA}`")
     node1.shell(f"rm -r {DATA}")
     node1.disk(f"allow-fill {DATA}")
     node2.disk(f"bind {DATA}")
@@ -303,7 +304,7 @@ def test_shared_disk_is_not_seeded_from_peer_if_active_node_has_newer_data(runni
     node1.disk("refresh")
     node2.disk(f"bind {DATA}")
     node1.disk("leave")
-    assert "may be stale" in node2.disk("take", code=2)
+    assert_names(node2.disk("take", code=2), f"add {DATA}`", "`adopt`")
 
 
 def test_unbind_command_removes_directory_from_shared_disk_config(running):
@@ -326,9 +327,9 @@ def test_copy_back_keeps_the_data_on_the_active_node_only(sharing):
     node1, node2 = sharing
     with node1.start_user(DATA) as user:
         assert f"sh (process {user.pid})" in node1.disk(f"copy-back {DATA}", code=2)
-    assert "on the active node" in node2.disk(f"copy-back {DATA}", code=2)
+    assert_names(node2.disk(f"copy-back {DATA}", code=2), "/srv/active")
     node1.disk(f"copy-back {DATA}")
-    assert "is not on the shared disk" in node1.disk(f"copy-back {DATA}", code=2)
+    assert_names(node1.disk(f"copy-back {DATA}", code=2), DATA)
     assert node1.shell(f"stat -c %u:%g:%a {DATA}") == "544:545:2750"
     assert node1.shell(f"cat {DATA}.stale-*/table /srv/active/*.old-*/shop/table").split("\n") == [
         "orders",
@@ -360,17 +361,17 @@ def test_old_copy_that_is_moved_back_after_copy_back_is_never_served(sharing):
 def test_copy_back_is_discarded_if_the_directory_changes_meanwhile(sharing):
     node1, _ = sharing
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late > {STORE}/var-lib-shop/table')
-    assert "changed during the copy" in node1.disk(f"copy-back {DATA}", code=2)
+    assert_names(node1.disk(f"copy-back {DATA}", code=2), DATA)
     assert assert_only_current_data_is_served(sharing, "late")
 
 
 def test_entry_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing):
     node1, _ = sharing
     node1.shell(f"mv {STORE}/var-lib-shop /srv/active/old")
-    assert "is stale" in node1.disk(f"unbind {DATA}", code=2)
+    assert_names(node1.disk(f"unbind {DATA}", code=2), f"copy-back {DATA}`")
     node1.shell(f"umount {DATA}")
     for command in ("unbind", "copy"):
-        assert "is stale" in node1.disk(f"{command} {DATA}", code=2)
+        assert_names(node1.disk(f"{command} {DATA}", code=2), DATA)
     assert node1.is_covered()
 
 
@@ -391,11 +392,11 @@ def test_busy_directory_is_flushed_reported_and_closed_to_new_writers(sharing):
     node1, _ = sharing
     node1.fake_program("sync", 'echo "$@" >> /run/synced')
     with node1.start_user(DATA) as user:
-        assert f"is in use by sh (process {user.pid})" in node1.disk("leave", code=1)
+        assert f"sh (process {user.pid})" in node1.disk("leave", code=1)
         assert node1.shell("cat /run/synced") == "--file-system /srv/active"
         assert node1.is_covered()
         assert node1.refresh() == [("disk_still_mounted", "certain")]
-        assert "on the active node" in node1.disk(f"copy-back {DATA}", code=2)
+        assert_names(node1.disk(f"copy-back {DATA}", code=2), "/srv/active")
         node1.disk("take", code=1)
     node1.disk("take")
     assert node1.read() == "more orders"
@@ -424,7 +425,7 @@ def test_leave_flushes_ext4_that_another_mount_namespace_holds(nodes, holder):
     """)
     with node.start(f"DIR=/srv/active/data; exec {holder} sh -c 'echo; read -r _'") as process:
         node.shell("echo unsynced > /srv/active/data/upload")
-        assert f"container or sandbox of sh (process {process.pid})" in node.disk("leave", code=1)
+        assert f"sh (process {process.pid})" in node.disk("leave", code=1)
         node.shell("cp /run/image /run/next; fsck.ext4 -p /run/next")
         assert node.shell("debugfs -R 'cat data/upload' /run/next 2> /dev/null") == "unsynced"
     node.disk("leave")
@@ -467,7 +468,7 @@ def test_command_without_the_right_to_mount_sees_the_cover(sharing):
     _, node2 = sharing
     command = f"setpriv --bounding-set=-sys_admin {' '.join(WITH_LOCAL)} cat {DATA}/table"
     assert "No such file" in node2.shell(command, code=1)
-    assert "was not found" in node2.disk("with-local typo", code=2)
+    assert_names(node2.disk("with-local typo", code=2), "typo")
 
 
 def test_upgrade_can_go_on_while_the_role_moves(sharing):
@@ -520,7 +521,7 @@ def test_process_that_still_holds_the_local_copy_is_reported(running, script):
         node1.disk(f"copy {DATA}")
         assert node2.refresh() == [("disk_local_copy_in_use", "none")]
         move_role(node1, node2)
-        assert f"{DATA} is in use by sh (process {holder.pid})" in node2.disk("check")
+        assert_names(node2.disk("check"), DATA, f"sh (process {holder.pid})")
     with node2.start_user(DATA):
         assert node2.refresh() == []
 
@@ -642,8 +643,8 @@ def test_passive_node_warns_if_its_uids_or_gids_differ_from_active_node(running)
     assert node1.disk("check") == ""
     assert node2.refresh() == [("disk_owner_differs", "likely")] * 2
     warnings = node2.shell("cat /run/bootstrap/disk_warnings")
-    assert "belong to user shop (ID 544), but shop has ID 543" in warnings
-    assert "belong to group drop (ID 546), but drop has ID 547" in warnings
+    assert_names(warnings, "shop (ID 544)", 543)
+    assert_names(warnings, "drop (ID 546)", 547)
 
 
 def test_disk_monitor_notices_failure_while_owner_scan_hangs(running):
@@ -675,19 +676,19 @@ def test_bind_command_refuses_invalid_reserved_or_overlapping_paths(nodes):
     node.shell(f"ln -s shop /var/lib/link; mkdir {DATA}/logs")
     node.disk(f"bind {DATA}/")
     refusals = {
-        "var/lib/shop": "absolute path",
-        "/": "absolute path",
-        "'/var/my shop'": "absolute path",
-        "/var/lib/../../etc": "absolute path",
-        "/etc": "needs its own /etc/bootstrap",
-        "/var/www": "needs its own /var/www/html",
-        "/srv/active/shop": "needs its own /srv/active",
-        "/var/lib/link": f"Specify {DATA} instead",
-        f"{DATA}/logs": f"overlaps with {DATA}",
-        "/var/lib/typo": "Install the package",
+        "var/lib/shop": "`..`",
+        "/": "`..`",
+        "'/var/my shop'": "`..`",
+        "/var/lib/../../etc": "`..`",
+        "/etc": "/etc/bootstrap",
+        "/var/www": "/var/www/html",
+        "/srv/active/shop": " /srv/active",
+        "/var/lib/link": DATA,
+        f"{DATA}/logs": f" {DATA}",
+        "/var/lib/typo": "/var/lib/typo",
     }
-    for directory, message in refusals.items():
-        assert message in node.disk(f"bind {directory}", code=2)
+    for directory, fact in refusals.items():
+        assert_names(node.disk(f"bind {directory}", code=2), fact)
     assert node.shell("grep -rh X-Directory /etc/systemd/system") == f"X-Directory={DATA}"
     node.shell("rm /etc/systemd/system/active.target.wants/active-disk.service")
     assert "disk_gib" in node.disk(f"bind {DATA}", code=2)

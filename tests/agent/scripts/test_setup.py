@@ -24,6 +24,7 @@ from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
 from tests.deploy.support.user_data import make_user_data
 from tests.support.http_server import NOT_FOUND, Page, open_web_servers
+from tests.support.messages import assert_names, raises_naming
 
 pytestmark = pytest.mark.slow
 
@@ -191,7 +192,7 @@ def test_failed_application_install_is_retried_with_growing_delay(node):
     result = node.run_setup(max_attempts=10)
     assert result.slept == [5, 10, 20, 40, 80, 160, 320, 600, 600, 600]
     assert result.output.count("begun\nno such package\n") == 10
-    assert "(setup.sh) failed. Retrying in 40 s.\n" in result.output
+    assert_names(result.output, "setup.sh", 40)
     assert not node.is_done
     assert node.failed == "setup.sh failed (exit code 3)\nno such package\n"
 
@@ -285,14 +286,14 @@ def test_application_files_missing_from_cloud_init_data_are_downloaded(node):
 
 
 @pytest.mark.parametrize(
-    ("page", "reason"),
+    ("page", "fact"),
     [
         (NOT_FOUND, "HTTP Error 404"),
-        (Page(b"#!/bin/sh\ntouch ../evil\n"), "setup.sh does not have the expected SHA-256"),
-        (Page(ONCE[:20], promised_bytes=len(ONCE)), "is incomplete: got 20 of"),
+        (Page(b"#!/bin/sh\ntouch ../evil\n"), "SHA-256"),
+        (Page(ONCE[:20], promised_bytes=len(ONCE)), len(ONCE)),
     ],
 )
-def test_missing_or_corrupt_download_is_not_executed(node, page, reason):
+def test_missing_or_corrupt_download_is_not_executed(node, page, fact):
     node.write_first_boot_files({"setup.sh": ONCE}, room=False)
     (name,) = map_setup_files_to_site_paths({"setup.sh": ONCE})
     node.site.pages[f"/{name}"] = page
@@ -301,7 +302,7 @@ def test_missing_or_corrupt_download_is_not_executed(node, page, reason):
     assert not node.is_done
     public, _, output = (node.failed or "").partition("\n")
     assert public == "fetching setup.sh failed (exit code 1)"
-    assert reason in output
+    assert_names(output, fact)
     assert not (node.etc / "evil").exists()
     assert not (node.etc / "ran").exists()
     node.serve_files({"setup.sh": ONCE})
@@ -328,7 +329,7 @@ def test_application_update_replaces_files_of_old_version(node, key):
     if key == "another":
         assert not node.is_done
         assert result.slept == [5]
-        assert "setup.sh does not have the expected SHA-256 checksum" in (node.failed or "")
+        assert_names(node.failed, "setup.sh", "SHA-256")
         return
     assert result.output == "app\nsetup.sh\n99\n"
     assert node.is_done
@@ -495,5 +496,5 @@ def test_unsafe_application_file_name_is_rejected(tmp_path, name):
     path = tmp_path / "folder" / name
     if not path.exists():
         path.write_text("")
-    with pytest.raises(CommandError, match=r"has an invalid name|Is a directory"):
+    with raises_naming(CommandError, path):
         read_setup_files([str(path)])

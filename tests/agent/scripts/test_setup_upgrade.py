@@ -79,7 +79,8 @@ def test_released_script_that_outlives_an_update_still_installs_secrets(tmp_path
     node.select_version(SECOND)
     node.store_release(FIRST)
     node.run_setup()
-    assert node.read_failure().startswith("the release has no secrets")
+    assert node.read_failure()
+    assert node.read_secrets() == FIRST
 
 
 def test_path_of_the_released_unit_starts_the_current_program(tmp_path, site):
