@@ -54,10 +54,9 @@ def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterConte
 def describe_application_trial(version: str, result: CycleResult) -> str:
     """Return a status message for a node that has installed a new version and is to test it."""
     if result.state.role == RolePhase.STARTING:
-        minutes = result.context.start_timeout_seconds / 60
         return (
             f"clients are not served until version {version} completes its first start,"
-            f" which may take {minutes:.0f} minutes"
+            f" which may take up to {result.context.start_timeout_seconds:.0f} s"
         )
     if result.state.has_role:
         return f"version {version} is running in its trial period"
