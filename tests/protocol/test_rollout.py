@@ -65,7 +65,7 @@ def test_new_version_may_migrate_data_for_minutes_on_first_start(seed, make_roll
         simulation.rollout_log
     )
     assert simulation.active_history() == ["node1", "node2", "node1"], simulation.rollout_log
-    assert any(names(due, 10) for due in simulation.due_messages)  # The limit is in minutes.
+    assert any(names(due, 600) for due in simulation.due_messages)  # This is the time limit.
 
 
 @seeds(1, 10)
