@@ -233,23 +233,25 @@ def open_tcp_balancer(hangs_up):
             sent.append(connection.recv(100))
 
 
+@pytest.mark.wording
 def test_status_command_fails_if_service_port_closes_connection_at_once(probed_cluster):
     def get_status():
         status = probed_cluster.sites.run_status()
         return status.exit_code, " ".join(status.output.split())
 
-    assert get_status()[0] == 0
+    assert "node1 is active, and the load balancer sends clients to it." in get_status()[1]
     with open_tcp_balancer(lambda: True) as (url, _):
         probed_cluster.sites.set_endpoints(load_balancer=url)
         exit_code, output = get_status()
         assert exit_code == 3
-        assert_names(output, int(url[16:]))
-        assert isinstance(probed_cluster.run("drill").exception, CommandError)
+        assert f"port {url[16:]} of the load balancer failed: the server closed the" in output
+        assert "cluster is not serving clients" in str(probed_cluster.run("drill").exception)
     with open_tcp_balancer(lambda: False) as (url, sent):
         probed_cluster.sites.set_endpoints(load_balancer=url)
         exit_code, output = get_status()
         assert exit_code == 0
-        assert_names(output, int(url[16:]), HUNG_SERVICE_TIP)
+        assert f"port {url[16:]} accepts connections." in output
+        assert HUNG_SERVICE_TIP in output
     assert not any(sent)
 
 

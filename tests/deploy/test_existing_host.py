@@ -173,7 +173,7 @@ def test_installing_and_removing_agent_preserves_existing_files_on_host(machine)
     assert removal.returncode == 0, removal
     assert machine.files() == EXISTING_FILES | FILES_ADDED_LATER
     assert "purge" not in machine.read_calls()
-    assert_names(removal.stdout, "apache2 ssl-cert && apt-get")
+    assert "apt-mark auto apache2 ssl-cert && apt-get autoremove" in removal.stdout
 
 
 def test_uninstalling_agent_deletes_its_config_directory(machine):

@@ -108,22 +108,23 @@ def test_secret_of_maximum_size_can_be_published(app):
     assert decrypt_published_secrets(app) == secrets
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(
-    ("secrets", "setup", "fact"),
+    ("secrets", "setup", "message"),
     [
-        ({"absent.key": None}, SETUP, "absent.key"),
-        ({"a": b"\n"}, SETUP, "/a "),
-        ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b "),
-        ({"a:b": b"x"}, SETUP, "/a:b "),
-        ({"tls.key": b"x", "other/tls.key": b"y"}, SETUP, " tls.key"),
-        ({"a": b"x"}, {}, "`setup`"),
-        ({"a": b"x"}, SETUP | {"copy.txt": "x"}, "copy.txt"),
-        ({}, SETUP | {"active-passive.secrets": "x"}, "active-passive.secrets"),
+        ({"a": None}, SETUP, "file a does not exist, and no secret of that name is published"),
+        ({"a": b"\n"}, SETUP, "/a is empty"),
+        ({"a": b"x" * 20_000, "b": b"y" * 5000}, SETUP, "/b is added. Move files"),
+        ({"a:b": b"x"}, SETUP, "/a:b has an invalid name. Use at most 100 letters"),
+        ({"a": b"x", "other/a": b"y"}, SETUP, "Two secrets are named a"),
+        ({"a": b"x"}, {}, "the `setup` setting"),
+        ({"a": b"x"}, SETUP | {"a": "x"}, "file a has the same content as a secret"),
+        ({}, SETUP | {"active-passive.secrets": "x"}, "is reserved by the cluster"),
     ],
 )
-def test_invalid_secrets_are_rejected_before_publishing(app, secrets, setup, fact):
+def test_invalid_secrets_are_rejected_before_publishing(app, secrets, setup, message):
     write_secrets(app, secrets, setup)
-    assert_names(publish_and_expect_error(app), fact)
+    assert message in publish_and_expect_error(app)
 
 
 def test_secrets_are_not_published_to_older_agents(app):

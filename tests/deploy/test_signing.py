@@ -27,7 +27,10 @@ from tests.support.ssh_keys import make_ssh_key
 
 pytestmark = pytest.mark.slow
 
+BAD_SIGNATURE = "the signature does not match any allowed signing key"
 
+
+@pytest.mark.wording
 @pytest.mark.parametrize("kind", ["ed25519", "ecdsa", "rsa"])
 def test_signature_is_bound_to_message_key_and_namespace(kind, tmp_path):
     key = make_ssh_key(tmp_path / "id", "me", kind=kind)
@@ -35,15 +38,15 @@ def test_signature_is_bound_to_message_key_and_namespace(kind, tmp_path):
     signature = sign_data(key, b"message")
     assert len(signature) < MAX_SIGNATURE_BYTES
     assert find_signature_error(b"message", signature, signers) == ""
-    assert find_signature_error(b"massage", signature, signers)
+    assert find_signature_error(b"massage", signature, signers) == BAD_SIGNATURE
     other = format_allowed_signers(
         [read_public_key(make_ssh_key(tmp_path / "other", "me", kind=kind))]
     )
-    assert find_signature_error(b"message", signature, other)
+    assert find_signature_error(b"message", signature, other) == BAD_SIGNATURE
     (tmp_path / "commit").write_bytes(b"message")
     run_command("ssh-keygen", "-Y", "sign", "-f", key, "-n", "git", "commit", folder=tmp_path)
     for_git = (tmp_path / "commit.sig").read_bytes()
-    assert find_signature_error(b"message", for_git, signers)
+    assert find_signature_error(b"message", for_git, signers) == BAD_SIGNATURE
 
 
 def test_key_passphrase_is_prompted_on_terminal(tmp_path):

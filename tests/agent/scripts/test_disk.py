@@ -316,23 +316,24 @@ def test_fsck_in_progress_flag_exists_only_during_full_fsck(
     assert not disk.DISK_CHECK_FLAG_PATH.exists()
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(
-    ("read", "touch", "facts"),
+    ("read", "touch", "reason"),
     [
-        ("import time; time.sleep(9)", "exit 0", ["/dev/sdx", 1]),
-        (device.READ_BLOCK_SCRIPT, "exit 0", ["/dev/sdx"]),
-        ("", "exit 1", ["`touch ", 1]),
+        ("import time; time.sleep(9)", "exit 0", "is not responding"),
+        (device.READ_BLOCK_SCRIPT, "exit 0", "Could not read from the shared disk /dev/sdx"),
+        ("", "exit 1", "`touch .*` failed with exit code 1"),
     ],
     ids=["hang", "read error", "write error"],
 )
 def test_disk_monitor_fails_if_disk_hangs_or_write_fails(
-    monkeypatch, fake_program, read, touch, facts
+    monkeypatch, fake_program, read, touch, reason
 ):
     monkeypatch.setattr(device, "READ_BLOCK_SCRIPT", read)
     fake_program("touch", touch)
     monkeypatch.setattr(disk, "wait_for_device", lambda: "/dev/sdx")
     monkeypatch.setattr(disk, "MOUNTED_DISK_TIMEOUT_SECONDS", 1)
-    with raises_naming(disk.DiskError, *facts):
+    with pytest.raises(disk.DiskError, match=reason):
         disk.watch_disk()
 
 

@@ -181,6 +181,7 @@ def test_crash_at_any_step_of_a_move_never_serves_stale_data(running, command):
     assert outcomes == {True, False}
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize("command", ["copy", "copy-back"])
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.long)])
 def test_killed_move_is_finished_by_repeating_the_command(running, command, stride):
@@ -196,7 +197,7 @@ def test_killed_move_is_finished_by_repeating_the_command(running, command, stri
             assert node1.read() == expected
             node1.write(expected := "written in between")
         retry = node1.call("python3", "/etc/bootstrap/disk.py", command, DATA)
-        assert retry.returncode in (0, 2), retry.stdout  # A move that is complete is refused.
+        assert retry.returncode == 0 or "Nothing is left to do" in retry.stdout, retry.stdout
         assert node1.read() == expected
         assert node1.shell(f"ls {STORE}") == ("var-lib-shop" if command == "copy" else "")
         assert node1.disk("check") == ""
@@ -215,26 +216,28 @@ def test_no_other_node_takes_over_while_a_copy_is_unfinished(running):
     assert node2.read() == "orders and more"
 
 
+@pytest.mark.wording
 def test_data_on_disk_is_never_overwritten(running):
     node1, _ = running
     node1.disk(f"copy {DATA}")
     node1.write("more orders")
     node1.shell("mkdir /srv/active/other; touch /srv/active/other/table")
     for arguments in (f"copy {DATA}", f"adopt {DATA} /srv/active/other", f"allow-fill {DATA}"):
-        assert_names(node1.disk(arguments, code=2), DATA)
-    assert_names(node1.disk(f"unbind {DATA}", code=2), f"copy-back {DATA}`")
+        assert "will not be overwritten" in node1.disk(arguments, code=2)
+    assert "is on the shared disk" in node1.disk(f"unbind {DATA}", code=2)
     assert node1.read() == "more orders"
 
 
+@pytest.mark.wording
 def test_unsafe_copy_to_shared_disk_is_refused(running):
     node1, node2 = running
-    assert_names(node2.disk(f"copy {DATA}", code=2), "/srv/active")
+    assert "on the active node" in node2.disk(f"copy {DATA}", code=2)
     with node1.start_user(DATA) as user:
         assert f"sh (process {user.pid})" in node1.disk(f"copy {DATA}", code=2)
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late >> {DATA}/table')
-    assert_names(node1.disk(f"copy {DATA}", code=2), DATA)
+    assert "changed during the copy" in node1.disk(f"copy {DATA}", code=2)
     node1.shell(f"mkdir {DATA}/logs; mount -t tmpfs none {DATA}/logs")
-    assert_names(node1.disk(f"copy {DATA}", code=2), f"{DATA}/logs")
+    assert f"contains the mount point {DATA}/logs" in node1.disk(f"copy {DATA}", code=2)
     assert node1.shell(f"ls -A {STORE}") == ""
     assert node1.read() == "orders\nlate\nlate"
 
@@ -323,13 +326,14 @@ def test_unbind_of_mistyped_path_names_the_bound_directories(running):
     assert node2.read_findings() == [("disk_directory_missing", "certain")]
 
 
+@pytest.mark.wording
 def test_copy_back_keeps_the_data_on_the_active_node_only(sharing):
     node1, node2 = sharing
     with node1.start_user(DATA) as user:
         assert f"sh (process {user.pid})" in node1.disk(f"copy-back {DATA}", code=2)
-    assert_names(node2.disk(f"copy-back {DATA}", code=2), "/srv/active")
+    assert "on the active node" in node2.disk(f"copy-back {DATA}", code=2)
     node1.disk(f"copy-back {DATA}")
-    assert_names(node1.disk(f"copy-back {DATA}", code=2), DATA)
+    assert "is not on the shared disk" in node1.disk(f"copy-back {DATA}", code=2)
     assert node1.shell(f"stat -c %u:%g:%a {DATA}") == "544:545:2750"
     assert node1.shell(f"cat {DATA}.stale-*/table /srv/active/*.old-*/shop/table").split("\n") == [
         "orders",
@@ -358,20 +362,22 @@ def test_old_copy_that_is_moved_back_after_copy_back_is_never_served(sharing):
     assert assert_only_current_data_is_served(sharing, node1.read())
 
 
+@pytest.mark.wording
 def test_copy_back_is_discarded_if_the_directory_changes_meanwhile(sharing):
     node1, _ = sharing
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late > {STORE}/var-lib-shop/table')
-    assert_names(node1.disk(f"copy-back {DATA}", code=2), DATA)
+    assert "changed during the copy" in node1.disk(f"copy-back {DATA}", code=2)
     assert assert_only_current_data_is_served(sharing, "late")
 
 
+@pytest.mark.wording
 def test_entry_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing):
     node1, _ = sharing
     node1.shell(f"mv {STORE}/var-lib-shop /srv/active/old")
-    assert_names(node1.disk(f"unbind {DATA}", code=2), f"copy-back {DATA}`")
+    assert "is stale" in node1.disk(f"unbind {DATA}", code=2)
     node1.shell(f"umount {DATA}")
     for command in ("unbind", "copy"):
-        assert_names(node1.disk(f"{command} {DATA}", code=2), DATA)
+        assert "is stale" in node1.disk(f"{command} {DATA}", code=2)
     assert node1.is_covered()
 
 
@@ -388,15 +394,16 @@ def test_operator_cannot_mount_or_unmount_the_disk_behind_the_cluster(sharing):
     assert node2.is_covered()
 
 
+@pytest.mark.wording
 def test_busy_directory_is_flushed_reported_and_closed_to_new_writers(sharing):
     node1, _ = sharing
     node1.fake_program("sync", 'echo "$@" >> /run/synced')
     with node1.start_user(DATA) as user:
-        assert f"sh (process {user.pid})" in node1.disk("leave", code=1)
+        assert f"is in use by sh (process {user.pid})" in node1.disk("leave", code=1)
         assert node1.shell("cat /run/synced") == "--file-system /srv/active"
         assert node1.is_covered()
         assert node1.refresh() == [("disk_still_mounted", "certain")]
-        assert_names(node1.disk(f"copy-back {DATA}", code=2), "/srv/active")
+        assert "on the active node" in node1.disk(f"copy-back {DATA}", code=2)
         node1.disk("take", code=1)
     node1.disk("take")
     assert node1.read() == "more orders"
@@ -404,6 +411,7 @@ def test_busy_directory_is_flushed_reported_and_closed_to_new_writers(sharing):
     assert node1.shell("grep shop /proc/self/mountinfo | grep -o cluster-.*r") == "cluster-cover r"
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(
     "holder",
     [
@@ -425,7 +433,7 @@ def test_leave_flushes_ext4_that_another_mount_namespace_holds(nodes, holder):
     """)
     with node.start(f"DIR=/srv/active/data; exec {holder} sh -c 'echo; read -r _'") as process:
         node.shell("echo unsynced > /srv/active/data/upload")
-        assert f"sh (process {process.pid})" in node.disk("leave", code=1)
+        assert f"container or sandbox of sh (process {process.pid})" in node.disk("leave", code=1)
         node.shell("cp /run/image /run/next; fsck.ext4 -p /run/next")
         assert node.shell("debugfs -R 'cat data/upload' /run/next 2> /dev/null") == "unsynced"
     node.disk("leave")
@@ -671,24 +679,25 @@ def test_owner_scan_records_names_and_ends_when_disk_monitor_is_killed(running):
     assert owners == "544 shop"
 
 
+@pytest.mark.wording
 def test_bind_command_refuses_invalid_reserved_or_overlapping_paths(nodes):
     node = nodes[0]
     node.shell(f"ln -s shop /var/lib/link; mkdir {DATA}/logs")
     node.disk(f"bind {DATA}/")
     refusals = {
-        "var/lib/shop": "`..`",
-        "/": "`..`",
-        "'/var/my shop'": "`..`",
-        "/var/lib/../../etc": "`..`",
-        "/etc": "/etc/bootstrap",
-        "/var/www": "/var/www/html",
-        "/srv/active/shop": " /srv/active",
-        "/var/lib/link": DATA,
-        f"{DATA}/logs": f" {DATA}",
-        "/var/lib/typo": "/var/lib/typo",
+        "var/lib/shop": "absolute path",
+        "/": "absolute path",
+        "'/var/my shop'": "absolute path",
+        "/var/lib/../../etc": "absolute path",
+        "/etc": "needs its own /etc/bootstrap",
+        "/var/www": "needs its own /var/www/html",
+        "/srv/active/shop": "needs its own /srv/active",
+        "/var/lib/link": f"Specify {DATA} instead",
+        f"{DATA}/logs": f"overlaps with {DATA}",
+        "/var/lib/typo": "Install the package",
     }
-    for directory, fact in refusals.items():
-        assert_names(node.disk(f"bind {directory}", code=2), fact)
+    for directory, message in refusals.items():
+        assert message in node.disk(f"bind {directory}", code=2)
     assert node.shell("grep -rh X-Directory /etc/systemd/system") == f"X-Directory={DATA}"
     node.shell("rm /etc/systemd/system/active.target.wants/active-disk.service")
     assert "disk_gib" in node.disk(f"bind {DATA}", code=2)

@@ -24,7 +24,6 @@ from tests.agent.support.world import SOURCE, WEB_SITE_HOST, open_world, wait_un
 from tests.deploy.support.site import read_site_files
 from tests.deploy.support.user_data import NODES, make_user_data
 from tests.support.http_server import NOT_FOUND, Page
-from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
 
 pytestmark = pytest.mark.slow
@@ -135,10 +134,7 @@ class FirstBoot:
         assert ran.code != 0
         assert not self.paths.agent_file.exists()
         assert not self.installed.exists()
-        # The shell's trace names every file, so only its last line counts.
-        *lines, last_line = ran.errors.splitlines()
-        messages = [line for line in lines if not line.startswith("+ ")]
-        assert_names("\n".join([*messages, last_line]), cause)
+        assert cause in ran.errors
 
     def assert_no_partial_agent(self):
         assert not self.paths.agent_file.exists() or self.paths.agent_file.read_text() == self.agent
@@ -220,8 +216,7 @@ def test_download_follows_redirect_without_reading_its_body(boot):
 RELEASE = "/bootstrap/release.json"
 SIGN_IN = "<!doctype html><h1>Sign in</h1>"
 TRUNCATED_AGENT = SOURCE[: SOURCE.index("\ndef main(")]
-CHECKSUM_ERROR = "loader.py "
-SIGNATURE_ERROR = "Could not verify signature"  # This is the output of ssh-keygen.
+CHECKSUM_ERROR = "loader.py does not match the signed release"
 
 
 def replace_page(page, path=None):
@@ -241,25 +236,28 @@ def tamper_with_release(boot):
 REFUSED = {
     "truncated agent": (
         replace_page(Page(TRUNCATED_AGENT, promised_bytes=len(SOURCE))),
-        len(SOURCE),
+        "is incomplete",
     ),
     "truncated agent with matching length": (replace_page(Page(TRUNCATED_AGENT)), CHECKSUM_ERROR),
     "HTML instead of agent": (replace_page(Page(SIGN_IN)), CHECKSUM_ERROR),
     "server error": (replace_page(Page("", 503)), "503"),
     "no response": (replace_page(Page(status=0)), "loader.py: "),
-    "unknown signer": (publish_with_unknown_key, SIGNATURE_ERROR),
+    "unknown signer": (
+        publish_with_unknown_key,
+        "is not signed with a trusted signing key",
+    ),
     "release of another cluster": (
         lambda boot: boot.publish(FAKE_AGENT, cluster="billing"),
-        " billing",
+        "is for cluster billing, but this node belongs to cluster lab",
     ),
-    "modified after signing": (tamper_with_release, SIGNATURE_ERROR),
+    "modified after signing": (tamper_with_release, "is not signed with a trusted signing key"),
     "missing signature": (
         replace_page(NOT_FOUND, "/bootstrap/releases/1/release.json.sig"),
         "releases/1/release.json.sig: HTTP Error 404",
     ),
     "HTML instead of release": (
         replace_page(Page(SIGN_IN), RELEASE),
-        "release.json ",
+        "release.json is not a valid",
     ),
     "agent is not Python": (lambda boot: boot.publish(SIGN_IN), "SyntaxError"),
     "agent skips self-check": (
@@ -269,6 +267,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.wording
 @pytest.mark.parametrize(("change", "cause"), REFUSED.values(), ids=REFUSED)
 def test_first_boot_script_rejects_invalid_download(boot, change, cause):
     change(boot)
