@@ -431,12 +431,16 @@ def test_leave_flushes_ext4_that_another_mount_namespace_holds(nodes, holder):
         mount -o loop /run/image /srv/active
         mkdir /srv/active/data
     """)
-    with node.start(f"DIR=/srv/active/data; exec {holder} sh -c 'echo; read -r _'") as process:
-        node.shell("echo unsynced > /srv/active/data/upload")
-        assert f"container or sandbox of sh (process {process.pid})" in node.disk("leave", code=1)
-        node.shell("cp /run/image /run/next; fsck.ext4 -p /run/next")
-        assert node.shell("debugfs -R 'cat data/upload' /run/next 2> /dev/null") == "unsynced"
-    node.disk("leave")
+    script = f"DIR=/srv/active/data; exec {holder} sh -c 'echo; read -r _'"
+    # Keep the loop device open. Otherwise another test could get it, and mount its own ext4.
+    with node.start("exec 3< $(findmnt --noheadings --output SOURCE /srv/active); echo; read -r _"):
+        with node.start(script) as process:
+            node.shell("echo unsynced > /srv/active/data/upload")
+            output = node.disk("leave", code=1)
+            assert f"container or sandbox of sh (process {process.pid})" in output
+            node.shell("cp /run/image /run/next; fsck.ext4 -p /run/next")
+            assert node.shell("debugfs -R 'cat data/upload' /run/next 2> /dev/null") == "unsynced"
+        node.disk("leave")
 
 
 def test_local_copy_is_out_of_use_once_the_shared_copy_is_complete_and_not_before(nodes):
