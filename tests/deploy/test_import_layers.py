@@ -21,7 +21,7 @@ from tests.deploy.support.imports import (
 LAYERS = {
     "agent utilities": ("agent", "agent.util"),
     "agent configuration": ("agent.config",),
-    "the operator's service": ("agent.service",),
+    "the operator's service": ("agent.service", "agent.packages"),
     "marker and state formats": ("agent.protocol",),
     "election rules": ("agent.rules",),
     "standalone programs": ("agent.disk", "agent.installer", "agent.scripts", "agent.setup"),

@@ -1,0 +1,88 @@
+"""Read the files in which dpkg records the packages of this node. This starts no process."""
+
+import contextlib
+import fcntl
+import os
+import re
+import struct
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.util.paths import Paths
+
+DPKG_DIR = "var/lib/dpkg"
+ABSENT_STATES = ("not-installed", "config-files")
+# A package that only waits for triggers has run all its scripts, so it counts as installed.
+HALF_INSTALLED_STATES = ("half-installed", "unpacked", "half-configured")
+FIELD_PATTERN = re.compile(
+    r"^(Package|Architecture|Status|Version|Source|Priority|Depends): (.*)", re.MULTILINE
+)
+FLOCK_FORMAT = "hhqqi"  # This is `struct flock` in fcntl(2).
+
+
+class InstalledPackage(NamedTuple):
+    """A package that is installed, or that dpkg has begun to install or remove."""
+
+    name: str
+    architecture: str
+    version: str
+    is_half_installed: bool
+    source: str  # The source package from which it was built.
+    is_base_system: bool
+    dependencies: tuple[str, ...]  # This includes all alternatives.
+
+
+def list_status_files(paths: Paths) -> list[Path]:
+    """Return dpkg's status file, followed by the journal of more recent changes."""
+    directory = Path(paths.root, DPKG_DIR)
+    return [directory / "status", *sorted(directory.glob("updates/[0-9]*"))]
+
+
+def read_dpkg_file(path: Path) -> str:
+    """Return the text of one of dpkg's files, or "" if dpkg has removed it. Raises `OSError`."""
+    try:
+        return path.read_text(encoding="utf-8", errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+def read_installed_packages(paths: Paths) -> dict[str, InstalledPackage]:
+    """Return all packages of the node by name. Raises `OSError`."""
+    records = {}
+    for path in list_status_files(paths):
+        for paragraph in read_dpkg_file(path).split("\n\n"):
+            fields = dict(FIELD_PATTERN.findall(paragraph))
+            if "Package" in fields and "Status" in fields:
+                records[fields["Package"], fields.get("Architecture", "")] = fields
+    packages = {}
+    for (name, architecture), fields in records.items():
+        state = fields["Status"].rpartition(" ")[2]
+        if state in ABSENT_STATES:
+            continue
+        packages[name] = InstalledPackage(
+            name=name,
+            architecture=architecture,
+            version=fields.get("Version", ""),
+            is_half_installed=state in HALF_INSTALLED_STATES,
+            source=fields.get("Source", name).partition(" ")[0],
+            is_base_system=fields.get("Priority") == "required",
+            dependencies=tuple(re.findall(r"(?:^|[,|])\s*([\w.+-]+)", fields.get("Depends", ""))),
+        )
+    return packages
+
+
+def list_package_files(paths: Paths, package: InstalledPackage) -> list[str]:
+    """Return the paths of a package's files and directories. Raises `OSError`."""
+    directory = Path(paths.root, DPKG_DIR, "info")
+    text = read_dpkg_file(directory / f"{package.name}.list")
+    text = text or read_dpkg_file(directory / f"{package.name}:{package.architecture}.list")
+    return text.splitlines()
+
+
+def is_dpkg_locked(paths: Paths) -> bool:
+    """Return whether apt or dpkg is at work. This only asks, so it never gets in their way."""
+    query = struct.pack(FLOCK_FORMAT, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+    with contextlib.suppress(OSError), Path(paths.root, DPKG_DIR, "lock-frontend").open() as file:
+        lock_type, *_ = struct.unpack(FLOCK_FORMAT, fcntl.fcntl(file, fcntl.F_GETLK, query))
+        return bool(lock_type != fcntl.F_UNLCK)
+    return False
