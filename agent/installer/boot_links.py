@@ -9,10 +9,11 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.installer.tools import load_record, save_record
-from agent.util.files import sync_directory
+from agent.installer.tools import create_records_dir, load_record, save_record
+from agent.util.files import sync_directory, write_atomic
 
 BOOT_LINKS_RECORD = "boot_links.json"
+DISABLED_SERVERS_DIR = "disabled"  # It has an empty file for each unit. dpkg_hook.sh reads it.
 BOOT_LINK_PATTERNS = (
     "etc/systemd/system/default.target.wants/*.service",
     "etc/systemd/system/graphical.target.wants/*.service",
@@ -28,6 +29,13 @@ def list_boot_links(root: Path) -> set[str]:
     return {str(link.relative_to(root)) for link in links}
 
 
+def get_started_unit(link: Path) -> str:
+    """Return the name of the unit that a boot link starts."""
+    if link.parent.suffix == ".wants":
+        return link.name
+    return f"{link.name[3:]}.service"  # The link of an init script is named like S01slapd.
+
+
 def remove_boot_link(link: Path) -> None:
     """Do what `systemctl disable` does, but keep the aliases, which `units` may use."""
     if link.parent.suffix == ".wants":
@@ -38,6 +46,19 @@ def remove_boot_link(link: Path) -> None:
     sync_directory(link.parent)
 
 
+def disable_new_servers(root: Path) -> None:
+    """Disable and record the servers that have been enabled since an installation began."""
+    before = load_record(root, BOOT_LINKS_RECORD).get("before")
+    if before is None:
+        return
+    for name in sorted(list_boot_links(root).difference(before)):
+        directory = create_records_dir(root) / DISABLED_SERVERS_DIR
+        directory.mkdir(exist_ok=True)
+        write_atomic(directory / get_started_unit(root / name), "", sync=True)
+        remove_boot_link(root / name)
+    save_record(root, BOOT_LINKS_RECORD, {})
+
+
 @contextlib.contextmanager
 def keep_new_servers_disabled(root: Path) -> Iterator[None]:
     """Disable the servers that the block enables, or that an interrupted earlier block has."""
@@ -46,6 +67,4 @@ def keep_new_servers_disabled(root: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        for name in sorted(list_boot_links(root).difference(before)):
-            remove_boot_link(root / name)
-        save_record(root, BOOT_LINKS_RECORD, {})
+        disable_new_servers(root)

@@ -1,11 +1,15 @@
 """Installs Debian packages without starting their services."""
 
 import contextlib
+import fcntl
 import os
 import subprocess
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from agent.installer.accounts import record_new_accounts
+from agent.installer.boot_links import disable_new_servers, keep_new_servers_disabled
 from agent.installer.description import InstallError
 from agent.installer.tools import COMMAND_TIMEOUT_SECONDS, call_tool
 from agent.util.files import read_optional_text, write_atomic
@@ -18,7 +22,13 @@ START_POLICY = """\
 [ -z "${CLUSTER_INSTALLS_PACKAGES-}" ] || exit 101
 [ ! -x "$0.before-cluster" ] || exec "$0.before-cluster" "$@"
 """
-APT_VARIABLES = {"DEBIAN_FRONTEND": "noninteractive", "CLUSTER_INSTALLS_PACKAGES": "yes"}
+APT_LOCK_PATH = "var/lib/dpkg/lock-frontend"
+APT_LOCK_TIMEOUT_SECONDS = 300
+APT_VARIABLES = {
+    "DEBIAN_FRONTEND": "noninteractive",
+    "CLUSTER_INSTALLS_PACKAGES": "yes",
+    "NEEDRESTART_SUSPEND": "1",  # needrestart would restart services that have no part in this.
+}
 APT_INSTALL_COMMAND = (
     "apt-get",
     "install",
@@ -27,9 +37,24 @@ APT_INSTALL_COMMAND = (
     "--no-remove",
     "--no-upgrade",  # A newer server might convert the data, which the other nodes must read.
     "--option=APT::Cmd::Pattern-Only=true",  # Otherwise a name with a dot is a regular expression.
-    "--option=DPkg::Lock::Timeout=300",
+    "--option=Debug::NoLocking=true",  # The installer holds the lock (`hold_apt_lock`).
     "--option=DPkg::Options::=--force-confold",
 )
+
+
+@contextlib.contextmanager
+def hold_apt_lock(root: Path) -> Iterator[None]:
+    """Keep other programs from installing packages during the block. Raises `InstallError`."""
+    deadline = time.monotonic() + APT_LOCK_TIMEOUT_SECONDS
+    with (root / APT_LOCK_PATH).open("ab") as file:
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            if time.monotonic() > deadline:
+                raise InstallError("another program is installing packages; let it finish")
+            time.sleep(1)
+        yield
 
 
 @contextlib.contextmanager
@@ -76,13 +101,20 @@ def try_update_package_lists() -> bool:
 
 
 def install_packages(root: Path, names: Sequence[str]) -> None:
-    """Install those of the packages that are missing. Raises `InstallError`."""
+    """Install the missing packages, and disable their servers. Raises `InstallError`."""
     installed = list_installed_packages()
     missing = [name for name in names if name not in installed]
     if not missing:
+        disable_new_servers(root)  # A power cut may have interrupted the last attempt.
         return
     has_lists = try_update_package_lists()  # A broken source need not be one that matters.
-    with forbid_service_starts(root):
+    # The lock comes first, because the accounts and servers of another installation are not ours.
+    with (
+        hold_apt_lock(root),
+        record_new_accounts(root),
+        keep_new_servers_disabled(root),
+        forbid_service_starts(root),
+    ):
         # Interrupting dpkg would leave broken packages, so it has no timeout.
         exit_code = subprocess.call(
             [*APT_INSTALL_COMMAND, *missing], env=os.environ | APT_VARIABLES

@@ -1,0 +1,74 @@
+"""Test how the installer of `[service]` shares a node with other programs that install packages."""
+
+import subprocess
+import sys
+
+import pytest
+
+from agent.installer import packages
+from agent.installer.boot_links import list_boot_links
+from agent.installer.description import InstallError
+from agent.installer.tools import load_record
+
+WANTS = "etc/systemd/system/multi-user.target.wants"
+OTHER_INSTALLER = f"""
+import fcntl, os, time
+lock = open("{packages.APT_LOCK_PATH}", "w")
+fcntl.lockf(lock, fcntl.LOCK_EX)
+print(flush=True)
+while not os.path.exists("updated"):
+    time.sleep(0.01)
+time.sleep(0.3)
+os.symlink("/nowhere", "{WANTS}/exporter.service")
+open("etc/passwd", "a").write("exporter:x:101:101::/:/bin/false\\n")
+"""
+APT_GET = f"""#!/bin/sh
+cd "$(dirname "$0")/.."
+[ "$1" = install ] || exec touch updated
+echo "$NEEDRESTART_SUSPEND" > needrestart
+ln -s /nowhere {WANTS}/shop.service
+echo shop:x:102:102::/:/bin/false >> etc/passwd
+"""
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    for name in ("bin", "usr/sbin", "var/lib/dpkg", WANTS):
+        (tmp_path / name).mkdir(parents=True)
+    for name in ("passwd", "group"):
+        (tmp_path / "etc" / name).touch()
+    (tmp_path / "bin/apt-get").write_text(APT_GET)
+    (tmp_path / "bin/apt-get").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=":")
+    return tmp_path
+
+
+def start_other_installer(root):
+    command = [sys.executable, "-c", OTHER_INSTALLER]
+    process = subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE)
+    process.stdout.readline()
+    return process
+
+
+def test_servers_and_accounts_of_another_installation_are_left_alone(root):
+    with start_other_installer(root):
+        packages.install_packages(root, ["shop-server"])
+    assert list_boot_links(root) == {f"{WANTS}/exporter.service"}
+    assert load_record(root, "accounts.json")["user"]["created"] == ["shop"]
+    disabled = [path.name for path in (root / "etc/bootstrap/installer/disabled").iterdir()]
+    assert disabled == ["shop.service"]
+
+
+def test_needrestart_restarts_nothing_during_the_installation(root):
+    packages.install_packages(root, ["shop-server"])
+    assert (root / "needrestart").read_text() == "1\n"
+
+
+def test_wait_for_another_installation_is_bounded(root, monkeypatch):
+    monkeypatch.setattr(packages, "APT_LOCK_TIMEOUT_SECONDS", 0)
+    with start_other_installer(root) as process:
+        try:
+            with pytest.raises(InstallError), packages.hold_apt_lock(root):
+                pass
+        finally:
+            process.kill()
