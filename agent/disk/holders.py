@@ -9,6 +9,8 @@ from typing import NamedTuple
 from agent.disk.covers import COVER_SOURCE
 from agent.disk.mounts import Mount, read_mounts
 
+WITH_LOCAL_COMMANDS = (b"/disk.py\0with-local\0", b"/bin/sh\0/etc/bootstrap/dpkg\0")
+
 
 class Holder(NamedTuple):
     """A process, and the system service that it belongs to, if any."""
@@ -24,6 +26,11 @@ def describe_holders(holders: Collection[Holder]) -> str:
     return ", ".join(names) or "an unknown process"
 
 
+def mask_unprintable(name: str) -> str:
+    """Return a name that is safe in a terminal. Any user can choose the name of a process."""
+    return "".join(character if character.isprintable() else "?" for character in name)
+
+
 def find_processes(is_match: Callable[[int], bool]) -> set[Holder]:
     """Return the other processes for whose PID the function returns True."""
     holders = set()
@@ -32,7 +39,8 @@ def find_processes(is_match: Callable[[int], bool]) -> set[Holder]:
         with contextlib.suppress(OSError):  # The process has exited.
             if is_match(pid):
                 name = Path(f"/proc/{pid}/comm").read_text(encoding="utf-8", errors="replace")
-                holders.add(Holder(pid, name.strip(), read_process_unit(pid)))
+                unit = read_process_unit(pid)
+                holders.add(Holder(pid, mask_unprintable(name.strip()), mask_unprintable(unit)))
     return holders
 
 
@@ -131,5 +139,6 @@ def read_namespace(pid: int) -> Path | None:
 
 
 def is_with_local_command(pid: int) -> bool:
-    """Return whether a process is `disk.py with-local`."""
-    return b"/disk.py\0with-local\0" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    """Return whether a process is `disk.py with-local`, or apt's wrapper of dpkg."""
+    command_line = Path(f"/proc/{pid}/cmdline").read_bytes()
+    return any(command in command_line for command in WITH_LOCAL_COMMANDS)

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
-from agent.protocol.context import ClusterContext
 from agent.reporting.history import record_history_event
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
@@ -19,9 +18,9 @@ from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason
 from agent.util.state_file import StateFile
 
-KILLED_STOP_WARNING_SECONDS = 86_400
-KILLED_STOP_NOTIFICATION_SECONDS = 3600
-"""A node forgets its sent notifications when it reboots, so old news is not offered for long."""
+KILLED_STOP_WARNING_SECONDS = 3600
+"""The kill is over and no repair can end the warning, so it is brief. The history keeps it."""
+KILLED_STOP_KEY_SECONDS = 86_400  # Scripts find the key `killed_stop` in status.json for this long.
 SERVICE_SLICE = "active.slice"
 
 
@@ -95,11 +94,6 @@ class KilledStopFeature(Feature):
             return report.to_reason()
         return None
 
-    def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Add a recent killed stop to this node's alerts, from which notifications are built."""
-        reason = self.find_recent_report(KILLED_STOP_NOTIFICATION_SECONDS)
-        return context._replace(alerts=context.alerts._replace(killed_stop=reason))
-
     def after_cycle(self, _result: CycleResult) -> Mapping[str, Any]:
         """Report for a day if units had to be killed when the service was last stopped.
 
@@ -109,14 +103,14 @@ class KilledStopFeature(Feature):
         if not self.paths.stopping_flag.exists():
             with contextlib.suppress(FileNotFoundError):  # Normally, stop.sh has left no list.
                 self.collect_report()
-        reason = self.find_recent_report(KILLED_STOP_WARNING_SECONDS)
+        reason = self.find_recent_report(KILLED_STOP_KEY_SECONDS)
         return {"killed_stop": reason} if reason else {}
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
-        """Yield a warning for a day after a killed stop. The web hook is told separately."""
+        """Yield a warning for a while after a killed stop."""
         if reason := self.find_recent_report(KILLED_STOP_WARNING_SECONDS):
-            remedy = "check the service's data"
-            yield NodeWarning("stop_killed", reason.message, remedy, should_notify=False)
+            remedy = "check the service's data. This warning ends an hour after the kill"
+            yield NodeWarning("stop_killed", reason.message, remedy)
 
     def collect_report(self) -> None:
         """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""

@@ -10,6 +10,7 @@ from itertools import chain
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Markers
 from agent.protocol.state import RolePhase
+from agent.reporting.legacy_status import OVERDUE_CODES
 from agent.rules.effects import CycleResult
 from agent.rules.explain import find_no_failover_reason
 from agent.util.node_warning import NodeWarning
@@ -18,17 +19,16 @@ from agent.util.node_warning import NodeWarning
 OUTAGE_TOPIC = "outage"
 NO_REDUNDANCY_TOPIC = "weak"
 UNPATCHED_TOPIC = "unpatched"
-KILLED_STOP_TOPIC_PREFIX = "killed: "
 WARNING_TOPIC_PREFIX = "warning: "
 
 MessagesByTopic = dict[str, str | None]
 """The text for each condition that applies. It is None while the message is being held back."""
 
 OVERDUE_TASK_DESCRIPTIONS: Mapping[str, str] = {
-    "orders": "The check for new releases",
-    "updates": "The weekly OS update",
-    "packages": "The upgrade of packages that apt has kept back",
-    "support": "The upgrade to a supported OS version",
+    "orders": "The release web site is unreachable",
+    "updates": "The weekly OS update is overdue",
+    "packages": "The upgrade of packages that apt has kept back is overdue",
+    "support": "The upgrade to a supported OS version is overdue",
 }
 
 
@@ -65,36 +65,23 @@ def describe_overdue_tasks(context: ClusterContext, heartbeats: Markers) -> Mess
     for task in sorted(tasks):
         affected_nodes = [name for name in context.order if task in tasks_by_node.get(name, ())]
         # A peer with a newer agent may report a task that is unknown here.
-        task_description = OVERDUE_TASK_DESCRIPTIONS.get(task, f"The task '{task}'")
+        task_description = OVERDUE_TASK_DESCRIPTIONS.get(task, f"The task '{task}' is overdue")
         messages[f"overdue {task}"] = (
-            f"{task_description} is overdue on {' and '.join(affected_nodes)}."
+            f"{task_description} on {' and '.join(affected_nodes)}."
             " Run `active-passive status` for details."
         )
     return messages
 
 
-def describe_killed_units(result: CycleResult) -> MessagesByTopic:
-    """Return the alert that this node has killed systemd units that were too slow to stop.
-
-    The result is empty if no unit was killed recently. While no node serves clients, the text is
-    None, which postpones the alert. Unsent alerts are delivered in one batch, so this one would
-    otherwise trigger an outage alert in the middle of an ordinary failover.
-    """
-    kill_report = result.context.alerts.killed_stop
-    if not kill_report:
-        return {}
-    topic = f"{KILLED_STOP_TOPIC_PREFIX}{kill_report}"
-    if result.cluster_outage:
-        return {topic: None}
-    return {topic: f"On {result.context.node_name}, {kill_report}."}
-
-
 def describe_warnings(node_name: str, warnings: Iterable[NodeWarning]) -> dict[str, str]:
-    """Return a message for each of this node's warnings that needs a person, by topic."""
+    """Return a message for each of this node's warnings that needs a person, by topic.
+
+    Overdue tasks are left out, because the active node reports those of all nodes in one message.
+    """
     return {
         f"{WARNING_TOPIC_PREFIX}{warning.message}": f"On {node_name}, {warning}."
         for warning in warnings
-        if warning.should_notify
+        if warning.should_notify and warning.code not in OVERDUE_CODES.values()
     }
 
 
@@ -118,7 +105,6 @@ def build_notification_messages(result: CycleResult, previous_active_node: str) 
     messages: MessagesByTopic = {}
     if result.cluster_outage:
         messages[OUTAGE_TOPIC] = f"{result.cluster_outage}."
-    messages |= describe_killed_units(result)
     # Only one node reports the remaining conditions, so that operators get no duplicates.
     if result.state.role == RolePhase.SERVING:
         messages |= build_active_node_messages(result, previous_active_node)

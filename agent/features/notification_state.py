@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 from agent.features.notification_messages import (
-    KILLED_STOP_TOPIC_PREFIX,
     NO_REDUNDANCY_TOPIC,
     OUTAGE_TOPIC,
     UNPATCHED_TOPIC,
@@ -31,7 +30,7 @@ MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0
 MAX_WEBHOOK_BACKOFF_STEPS = 10  # This reaches the longest backoff, and cannot overflow a float.
 WARNING_REPEAT_SECONDS = 600.0  # A warning that returns within this time is not sent again.
 # These warnings report something that has happened, so they are sent even if they end soon.
-EVENT_WARNING_CODES = ("job_interrupted", "job_missed")
+EVENT_WARNING_CODES = ("job_interrupted", "job_missed", "stop_killed")
 
 
 class NotificationState(NamedTuple):
@@ -131,8 +130,7 @@ def drop_active_node_messages(messages: MessagesByTopic) -> MessagesByTopic:
     return {
         topic: text
         for topic, text in messages.items()
-        if topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC)
-        or topic.startswith((KILLED_STOP_TOPIC_PREFIX, WARNING_TOPIC_PREFIX))
+        if topic in (OUTAGE_TOPIC, UNPATCHED_TOPIC) or topic.startswith(WARNING_TOPIC_PREFIX)
     }
 
 

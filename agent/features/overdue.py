@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 from agent.config.release import PATCH_WINDOW_SECONDS
 from agent.features.notification_state import NotificationState
@@ -17,8 +17,10 @@ from agent.update.release_client import RELEASE_REFETCH_SECONDS, read_last_relea
 from agent.util.clocks import format_utc
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.json_codec import json_array, read_json, to_json
+from agent.util.node_warning import NodeWarning
 from agent.util.state_file import StateFile
 
+RELEASE_SITE_GRACE_SECONDS = 180.0
 HOUR_SECONDS = 3600.0
 DAY_SECONDS = 86_400.0
 UBUNTU_PRO_EXTRA_YEARS = 5
@@ -50,8 +52,8 @@ class RecurringTask(NamedTuple):
     is_failing: Callable[[NodeFacts], bool]
     # How long the task may fail before it is reported as overdue.
     grace_days: float
-    # The problem and its fix. `{date}` stands for the date of the first failure.
-    message_template: str
+    # In the message, `{date}` stands for the date of the first failure.
+    warning: NodeWarning
 
 
 def is_release_check_stale(node: NodeFacts) -> bool:
@@ -59,9 +61,12 @@ def is_release_check_stale(node: NodeFacts) -> bool:
 
     This is False on a node without a release, because the site may not have one.
     """
-    checked_at = read_last_release_check(node.paths).checked_at
-    is_recent = 0 <= time.time() - checked_at < 2 * RELEASE_REFETCH_SECONDS
-    return bool(node.settings.bootstrap_url and node.release) and not is_recent
+    if not (node.settings.bootstrap_url and node.release):
+        return False
+    last_check = read_last_release_check(node.paths)
+    # A request that never ends is not recorded as a failure.
+    is_recent = 0 <= time.time() - last_check.checked_at < 2 * RELEASE_REFETCH_SECONDS
+    return last_check.is_site_unreachable or not is_recent
 
 
 def has_undelivered_notifications(node: NodeFacts) -> bool:
@@ -109,33 +114,49 @@ def is_os_unsupported(node: NodeFacts) -> bool:
 RECURRING_TASKS = {
     "orders": RecurringTask(
         is_release_check_stale,
-        1,
-        "the node has been unable to check for new releases since {date}; run"
-        " `sudo grep Releases: /var/log/bootstrap/logfile.log` on the node for details",
+        RELEASE_SITE_GRACE_SECONDS / DAY_SECONDS,
+        NodeWarning(
+            "release_site_unreachable",
+            "the release web site is unreachable, so commands such as `drain` have no effect",
+            "restore the node's access to the site. To see the error, run"
+            " `grep Releases: /var/log/bootstrap/logfile.log`",
+        ),
     ),
     "messages": RecurringTask(
         has_undelivered_notifications,
         1,
-        "no notification has reached the web hook since {date}; correct the `notify` setting and"
-        " run `active-passive publish`",
+        NodeWarning(
+            "notifications_undelivered",
+            "no notification has reached the web hook since {date}",
+            "correct the `notify` setting and run `active-passive publish`",
+        ),
     ),
     "updates": RecurringTask(
         has_missed_patch_window,
         8,
-        "the weekly OS update has not succeeded since {date}; fix the error that"
-        " `sudo journalctl -u patch` shows on the node, then run `active-passive patch`",
+        NodeWarning(
+            "updates_overdue",
+            "the weekly OS update has not succeeded since {date}",
+            "fix the error that `journalctl -u patch` shows, then run `active-passive patch`",
+        ),
     ),
     "packages": RecurringTask(
         has_kept_back_packages,
         7.5,  # This lasts until after the second patch window.
-        "apt has kept back updates since {date}, because they would remove packages; run"
-        " `sudo apt-get dist-upgrade` on the node, then `active-passive patch`",
+        NodeWarning(
+            "packages_kept_back",
+            "apt has kept back updates since {date}, because they would remove packages",
+            "run `apt-get dist-upgrade`, then `active-passive patch`",
+        ),
     ),
     "support": RecurringTask(
         is_os_unsupported,
         1,
-        "the node's OS version no longer gets security updates; upgrade or replace the nodes one"
-        " at a time",
+        NodeWarning(
+            "os_unsupported",
+            "the node's OS version no longer gets security updates",
+            "upgrade or replace the nodes one at a time",
+        ),
     ),
 }
 """The keys are public: they appear in metrics and notifications."""
@@ -161,7 +182,7 @@ class OverdueTasksFeature(Feature):
     """Checks whether recurring tasks keep failing, and remembers failures across reboots."""
 
     def start_run(self) -> None:
-        """Load the recorded task failures, and prepare a message for each overdue task.
+        """Load the recorded task failures, and prepare a warning for each overdue task.
 
         The runtime directory has the newest record. After a reboot, the hourly copy on disk is
         used. A task is overdue once it has been failing for its `grace_days`.
@@ -169,34 +190,35 @@ class OverdueTasksFeature(Feature):
         self.persisted = StateFile(self.paths.overdue_state, TaskFailures())
         self.newest = StateFile(self.paths.runtime_dir / "overdue.json", self.persisted.value)
         failures = self.newest.value
-        self.messages = dict.fromkeys(RECURRING_TASKS, "")
+        self.warnings: dict[str, NodeWarning] = {}
         for name, task in RECURRING_TASKS.items():
             since = failures.failing_since.get(name, failures.checked_at)
             if failures.checked_at - since >= task.grace_days * DAY_SECONDS:
-                self.messages[name] = task.message_template.format(date=format_utc(since)[:10])
+                message = task.warning.message.format(date=format_utc(since)[:10])
+                self.warnings[name] = task.warning._replace(message=message)
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Add the overdue tasks to this node's alerts, so that the active node can report them."""
-        overdue = tuple(name for name, message in self.messages.items() if message)
-        return context._replace(alerts=context.alerts._replace(overdue_tasks=overdue))
+        return context._replace(alerts=context.alerts._replace(overdue_tasks=tuple(self.warnings)))
 
-    def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
-        """Return the messages about overdue tasks for status.json."""
-        return {"overdue": self.messages}
+    def list_warnings(self, _: CycleResult) -> Iterable[NodeWarning]:
+        """Return a warning for each overdue task."""
+        return self.warnings.values()
 
     def finish_run(self) -> bool:
         """Save which recurring tasks, such as the check for new releases, are failing.
 
         The result is always True, because a failing task is no reason to roll back an agent update.
         The copy in the runtime directory is written every time. The persistent one is written once
-        an hour, and only while it has something to say.
+        an hour while a task fails, and at once when that task has recovered.
         """
         names = [name for name, task in RECURRING_TASKS.items() if task.is_failing(self.node)]
         failures = update_task_failures(self.newest.value, names, time.time())
         self.newest.save(failures)
         persisted = self.persisted.value
         is_recent = 0 <= failures.checked_at - persisted.checked_at < HOUR_SECONDS
-        if (failures.failing_since or persisted.failing_since) and not is_recent:
+        has_recovered = bool(persisted.failing_since.keys() - failures.failing_since.keys())
+        if has_recovered or (failures.failing_since and not is_recent):
             self.persisted.save(failures)
         elif not self.persisted.path.exists():
             # Operators may rely on the file. Nothing is lost if it cannot be created.

@@ -46,7 +46,6 @@ from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import run_command
 from agent.util.containment import TASK_ERRORS
-from agent.util.disk_usage import find_full_disk
 from agent.util.files import read_optional_text
 from agent.util.http_client import create_session
 from agent.util.http_types import HttpResponse, RequestError
@@ -136,9 +135,6 @@ def check_node(
         problems.append(
             f"the agent will replace these files, which differ from the release: {file_names}"
         )
-    full_disk = find_full_disk(paths)
-    if full_disk:
-        problems.append(f"the disk at {full_disk} is full")
     for unit, pulled_in_by in read_managed_units(paths):
         if pulled_in_by:
             print(f"{unit} runs only on the active node, because {pulled_in_by} pulls it in.")
@@ -171,7 +167,7 @@ def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> st
         # The peers answer, but have not heard from this node.
         return (
             "the agent has not sent a heartbeat recently and may not be running;"
-            " run `sudo journalctl -u 'loader.*'` on the node for details"
+            " run `journalctl -u 'loader.*'` on the node for details"
         )
     errors = "; ".join(peer_errors)
     return f"the node has no quorum, because too few peers are reachable ({errors})"

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from agent.protocol.state import ElectionState, RolePhase
 from agent.reporting.history import HistoryRecorder
+from agent.reporting.legacy_status import build_warning_entries
 from agent.reporting.metrics import write_metrics
 from agent.reporting.status_page import build_minimal_status, build_status_page, write_status_page
 from agent.reporting.trace_log import log_cycle_trace
@@ -63,8 +64,7 @@ class CycleReporter:
         self, result: CycleResult, entries: Mapping[str, Any], warnings: Sequence[NodeWarning]
     ) -> None:
         """Report a cycle, with the features' `entries` for `status.json` and their warnings."""
-        warning_text = "; ".join(map(str, warnings))
-        entries = {**entries, "warning": warning_text, "warnings": warnings}
+        entries = {**entries, **build_warning_entries(warnings)}
         status = None
         with contain("status_page"):
             status = self._publish_status(build_status_page(self._executor, result), entries)
@@ -77,7 +77,7 @@ class CycleReporter:
             with contain("status_page"):
                 self._publish_status(build_minimal_status(result), entries)
         with contain("log"):
-            self._log_if_changed(result, warning_text)
+            self._log_if_changed(result, entries["warning"])
 
     def _publish_status(
         self, page: Mapping[str, Any], entries: Mapping[str, Any]

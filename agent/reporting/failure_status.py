@@ -11,10 +11,12 @@ from agent import ConfigError, UnknownIdentityError
 from agent.config.identity import UNKNOWN_IDENTITY_MESSAGE, Identity
 from agent.config.settings import SETTING_NAMES
 from agent.protocol.marker import read_page
+from agent.reporting.legacy_status import build_warning_entries
 from agent.reporting.metrics import write_metrics
 from agent.reporting.status_page import write_status_page
 from agent.util.clocks import format_utc, read_boot_clock
 from agent.util.containment import describe_error
+from agent.util.disk_usage import list_system_disk_warnings
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields
@@ -68,7 +70,7 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
     node_name = status["node"]
     reason = Reason("run_failed", f"the agent on {node_name} cannot run: {cause}")
     outage = f"No node is active, as far as {node_name} can see: {reason}"
-    unfit = f"{cause}; run `sudo journalctl -u loader -n 5` on the node for details"
+    unfit = f"{cause}; run `journalctl -u loader -n 5` on the node for details"
     status |= {
         "role": "passive",
         "reason": reason,
@@ -79,6 +81,9 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
         # Readers trust the status for this long after `at`, so they will treat it as stale.
         "fresh_seconds": 0.1,
     }
+    with contextlib.suppress(OSError):
+        if disk_warnings := list_system_disk_warnings(paths):  # This is the likely cause.
+            status |= build_warning_entries(disk_warnings)
     status["codes"] = collect_reason_fields(status)
     write_status_page(paths, status)
     # The page lacks the metrics' inputs if no cycle has completed since the boot.

@@ -1,7 +1,7 @@
 """Build and write `status.json`, the page in which a node describes its last election cycle."""
 
+import errno
 import json
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,8 +21,8 @@ from agent.update.os_patching import describe_patch_status
 from agent.update.release_client import read_last_release_check
 from agent.util.clocks import format_utc
 from agent.util.containment import contain
-from agent.util.disk_usage import measure_disk_usage_percent
-from agent.util.files import read_optional_text, write_atomic
+from agent.util.disk_usage import measure_shared_disk_percent
+from agent.util.files import overwrite_in_place, read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, parse_reason
@@ -142,8 +142,8 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
     updates = describe_patch_status(executor.paths, result)
     disk_used_percent = None
     with contain("disk_usage"):
-        if state.has_role and os.path.ismount(executor.paths.shared_disk):
-            disk_used_percent = measure_disk_usage_percent(executor.paths.shared_disk)
+        if state.has_role:
+            disk_used_percent = measure_shared_disk_percent(executor.paths)
     no_failover = None
     if state.role == RolePhase.SERVING:
         no_failover = find_no_failover_reason(context, result.view.markers)
@@ -154,6 +154,10 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "active": find_serving_node_name(result) or "",
         "term": state.term if state.has_role else state.highest_voted_term.number,
         "reason": result.reason,
+        # `reason` quotes this: why the node stays passive, or why its service is down.
+        "cause": result.reason.cause or "",
+        "units": context.service.enabled_units,
+        "failed_units": result.view.observation.service.failed_units,
         "at": format_utc(observation.wall_seconds),
         **{key: round(seconds, 1) for key, seconds in timing_settings(timing).items()},
         "fresh_seconds": round(timing.max_marker_age_seconds, 1),
@@ -216,4 +220,10 @@ def write_status_page(paths: Paths, status: Mapping[str, Any]) -> None:
         text = json.dumps(shorten_json(document, limit))
         if len(text) <= MAX_STATUS_BYTES:
             break
-    write_atomic(paths.status, text)
+    try:
+        write_atomic(paths.status, text)
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        # The page has to say that the disk is full, and the old page's blocks can still hold that.
+        overwrite_in_place(paths.status, text)

@@ -39,11 +39,12 @@ from agent.util.files import (
     read_optional_text,
     read_required_text,
     sync_directory,
+    try_write_atomic,
     write_atomic,
 )
 from agent.util.http_client import http_request, request_with_proxy_fallback
 from agent.util.http_types import HttpResponse, RequestError
-from agent.util.json_codec import read_json, to_json
+from agent.util.json_codec import OMIT_IF_DEFAULT, read_json, to_json
 from agent.util.log import log_to_journal
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, format_reason
@@ -91,6 +92,8 @@ class ReleaseCheck(NamedTuple):
     # The ETag and the SHA-256 of the unsigned loader.py on the web site, and the warning about it.
     unsigned_agent: Annotated[tuple[str, str], "agent"] = ("", "")
     ignored: Annotated[str, "ignored"] = ""
+    # The last request for release.json has failed.
+    is_site_unreachable: Annotated[bool, "unreachable", OMIT_IF_DEFAULT] = False
 
 
 class VerifiedRelease(NamedTuple):
@@ -473,6 +476,24 @@ def read_last_release_check(paths: Paths) -> ReleaseCheck:
     return saved or ReleaseCheck()
 
 
+def fetch_and_record_contact(
+    session: requests.Session, url: str, paths: Paths, etag: str
+) -> HttpResponse:
+    """Request release.json, and save whether the site has answered. Raises `RequestError`."""
+    is_unreachable = True
+    try:
+        response = request_with_proxy_fallback(
+            session, url, lambda: fetch_latest_release(session, url, etag)
+        )
+        is_unreachable = False
+    finally:
+        last_check = read_last_release_check(paths)
+        if last_check.is_site_unreachable != is_unreachable:
+            result = last_check._replace(is_site_unreachable=is_unreachable)
+            try_write_atomic(paths.last_release_check, json.dumps(to_json(result)))
+    return response
+
+
 def warn_about_unsigned_agent(session: requests.Session, url: str, paths: Paths) -> None:
     """Warn if the loader.py on the release site differs from the one in the signed release.
 
@@ -534,9 +555,7 @@ def fetch_new_release(
     # The saved ETag expires, in case the response that carried it did not come from the web site.
     known = last.etag if 0 <= now - last.checked_at < RELEASE_REFETCH_SECONDS else ""
     with log_release_errors():
-        response = request_with_proxy_fallback(
-            session, url, lambda: fetch_latest_release(session, url, known)
-        )
+        response = fetch_and_record_contact(session, url, paths, known)
         if response.status == 304:
             return ReleaseSyncResult.NOT_MODIFIED
         digest = hashlib.sha256(response.body).hexdigest()
@@ -550,6 +569,7 @@ def fetch_new_release(
             etag=etag if is_final else "",
             refused=format_reason(refused),
             checked_at=now,
+            is_site_unreachable=False,
             codes=collect_reason_fields({"refused": refused}),
         )
         write_atomic(paths.last_release_check, json.dumps(to_json(result)))

@@ -122,3 +122,20 @@ def try_write_atomic(path: Path, content: str) -> None:
     """Write a file atomically and ignore errors. Use it for files that are rewritten regularly."""
     with contextlib.suppress(OSError):
         write_atomic(path, content)
+
+
+def overwrite_in_place(path: Path, content: str) -> None:
+    """Replace the content of an existing file, which can work on a full disk. Raises `OSError`.
+
+    A reader may see a mixture of both versions. If the content does not fit, the old one stays.
+    """
+    data = content.encode()
+    with os.fdopen(open_regular_file(path, os.O_RDWR), "r+b") as file:
+        old_size = os.fstat(file.fileno()).st_size
+        try:
+            os.posix_fallocate(file.fileno(), 0, len(data))
+        except OSError:
+            file.truncate(old_size)
+            raise
+        file.write(data)
+        file.truncate()

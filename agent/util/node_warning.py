@@ -11,6 +11,9 @@ class NodeWarning(NamedTuple):
     The message and the remedy begin in lower case and have no final period. Both are published, so
     they must not quote the output of another program. The message must stay the same for as long as
     the problem does, because the web hook gets each distinct message once.
+
+    A command in the remedy stands in backticks. It runs as root on the node, unless it begins with
+    `active-passive`.
     """
 
     code: Annotated[str, "code"]

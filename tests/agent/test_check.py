@@ -1,12 +1,11 @@
 """Tests for `loader.py check`, which reports problems before they take effect."""
 
-import os
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.disk_space import fake_disks
 from tests.agent.support.fake_systemd import write_program
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
@@ -36,15 +35,11 @@ def test_check_command_reports_invalid_setting(node):
 def test_check_command_diagnoses_why_node_has_no_quorum(node):
     for peer in node.peers:
         node.set_peer_active(peer, acked_ms={})
-    assert "`sudo journalctl" in node.run("check").errors
+    assert "`journalctl" in node.run("check").errors
     (node.paths.config_dir / "cluster.key").write_text("ab" * 32)
     result = node.run("check")
     assert result.code == 2
     assert_names(result.errors, "node2: ", "node3: ", "cluster's")
-
-
-def fill_disks():
-    os.statvfs = lambda _: SimpleNamespace(f_bavail=0, f_blocks=100)
 
 
 ANALYZED = """
@@ -134,7 +129,7 @@ def test_check_command_reports_all_problems_at_once(node):
     for peer in node.peers:
         node.serve_marker(peer, Page("", 403))
     before = node.snapshot_files()
-    result = node.run("check", prepare=[fill_disks])
+    result = node.run("check", prepare=[fake_disks(system=100)])
     assert result.code == 2
     assert node.snapshot_files() == before
     lines = result.errors.splitlines()
@@ -144,12 +139,12 @@ def test_check_command_reports_all_problems_at_once(node):
         ("disk", "(exit code 3)"),
         (loader.LEASE_IGNORED_REASON,),
         ("apache2ctl",),
+        ("system disk",),
         ("writer.service: Command /opt/write is not executable",),
-        (node.paths.document_root,),
     )
     for line, names in zip(lines, facts, strict=True):
         assert_names(line, "loader.py: ", *names)
-    assert "`sudo APACHE_CONFDIR=/etc/apache2 apache2ctl" in result.errors
+    assert "`env APACHE_CONFDIR=/etc/apache2 apache2ctl" in result.errors
     assert "hunter2" not in result.errors + result.journal
 
 

@@ -394,9 +394,11 @@ def test_os_patching_progress_is_parsed_from_golden_file(recorded, paths):
 
 def report_cycle(machine, state, markers):
     outcome = make_outcome(machine, state, markers)
-    from_features = {"overdue": {"orders": "no orders", "updates": ""}}
-    warnings = [loader.NodeWarning("unit_failed", "a warning", "")]
-    machine.reporter.report_cycle(outcome, from_features, warnings)
+    warnings = [
+        loader.NodeWarning("unit_failed", "a warning", ""),
+        loader.NodeWarning("release_site_unreachable", "no orders", ""),
+    ]
+    machine.reporter.report_cycle(outcome, {}, warnings)
 
 
 @pytest.fixture

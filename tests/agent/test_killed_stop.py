@@ -32,7 +32,7 @@ def report_kill(node):
     return message
 
 
-def test_status_warns_about_killed_unit_for_one_day(node):
+def test_status_warns_about_killed_unit_for_an_hour_and_keeps_its_key_for_a_day(node):
     message = report_kill(node)
     run_periods(node, 2)
     status = node.read_status()
@@ -41,6 +41,10 @@ def test_status_warns_about_killed_unit_for_one_day(node):
     lines = map(json.loads, node.paths.history_page.read_text().splitlines())
     assert [line["reason"] for line in lines if line["event"] == "killed"] == [message]
     node.advance_clock(loader.KILLED_STOP_WARNING_SECONDS)
+    run_periods(node)
+    assert "stop_killed" not in read_warnings(node)
+    assert node.read_status()["killed_stop"] == message
+    node.advance_clock(loader.KILLED_STOP_KEY_SECONDS)
     run_periods(node)
     assert not node.read_status().get("killed_stop")
     assert "stop_killed" not in node.paths.status.read_text()
@@ -59,9 +63,9 @@ def test_webhook_is_notified_once_per_killed_unit(node):
     configure_webhook(node)
     expected = []
     for _ in range(2):
-        expected.append(f"lab: On node2, {report_kill(node)}.")
+        expected.append(f"lab: On node2, {report_kill(node)}")
         run_periods(node, 4)
-        assert list_messages(node) == expected
+        assert [text.partition("; ")[0] for text in list_messages(node)] == expected
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import json
 import time
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
 from rich.console import Console
@@ -13,6 +14,7 @@ from deploy.status.fetch import FetchResult
 from deploy.status.node_view import build_node_view
 from tests.agent.support import loader
 from tests.agent.support.metrics import read_metrics
+from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 from tests.support.http_server import NOT_FOUND
 from tests.support.messages import assert_names
@@ -65,7 +67,7 @@ def disable_features(world):
 FAILURES = {
     "orders": (
         break_release_site,
-        "`sudo grep Releases: /var/log",
+        "`grep Releases: /var/log",
         lambda world: world.write_settings(bootstrap_url=""),
     ),
     "messages": (revoke_webhook, "`notify`", disable_features),
@@ -74,7 +76,7 @@ FAILURES = {
         "`active-passive patch`",
         lambda world: set_patch_window(world, drained=["node1"]),
     ),
-    "packages": (keep_packages_back, "`sudo apt-get dist-upgrade`", disable_features),
+    "packages": (keep_packages_back, "`apt-get dist-upgrade`", disable_features),
     "support": (outlive_os_support, " OS ", attach_ubuntu_pro),
 }
 """For each task: how to make it fail, the expected hint, and how to disable it."""
@@ -116,12 +118,35 @@ def test_recurring_task_that_fails_for_days_is_reported_as_overdue(world, name):
     backdate_failures(world, days * DAY)
     run_periods(world, 2)
     assert hint in world.read_status()["overdue"][name]
-    assert hint in render_status_output(world)
+    assert hint in str(
+        loader.NodeWarning(*read_warnings(world)[loader.OVERDUE_CODES[name]].values())
+    )
+    assert loader.RECURRING_TASKS[name].warning.message[:20] in render_status_output(world)
     assert read_metrics(world)[f"overdue {name}"] == 1
     assert world.read_marker_for("node2").overdue_tasks == (name,)
     disable(world)
     run_periods(world, 2)
     assert not world.read_status()["overdue"][name]
+
+
+def test_release_site_that_stops_answering_is_reported_within_minutes(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    site = world.cloud.site(urlsplit(world.release_url).hostname)
+    pages = dict(site.pages)
+    world.serve_release_file("release.json", NOT_FOUND)
+    run_periods(world, 2)
+    assert not read_warnings(world)
+    backdate_failures(world, 180)
+    run_periods(world, 3)
+    assert list(read_warnings(world)) == ["release_site_unreachable"]
+    (message,) = list_messages(world)[1:]
+    assert_names(message, "release web site", "node1")
+    site.pages.update(pages)
+    run_periods(world, 2)
+    assert not read_warnings(world)
+    # The warning must not come back after a reboot.
+    assert loader.read_json(world.paths.overdue_state, loader.TaskFailures).failing_since == {}
 
 
 def test_new_cluster_has_no_overdue_tasks(world):

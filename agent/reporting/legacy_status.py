@@ -1,0 +1,26 @@
+"""Derive the keys of `status.json` that are older than its list of warnings."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from agent.util.node_warning import NodeWarning
+
+OVERDUE_CODES = {
+    "orders": "release_site_unreachable",
+    "messages": "notifications_undelivered",
+    "updates": "updates_overdue",
+    "packages": "packages_kept_back",
+    "support": "os_unsupported",
+}
+"""The code of the warning for each recurring task, by the task's key in `overdue`."""
+
+
+def build_warning_entries(warnings: Sequence[NodeWarning]) -> dict[str, Any]:
+    """Return all entries of `status.json` that follow from a node's warnings."""
+    text_by_code = {warning.code: str(warning) for warning in warnings}
+    others = [warning for warning in warnings if warning.code not in OVERDUE_CODES.values()]
+    return {
+        "warnings": warnings,
+        "warning": "; ".join(map(str, others)),
+        "overdue": {task: text_by_code.get(code, "") for task, code in OVERDUE_CODES.items()},
+    }
