@@ -39,6 +39,7 @@ from agent.disk.directories import (
 from agent.disk.filesystem import run_disk_command
 from agent.disk.holders import find_directory_users
 from agent.disk.local_copies import expose_local_copy
+from agent.disk.login_paths import find_hidden_login_path
 from agent.disk.mounts import is_bound, try_unmount
 from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.service_units import (
@@ -118,6 +119,14 @@ def require_local_directory(directory: Path) -> None:
         )
 
 
+def has_been_shared(directory: Path) -> bool:
+    """Return whether the cluster has ever accepted a directory for the shared disk."""
+    if directory in read_declarations().directories:
+        return True
+    store = read_store()
+    return directory in {*store.directories, *store.claims, *store.copied_back}
+
+
 def validate_request(directory: Path) -> None:
     """Raise `RefusalError` unless the cluster has a shared disk that can hold the directory."""
     if not DISK_UNIT_LINK.is_symlink():
@@ -131,6 +140,12 @@ def validate_request(directory: Path) -> None:
     if is_disk_taken():
         others |= read_store().directories
     validate_directory(directory, others)
+    login_path = find_hidden_login_path(directory)
+    if login_path and not has_been_shared(directory):
+        raise RefusalError(
+            f"{directory} cannot be on the shared disk, because logging in to a passive node needs"
+            f" {login_path}. Specify a directory that holds only the service's data instead"
+        )
 
 
 @contextlib.contextmanager
