@@ -11,14 +11,23 @@ def is_named_after(directory: Path, others: Collection[Path]) -> bool:
     return any(other != directory and str(directory).startswith(str(other)) for other in others)
 
 
-def is_older_entry(directory: Path, entries: Collection[Path], declared: Collection[Path]) -> bool:
-    """Return whether an entry without a flag file was made by agent 0.9.0, which wrote none.
+def find_older_entries(
+    entries: Collection[Path], declared: Collection[Path], *, has_flags: bool
+) -> set[Path]:
+    """Return the entries that count without a flag file, because agent 0.9.0 wrote none.
 
     No single sign is reliable, because that agent declared every name that it found, and a node
     may have been off when an entry was made. So two of three signs must agree.
+
+    A newer agent flags all entries when it mounts the disk. If the store `has_flags`, only a
+    downgrade can have added an entry without one, and the node has then declared that entry.
     """
-    signs = [directory in declared, directory.is_dir(), not is_named_after(directory, entries)]
-    return sum(signs) >= 2
+    older_entries = set()
+    for entry in entries:
+        signs = [entry in declared, entry.is_dir(), not is_named_after(entry, entries)]
+        if sum(signs) >= 2 and (entry in declared or not has_flags):
+            older_entries.add(entry)
+    return older_entries
 
 
 def find_declared_safety_copies(declarations: Declarations, shared: frozenset[Path]) -> set[Path]:

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.compat_0_9 import find_declared_safety_copies, is_older_entry
+from agent.disk.compat_0_9 import find_declared_safety_copies, find_older_entries
 from agent.disk.declarations import (
     STORE_NAME,
     decode_directory_name,
@@ -79,7 +79,7 @@ def read_store() -> Store:
     flagged = list_named_directories(names, SHARED_PREFIX)
     declared = read_declarations().directories
     copied_back = frozenset(list_named_directories(names, LEFT_PREFIX))
-    older_entries = {entry for entry in entries if is_older_entry(entry, entries, declared)}
+    older_entries = find_older_entries(entries, declared, has_flags=bool(flagged or copied_back))
     directories = frozenset((entries & flagged) | (older_entries - copied_back))
     visible_names = frozenset(name for name in names if not name.startswith("."))
     claims = {

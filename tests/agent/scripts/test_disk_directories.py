@@ -552,6 +552,50 @@ def test_safety_copy_in_the_store_is_only_reported(sharing, name):
     assert node2.refresh() == []
 
 
+def test_safety_copy_does_not_hide_local_directory_of_that_name(sharing):
+    node1, node2 = sharing
+    node2.shell("mkdir /srv/backup; touch /srv/backup/dump")
+    node1.shell(f"cp -a {STORE}/var-lib-shop {STORE}/srv-backup")
+    node2.refresh()
+    move_role(node1, node2)
+    assert node2.shell("ls /srv/backup") == "dump"
+
+
+def test_entry_that_was_added_during_a_downgrade_counts(sharing):
+    node1, node2 = sharing
+    node2.shell("mkdir /srv/files")
+    node2.disk("bind /srv/files")
+    node1.shell(f"cp -a {STORE}/var-lib-shop {STORE}/srv-files")
+    move_role(node1, node2)
+    assert node2.shell("ls /srv/files") == "table"
+
+
+@pytest.mark.parametrize("directory", ["/home", "/etc/ssh", "/srv/anna"])
+def test_directory_that_logins_need_is_refused(running, directory):
+    node1, node2 = running
+    for node in running:
+        node.shell("""
+            mount -t tmpfs none /home
+            mkdir -p /etc/ssh /srv/anna
+            echo anna:x:4000:4000::/srv/anna:/bin/sh >> /etc/passwd
+            echo admin:x:4000:anna >> /etc/group
+        """)
+    assert_names(node1.disk(f"add {directory}", code=2), directory)
+    assert_names(node2.disk(f"bind {directory}", code=2), directory)
+
+
+def test_cluster_that_already_shares_home_keeps_working(sharing):
+    node1, node2 = sharing
+    for node in sharing:
+        node.shell("mount -t tmpfs none /home")
+    node1.shell(f"mkdir {STORE}/home; touch {STORE}/home/mail {STORE}/.shared-home")
+    node2.disk("bind /home")  # A replaced node has no declaration yet.
+    move_role(node1, node2)
+    assert node2.shell("ls /home") == "mail"
+    node2.disk("copy-back /home")
+    assert node2.shell("ls /home") == "mail"
+
+
 def test_entry_of_an_older_agent_counts_but_its_mistaken_declaration_does_not(running):
     node1, node2 = running
     node1.shell(f"mkdir {STORE}; cp -a {DATA} {STORE}/var-lib-shop")
