@@ -14,13 +14,14 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from agent import ConfigError
+from agent.disk.login_paths import find_hidden_login_path
 from agent.disk.path_rules import find_broken_path_rule
 from agent.installer.description import DESCRIPTION_NAME
 from agent.service.listeners import read_service_pids
 from agent.service.records import known_units
 from agent.service.systemd import DISK_UNIT
 from agent.setup.hidden_changes import list_stored_directories
-from agent.util.files import read_optional_text
+from agent.util.files import open_regular_file, read_optional_text
 from agent.util.paths import Paths
 
 LOCAL_DATA_COMMAND = "--local-data"
@@ -45,9 +46,14 @@ TREES_WITHOUT_DATA = (
     "/var/lib/containers",  # Each node needs its own container images.
     "/var/lib/docker",
     "/var/lib/dpkg",
-    "/var/log",
+    "/var/log/bootstrap",
+    "/var/log/journal",
     "/var/tmp",  # noqa: S108
 )
+LOG_TREE = "var/log"
+NON_TEXT_LOG_PATTERN = re.compile(r"[bw]tmp|faillog|lastlog|.*\.(bz2|gz|lz4|xz|zip|zst)")
+"""Matches the names of the system's login records and of compressed logs."""
+LOG_SAMPLE_BYTES = 4096
 
 
 def read_process_user(pid: str) -> int | None:
@@ -56,6 +62,16 @@ def read_process_user(pid: str) -> int | None:
         if match := re.search(rb"\nUid:\t\d+\t(\d+)", Path(f"/proc/{pid}/status").read_bytes()):
             return int(match[1])
     return None
+
+
+def is_ordinary_log(file: Path) -> bool:
+    """Return whether a file in /var/log is a log for people, unlike MariaDB's binary log."""
+    if NON_TEXT_LOG_PATTERN.fullmatch(file.name):
+        return True
+    with contextlib.suppress(OSError), open(file, "rb", opener=open_regular_file) as log:
+        # logrotate's `copytruncate` can leave zeros at the start of a text log.
+        return b"\0" not in log.read(LOG_SAMPLE_BYTES).strip(b"\0")
+    return True
 
 
 def list_foreign_mounts(paths: Paths) -> set[Path]:
@@ -154,7 +170,9 @@ class LocalDataSearch:
         return any(directory in shared.parents for shared in self.shared)
 
     def record_file(self, file: Path, observation: str) -> None:
-        """Record the whole data directory that a file is in."""
+        """Record the whole data directory that a file is in, unless the file is just a log."""
+        if file.is_relative_to(self.root / LOG_TREE) and is_ordinary_log(file):
+            return
         directory = file.parent
         for parent in file.parents:
             if parent in (self.root, *self.state_parents) or self.contains_shared_directory(parent):
@@ -184,7 +202,8 @@ def format_local_data_advice(paths: Paths, found: dict[Path, str]) -> Iterator[s
     for directory, evidence in list(found.items())[:MAX_LOCAL_DIRECTORIES]:
         path = get_node_path(directory)
         line = f"  {path} ({evidence})"
-        if find_broken_path_rule(path) or any(path in other.parents for other in shared):
+        is_refused = find_broken_path_rule(path) or find_hidden_login_path(path)
+        if is_refused or any(path in other.parents for other in shared):
             line += "; this directory cannot be shared, so move the data to another one"
         else:
             additions.append(path)

@@ -133,6 +133,29 @@ def test_logs_code_shares_and_files_of_other_programs_cause_no_advice(node):
     assert node.advise() == []
 
 
+def test_binary_log_is_found_among_text_logs(node):
+    contents = {
+        "mysql/mysql-bin.000001": "\xfebin\0\0\x0f",
+        "shop/truncated.log": "\0\0\0started\n",
+        "shop/shop.log.2.gz": "\x1f\0\x03",
+        "wtmp": "\x07\0pts/0",
+    }
+    files = [
+        node.write(f"/var/log/{name}", text, owned_from=f"/var/log/{name}")
+        for name, text in contents.items()
+    ]
+    node.start_service(*files)
+    _, finding, _, setting = node.advise()
+    assert_names(finding, "mysql-bin.000001")
+    assert setting == '  directories = ["/var/log/mysql"]'
+
+
+def test_directory_that_logins_need_is_not_proposed(node):
+    node.start_service(node.write("/home/azureuser/shop.db"))
+    (_, line) = node.advise()
+    assert_names(line, "/home/azureuser")
+
+
 def test_file_that_is_open_only_for_reading_causes_no_advice(node):
     node.start_service(node.write("/data/table"), mode="r")
     assert node.advise() == []
