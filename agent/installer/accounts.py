@@ -66,7 +66,10 @@ def update_created_accounts(root: Path, *, keep_watching: bool) -> None:
 
 @contextlib.contextmanager
 def record_new_accounts(root: Path) -> Iterator[None]:
-    """Record the accounts that appear during the block, even if a power cut interrupts it."""
+    """Record the accounts that appear during the block, even if a power cut interrupts it.
+
+    The block must not wait for another installer, whose accounts would count as the service's.
+    """
     update_created_accounts(root, keep_watching=True)
     try:
         yield
@@ -174,7 +177,7 @@ def align_account_ids(
     root: Path, directories: Collection[str], disk_ids: Mapping[str, Mapping[str, int]]
 ) -> None:
     """Change the IDs of the created accounts to those that all nodes agree on."""
-    update_created_accounts(root, keep_watching=True)
+    update_created_accounts(root, keep_watching=False)
     record = load_record(root, ACCOUNTS_RECORD)
     while True:
         owner_ids = find_owner_ids(root, directories)

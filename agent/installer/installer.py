@@ -12,8 +12,8 @@ import sys
 import zipfile
 from pathlib import Path
 
-from agent.installer.accounts import align_account_ids, record_new_accounts
-from agent.installer.boot_links import keep_new_servers_disabled
+from agent.installer.accounts import align_account_ids, record_new_accounts, update_created_accounts
+from agent.installer.apache import free_port_80, restart_apache, restore_apache_on_failure
 from agent.installer.description import (
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
@@ -23,18 +23,24 @@ from agent.installer.description import (
     NodeService,
 )
 from agent.installer.directories import (
-    bind_directory,
+    bind_directories,
     create_missing_directories,
     has_shared_disk,
     read_disk_ids,
 )
-from agent.installer.files import install_files, withdraw_other_files
+from agent.installer.files import (
+    install_files,
+    validate_versioned_paths,
+    withdraw_files,
+    withdraw_other_files,
+)
 from agent.installer.packages import install_packages
 from agent.installer.renumber import finish_renumbering
 from agent.installer.tools import call_tool
 from agent.installer.units import (
     CHECK_PATHS,
     GUARD_DROP_IN,
+    UNIT_DIR,
     ServiceUnits,
     create_unit_accounts,
     enable_units,
@@ -42,6 +48,7 @@ from agent.installer.units import (
     get_drop_in_path,
     load_service_units,
     render_unit_files,
+    show_unit_properties,
 )
 from agent.util.files import read_optional_text, write_atomic
 
@@ -60,6 +67,21 @@ def validate_node(service: NodeService) -> None:
         raise InstallError("the cluster was created without `cluster_port`, and needs port 80")
 
 
+def refuse_units_of_cluster(service: NodeService) -> None:
+    """Raise `InstallError` if `units` lists one that every node must run, such as Apache."""
+    # `units` may have an alias, such as chronyd.
+    needed = [
+        name
+        for name, unit in zip(service.units, show_unit_properties(service.units), strict=True)
+        if Path(UNIT_DIR, f"{unit['Id']}.d/bootstrap.conf").exists()
+    ]
+    if needed:
+        # The installer of version 0.10.0 has left a start guard on each unit that it refused.
+        withdraw_files(ROOT, map(get_drop_in_path, needed))
+        call_tool("systemctl", "daemon-reload")
+        raise InstallError(f"the cluster needs {needed[0]} on all nodes; remove it from `units`")
+
+
 def read_operator_files(service: NodeService) -> dict[str, bytes]:
     """Return the content of the operator's files by their paths on the node."""
     contents: dict[str, bytes] = {}
@@ -72,17 +94,20 @@ def read_operator_files(service: NodeService) -> dict[str, bytes]:
 def prepare_accounts_and_directories(service: NodeService, *, is_final: bool) -> ServiceUnits:
     """Create what the units need, give its owners their IDs, and return the units."""
     units = load_service_units(service.units)
-    create_unit_accounts(units)
+    with record_new_accounts(ROOT):
+        create_unit_accounts(units)
     # The service's user is unknown as long as the operator's script may yet install a unit.
     if not find_unit_problem(units) and (service.units or is_final):
-        create_missing_directories(service, units)
+        create_missing_directories(service.directories, units, is_final=is_final)
     align_account_ids(ROOT, service.directories, read_disk_ids())
     return units
 
 
 def run_operator_script(name: str) -> None:
     """Run the first file of the `setup` setting. Like any setup script, it has no time limit."""
-    if exit_code := subprocess.call(["/bin/sh", "-c", '"./$1"', "sh", name]):
+    with record_new_accounts(ROOT):
+        exit_code = subprocess.call(["/bin/sh", "-c", '"./$1"', "sh", name])
+    if exit_code:
         raise InstallError(f"{name} failed (exit code {exit_code})")
 
 
@@ -97,40 +122,35 @@ def validate_check_command(check: str) -> None:
             ) from None
 
 
-def update_apache(service: NodeService) -> None:
-    """Make the node's Apache load the service's modules and settings, or give up port 80."""
-    if service.needs_port_80:
-        call_tool("systemctl", "disable", "--now", "apache2.service")
-    elif service.uses_apache and "apache2.service" not in service.units:
-        call_tool("apache2ctl", "configtest")  # The heartbeats may depend on this Apache.
-        call_tool("systemctl", "enable", "apache2.service")
-        call_tool("systemctl", "restart", "apache2.service")
-
-
 def install_service(service: NodeService) -> None:
     """Install the service. Raises `InstallError`, `OSError` or `subprocess.TimeoutExpired`."""
     finish_renumbering(ROOT)
+    # After a power cut, the record would otherwise take in whatever accounts appear from now on.
+    update_created_accounts(ROOT, keep_watching=False)
     validate_node(service)
+    refuse_units_of_cluster(service)
     guards = {get_drop_in_path(unit): GUARD_DROP_IN.encode() for unit in service.units}
     install_files(ROOT, guards)
     call_tool("systemctl", "daemon-reload")
     operator_files = read_operator_files(service)
-    with record_new_accounts(ROOT):
-        with keep_new_servers_disabled(ROOT):
-            install_packages(ROOT, service.packages)
-        install_files(ROOT, operator_files)
-        # The script may write a file that an earlier version had in `files`.
+    install_packages(ROOT, service.packages)
+    with restore_apache_on_failure(ROOT, operator_files):
+        # A new file, or the script, may need a path that an earlier version had in `files`.
         withdraw_other_files(ROOT, {*operator_files, *guards, *CHECK_PATHS})
+        install_files(ROOT, operator_files)
         if service.script:
             prepare_accounts_and_directories(service, is_final=False)
             run_operator_script(service.script)
+        validate_versioned_paths(ROOT, operator_files)
         units = prepare_accounts_and_directories(service, is_final=True)
-    if problem := find_unit_problem(units):
-        raise InstallError(problem)
-    validate_check_command(service.check)
-    for directory in service.directories:
-        bind_directory(directory)
-    update_apache(service)
+        if problem := find_unit_problem(units):
+            raise InstallError(problem)
+        validate_check_command(service.check)
+        restart_apache(service)
+        bind_directories(service.directories)
+    # Nothing is refused from here on.
+    if service.needs_port_80:
+        free_port_80()
     unit_files = render_unit_files(units, service, Path(CHECK_PROGRAM_NAME).read_bytes())
     # The guards stay in the drop-ins until the units are enabled, and generator.sh takes over.
     install_files(ROOT, unit_files | guards)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from agent.installer.description import CHECK_PROGRAM_NAME, INSTALLER_NAME
+from agent.installer.description import INSTALLER_NAME
 from agent.util.files import EXECUTABLE_PREFIXES
 from deploy import CommandError
 from deploy.util.files import UTF16_BOMS, expand_user_path
@@ -102,21 +102,25 @@ def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
 
     See https://cloudinit.readthedocs.io/en/latest/reference/modules.html#write-files.
     """
+    # Uncompressed, the installer of `[service]` would leave no room for the operator's files.
+    encode = compress_file_content if INSTALLER_NAME in setup else encode_file_content
     return [
         {
             "path": f"{SETUP_DIR}/{name}",
-            **encode_file_content(name, data),
+            **encode(data),
             "permissions": "0755" if data.startswith(EXECUTABLE_PREFIXES) else "0644",
         }
         for name, data in setup.items()
     ]
 
 
-def encode_file_content(name: str, data: bytes) -> dict[str, Any]:
+def compress_file_content(data: bytes) -> dict[str, Any]:
+    """Return the content fields of a cloud-init `write_files` entry, compressed with gzip."""
+    return {"encoding": "gz+b64", "content": b64encode(gzip.compress(data, mtime=0)).decode()}
+
+
+def encode_file_content(data: bytes) -> dict[str, Any]:
     """Return the content fields of a cloud-init `write_files` entry: UTF-8 text, or else base64."""
-    if name in (INSTALLER_NAME, CHECK_PROGRAM_NAME):
-        # Uncompressed, these would leave no room for the operator's files.
-        return {"encoding": "gz+b64", "content": b64encode(gzip.compress(data, mtime=0)).decode()}
     try:
         return {"content": data.decode()}
     except UnicodeDecodeError:

@@ -5,8 +5,11 @@ agent/installer/. So it is versioned, tried and rolled back like any other.
 """
 
 import functools
+from pathlib import PurePosixPath
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
+from agent.disk.path_rules import DOCUMENT_ROOT
+from agent.installer.apache import APACHE_CONFIG_DIR, APACHE_UNIT
 from agent.installer.description import (
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
@@ -28,6 +31,8 @@ from deploy.util.files import expand_user_path, format_json
 
 GENERATED_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME, DESCRIPTION_NAME)
 WEB_PORTS = {Port("Tcp", HTTP_PORT), Port("Tcp", 443), Port("Udp", 443)}
+APACHE_TOOL_PACKAGES = ("apache2-bin", "apache2-dev", "apache2-doc", "apache2-utils")
+OTHER_WEB_SERVERS = ("caddy", "lighttpd", "nginx", "openresty")
 
 
 @functools.cache
@@ -53,13 +58,35 @@ def choose_check(service: Service, settings: Settings) -> str:
     return ""
 
 
+def has_other_web_server(service: Service) -> bool:
+    """Return whether `units` lists a well-known web server other than Apache."""
+    return any(unit.removesuffix(".service") in OTHER_WEB_SERVERS for unit in service.units)
+
+
+def uses_apache(service: Service) -> bool:
+    """Return whether the Apache that every node has is meant to serve pages of the service."""
+    if APACHE_UNIT in service.units:
+        return True
+    if any("apache2" in name and name not in APACHE_TOOL_PACKAGES for name in service.packages):
+        return True
+    targets = [PurePosixPath(target) for target in service.files]
+    if any(target.is_relative_to(APACHE_CONFIG_DIR) for target in targets):
+        return True
+    # All of Debian's web servers have this document root.
+    has_pages = any(target.is_relative_to(DOCUMENT_ROOT) for target in targets)
+    return has_pages and not has_other_web_server(service)
+
+
 def needs_port_80(service: Service, settings: Settings) -> bool:
-    """Return whether a web server of the service's own, and not the node's Apache, has port 80."""
-    if service.uses_apache:
+    """Return whether a server of the service, and not the node's Apache, listens on port 80."""
+    if uses_apache(service):
         return False
-    ports = {port for entry in list_given_ports(settings) for port in entry}
     if find_url_port(service.check) == HTTP_PORT:
         return True
+    has_default_ports = "ports" not in settings.explicit_names  # The default is port 80.
+    if has_default_ports and settings.cluster_port != HTTP_PORT:
+        return has_other_web_server(service)
+    ports = {port for entry in list_given_ports(settings) for port in entry}
     # Beside other ports, 80 may be listed for the status page that the cluster serves there.
     is_ambiguous = settings.cluster_port == HTTP_PORT and not ports <= WEB_PORTS
     return Port("Tcp", HTTP_PORT) in ports and not is_ambiguous
@@ -69,7 +96,7 @@ def validate_service_settings(service: Service, settings: Settings) -> None:
     """Raise `CommandError` if the service needs something that the other settings do not give."""
     # A setup script may enable units by itself, but the installer then knows nothing of them.
     is_left_to_script = settings.setup and not service.packages and not service.check
-    if not service.units and not service.uses_apache and not is_left_to_script:
+    if not service.units and not uses_apache(service) and not is_left_to_script:
         raise service.config.make_error(
             "[service] does not say which units may run only on the active node. Add a line like"
             ' units = ["mariadb"].',
@@ -80,7 +107,7 @@ def validate_service_settings(service: Service, settings: Settings) -> None:
             "`directories` needs a shared disk. Add a line like disk_gib = 64 above [service].",
             "directories",
         )
-    wants_port = needs_port_80(service, settings) or "apache2.service" in service.units
+    wants_port = needs_port_80(service, settings) or APACHE_UNIT in service.units
     if wants_port and settings.cluster_port == HTTP_PORT:
         raise service.config.make_error(
             "the service needs port 80, where every node runs Apache for the cluster. Add the line"
@@ -120,7 +147,7 @@ def build_service_files(service: Service, settings: Settings) -> SetupFiles:
         files=files.files,
         archives=files.archives,
         script=script,
-        uses_apache=service.uses_apache,
+        uses_apache=uses_apache(service),
         needs_port_80=needs_port_80(service, settings),
     )
     return {

@@ -169,6 +169,25 @@ def test_pages_in_the_nodes_apache_need_neither_units_nor_cluster_port(config):
     assert not description["needs_port_80"]
 
 
+@pytest.mark.parametrize(
+    ("ports", "unit", "package", "target", "needs_port_80"),
+    [
+        ('ports = "80"', "nginx", "nginx", "/var/www/html/index.html", True),
+        ("", "nginx", "nginx", "/var/www/html/index.html", True),
+        ('ports = "80"', "shop", "apache2-utils", "/var/www/html2/index.html", True),
+        ('ports = "80"', "worker", "curl", "/var/www/html/index.html", False),
+        ('ports = "80"', "nginx", "apache2", "/var/www/html/index.html", False),
+    ],
+)
+def test_apache_keeps_port_80_only_if_it_serves_the_pages(
+    config, *, ports, unit, package, target, needs_port_80
+):
+    table = f'units = "{unit}"\npackages = "{package}"\nfiles = {{ "{target}" = "cluster.cnf" }}'
+    description = describe(config, f"{ports}\ncluster_port = 8001\n[service]\n{table}")
+    assert description["needs_port_80"] == needs_port_80
+    assert description["uses_apache"] != needs_port_80
+
+
 def test_hand_written_service_may_list_only_directories_and_health_checks(config):
     config.with_name("a.sh").write_text("#!/bin/sh\n")
     table = 'directories = "/var/lib/a"\nfiles = { "/etc/bootstrap/health.d/a.sh" = "a.sh" }'

@@ -7,7 +7,7 @@ import pytest
 
 from agent.installer.description import InstallError
 from agent.installer.directories import find_intended_directory
-from agent.installer.files import install_files, withdraw_other_files
+from agent.installer.files import install_files, validate_versioned_paths, withdraw_other_files
 from agent.installer.packages import APT_VARIABLES, START_POLICY_PATH, forbid_service_starts
 
 CONFIG = "/etc/shop/shop.conf"
@@ -71,6 +71,28 @@ def test_directory_is_not_replaced_by_file(tmp_path, config):
     config.mkdir()
     with pytest.raises(InstallError, match=CONFIG):
         install_files(tmp_path, {CONFIG: b"one"})
+
+
+def test_file_of_a_package_gives_way_to_a_directory_once_it_is_deleted(tmp_path, config):
+    config.write_text("from the package")
+    install_files(tmp_path, {CONFIG: b"one"})
+    contents = {f"{CONFIG}/a": b"two"}
+    withdraw_other_files(tmp_path, contents)
+    with pytest.raises(InstallError, match=CONFIG):
+        install_files(tmp_path, contents)
+    config.unlink()
+    install_files(tmp_path, contents)
+    assert (config / "a").read_bytes() == b"two"
+
+
+def test_numbered_directories_of_the_application_are_not_taken_for_versions_of_a_package(tmp_path):
+    for target in ("/etc/shop/1/shop.conf", "/etc/shop/2/shop.conf"):
+        withdraw_other_files(tmp_path, {target})
+        install_files(tmp_path, {target: b""})
+        validate_versioned_paths(tmp_path, {target})
+    (tmp_path / "etc/shop/1/packaged.conf").touch()
+    with pytest.raises(InstallError, match="/etc/shop/2"):
+        validate_versioned_paths(tmp_path, {target})
 
 
 @pytest.mark.parametrize(

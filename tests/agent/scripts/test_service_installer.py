@@ -1,0 +1,116 @@
+"""Test whole runs of the installer of `[service]`: what it decides, and what a refusal leaves."""
+
+import json
+import os
+
+import pytest
+
+from agent.installer.files import install_files
+from agent.installer.units import GUARD_DROP_IN, get_drop_in_path
+from tests.agent.support.disk_nodes import boot_disk_nodes
+from tests.agent.support.installer_node import InstallerNode
+from tests.support.messages import assert_names
+
+pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")
+
+SHOP_UNIT = {"shop.service": "User=shop\n"}
+SCRIPT_SETTING = 'setup = ["setup.sh"]'
+SITE = "/etc/apache2/sites-enabled/shop.conf"
+DECLARATIONS = "/etc/systemd/system/active-disk.service.d/directories.conf"
+
+
+@pytest.fixture
+def node(tmp_path):
+    with boot_disk_nodes(tmp_path) as pair:
+        yield InstallerNode(pair[0], tmp_path)
+
+
+def make_table(units, directories):
+    return f"units = {json.dumps(units)}\ndirectories = {json.dumps(directories)}"
+
+
+def make_files_table(*targets):
+    entries = "".join(f'"{target}" = "source"\n' for target in targets)
+    return f'units = ["mariadb"]\n[service.files]\n{entries}'
+
+
+@pytest.mark.parametrize(
+    ("units", "directory", "unit_text", "owner"),
+    [
+        (["redis-server", "shop"], "/var/lib/shop", "User=shop\n", "shop"),
+        (["redis-server", "shop"], "/var/lib/shop", "", "root"),
+        (["shop.socket", "web"], "/srv/uploads", "User=shop\n", "shop"),
+        (["shop.timer", "web"], "/srv/uploads", "User=shop\n", "root"),
+    ],
+    ids=["beside a cache", "run by root", "behind a socket", "job"],
+)
+def test_missing_directory_is_created_for_the_application(node, units, directory, unit_text, owner):
+    files = {"shop.service": unit_text, "web.service": ""}
+    files |= {unit: "" for unit in units if "." in unit}
+    output = node.install(make_table(units, [directory]), files)
+    assert node.shell(f"stat -c %U {directory}") == owner
+    assert_names(output, directory, owner)
+
+
+@pytest.mark.parametrize("directory", ["/var/lib/mariadb", "/srv/data"])
+def test_wrong_data_directory_is_refused_beside_an_application_too(node, directory):
+    problem = node.refuse(make_table(["shop", "mariadb"], [directory]), SHOP_UNIT)
+    assert_names(problem, directory, "/var/lib/mysql", "setup script")
+    assert not node.get_path(directory).exists()
+
+
+def test_setup_script_can_overrule_the_refusal_of_a_directory(node):
+    table = make_table(["shop", "redis-server"], ["/srv/uploads"])
+    node.refuse(table, SHOP_UNIT | {"setup.sh": "#!/bin/sh\n"}, SCRIPT_SETTING)
+    node.install(table, {"setup.sh": "#!/bin/sh\nmkdir /srv/uploads\n"}, SCRIPT_SETTING)
+    assert "/srv/uploads" in node.read(DECLARATIONS)
+
+
+def test_path_changes_between_file_and_directory(node):
+    for target in ("/etc/shop", "/etc/shop/conf.d/a.conf", "/etc/shop"):
+        node.install(make_files_table(target), {"source": target})
+        assert node.read(target) == target
+
+
+@pytest.mark.parametrize("unit", ["apache2", "chronyd"])
+def test_refused_unit_of_the_cluster_gets_no_start_guard(node, unit):
+    node.shell("ln -s /run/packaged-units/chrony.service /etc/systemd/system/chronyd.service")
+    problem = node.refuse(f'units = ["{unit}"]', settings="cluster_port = 8001")
+    assert_names(problem, f"{unit}.service", "`units`")
+    assert not node.get_path(get_drop_in_path(f"{unit}.service")).exists()
+
+
+def test_refusal_removes_the_start_guard_that_an_earlier_refusal_has_left(node):
+    guard = get_drop_in_path("apache2.service")
+    install_files(node.root, {guard: GUARD_DROP_IN.encode()})
+    node.refuse('units = ["apache2"]', settings="cluster_port = 8001")
+    assert not node.get_path(guard).exists()
+    assert node.read("/run/systemctl-calls").endswith("daemon-reload\n")
+
+
+def test_apache_can_still_restart_after_its_configuration_was_refused(node):
+    table = make_files_table(SITE)
+    node.refuse(table, {"source": "Misspelled"})
+    node.shell("apache2ctl configtest")
+    node.install(table, {"source": "first"})
+    node.refuse(table, {"source": "Misspelled"})
+    assert node.read(SITE) == "first"
+
+
+def test_refused_directory_leaves_only_the_earlier_ones_bound_and_apache_running(node):
+    node.write("/etc/apache2-bootstrap/apache2.conf")
+    node.install(make_table(["mariadb"], ["/var/lib/mysql"]))
+    declarations = node.read(DECLARATIONS)
+    table = make_table(["mariadb"], ["/var/lib/mysql", "/var/lib/redis", "/home"])
+    assert_names(node.refuse(table, settings='ports = ["80"]\ncluster_port = 8001'), "/home")
+    assert node.read(DECLARATIONS) == declarations
+    assert "apache2" not in node.read("/run/systemctl-calls")
+
+
+def test_file_for_another_version_of_a_package_is_refused_each_time(node):
+    node.write("/etc/postgresql/15/main/postgresql.conf")
+    right, wrong = (f"/etc/postgresql/{version}/main/conf.d/a.conf" for version in (15, 16))
+    for _ in range(2):
+        problem = node.refuse(make_files_table(wrong), {"source": ""})
+        assert_names(problem, "/etc/postgresql/16", "/etc/postgresql/15")
+    node.install(make_files_table(right, wrong))

@@ -1,0 +1,90 @@
+"""Runs the bundled installer of `[service]` on a node from disk_nodes.py, without booting a lab.
+
+Files, mounts and disk.py are real. systemd, Apache and the package manager are fakes.
+"""
+
+from pathlib import Path
+
+from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
+from deploy.cluster.settings import load_settings
+from deploy.release.application import build_application_files
+
+USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
+# `show` prints the properties of a unit file, or of the file that an alias links to.
+FAKE_SYSTEMCTL = r"""
+echo "$@" >> /run/systemctl-calls
+[ "$1" = show ] || exit 0
+for name; do :; done
+for file in "/etc/systemd/system/$name" "/run/packaged-units/$name"; do
+    [ -e "$file" ] && break
+done
+printf '%s=\n' SourcePath User Group Wants ConsistsOf Triggers
+printf '%s=no\n' RemainAfterExit DynamicUser
+case $name in
+    *.service) echo Type=simple ;;
+    *.socket | *.timer) echo "Triggers=${name%.*}.service" ;;
+esac
+if [ -e "$file" ]; then
+    file=$(realpath "$file")
+    printf 'Id=%s\nFragmentPath=%s\nLoadState=loaded\n' "${file##*/}" "$file"
+    cat "$file"
+else
+    printf 'Id=%s\nFragmentPath=\nLoadState=not-found\n' "$name"
+fi
+"""
+FAKE_APACHECTL = "! grep -rs Misspelled /etc/apache2"
+
+
+class InstallerNode:
+    """A passive node on which the packages of Apache, chrony, MariaDB and Redis are installed."""
+
+    def __init__(self, node, directory):
+        self.shell = node.shell
+        self.root = Path(f"/proc/{node.process.pid}/root")
+        self.directory = directory
+        node.shell("mount -t tmpfs none /usr/local; rm -rf /etc/apache2 /etc/postgresql")
+        node.fake_program("systemctl", FAKE_SYSTEMCTL)
+        node.fake_program("apache2ctl", FAKE_APACHECTL)
+        node.fake_program("dpkg-query", "")
+        # A new account would be renumbered, also in those files that are not the node's own.
+        node.fake_program("systemd-sysusers", "")
+        users = {"root": 0} | USER_IDS
+        self.write("/etc/passwd", "".join(f"{n}:x:{i}:{i}::/:\n" for n, i in users.items()))
+        self.write("/etc/group", "".join(f"{n}:x:{i}:\n" for n, i in users.items()))
+        for unit in ("apache2", "chrony"):
+            self.write(f"/run/packaged-units/{unit}.service")
+            self.write(f"/etc/systemd/system/{unit}.service.d/bootstrap.conf")
+        for unit, user in (("mariadb", "mysql"), ("redis-server", "redis")):
+            self.write(f"/run/packaged-units/{unit}.service", f"User={user}\n")
+            node.shell(f"install -d -o {user} /var/lib/{user}")
+        node.shell("rm -r /var/lib/shop")
+
+    def get_path(self, name):
+        """Return the path at which the test sees a file of the node."""
+        return self.root / name.lstrip("/")
+
+    def write(self, name, text=""):
+        self.get_path(name).parent.mkdir(parents=True, exist_ok=True)
+        self.get_path(name).write_text(text)
+
+    def read(self, name):
+        return self.get_path(name).read_text()
+
+    def install(self, table, files=None, settings="", code=0):
+        """Install the content of a `[service]` table, with the files next to cluster.toml."""
+        assert "packages" not in table, "the node shares /usr with this computer"
+        config = self.directory / "cluster.toml"
+        config.write_text(f"disk_gib = 1\n{settings}\n[service]\n{table}\n")
+        for name, text in (files or {}).items():
+            config.with_name(name).write_text(text)
+        for name, content in build_application_files(load_settings(config, {})).items():
+            path = self.get_path(f"/etc/bootstrap/setup/{name}")
+            path.parent.mkdir(exist_ok=True)
+            path.write_bytes(content)
+            path.chmod(0o755)
+        return self.shell(f"cd /etc/bootstrap/setup; python3 {INSTALLER_NAME}", code)
+
+    def refuse(self, table, files=None, settings=""):
+        """Expect the installation to be refused, and return the reason that `status` would show."""
+        self.install(table, files, settings, code=EXIT_EXPLAINED)
+        return self.read("/etc/bootstrap/setup.problem")
