@@ -22,7 +22,7 @@ from agent.util.containment import contain
 from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.http_client import http_request
 from agent.util.http_types import RequestError
-from agent.util.json_codec import read_json, to_json
+from agent.util.json_codec import OMIT_IF_DEFAULT, read_json, to_json
 from agent.util.paths import Paths
 
 METADATA_URL = "http://169.254.169.254/metadata"
@@ -48,6 +48,8 @@ class Identity(NamedTuple):
     zone: Annotated[str, "zone"] = ""
     # The LUN of the shared disk, or "" if that is not attached.
     disk_lun: Annotated[str, "disk_lun"] = ""
+    # The ports that the load balancer forwards to this node, such as "443/tcp", if they are known.
+    forwarded_ports: Annotated[tuple[str, ...], "forwarded_ports", OMIT_IF_DEFAULT] = ()
 
 
 def fetch_metadata(
@@ -92,19 +94,41 @@ def find_shared_disk_lun(compute: Any) -> str:
     return ""
 
 
-def fetch_frontend_ip(session: requests.Session, private_ip: str) -> str:
-    """Return the load balancer's public IP for this node, or "" if it is unknown."""
-    try:
-        # The address is only displayed, so it must not delay the rest of the identity.
-        document = fetch_metadata(session, LOAD_BALANCER_DOCUMENT, timeout_seconds=0.3)
-        for pair in document["loadbalancer"]["publicIpAddresses"] if document else ():
+def find_frontend_ip(document: Any, private_ip: str) -> str:
+    """Return this node's public IP from the load balancer's metadata, or "" if it has none."""
+    with contextlib.suppress(KeyError, TypeError):
+        for pair in document["loadbalancer"]["publicIpAddresses"]:
             if pair["privateIpAddress"] == private_ip:
                 return str(pair["frontendIpAddress"])
-    except (RequestError, KeyError, TypeError, AttributeError) as error:
+    return ""
+
+
+def list_forwarded_ports(document: Any, private_ip: str) -> tuple[str, ...]:
+    """Return the ports of this node that the load balancer's metadata has rules for."""
+    with contextlib.suppress(KeyError, TypeError, AttributeError):
+        ports = {
+            f"{rule['backendPort']}/{rule['protocol'].lower()}"
+            for rule in document["loadbalancer"]["inboundRules"]
+            if rule["privateIpAddress"] == private_ip
+        }
+        return tuple(sorted(ports))
+    return ()
+
+
+def add_load_balancer_metadata(session: requests.Session, identity: Identity) -> Identity:
+    """Return the identity with the node's public IP and forwarded ports, if Azure tells them."""
+    try:
+        # These are only reported, so they must not delay the rest of the identity.
+        document = fetch_metadata(session, LOAD_BALANCER_DOCUMENT, timeout_seconds=0.3)
+    except RequestError as error:
         logging.info(
             "Could not get the public IP from the load balancer metadata service: %s", error
         )
-    return ""
+        return identity
+    return identity._replace(
+        public_ip=find_frontend_ip(document, identity.private_ip) or identity.public_ip,
+        forwarded_ports=list_forwarded_ports(document, identity.private_ip),
+    )
 
 
 def fetch_identity(session: requests.Session) -> Identity:
@@ -134,10 +158,9 @@ def fetch_identity(session: requests.Session) -> Identity:
             "the Azure metadata service returned an invalid IP address:"
             f" {identity.private_ip[:80]!r}"
         )
-    public_ip = ""
     with contain("public_address"):
-        public_ip = fetch_frontend_ip(session, identity.private_ip)
-    return identity._replace(public_ip=public_ip or identity.public_ip)
+        return add_load_balancer_metadata(session, identity)
+    return identity
 
 
 def find_non_azure_identity(paths: Paths) -> Identity | None:
@@ -176,6 +199,8 @@ def resolve_identity(
     response = find_non_azure_identity(paths) or fetcher.result(timeout_seconds)
     if isinstance(response, Identity):
         identity = response
+        if cached and not identity.forwarded_ports:  # Their request has a short timeout.
+            identity = identity._replace(forwarded_ports=cached.forwarded_ports)
         if identity != cached:
             try_write_atomic(paths.identity, json.dumps(to_json(identity)))
     else:

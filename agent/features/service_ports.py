@@ -1,15 +1,17 @@
-"""Warns if another program on a passive node holds a port that the service would need.
+"""Warns if clients cannot reach a port of the service, or a passive node could not open it.
 
 The active node tells its peers on which ports its service listens. Apache, sshd and a proxy that
 runs on all nodes are not part of the service, so their ports never count.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
 from agent.features.periodic_check import PeriodicCheck
 from agent.protocol.context import ClusterContext
+from agent.protocol.local_status import ApplicationStatus
+from agent.protocol.marker import Marker
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.takeover import add_takeover_blocker
@@ -50,13 +52,33 @@ def find_port_conflicts(
             "port_in_use",
             f"another program listens on port {port}, which the service uses on the active node",
             "stop that program. To find it, run this on the node:"
-            f" `sudo ss --listening --processes --{protocol} sport = :{number}`",
+            f" `ss --listening --processes --{protocol} sport = :{number}`",
             blocks_takeover=takes_all and protocol == "tcp",
         )
 
 
+def find_loopback_ports(
+    listeners: Collection[Listener], forwarded_ports: tuple[str, ...]
+) -> Iterator[NodeWarning]:
+    """Yield a warning for each forwarded port that the service opens only for its own node."""
+    own = {listener.port for listener in listeners if listener.is_of_service}
+    reachable = {listener.port for listener in listeners if not listener.is_loopback}
+    for port in sorted(own.intersection(forwarded_ports) - reachable):
+        yield NodeWarning(
+            "port_loopback_only",
+            f"clients cannot reach port {port}, because the service listens there only on the"
+            " loopback address",
+            "configure the service to listen on 0.0.0.0, or remove the port from `ports`",
+        )
+
+
+def get_version_on_node(report: Marker | ApplicationStatus) -> str | None:
+    """Return the version of the application that a node has, whether or not it has served."""
+    return report.installed_version or report.proven_version
+
+
 class ServicePortsFeature(PeriodicCheck):
-    """Advertises the service's ports while this node is active, and checks them otherwise."""
+    """Checks the service's ports, and advertises them while this node is active."""
 
     def start_run(self) -> None:
         """Load the last scan and the ports of the service."""
@@ -85,9 +107,11 @@ class ServicePortsFeature(PeriodicCheck):
             return ListenerScan()
 
     def find_warnings(self) -> Iterator[NodeWarning]:
-        """Scan the node, and yield the conflicts with the service's ports."""
+        """Scan the node, and yield the problems with the service's ports."""
         self.scan.save(self.scan_listeners())
-        return find_port_conflicts(self.scan.value.listeners, self.peer_ports.value)
+        listeners = self.scan.value.listeners
+        yield from find_port_conflicts(listeners, self.peer_ports.value)
+        yield from find_loopback_ports(listeners, self.node.identity.forwarded_ports)
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Add the service's ports to the context of an active node, or a conflict to another's."""
@@ -97,17 +121,25 @@ class ServicePortsFeature(PeriodicCheck):
         return add_takeover_blocker(context, self.find_problems())
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Learn the service's ports from the active node."""
+        """Learn the service's ports from the active node. Another version may have other ports."""
+        local_version = get_version_on_node(result.context.application)
         for marker in result.view.markers.values():
             if marker.is_active and marker.is_serving and not marker.node_outage:
-                self.peer_ports.save(marker.service_ports[:MAX_SERVICE_PORTS])
+                is_same_version = get_version_on_node(marker) == local_version
+                ports = marker.service_ports if is_same_version else ()
+                self.peer_ports.save(ports[:MAX_SERVICE_PORTS])
         return super().after_cycle(result)
 
-    def list_warnings(self, result: CycleResult) -> Iterator[NodeWarning]:
-        """Yield the warnings of the last check, unless this node has the role."""
+    def fits_role(self, warning: NodeWarning) -> bool:
+        """Return whether a warning of the last check still applies in the node's present role."""
         if self.node.role == RolePhase.PASSIVE:
-            yield from super().list_warnings(result)
+            return warning.code != "port_loopback_only"
+        return warning.code != "port_in_use"
+
+    def list_warnings(self, result: CycleResult) -> Iterator[NodeWarning]:
+        """Yield the warnings of the last check."""
+        return filter(self.fits_role, super().list_warnings(result))
 
     def find_problems(self) -> tuple[NodeWarning, ...]:
-        """Return the conflicts that the running agent has found, because a scan writes files."""
-        return self.saved.value.warnings if self.node.role == RolePhase.PASSIVE else ()
+        """Return the problems that the running agent has found, because a scan writes files."""
+        return tuple(filter(self.fits_role, self.saved.value.warnings))

@@ -17,6 +17,7 @@ MAX_SOCKETS = 1000
 SOCKET_LINE_BYTES = 150
 LISTENING_STATE_BY_TABLE = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}
 WILDCARD_ADDRESSES = ("*", "0.0.0.0")
+LOOPBACK_PREFIXES = ("127.", "[::1]", "[::ffff:127.")
 SS_LINE_PATTERN = re.compile(r"^(tcp|udp) +\S+ +\d+ +\d+ +(\S+):(\d{1,5}) +\S+(.*)", re.MULTILINE)
 
 
@@ -26,6 +27,7 @@ class Listener(NamedTuple):
     port: Annotated[str, "port"]  # This includes the protocol, as in "443/tcp".
     is_wildcard: Annotated[bool, "wildcard"]  # It listens on all IPv4 addresses.
     is_of_service: Annotated[bool, "service"]
+    is_loopback: Annotated[bool, "loopback"] = False  # Only this node can reach it.
 
 
 def iter_socket_inodes(paths: Paths) -> Iterator[str]:
@@ -62,7 +64,8 @@ def parse_listeners(output: str, service_pids: set[str]) -> tuple[Listener, ...]
         if int(port) < FIRST_EPHEMERAL_PORT:
             is_of_service = not service_pids.isdisjoint(pids)
             is_wildcard = address in WILDCARD_ADDRESSES
-            listeners.add(Listener(f"{port}/{protocol}", is_wildcard, is_of_service))
+            is_loopback = address.startswith(LOOPBACK_PREFIXES)
+            listeners.add(Listener(f"{port}/{protocol}", is_wildcard, is_of_service, is_loopback))
     return tuple(sorted(listeners))
 
 

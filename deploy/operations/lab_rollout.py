@@ -73,6 +73,15 @@ def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None
     return None
 
 
+def describe_loopback_ports(view: ClusterView) -> str:
+    """Return why clients cannot reach ports that the service has opened, or "".
+
+    A node reports this only while it has the role, which it loses if the `check` fails.
+    """
+    warnings = {warning for node in view.nodes for warning in node.warnings}
+    return ". ".join(sorted(str(item) for item in warnings if item.code == "port_loopback_only"))
+
+
 def describe_node_progress(node: NodeView, version: str | None) -> str:
     """Return what a node is doing about `version`, or "" if there is nothing to say yet."""
     if node.application == version:
@@ -101,6 +110,7 @@ def follow_rollout(
             if node.application == version:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
         progress.report("action needed", describe_missing_directories(view))
+        progress.report("ports", describe_loopback_ports(view))
         if is_rollout_complete(view, version):
             break
         grace_seconds = choose_grace_seconds(view, version)

@@ -1,5 +1,7 @@
 """Test that a passive node knows beforehand whether it could serve."""
 
+import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,8 @@ from hypothesis import given
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods
+from tests.agent.support.world import LOAD_BALANCER, Page
+from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
 from tests.support.mutants import mutate, seeded
 
 UNIT = "shop.service"
@@ -75,6 +79,71 @@ def test_passive_node_declines_planned_moves_while_service_port_is_taken(node2, 
     run_periods(node2, 2)
     assert read_warnings(node2) == {}
     assert node2.read_marker_for("node1").rank.tier == loader.Tier.NORMAL
+
+
+def test_ports_of_another_version_do_not_block_its_successor(open_node, monkeypatch):
+    """The new version has moved port 443 from the service to a proxy that runs on all nodes."""
+    node = open_node(me="node3")
+    node.join_unit(UNIT)
+    (node.paths.config_dir / "setup.done").touch()
+    node.paths.setup_checksums.write_text(f"{OLD}\n")
+    build = loader.hash_file(node.paths.agent_file)[:12]
+    node.peer_builds = dict.fromkeys(node.peers, (build, True))
+    peer = {"proven_version": "1 0a0a0a0a", "installed_version": "", "service_ports": ("443/tcp",)}
+    node.set_peer_active("node1", rollout_step=STEP, **peer)
+    adopt_application(node, NEW)
+    run_periods(node, 3)
+    (node.paths.config_dir / "setup.done").touch()
+    set_listeners(node, monkeypatch, SS_OUTPUT, inode=1)
+    run_periods(node, 3)
+    marker = node.read_marker_for("node1")
+    assert marker.installed_version == STEP.version
+    assert not loader.is_declining_takeover(marker)
+    node.set_peer_active("node1", rollout_step=STEP, **peer | {"installed_version": STEP.version})
+    run_periods(node, 3)
+    assert "port_in_use" in read_warnings(node)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "is_reported"),
+    [
+        (["127.0.0.1", "[::1]"], True),
+        (["[::ffff:127.0.0.1]"], True),
+        (["127.0.0.1", "10.0.0.4"], False),
+        (["*"], False),
+    ],
+)
+def test_forwarded_port_needs_a_listener_beyond_loopback(addresses, is_reported):
+    lines = [
+        f'tcp LISTEN 0 80 {host}:3306 *:* users:(("a",pid=7,fd=5))' for host in addresses
+    ]
+    listeners = loader.parse_listeners(SS_OUTPUT + "\n".join(lines), service_pids={"7"})
+    warnings = [*loader.find_loopback_ports(listeners, ("443/tcp", "3306/tcp", "53/udp"))]
+    assert ["3306" in warning.message for warning in warnings] == ([True] if is_reported else [])
+
+
+def move_cgroup_root(root):
+    loader.CGROUP_ROOT = root / "sys/fs/cgroup"
+
+
+def test_active_node_warns_of_forwarded_port_on_loopback(world, monkeypatch):
+    cgroup = Path(world.root, "sys/fs/cgroup/active.slice", UNIT)
+    cgroup.mkdir(parents=True)
+    (cgroup / "cgroup.procs").write_text("7\n")
+    world.join_unit(UNIT)
+    world.systemd.properties[UNIT] = {"ControlGroup": f"/active.slice/{UNIT}"}
+    private_ip = world.nodes["node1"]["private_ip"]
+    rule = {"protocol": "Tcp", "backendPort": 5432, "privateIpAddress": private_ip}
+    world.serve_metadata(
+        LOAD_BALANCER, Page(json.dumps({"loadbalancer": {"inboundRules": [rule]}}))
+    )
+    prepare = [partial(move_cgroup_root, Path(world.root))]
+    world.run(prepare=prepare)
+    world.serve_metadata(LOAD_BALANCER, Page("no JSON"))  # The ports are remembered.
+    set_listeners(world, monkeypatch, SS_OUTPUT, inode=1)
+    for _ in range(2):
+        world.run(prepare=prepare)
+    assert "5432" in read_warnings(world)["port_loopback_only"]["message"]
 
 
 @pytest.mark.parametrize(("unit", "is_certain"), [(UNIT, True), ("backup.service", False)])
