@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from agent.protocol.announcement import Announcement
 from agent.protocol.job_schedule import JobSchedule
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
@@ -81,3 +82,4 @@ class AlertStatus(NamedTuple):
     overdue_tasks: tuple[str, ...] = ()  # The recurring tasks that have failed for too long.
     outage_alert_sent: bool = False  # The operator has been notified of the current outage.
     killed_stop: Reason | None = None  # The units that a recent demotion had to kill.
+    announcement: Announcement | None = None  # What the web hook was last told.

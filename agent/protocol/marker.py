@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent import ConfigError
+from agent.protocol.announcement import Announcement
 from agent.protocol.compat_0_2 import upgrade_legacy_marker_fields
 from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON
 from agent.protocol.compat_0_8 import NODE_OUTAGE
@@ -117,6 +118,8 @@ class Marker(NamedTuple):
     service_ports: Annotated[tuple[str, ...], "ports", SPACE_SEPARATED, OMIT_IF_DEFAULT] = ()
     # The rest of the record of the jobs' runs. Agents up to 0.9.0 know only the due times.
     job_schedule: Annotated[JobSchedule | None, "jobs", OMIT_IF_DEFAULT] = None
+    # What the web hook was last told. It is None without a web hook, and for agents up to 0.10.0.
+    announcement: Annotated[Announcement | None, "told", OMIT_IF_DEFAULT] = None
 
 
 Markers = Mapping[str, Marker]  # The keys are the senders' names.
