@@ -39,8 +39,8 @@ def compute_failure_grace_seconds(failures: int) -> float:
 
 
 def compute_start_timeout_seconds(start_seconds: float, late_starts: int) -> float:
-    """Return the service's start timeout, which doubles with each late start, up to 16-fold."""
-    return start_seconds * 2.0 ** min(late_starts, 4)
+    """Return the service's start timeout, which doubles with each late start, up to 1024-fold."""
+    return start_seconds * 2.0 ** min(late_starts, 10)
 
 
 class Timing(NamedTuple):

@@ -105,7 +105,7 @@ class ServiceReadinessFeature(FitnessCheck):
         """Save which units an operator has stopped, so that they stay stopped after a reboot.
 
         A unit leaves the list when it is started again. A switchover to this node (the operator's
-        request to make it active) clears the list.
+        request to make it active) clears the list, unless the node is active already.
         """
         context = result.context
         release = self.node.release
@@ -115,13 +115,14 @@ class ServiceReadinessFeature(FitnessCheck):
         switchover_until = release.preferred.until if release and release.preferred else 0
         saved_text = read_optional_text(self.paths.manually_stopped_units) or ""
         saved_until, *saved_names = saved_text.split() or ["0"]
+        is_new_switchover = (
+            context.preferred_node == context.node_name and str(switchover_until) != saved_until
+        )
         if not result.state.has_role:
             # Every unit is stopped on a passive node, so the list can only shrink there.
             names = [name for name in names if name in saved_names]
-        if context.preferred_node == context.node_name and str(switchover_until) != saved_until:
-            # A new switchover to this node asks for the service to run here, so drop the units that
-            # were saved before it. A unit that was stopped just now stays in the list.
-            names = [name for name in names if name not in saved_names]
-        if names != saved_names:
+            if is_new_switchover:
+                names = []
+        if names != saved_names or (names and is_new_switchover):
             text = " ".join([str(switchover_until), *names]) if names else ""
             write_atomic(self.paths.manually_stopped_units, text, sync=True)

@@ -1,15 +1,18 @@
 """Checks that the service answers. service-check.service runs this program on the active node.
 
 Usage:
-    service-check.py wait FILE     Wait for the first success. The unit limits the time.
-    service-check.py watch FILE    Fail as soon as three checks in a row have failed.
+    service-check.py wait FILE SECONDS     Wait for the first success. The agent limits the time.
+    service-check.py watch FILE SECONDS    Fail as soon as no check has succeeded for SECONDS.
 
-FILE contains the check: a shell command, an http(s) URL, or "listen:PORT".
+FILE contains the check: a shell command, an http(s) URL, or "listen:PORT". SECONDS is the
+value of `silence_seconds`.
 """
 
 import contextlib
 import ctypes
 import http.client
+import ipaddress
+import math
 import os
 import signal
 import ssl
@@ -22,9 +25,9 @@ from urllib.parse import urlsplit
 
 from agent.installer.description import LISTEN_PREFIX, URL_PREFIXES
 
-CHECK_INTERVAL_SECONDS = 5.0  # A check may take this long, too.
+CHECK_INTERVAL_SECONDS = 5.0
 WAIT_INTERVAL_SECONDS = 0.5
-MAX_FAILURES = 3
+LAST_CHECKS = 2  # However long one check has taken, this many more must fail before a failover.
 KILL_SECONDS = 1.0
 PR_SET_CHILD_SUBREAPER = 36  # With this prctl option, a process adopts its orphaned descendants.
 TCP_LISTEN_STATE = "0A"
@@ -109,18 +112,35 @@ def request_url(url: str, timeout_seconds: float) -> None:
         raise CheckError(f"the response has status {response.status}")
 
 
+def is_loopback_address(hex_address: str) -> bool:
+    """Return whether an address in /proc/net/tcp or /proc/net/tcp6 is a loopback address."""
+    # The kernel prints each 32-bit word of the address in the host's byte order.
+    words = [int(hex_address[start : start + 8], 16) for start in range(0, len(hex_address), 8)]
+    address = ipaddress.ip_address(b"".join(word.to_bytes(4, sys.byteorder) for word in words))
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
+        return address.ipv4_mapped.is_loopback
+    return address.is_loopback
+
+
 def require_listener(port: int) -> None:
-    """Raise `CheckError` unless a process listens on a TCP port.
+    """Raise `CheckError` unless a process listens on a TCP port, where clients can reach it.
 
     A connection would tell no more, and many servers log or ban clients that send nothing.
     """
+    problem = f"nothing listens on port {port}"
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError), Path("/proc/net", table).open("rb") as file:
             for line in file:
                 _, local_address, _, state, *_ = line.decode().split()
-                if state == TCP_LISTEN_STATE and local_address.endswith(f":{port:04X}"):
+                if state != TCP_LISTEN_STATE or not local_address.endswith(f":{port:04X}"):
+                    continue
+                if not is_loopback_address(local_address.partition(":")[0]):
                     return
-    raise CheckError(f"nothing listens on port {port}")
+                problem = (
+                    f"port {port} is open only on the loopback address, which clients cannot reach;"
+                    " make the server listen on 0.0.0.0"
+                )
+    raise CheckError(problem)
 
 
 def find_failure(check: str, timeout_seconds: float) -> str | None:
@@ -137,39 +157,52 @@ def find_failure(check: str, timeout_seconds: float) -> str | None:
     return None
 
 
-def wait_for_success(check: str, timeout_seconds: float) -> None:
+def compute_check_timeout(remaining_intervals: int) -> float:
+    """Return how many seconds a check may take, because a busy service answers late."""
+    return max(1, remaining_intervals - LAST_CHECKS) * CHECK_INTERVAL_SECONDS
+
+
+def wait_for_success(check: str, silent_intervals: int) -> None:
     """Repeat the check until it succeeds."""
     last_failure = None
-    while failure := find_failure(check, timeout_seconds):
+    while failure := find_failure(check, compute_check_timeout(silent_intervals)):
         if failure != last_failure:
             print(f"The service is not ready yet: {failure}.", flush=True)
         last_failure = failure
         time.sleep(WAIT_INTERVAL_SECONDS)
 
 
-def watch_service(check: str, interval_seconds: float) -> None:
-    """Repeat the check at a fixed interval, and return when it has failed too often in a row."""
-    failure_count = 0
+def watch_service(check: str, silent_intervals: int) -> None:
+    """Repeat the check in each interval, and return when too many in a row had no success."""
+    remaining_intervals = silent_intervals
     started_at = time.monotonic()
-    while failure_count < MAX_FAILURES:
-        time.sleep(max(0, started_at + interval_seconds - time.monotonic()))
+    while remaining_intervals > 0:
+        time.sleep(max(0, started_at + CHECK_INTERVAL_SECONDS - time.monotonic()))
         started_at = time.monotonic()
-        if failure := find_failure(check, interval_seconds):
-            failure_count += 1
-            print(f"Check {failure_count} of {MAX_FAILURES} has failed: {failure}.", flush=True)
+        timeout_seconds = compute_check_timeout(remaining_intervals)
+        if failure := find_failure(check, timeout_seconds):
+            print(f"The check has failed: {failure}.", flush=True)
+            elapsed_seconds = min(time.monotonic() - started_at, timeout_seconds)
+            remaining_intervals -= max(1, round(elapsed_seconds / CHECK_INTERVAL_SECONDS))
         else:
-            failure_count = 0
+            remaining_intervals = silent_intervals
+
+
+def read_check_arguments(path: str, silence_seconds: str) -> tuple[str, int]:
+    """Return the check, and for how many intervals it may go without a success."""
+    check = Path(path).read_text(encoding="utf-8").strip()
+    return check, math.ceil(float(silence_seconds) / CHECK_INTERVAL_SECONDS)
 
 
 def main() -> None:
     """Run the mode that the command line names."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     match sys.argv[1:]:
-        case ["wait", path]:
-            wait_for_success(Path(path).read_text(encoding="utf-8").strip(), CHECK_INTERVAL_SECONDS)
-        case ["watch", path]:
-            watch_service(Path(path).read_text(encoding="utf-8").strip(), CHECK_INTERVAL_SECONDS)
-            sys.exit("The service does not answer.")
+        case ["wait", path, seconds]:
+            wait_for_success(*read_check_arguments(path, seconds))
+        case ["watch", path, seconds]:
+            watch_service(*read_check_arguments(path, seconds))
+            sys.exit(f"The service has not answered for {seconds} s (`silence_seconds`).")
         case _:
             print(__doc__, file=sys.stderr)
             sys.exit(2)

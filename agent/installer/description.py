@@ -6,6 +6,7 @@ INSTALLER_NAME = "service-installer.py"
 CHECK_PROGRAM_NAME = "service-check.py"
 DESCRIPTION_NAME = "service.json"
 CHECK_UNIT = "service-check.service"
+DEFAULT_SILENCE_SECONDS = 15  # This is the time of three checks.
 
 # A check that begins with none of these is a shell command.
 URL_PREFIXES = ("http://", "https://")
@@ -34,6 +35,8 @@ class NodeService(NamedTuple):
     """Whether the node's Apache serves pages of the service."""
     needs_port_80: bool
     """Whether the node's Apache has to make way for the service."""
+    silence_seconds: int = DEFAULT_SILENCE_SECONDS
+    """How long the check of a running service may go without a success."""
 
 
 class InstallError(Exception):

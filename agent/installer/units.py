@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.installer.description import CHECK_UNIT, InstallError, NodeService
+from agent.installer.description import CHECK_UNIT, NodeService
 from agent.installer.tools import call_tool
 
 UNIT_DIR = "/etc/systemd/system"
@@ -38,13 +38,13 @@ PartOf=active.target {servers}
 After={servers}
 
 [Service]
-ExecStartPre=/usr/bin/python3 -I {program} wait {check}
-ExecStart=/usr/bin/python3 -I {program} watch {check}
-# The agent would allow a new version ten minutes. That is for migrations, not for a wrong check.
+ExecStartPre=/usr/bin/python3 -I {program} wait {check} {silence_seconds}
+ExecStart=/usr/bin/python3 -I {program} watch {check} {silence_seconds}
+# Agents up to 0.10.0 need this limit. Later ones override it, and limit the wait themselves.
 TimeoutStartSec={start_seconds}
 Environment=HOME=/root
 """
-# Each start of any server also starts the check, which would soon reach the cluster's usual limit.
+# Each start of any server also starts the check, which would soon reach a start limit.
 CHECK_DROP_IN = "[Unit]\nStartLimitIntervalSec=0\n"
 
 UnitProperties = dict[str, str]
@@ -144,6 +144,7 @@ def render_unit_files(
             program=CHECK_PROGRAM_PATH,
             check=CHECK_TEXT_PATH,
             start_seconds=service.start_seconds,
+            silence_seconds=service.silence_seconds,
         )
     return files | {path: text.encode() for path, text in texts.items()}
 
@@ -157,12 +158,8 @@ def add_wants_link(wanted_by: str, unit: str, unit_file: str) -> None:
 
 
 def enable_units(units: ServiceUnits, *, has_check: bool) -> None:
-    """Make the units start when the node becomes active. Raises `InstallError` or `OSError`."""
+    """Make the units start when the node becomes active. Raises `OSError`."""
     for unit in units.enabled:
-        if Path(UNIT_DIR, f"{unit['Id']}.d/bootstrap.conf").exists():
-            raise InstallError(
-                f"the cluster needs {unit['Id']} on all nodes; remove it from `units`"
-            )
         add_wants_link("active.target", unit["Id"], unit["FragmentPath"])
     if has_check:
         for name in ("active.target", *units.servers):
@@ -178,19 +175,3 @@ def create_unit_accounts(units: ServiceUnits) -> None:
             name = unit.get(key, "")
             if name and not name.isdecimal():
                 call_tool("systemd-sysusers", "--inline", f"{entry_type} {name} -")
-
-
-def find_data_owner(units: ServiceUnits) -> tuple[str, str] | None:
-    """Return the user and group of the first unit that names a user, or None if none does.
-
-    A job does not count beside a server, because a backup often runs as another user.
-    """
-    for unit in units.all:
-        if not unit.get("User") or (units.servers and unit["Id"] not in units.servers):
-            continue
-        if unit["DynamicUser"] == "yes":
-            raise InstallError(
-                f"{unit['Id']} has DynamicUser=yes, so it cannot own shared data; remove that line"
-            )
-        return unit["User"], unit["Group"]
-    return None

@@ -14,6 +14,7 @@ from agent.config.timing import (
     compute_max_marker_age_seconds,
     compute_probe_grace_seconds,
     compute_remaining_run_seconds,
+    compute_start_timeout_seconds,
 )
 from agent.protocol.compat_0_2 import build_legacy_marker_fields
 from agent.protocol.context import ClusterContext
@@ -93,6 +94,8 @@ def build_outgoing_markers(
     )
     extra_fields["at"] = format_utc(observation.wall_seconds)
     template = build_local_marker(context, state, observation.now_seconds)
+    if observation.service.state == ServiceState.RUNNING:
+        template = template._replace(restart_count=observation.service.restart_count)
     if state.node_outage:
         template = template._replace(
             node_outage=state.node_outage, outage_key=state.node_outage.key
@@ -132,8 +135,12 @@ def process_poll_responses(
     marker_errors = dict(view.marker_errors)
     acked_ms = dict(state.acked_ms)
     grants = dict(state.grants)
-    service = observation.service.with_start_timeout(context.start_timeout_seconds)
-    observation = observation._replace(service=service)
+    start_seconds = compute_start_timeout_seconds(
+        context.start_timeout_seconds, state.backoff.late_starts
+    )
+    observation = observation._replace(
+        service=observation.service.with_start_timeout(start_seconds)
+    )
     responses = observation.effect_result.responses
     for name, response in responses.items():
         try:

@@ -22,6 +22,7 @@ active_target=/etc/systemd/system/active.target
 unit_dir=${active_target%/*}
 search_path="@UNIT_DIRECTORIES@" # The list is in agent/service/unit_files.py.
 disk_unit=active-disk.service
+check_unit=service-check.service
 skip_missed_unit=skip-missed-runs@%n.service
 
 # Usage: write_start_guard UNIT
@@ -148,13 +149,39 @@ write_late_order() {
         > "$output_dir/$1.d/order-of-cluster.conf"
 }
 
-# Usage: write_start_limits UNIT UNIT_FILE
-# systemd applies drop-ins in the order of their names, so one from `systemctl edit` overrides these.
-write_start_limits() {
-    # A service that keeps restarting must fail in the end, so that another node takes over.
-    printf '[Unit]\nStartLimitIntervalSec=300\nStartLimitBurst=5\n' > "$output_dir/$1.d/limit-of-cluster.conf"
-    # The agent enforces `start_seconds` itself. The leading 0 lets every other drop-in override this one.
-    if ! grep -qE '^Timeout(Start)?Sec=' "$2"; then
+# Usage: write_start_limit SERVICE UNIT_FILE
+# A service that keeps crashing must fail in the end, so that another node takes over. The operator's own values count
+# instead, but not those of a package.
+write_start_limit() {
+    own_lines=$({ echo "$2" && list_drop_ins "$1"; } | grep -vE '^(/usr)?/lib/' |
+        xargs -r -d '\n' grep -hE '^\s*StartLimit') || :
+    {
+        echo '[Unit]'
+        case $own_lines in
+            *StartLimitInterval*) ;;
+            *) echo 'StartLimitIntervalSec=300' ;;
+        esac
+        case $own_lines in
+            *StartLimitBurst*) ;;
+            *) echo 'StartLimitBurst=5' ;;
+        esac
+        # systemd counts every start, so a requested stop or restart resets the count. The request must not come from a
+        # dependency that has crashed and is restarting.
+        cat << 'END'
+[Service]
+ExecStopPost=-+/bin/sh -c '[ -e /run/bootstrap/starts ] && \
+    systemctl list-jobs -- "$$0" | grep -qE " (stop|restart) " && \
+    ! systemctl is-active -- $$(systemctl show --value --property=Requires,BindsTo,PartOf -- "$$0") | \
+    grep -qx activating && systemctl reset-failed -- "$$0"; :' %n
+END
+    } > "$output_dir/$1.d/limit-of-cluster.conf"
+}
+
+# Usage: disable_start_timeout SERVICE UNIT_FILE
+# The agent enforces `start_seconds` itself, and allows more after a late start. The check's unit file has a fixed
+# timeout only for older agents. The leading 0 lets every other drop-in override this one.
+disable_start_timeout() {
+    if [ "$1" = "$check_unit" ] || ! grep -qE '^Timeout(Start)?Sec=' "$2"; then
         printf '[Service]\nTimeoutStartSec=infinity\n' > "$output_dir/$1.d/0-start-of-cluster.conf"
     fi
 }
@@ -208,7 +235,10 @@ END
             # Only primary services get limits. Auxiliary units may fail, and a timer may start its job often.
             if [ -z "$pulled_in_by" ] && [ "$unit" != "$disk_unit" ] &&
                 [ ! -L "$active_target.wants/${unit%.*}.timer" ]; then
-                write_start_limits "$unit" "$unit_file"
+                disable_start_timeout "$unit" "$unit_file"
+                if [ "$unit" != "$check_unit" ]; then
+                    write_start_limit "$unit" "$unit_file"
+                fi
             fi
             ;;
         *.timer | *.path | *.socket)

@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
 
 from agent.disk.path_rules import find_broken_path_rule
-from agent.installer.description import CHECK_UNIT, URL_PREFIXES
+from agent.installer.description import CHECK_UNIT, DEFAULT_SILENCE_SECONDS, URL_PREFIXES
 from deploy import CommandError
 
 SERVICE_TABLE = "service"
@@ -18,9 +18,12 @@ SERVICE_EXAMPLES = {
     "units": '["mariadb"]',
     "directories": '["/var/lib/mysql"]',
     "check": '"mariadb-admin ping"',
+    "silence_seconds": "60",
     "files": '{ "/etc/billing.conf" = "billing.conf" }',
 }
 """The keys of the table, each with a valid value."""
+
+MAX_SILENCE_SECONDS = 3600
 
 # apt reads a final hyphen as a request to remove the package.
 PACKAGE_PATTERN = re.compile(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")
@@ -66,15 +69,9 @@ class Service:
     """The names are complete, as in mariadb.service."""
     directories: tuple[str, ...]
     check: str
+    silence_seconds: int
     files: Mapping[str, str]
     """The local file or directory for each path on the node."""
-
-    @property
-    def uses_apache(self) -> bool:
-        """Whether the Apache that every node has is meant to serve pages of the service."""
-        has_package = any("apache2" in name for name in self.packages)
-        has_file = any(path.startswith(("/etc/apache2/", "/var/www/html")) for path in self.files)
-        return has_package or has_file or "apache2.service" in self.units
 
 
 def validate_service_keys(
@@ -210,6 +207,17 @@ def parse_check(config: ConfigText, value: object) -> str:
     return check
 
 
+def parse_silence_seconds(config: ConfigText, value: object) -> int:
+    """Return how long the check of a running service may go without a success."""
+    if not isinstance(value, int) or not DEFAULT_SILENCE_SECONDS <= value <= MAX_SILENCE_SECONDS:
+        raise config.make_error(
+            f"silence_seconds = {value!r} is invalid. Use a whole number from"
+            f" {DEFAULT_SILENCE_SECONDS} to {MAX_SILENCE_SECONDS}.",
+            "silence_seconds",
+        )
+    return value
+
+
 def parse_files(config: ConfigText, value: object) -> dict[str, str]:
     """Return the local file or directory for each path on the node."""
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value.values()):
@@ -242,5 +250,8 @@ def parse_service(config: ConfigText, table: object, setting_names: Collection[s
         units=parse_units(config, parse_string_list(config, table, "units")),
         directories=parse_directories(config, parse_string_list(config, table, "directories")),
         check=parse_check(config, table.get("check", "")),
+        silence_seconds=parse_silence_seconds(
+            config, table.get("silence_seconds", DEFAULT_SILENCE_SECONDS)
+        ),
         files=parse_files(config, table.get("files", {})),
     )

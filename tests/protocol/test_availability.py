@@ -150,12 +150,12 @@ def test_failovers_cease_if_a_unit_hangs_at_startup_on_all_nodes():
     assert simulation.losses == []
 
 
-@pytest.mark.parametrize("start_seconds", [62, 200])
+@pytest.mark.parametrize("start_seconds", [62, 200, 500])
 def test_start_timeout_grows_until_slow_service_starts(start_seconds):
     slow = replace(SERVICE, service_starts_seconds=(start_seconds, start_seconds))
     simulation = Simulation(slow, 1, AGENT)
     simulation.compute_allowed_outage_seconds = lambda: float("inf")
-    assert measure_recovery(simulation, 1000) < 5 * start_seconds
+    assert measure_recovery(simulation, 5 * start_seconds) < 5 * start_seconds
 
 
 def test_health_probe_failing_on_all_nodes_causes_few_failovers():

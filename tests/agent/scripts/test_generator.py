@@ -9,6 +9,7 @@ from unittest.mock import ANY
 
 import pytest
 
+from agent.installer.description import CHECK_UNIT
 from tests.agent.support import loader
 from tests.docs.support.examples import find_unit_errors
 from tests.support.packaging import run_command
@@ -21,7 +22,6 @@ ConditionPathExists=!/run/bootstrap/held/%n
 """
 WANTED = "Wants=wanted@%n.target\n"
 SHARED_SLICE = "[Service]\nSlice=active.slice\nSuccessExitStatus=143\n"
-START_LIMIT = "[Unit]\nStartLimitIntervalSec=300\nStartLimitBurst=5\n"
 NO_START_TIMEOUT = "[Service]\nTimeoutStartSec=infinity\n"
 SKIP_MISSED_RUNS = """[Unit]
 Wants=skip-missed-runs@%n.service
@@ -41,7 +41,7 @@ def build_expected_drop_ins(enabled, *others):
         limit[f"{enabled}.d/zz-timer-of-cluster.conf"] = SKIP_MISSED_RUNS
         limit["skip-missed-runs@.service"] = ANY  # tests/lab/test_jobs.py runs this unit.
     if enabled.endswith(".service"):
-        limit[f"{enabled}.d/limit-of-cluster.conf"] = START_LIMIT
+        limit[f"{enabled}.d/limit-of-cluster.conf"] = ANY  # This has tests of its own.
         limit[f"{enabled}.d/0-start-of-cluster.conf"] = NO_START_TIMEOUT
     if enabled.endswith((".mount", ".swap", ".socket", ".path")):
         limit[f"{enabled}.d/order-of-cluster.conf"] = LATE_ORDER
@@ -141,7 +141,7 @@ def test_managed_units_require_shared_disk(node):
     drop_ins = {
         name: text
         for name, text in node.run_generator().items()
-        if text not in (START_LIMIT, NO_START_TIMEOUT, LATE_ORDER)
+        if name.endswith("/role-of-cluster.conf")
     }
     assert {name.partition(".d/")[0]: needs in text for name, text in drop_ins.items()} == {
         **dict.fromkeys(("billing.service", "mail.socket", "mail.service", "mail@.service"), True),
@@ -158,12 +158,31 @@ def test_managed_units_require_shared_disk(node):
         ("shop.service", "shop.service", "TimeoutStopSec=20", True),
         ("shop.service", "shop.service", "TimeoutStartSec=20", False),
         ("shop@two.service", "shop@.service", "TimeoutSec=5min", False),
+        (CHECK_UNIT, CHECK_UNIT, "TimeoutStartSec=60", True),
     ],
 )
 def test_start_timeout_is_disabled_unless_unit_sets_one(node, unit, file, setting, has_no_timeout):
     node.enable(unit)
     (node.units / file).write_text(f"{WRITER}{setting}\n")
     assert (NO_START_TIMEOUT in node.run_generator().values()) == has_no_timeout
+
+
+@pytest.mark.parametrize(
+    ("file", "setting", "expected"),
+    [
+        ("shop.service", "", ["IntervalSec=300", "Burst=5"]),
+        ("shop.service", "StartLimitBurst=20", ["IntervalSec=300"]),
+        ("shop.service.d/cluster.conf", "StartLimitIntervalSec=0", ["Burst=5"]),
+        ("shop.service.d/a.conf", "StartLimitInterval=9\nStartLimitBurst=2", []),
+    ],
+)
+def test_start_limit_leaves_out_what_the_operator_has_set(node, file, setting, expected):
+    node.enable("shop.service")
+    (node.units / "shop.service").write_text(WRITER)
+    (node.units / "shop.service.d").mkdir()
+    (node.units / file).write_text(f"[Unit]\n{setting}\n{WRITER}")
+    text = node.run_generator()["shop.service.d/limit-of-cluster.conf"]
+    assert re.findall("^StartLimit(.*)", text, re.MULTILINE) == expected
 
 
 def test_exec_stop_of_killed_unit_runs_before_unit_starts_again(node, tmp_path):
@@ -260,7 +279,7 @@ def test_early_boot_unit_causes_no_ordering_cycle_with_shared_disk(node, unit, s
 def test_timer_job_has_no_start_limit(node):
     node.enable("backup.service")
     node.enable("backup.timer")
-    assert START_LIMIT not in node.run_generator().values()
+    assert "backup.service.d/limit-of-cluster.conf" not in node.run_generator()
 
 
 def test_units_listed_by_agent_are_restricted_to_active_node(node):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.installer.check import is_loopback_address
 from deploy.release.application import build_program
 from deploy.release.bundle import CHECK_ENTRY_MODULE
 
@@ -23,11 +24,11 @@ def run_check(tmp_path):
     interval = "CHECK_INTERVAL_SECONDS = 5.0"
     assert interval in source
 
-    def run(mode, check, seconds=IMPATIENT_SECONDS):
+    def run(mode, check, seconds=IMPATIENT_SECONDS, silent_intervals=3):
         (tmp_path / "check").write_text(check)
         program = tmp_path / "check.py"
         program.write_text(source.replace(interval, f"CHECK_INTERVAL_SECONDS = {seconds}"))
-        command = [sys.executable, "-I", program, mode, "check"]
+        command = [sys.executable, "-I", program, mode, "check", str(silent_intervals * seconds)]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     return run
@@ -64,6 +65,17 @@ def test_only_three_failures_in_a_row_end_the_watch(run_check, tmp_path):
     assert (tmp_path / "runs").read_text().count("\n") == 6
 
 
+def test_longer_silence_allows_more_failures(run_check, tmp_path):
+    # Each failure may use up several intervals on a busy machine, but never the last two.
+    result = run_check("watch", "echo >> runs; false", 0.25, silent_intervals=8)
+    assert result.returncode == 1
+    assert 3 < (tmp_path / "runs").read_text().count("\n") <= 8
+
+
+def test_longer_silence_lets_a_busy_service_answer_late(run_check):
+    assert run_check("wait", "sleep 0.2", 0.01, silent_intervals=3000).stdout == ""
+
+
 def test_wait_ends_at_first_success(run_check, tmp_path):
     check = "echo >> runs; [ $(wc -l < runs) = 2 ]"
     assert run_check("wait", check, PATIENT_SECONDS).returncode == 0
@@ -96,8 +108,29 @@ def test_url_fails_with_error_status_garbage_or_endless_response(run_check):
 
 def test_port_counts_only_while_it_is_listening(run_check):
     with socket.socket() as server:
-        server.bind(("127.0.0.1", 0))
+        server.bind(("0.0.0.0", 0))
         check = f"listen:{server.getsockname()[1]}"
-        assert run_check("watch", check, 0.01).returncode == 1
+        assert run_check("watch", check, 2**-6).returncode == 1
         server.listen()
         assert run_check("wait", check).returncode == 0
+
+
+def test_listener_on_loopback_alone_fails_the_check(run_check):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        result = run_check("watch", f"listen:{server.getsockname()[1]}", 2**-6)
+    assert result.returncode == 1
+    assert "loopback" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("hex_address", "is_loopback"),
+    [
+        ("0100007F", True),
+        ("7F00000A", False),
+        ("00000000000000000000000001000000", True),
+        ("0000000000000000FFFF00000100007F", True),
+        ("0" * 32, False),
+    ],
+)
+def test_loopback_is_recognized_in_both_address_families(hex_address, is_loopback):
+    assert is_loopback_address(hex_address) == is_loopback

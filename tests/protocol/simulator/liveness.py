@@ -99,7 +99,7 @@ class LivenessChecks(Executor):
             for n in nodes
             if n.refused_cycles
         )
-        late = [node.state.backoff.late_starts for node in nodes]
+        late = [node.state.backoff.late_starts * len(self.order) for node in nodes]
         longer = (
             self.agent.compute_start_timeout_seconds(start, number) for number in late if number
         )

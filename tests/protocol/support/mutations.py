@@ -94,7 +94,7 @@ DECISIONS = by_name(
     ),
     Mutation(
         "compute_start_timeout_seconds",
-        "2.0 ** min(late_starts, 4)",
+        "2.0 ** min(late_starts, 10)",
         "1",
         name="the start timeout does not grow after a slow start",
     ),
@@ -118,8 +118,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "select_units_to_retry",
-        "state.role == RolePhase.SERVING and is_running and (not service.stopped_units)",
-        "state.role == RolePhase.SERVING and is_running",
+        "(is_running or is_waiting) and (not service.stopped_units)",
+        "is_running or is_waiting",
         name="failed units are retried during a manual stop",
     ),
     Mutation(
@@ -834,7 +834,7 @@ AVAILABILITY = by_name(
     ),
     Mutation(
         "compute_start_timeout_seconds",
-        "2.0 ** min(late_starts, 4)",
+        "2.0 ** min(late_starts, 10)",
         "1000000000.0",
         name="the start of the service has no timeout",
     ),

@@ -1,0 +1,70 @@
+"""Find out when dpkg was updating packages, to tell a package's stop from an operator's."""
+
+import contextlib
+import math
+import os
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from agent.packages.dpkg_database import HALF_INSTALLED_STATES, is_dpkg_locked
+from agent.packages.inventory import read_service_packages
+from agent.service.records import PackageUpdate
+from agent.util.paths import Paths
+
+DPKG_LOG_PATH = "var/log/dpkg.log"
+MAX_DPKG_LOG_BYTES = 1 << 20  # This is enough for an update of 2,000 packages.
+DPKG_STATUS_PATTERN = re.compile(r"^([\d-]+ [\d:]+) status (\S+) ([^\s:]+)", re.MULTILINE)
+
+
+def read_dpkg_log(paths: Paths) -> str:
+    """Return the end of dpkg's log, or "" if it cannot be read."""
+    with contextlib.suppress(OSError), Path(paths.root, DPKG_LOG_PATH).open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_DPKG_LOG_BYTES))
+        return file.read(MAX_DPKG_LOG_BYTES).decode(errors="replace")
+    return ""
+
+
+def convert_dpkg_time(text: str) -> float:
+    """Convert a local time in dpkg's log to the monotonic clock. A damaged time is long ago."""
+    with contextlib.suppress(ValueError, OverflowError):
+        wall_seconds = time.mktime(time.strptime(text, "%Y-%m-%d %H:%M:%S"))
+        return wall_seconds - time.time() + time.monotonic()
+    return -math.inf
+
+
+def iter_logged_updates(log: str) -> Iterator[tuple[str, str, str | None]]:
+    """Yield each package that was half installed, since when, and until when or None.
+
+    dpkg logs such a state before it runs a package's first script, and ends it after the last.
+    """
+    began_at: dict[str, str] = {}
+    for logged_at, state, name in DPKG_STATUS_PATTERN.findall(log):
+        if state in HALF_INSTALLED_STATES:
+            began_at.setdefault(name, logged_at)
+        elif name in began_at:
+            yield name, began_at.pop(name), logged_at
+    for name, logged_at in began_at.items():
+        yield name, logged_at, None
+
+
+def read_package_updates(paths: Paths) -> tuple[PackageUpdate, ...]:
+    """Return the updates that may have stopped a unit of the service. Raises `OSError`.
+
+    These are the updates of the service's packages. Another package, such as a plugin, counts only
+    while dpkg is at work on it, so that the agent never undoes a stop that merely coincided.
+    """
+    packages = read_service_packages(paths)
+    unfinished = {name for name, package in packages.items() if package.is_half_installed}
+    is_dpkg_running = is_dpkg_locked(paths)
+    updates = []
+    for name, began_at, ended_at in iter_logged_updates(read_dpkg_log(paths)):
+        if ended_at and name in packages:
+            updates.append(PackageUpdate(convert_dpkg_time(began_at), convert_dpkg_time(ended_at)))
+        elif not ended_at and (name in unfinished or is_dpkg_running):
+            updates.append(PackageUpdate(convert_dpkg_time(began_at)))
+            unfinished.discard(name)
+    if unfinished:  # The log has been rotated or turned off.
+        updates.append(PackageUpdate(-math.inf))
+    return tuple(updates)

@@ -1,0 +1,192 @@
+"""Tests for servers that are down without a crash: after an update, an exit or a slow start."""
+
+import fcntl
+import time
+from pathlib import Path
+
+import pytest
+
+from agent.installer.description import CHECK_UNIT
+from agent.installer.units import get_drop_in_path
+from tests.agent.support import loader
+from tests.agent.support.node_warnings import list_codes
+
+UNIT = "writer.service"
+OTHER = "mail.service"
+STOPPED_AT = 50  # This is on systemd's monotonic clock.
+
+
+@pytest.fixture
+def world(world):
+    """Return node1 of three, with one joined unit."""
+    world.join_unit(UNIT)
+    return world
+
+
+def query_status(world, states):
+    """Return the status of an active node whose units have these states."""
+    world.paths.start_allowed_flag.write_text(f"10 {' '.join(states)}\n")
+    world.systemd.units = {loader.ACTIVE_TARGET: "active"} | states
+    return loader.refresh_service_status(world.paths, tuple(states))
+
+
+def format_timestamp(seconds):
+    return str(int(seconds * 10**6))
+
+
+def stop_unit(world):
+    world.systemd.units[UNIT] = "inactive"
+    world.systemd.stop_requested_at[UNIT] = STOPPED_AT
+
+
+def record_update(world, began_at, ended_at=None, name="writer"):
+    """Write what dpkg records about an update. Only the package `writer` has the unit."""
+    dpkg_dir = Path(world.paths.root, "var/lib/dpkg")
+    (dpkg_dir / "info").mkdir(parents=True, exist_ok=True)
+    (dpkg_dir / "info/writer.list").write_text(f"/lib/systemd/system/{UNIT}\n")
+    states = {"writer": "installed", name: "installed" if ended_at else "unpacked"}
+    (dpkg_dir / "status").write_text(
+        "".join(f"Package: {key}\nStatus: install ok {state}\n\n" for key, state in states.items())
+    )
+    log = ""
+    for seconds, state in [(began_at, "half-configured"), (ended_at, "installed")]:
+        if seconds:
+            local_time = time.localtime(loader.time.time() - loader.time.monotonic() + seconds)
+            log += f"{time.strftime('%F %T', local_time)} status {state} {name}:amd64 1.0\n"
+    log_path = Path(world.paths.root, "var/log/dpkg.log")
+    log_path.parent.mkdir(exist_ok=True)
+    log_path.write_text(log)
+
+
+# ---- Package updates
+
+
+def test_stop_by_package_keeps_role_is_not_saved_and_ends_with_the_update(world):
+    world.run()
+    term = world.read_status()["term"]
+    stop_unit(world)
+    record_update(world, STOPPED_AT - 5)
+    world.run()
+    assert world.is_active
+    assert world.systemd.units[UNIT] == "inactive"
+    assert loader.read_service_record(world.paths).manually_stopped_units == ()
+    record_update(world, STOPPED_AT - 5, STOPPED_AT + 5)
+    world.systemd.state_after_start = "activating"
+    world.run()
+    assert world.systemd.units[UNIT] == "activating"
+    assert world.is_active
+    assert world.read_status()["term"] == term
+
+
+@pytest.mark.parametrize(
+    ("name", "began_at", "ended_at", "is_manual"),
+    [
+        pytest.param("writer", 45, None, False, id="during an update"),
+        pytest.param("writer", 45, 55, False, id="during an update that has ended"),
+        pytest.param("writer", None, None, False, id="without a log"),
+        pytest.param("writer", 53, None, True, id="before an update"),
+        pytest.param("writer", 40, 50, True, id="right after an update"),
+        pytest.param("kernel", 45, 55, True, id="during an unrelated update"),
+        pytest.param("kernel", 45, None, True, id="beside an unrelated broken package"),
+    ],
+)
+def test_time_of_a_stop_tells_who_asked_for_it(world, name, began_at, ended_at, is_manual):
+    stop_unit(world)
+    record_update(world, began_at, ended_at, name)
+    status = query_status(world, {UNIT: "inactive"})
+    assert status.stopped_units == (UNIT,)
+    assert status.manually_stopped_units == ((UNIT,) if is_manual else ())
+    assert status.updating_units == (() if is_manual else (UNIT,))
+
+
+def test_stop_is_not_saved_while_dpkg_is_at_work_on_another_package(world):
+    stop_unit(world)
+    record_update(world, STOPPED_AT - 5, name="plugin")
+    with Path(world.paths.root, "var/lib/dpkg/lock-frontend").open("w") as lock:
+        # This kind of lock is also visible to the process that holds it.
+        fcntl.fcntl(lock, fcntl.F_OFD_SETLK, bytes([fcntl.F_WRLCK]).ljust(32, b"\0"))
+        status = query_status(world, {UNIT: "inactive"})
+    assert status.stopped_units == (UNIT,)
+    assert status.manually_stopped_units == ()
+
+
+def test_end_of_update_starts_nothing_beside_a_manual_stop(world):
+    world.join_unit(OTHER)
+    world.run()
+    world.systemd.units[OTHER] = "inactive"
+    world.systemd.stop_requested_at[OTHER] = 5
+    stop_unit(world)
+    record_update(world, STOPPED_AT - 5, STOPPED_AT + 5)
+    world.run()
+    assert world.systemd.units[UNIT] == "inactive", "it might require the other unit"
+    assert loader.read_service_record(world.paths).manually_stopped_units == (OTHER,)
+
+
+def test_switchover_to_active_node_keeps_the_record_of_a_manual_stop(world):
+    """After a reboot, the record is all that tells of the stop."""
+    world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
+    for peer in world.peers:
+        world.set_peer_voting(peer, unfit=True)
+    world.run()
+    assert world.is_active
+    until = int(loader.time.time()) + 3600
+    world.adopt_release(world.make_release(prefer={"node": "node1", "until": until}))
+    world.run()
+    assert world.paths.manually_stopped_units.read_text() == f"{until} {UNIT}"
+
+
+# ---- Exit code 0
+
+EXITED = {loader.INACTIVE_ENTER: format_timestamp(STOPPED_AT)}
+LISTED = {"DropInPaths": get_drop_in_path(UNIT)}
+
+
+@pytest.mark.parametrize(
+    ("properties", "state", "stopped"),
+    [
+        pytest.param(LISTED, "failed", (), id="service table"),
+        pytest.param({}, "running", (UNIT,), id="setup script"),
+        pytest.param(LISTED | {"TriggeredBy": "writer.socket"}, "running", (), id="socket"),
+    ],
+)
+def test_exit_code_0_is_a_failure_of_a_listed_server(world, properties, state, stopped):
+    world.systemd.properties = {UNIT: EXITED | properties}
+    status = query_status(world, {UNIT: "inactive"})
+    assert status.state == state
+    assert status.stopped_units == stopped
+
+
+def test_exit_during_an_update_is_no_failure(world):
+    world.systemd.properties = {UNIT: EXITED | LISTED}
+    record_update(world, STOPPED_AT - 5)
+    status = query_status(world, {UNIT: "inactive"})
+    assert status.state == "running"
+    assert status.updating_units == (UNIT,)
+
+
+# ---- Starts
+
+
+@pytest.mark.parametrize(
+    ("server", "state"), [("active", "changing"), ("failed", "failed"), ("inactive", "running")]
+)
+def test_service_is_starting_for_as_long_as_its_check_can_succeed(world, server, state):
+    """If the check merely counted as stalled, the node would get clients after `start_seconds`."""
+    world.join_unit(CHECK_UNIT)
+    world.systemd.properties = {CHECK_UNIT: {loader.STATE_CHANGE: "1"}}
+    world.systemd.stop_requested_at = {UNIT: 5} if server == "inactive" else {}
+    status = query_status(world, {UNIT: server, CHECK_UNIT: "activating"})
+    assert status.with_start_timeout(0).state == state
+
+
+def test_unit_that_a_new_version_has_removed_does_not_count_as_failed(world):
+    world.systemd.load_states = {"old.service": "not-found"}
+    assert query_status(world, {UNIT: "active", "old.service": "inactive"}).failed_units == ()
+
+
+@pytest.mark.parametrize(("ready_at", "codes"), [(9, ["unit_failed_early"]), (3, [])])
+def test_failure_before_another_server_is_ready_points_to_the_order(world, ready_at, codes):
+    world.join_unit(OTHER)
+    start = {loader.INACTIVE_EXIT: "1", loader.ACTIVE_ENTER: format_timestamp(ready_at)}
+    world.systemd.properties = {UNIT: {loader.INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
+    assert list_codes(query_status(world, {UNIT: "failed", OTHER: "active"})) == codes
