@@ -1,24 +1,11 @@
 """Judge a new application version by how its service behaves while it serves clients."""
 
 from agent.application.state import ApplicationStage, ApplicationState
-from agent.protocol.rollout import RolloutState
+from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS, RolloutState
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.rules.effects import CycleResult
 from agent.service.status import ServiceState, ServiceStatus, format_units
 from agent.util.reason import Reason
-
-APPLICATION_TRIAL_SECONDS = 100.0
-"""How long a new version must serve to be proven. A crash loop shows within this time."""
-
-APPLICATION_FAULT_CODES = (
-    "service_not_started",
-    "service_failed",
-    "service_stopped",
-    "service_late",
-    "health_check_failed",
-    "health_checks_silent",
-)
-"""The reasons for giving up the active role that are blamed on the application."""
 
 
 def should_monitor_application(state: ApplicationState, node_name: str) -> bool:

@@ -143,6 +143,9 @@ class Release(NamedTuple):
     patch_list_only: Annotated[bool, "patch_lists"] = False
     # A node that is off, which the others don't wait for in that round.
     patch_skipped_node: Annotated[str, "patch_without"] = ""
+    # This equals `patch_requested_at` if that round was requested during an outage. It is no flag,
+    # because older checkouts would carry a flag over to their own requests.
+    patch_during_outage_at: Annotated[int, "patch_outage", OMIT_IF_DEFAULT] = 0
     # The webhook's URL, encrypted with the cluster key and encoded as base64.
     encrypted_webhook_url: Annotated[str, "notify"] = ""
     # With None, each node keeps the application that it has.

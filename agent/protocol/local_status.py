@@ -40,6 +40,8 @@ class SoftwareStatus(NamedTuple):
     patch_level: int = 0  # The wall-clock time at which the installed OS patches were due.
     is_patching: bool = False  # Patching has begun, and the node has yet to prove healthy.
     patch_failed: bool = False  # The last patching failed or never finished.
+    awaits_trial: bool = False  # The pending OS patches need a peer that has served for a while.
+    has_last_good_packages: bool = False  # OS patches that this node lacks have failed on a peer.
 
 
 class ApplicationStatus(NamedTuple):

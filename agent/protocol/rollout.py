@@ -12,6 +12,19 @@ UNPROVEN_VERSION = ""
 NO_VERSION_INSTALLED = ""
 """A node's `installed_version` until it has installed the version that the release asks for."""
 
+APPLICATION_TRIAL_SECONDS = 100.0
+"""How long a new version or an OS update must serve. A crash loop shows within this time."""
+
+APPLICATION_FAULT_CODES = (
+    "service_not_started",
+    "service_failed",
+    "service_stopped",
+    "service_late",
+    "health_check_failed",
+    "health_checks_silent",
+)
+"""The reasons for giving up the active role that are blamed on the application."""
+
 
 class RolloutState(StringEnum):
     """The state of an application rollout. The values are in markers and `application.json`."""

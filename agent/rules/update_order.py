@@ -80,6 +80,9 @@ def find_nodes_updating_first(
         # OS patches wait for any peer that is in mid-update, but not for an idle, drained one.
         if is_os_patch and (is_updating or is_drained):
             return is_updating
+        # A failure on any node stops the round, even for a node that is undrained later.
+        if is_os_patch and marker.patch_failed and marker.patch_level < int(pending.target):
+            return True
         # `target` is the new agent's build ID, or the time at which the OS patches became due.
         if pending.kind == UpdateKind.AGENT:
             has_update = marker.build == pending.target
@@ -139,10 +142,15 @@ def is_peer_manually_stopped(marker: Marker) -> bool:
 
 
 def is_preferred_node(context: ClusterContext, markers: Markers) -> bool:
-    """Return whether a switchover or an application rollout wants this node to be active."""
+    """Return whether a switchover, a rollout or a failed OS update wants this node to be active."""
     if context.preferred_node:
         return context.preferred_node == context.node_name
-    # A rollout must not start the service here while an operator has stopped it on a peer.
-    return context.application.is_canary and not any(
-        map(is_peer_manually_stopped, markers.values())
-    )
+    # The service must not start here while an operator has stopped it on a peer.
+    if any(map(is_peer_manually_stopped, markers.values())):
+        return False
+    if context.application.is_canary:
+        return True
+    # A new version of the application may be what the updated nodes need, so it gets its trial.
+    rollout_state = context.application.rollout_step.state
+    has_canary = rollout_state in (RolloutState.MOVING, RolloutState.ON_TRIAL)
+    return context.software.has_last_good_packages and not has_canary

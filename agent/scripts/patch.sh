@@ -33,12 +33,14 @@ fail_step() {
 }
 
 # Usage: run_apt TIMEOUT_SECONDS ARGUMENT...
-# Upgrade-Allow-New is needed because each new kernel is a new package.
+# Upgrade-Allow-New is needed because each new kernel is a new package. In the mount namespace of patch.service,
+# `ischroot` would say yes, and apt would then install the phased updates that Ubuntu still holds back or has halted.
 run_apt() {
     timeout_seconds=$1
     shift
     timeout --kill-after=30 "$timeout_seconds" apt-get \
         -o DPkg::Lock::Timeout=600 \
+        -o Dir::Bin::ischroot=/bin/false \
         -o APT::Update::Error-Mode=any \
         -o APT::Get::Upgrade-Allow-New=true \
         -o APT::Get::Fix-Broken=true \
@@ -100,7 +102,7 @@ publish_update_list() {
     page=/var/www/html/updates
     {
         echo "$request"
-        echo "$upgrade_plan" | sed -n 's/^Inst //p'
+        cat planned_updates
     } | openssl enc -e -aes-256-cbc -pbkdf2 -iter 100000 -salt -pass file:cluster.key -out "$page.tmp" || return
     mv "$page.tmp" "$page"
 }
@@ -110,6 +112,8 @@ case $step in
         refresh_package_lists 5
         upgrade_plan=$(run_apt 60 upgrade --simulate) || fail_step "apt-get upgrade --simulate" $?
         record_kept_back
+        # The agent names the service's packages among these if the service fails on an updated node.
+        echo "$upgrade_plan" | sed -n 's/^Inst //p' > planned_updates
         if [ "$step" = tells ]; then
             publish_update_list || fail_step openssl $?
             save_result "done" "$previous_detail" # A dry run leaves the previous result as it was.

@@ -9,8 +9,10 @@ from agent.config.release import PATCH_WINDOW_SECONDS, Release
 from agent.config.timing import MIN_READY_CYCLES
 from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import OS_PATCH_REASON, PendingUpdate, UpdateKind
+from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
 from agent.protocol.state_store import read_boot_id
 from agent.rules.effects import CycleResult
+from agent.rules.explain import format_node_outages
 from agent.rules.update_order import describe_update_blocker, find_update_due_reason
 from agent.update.compat_0_9 import has_same_fault_message
 from agent.util.files import read_optional_text, write_atomic
@@ -42,7 +44,8 @@ PATCH_STEP_DESCRIPTIONS: Mapping[str, str] = {
 }
 """The status message for each step in which the node is busy."""
 
-PATCH_JOURNAL_HINT = "run `sudo journalctl -u patch` on the node for details"
+PATCH_JOURNAL_HINT = "run `journalctl -u patch` on the node for details"
+TRIAL_FAILED_DETAIL = "the service did not work on an updated node"
 
 
 class PatchProgress(NamedTuple):
@@ -90,6 +93,8 @@ class PatchProgress(NamedTuple):
 
         A drained node is not expected to update, so missing the deadline is no failure for it.
         """
+        if self.step == PatchStep.FAILED and self.detail == TRIAL_FAILED_DETAIL:
+            return f"OS updates were not installed, because {self.detail}"
         if self.step == PatchStep.FAILED:
             return f"OS updates failed ({self.detail}); {PATCH_JOURNAL_HINT}"
         # A finished round has a detail only if some updates could not be fetched.
@@ -135,6 +140,13 @@ def read_patch_progress(paths: Paths) -> PatchProgress:
     return progress._replace(is_on_trial=has_rebooted and progress.is_within_deadline)
 
 
+def read_planned_updates(paths: Paths) -> dict[str, str]:
+    """Return the new version of each package that the last listing of updates has found."""
+    text = read_optional_text(paths.config_dir / "planned_updates") or ""
+    # apt writes "NAME[:ARCHITECTURE] [[OLD_VERSION]] (NEW_VERSION SOURCE...)".
+    return dict(re.findall(r"^([^ :\n]+)[^(\n]*\((\S+)", text, re.MULTILINE))
+
+
 def apply_patch_progress(
     context: ClusterContext, progress: PatchProgress, release: Release
 ) -> ClusterContext:
@@ -158,8 +170,11 @@ def apply_patch_progress(
         was_requested = progress.due_at == release.patch_requested_at
         skipped_node = release.patch_skipped_node if was_requested else None
         pending = PendingUpdate(kind, progress.due_at, OS_PATCH_REASON, skipped_node or None)
+    has_service = bool(context.service.units or release.application)
     software = context.software._replace(
         pending_update=pending,
+        # `PatchTrialFeature` lifts this.
+        awaits_trial=has_service and bool(pending) and not progress.is_in_progress,
         patch_level=last_install.due_at if last_install.step == PatchStep.DONE else 0,
         # After its reboot, the node is on trial until it has shown that it could serve again.
         is_patching=progress.is_in_progress or progress.is_on_trial,
@@ -207,8 +222,9 @@ def is_healthy_after_patching(
 
 
 def is_turn_to_patch(result: CycleResult) -> bool:
-    """Return whether this node is passive, has a pending update, and is next in line."""
-    if not result.context.software.pending_update or result.state.has_role:
+    """Return whether this node is passive, may install its pending update, and is next in line."""
+    software = result.context.software
+    if not software.pending_update or software.awaits_trial or result.state.has_role:
         return False
     return bool(find_update_due_reason(result.context, result.view.markers, is_active=False))
 
@@ -286,13 +302,42 @@ def format_patch_retry_hint(missing_peers: list[str]) -> str:
     )
 
 
+def describe_patch_hold(context: ClusterContext) -> str | None:
+    """Return why this node takes no part in the round of OS updates, or None if it does."""
+    if context.node_name in context.drained:
+        return (
+            "OS updates are on hold while the node is drained;"
+            f" run `active-passive undrain {context.node_name}` to continue"
+        )
+    if context.software.has_last_good_packages and not context.software.pending_update:
+        return "OS updates are on hold, because they have already failed on another node"
+    return None
+
+
+def describe_trial_wait(result: CycleResult) -> str:
+    """Return why the OS updates wait on a node that is next in line."""
+    context = result.context
+    markers = result.view.markers
+    if not context.software.awaits_trial:
+        return "OS updates are waiting to start, because nodes are updated one at a time"
+    message = (
+        "OS updates are waiting until another node has served for"
+        f" {APPLICATION_TRIAL_SECONDS:.0f} s"
+    )
+    if any(name not in context.drained for name in markers):
+        outages = {name: peer.node_outage for name, peer in markers.items() if not peer.is_active}
+        details = format_node_outages(outages)
+        return f"{message}; {details}" if details else message
+    return f"{message}; undrain another node with `active-passive undrain NODE`"
+
+
 def describe_patch_wait(result: CycleResult) -> str:
     """Return which node this node's OS updates are waiting for, and what to do if it is down."""
     context = result.context
     markers = result.view.markers
     blocker = describe_update_blocker(context, markers, is_active=result.state.has_role)
     if not blocker:
-        return "OS updates are waiting to start, because nodes are updated one at a time"
+        return describe_trial_wait(result)
     if blocker == context.node_name:
         return "OS updates are waiting for the application update on the node to finish"
     if blocker in markers:
@@ -325,14 +370,8 @@ def describe_patch_status(paths: Paths, result: CycleResult) -> Reason | None:
     if progress.last_install.step == PatchStep.CANCELLED:
         message = "OS updates were cancelled; run `active-passive patch` to install them"
         return Reason("updates_called_off", message)
-    if progress.step == PatchStep.WAITING and drained:
-        message = (
-            "OS updates are on hold while the node is drained;"
-            f" run `active-passive undrain {context.node_name}` to continue"
-        )
-        return Reason("updates_wait", message)
     if progress.step == PatchStep.WAITING:
-        return Reason("updates_wait", describe_patch_wait(result))
+        return Reason("updates_wait", describe_patch_hold(context) or describe_patch_wait(result))
     if progress.step in PATCH_STEP_DESCRIPTIONS:
         return Reason("updating", PATCH_STEP_DESCRIPTIONS[progress.step], step=str(progress.step))
     return None

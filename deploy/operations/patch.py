@@ -20,6 +20,7 @@ from deploy.status.cluster_view import (
 )
 from deploy.status.compat_0_5 import describe_nodes_without_patching
 from deploy.status.fetch import fetch_url, load_cluster_endpoints, sanitize_text
+from deploy.status.hints import collect_reason_codes
 from deploy.status.node_view import NodeView
 
 MAX_UPDATE_LIST_BYTES = 1 << 20
@@ -31,13 +32,17 @@ def start_patching(session: ClusterSession, *, skipped_node: str) -> None:
     If `skipped_node` is not empty, the other nodes do not wait for that node.
     """
     now = int(session.now())
+    has_outage = is_service_down(fetch_cluster_view(load_cluster_endpoints(session.state_dir)))
 
     def request_updates(release: Release) -> Release:
         validate_no_maintenance(release)
         if skipped_node:
             require_node(release, skipped_node)
         return release._replace(
-            patch_requested_at=now, patch_list_only=False, patch_skipped_node=skipped_node
+            patch_requested_at=now,
+            patch_list_only=False,
+            patch_skipped_node=skipped_node,
+            patch_during_outage_at=now if has_outage else 0,
         )
 
     is_lab = session.state_dir == LAB_STATE_DIR
@@ -46,6 +51,20 @@ def start_patching(session: ClusterSession, *, skipped_node: str) -> None:
         list_notices=lambda view, release: describe_patch_start(view, release, is_lab=is_lab),
     )
     execute_request(session, request)
+
+
+def is_service_down(view: ClusterView) -> bool:
+    """Return whether the nodes report an outage that is not an operator's own stop of the service.
+
+    A node that has lost contact with the others reports an outage while they serve, so all
+    reachable nodes must agree.
+    """
+    nodes = [node for node in view.nodes if node.is_reachable]
+    if not nodes or not all(node.outage for node in nodes):
+        return False
+    return not any(
+        "service_ended" in collect_reason_codes(node.get_reason_fields("outage")) for node in nodes
+    )
 
 
 def preview_patching(session: ClusterSession) -> None:
@@ -169,6 +188,11 @@ def describe_patch_start(view: ClusterView, release: Release, *, is_lab: bool) -
         "The nodes will install operating system updates one at a time. Run `status` to follow"
         " their progress."
     )
+    if release.patch_during_outage_at == release.patch_requested_at:
+        yield (
+            "The service is down, so the last node will install the updates without waiting until"
+            " they have worked on another node. To prevent that, run `patch off`."
+        )
     if is_lab:
         yield (
             "A lab node stays powered off when it reboots after its updates, and the other nodes"

@@ -255,6 +255,7 @@ class WeeklyPatching:
             node.patch_level = node.context.software.patch_level
             node.is_proven = not now.is_in_progress
             node.is_patching = node.context.software.is_patching
+            node.patch_failed = node.context.software.patch_failed
         for self.current in nodes:
             node = self.current
             seen = {each.name: each for each in nodes if each is not node}

@@ -45,11 +45,15 @@ done > Packages
 def offer_updates(cluster, packages, postinst=""):
     """Give each node a local package source with newer versions of the given packages."""
     cluster.shell("node1", "sh", "-c", REPACK_SCRIPT, "sh", packages, postinst)
-    made = cluster.get_root("node1") / SOURCE
+    use_package_source(cluster, cluster.get_root("node1") / SOURCE)
+
+
+def use_package_source(cluster, directory):
+    """Make a copy of a package repository the only source of each node."""
     for name in cluster.nodes:
         root = cluster.get_root(name)
-        if name != "node1":
-            shutil.copytree(made, root / SOURCE, dirs_exist_ok=True)
+        if root / SOURCE != directory:
+            shutil.copytree(directory, root / SOURCE, dirs_exist_ok=True)
         for old in [*root.glob("etc/apt/sources.list*/*"), root / "etc/apt/sources.list"]:
             if old.is_file():
                 old.unlink()

@@ -44,7 +44,10 @@ def load_released_agent(commit):
         checkout = Path(directory)
         join = checkout / "deploy/release/join.py"
         bundler = checkout / "deploy/release/one_file.py"
-        if bundler.exists():
+        if (checkout / "deploy/release/bundle.py").exists():
+            bundle = runpy.run_path(str(checkout / "deploy/release/bundle.py"))
+            code = bundle["bundle_modules"](checkout)
+        elif bundler.exists():
             code = runpy.run_path(str(bundler))["one_file"](checkout)
         elif join.exists():
             code = runpy.run_path(str(join))["joined"](checkout)

@@ -3,6 +3,8 @@
 The agent decides, and works on real files. apt and patch.sh are simulated.
 """
 
+from types import SimpleNamespace
+
 from tests.protocol.simulator.simulation import Simulation
 from tests.protocol.support.clusters import (
     AGENT,
@@ -24,6 +26,7 @@ class PatchingCluster(Simulation):
                 directory.mkdir(parents=True)
         self.current = None
         self.working = {}
+        self.trial_features = {}  # (run, feature), by node.
         self.log = []
         # An example setting from each node's loader.conf.
         self.start_seconds = dict.fromkeys(names)
@@ -44,7 +47,30 @@ class PatchingCluster(Simulation):
     def boot(self, name, booted=None):
         super().boot(name, booted)
         self.working[name] = False
+        self.paths[name].runtime_dir.mkdir(parents=True, exist_ok=True)
+        (self.paths[name].runtime_dir / "active_peer.json").unlink(missing_ok=True)
         self.paths[name].boot_id.write_text(f"boot{self.nodes[name].lifetime_id}\n")
+
+    def get_trial_feature(self, node):
+        """Return the node's `PatchTrialFeature` of this run. Older agents get an idle feature."""
+        self.current = node
+        run, feature = self.trial_features.get(node.name, (None, None))
+        facts = SimpleNamespace(
+            paths=self.paths[node.name],
+            settings=None,
+            release=node.current_release,
+            context=self.contexts[node.name],
+        )
+        if not feature or run is not node.run:
+            is_current = self.agents[node.name] is AGENT
+            feature = (AGENT.PatchTrialFeature if is_current else AGENT.Feature)(facts, None, 0)
+            self.trial_features[node.name] = node.run, feature
+        feature.node = facts
+        return feature
+
+    def _do_report(self, process, cycle_result):
+        self.get_trial_feature(process.node).after_cycle(cycle_result)
+        yield from super()._do_report(process, cycle_result)
 
     def _build_context(self, node):
         context = super()._build_context(node)
@@ -74,7 +100,7 @@ class PatchingCluster(Simulation):
             avoid_reason=None,
             unreachable_reason=None,
         )
-        return requested
+        return self.get_trial_feature(node).before_cycle(requested)
 
     def _finish_run(self, process):
         node = process.node
@@ -125,6 +151,10 @@ class PatchingCluster(Simulation):
         again = self.now + self.random.uniform(15, 60)
         self.at(again, lambda: None if node.up else self.boot(node.name))
 
+    def list_updates(self, _):
+        """Return the step with which patch.sh ends a node's check for updates."""
+        return "waits"
+
     def run_patch_script(self, node):
         """Simulate patch.sh, which records its progress and restarts Apache when it installs."""
         now = self.read_progress(node.name)
@@ -136,7 +166,8 @@ class PatchingCluster(Simulation):
 
         def ended():
             self.working[node.name] = False
-            file.write_text(f"{now.due_at} {ends.get(now.step, 'waits')}\n")
+            result = ends.get(now.step) or self.list_updates(node.name)
+            file.write_text(f"{now.due_at} {result}\n")
             self.record_step(node.name, now)
 
         if installs:

@@ -1,0 +1,54 @@
+"""Define what a node remembers about the trial of operating system updates on its peers."""
+
+from typing import Annotated, NamedTuple
+
+from agent.util.string_enum import StringEnum
+
+
+class PeerCondition(StringEnum):
+    """How an active peer serves, according to its heartbeat."""
+
+    CHANGING = "changing"  # Its service is starting or stopping.
+    HEALTHY = "healthy"
+    STOPPED = "stopped"  # An operator has stopped its service.
+    IMPAIRED = "impaired"  # It has an outage or a failing check, or it wants to hand over.
+
+
+class ActivePeer(NamedTuple):
+    """The active peer, and since when it has been in its condition."""
+
+    name: Annotated[str, "node"]
+    term: Annotated[int | None, "term"]
+    condition: Annotated[PeerCondition, "condition"]
+    since: Annotated[float, "since_seconds"]  # This is on the observer's raw monotonic clock.
+    patch_level: Annotated[int, "patched"]
+    restart_count: Annotated[int | None, "restarts"]
+    has_lasted: Annotated[bool, "lasted"] = False  # The condition has held for the trial period.
+
+    @property
+    def has_passed_trial(self) -> bool:
+        """Whether the peer has shown that the service works with the packages that it has."""
+        return self.has_lasted and self.condition == PeerCondition.HEALTHY
+
+
+class PatchTrialFailure(NamedTuple):
+    """A failure of the service on an updated peer, seen by the last node with the old packages."""
+
+    due_at: Annotated[int, "round"]  # The round of updates that the failure has stopped.
+    cause: Annotated[str, "cause"]
+    updated_nodes: Annotated[tuple[str, ...], "nodes"]
+    changed_packages: Annotated[tuple[str, ...], "packages"] = ()  # Only those of the service.
+    # The updates that are the likely cause, each as "NAME VERSION". They are never published.
+    suspects: Annotated[tuple[str, ...], "suspects"] = ()
+
+
+class PatchTrial(NamedTuple):
+    """The content of `patch_trial.json`. Only `failure` outlasts a round of updates."""
+
+    due_at: Annotated[int, "round"] = 0
+    # The updated peers that have been without a fault, so that a later fault is known to be new.
+    fit_peers: Annotated[tuple[str, ...], "fit"] = ()
+    lost_terms: Annotated[int, "lost_terms"] = 0  # How often an updated peer has lost the role.
+    # This node was serving when its turn came, so there is no outage that the updates could cure.
+    has_served: Annotated[bool, "served"] = False
+    failure: Annotated[PatchTrialFailure | None, "failure"] = None

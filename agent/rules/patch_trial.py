@@ -1,0 +1,150 @@
+"""Keep operating system updates away from the last node on which the service is known to work.
+
+A node installs updates only while a peer has been serving for the trial period. For the last node,
+that peer is an updated one. The waiting node judges the trial from its peers' heartbeats, so the
+peers may run an older agent. See section 9 of docs/protocol.md.
+"""
+
+from agent.protocol.context import ClusterContext
+from agent.protocol.local_status import UpdateKind
+from agent.protocol.marker import Marker, Markers
+from agent.protocol.patch_trial import ActivePeer, PatchTrial, PatchTrialFailure, PeerCondition
+from agent.protocol.rank import Tier
+from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS
+from agent.protocol.state import RolePhase
+from agent.rules.effects import CycleResult
+from agent.rules.update_order import is_peer_manually_stopped
+
+MAX_LOST_TERMS = 2
+"""A node may lose the role for an unrelated reason, so the updates get a second attempt."""
+
+
+def classify_active_peer(marker: Marker) -> PeerCondition:
+    """Return how the sender of a heartbeat serves, given that it is active."""
+    if not marker.is_serving:
+        return PeerCondition.CHANGING
+    if is_peer_manually_stopped(marker):
+        return PeerCondition.STOPPED
+    # A failing health check shows only in the rank.
+    if marker.node_outage or marker.rank.tier >= Tier.LAST_RESORT_ACTIVE:
+        return PeerCondition.IMPAIRED
+    return PeerCondition.HEALTHY
+
+
+def has_crashed_since(peer: ActivePeer, marker: Marker) -> bool:
+    """Return whether systemd has restarted a unit on a peer since the peer began to serve."""
+    if marker.term != peer.term or peer.restart_count is None or marker.restart_count is None:
+        return False
+    return marker.restart_count > peer.restart_count
+
+
+def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> ActivePeer | None:
+    """Return the active peer after an election cycle, or None if no peer is active."""
+    markers = result.view.markers
+    now = result.view.observation.now_seconds
+    marker = next((marker for marker in markers.values() if marker.is_active), None)
+    if marker is None:
+        # One lost heartbeat does not mean that the peer has stopped serving.
+        if previous and previous.name not in markers and not result.state.has_role:
+            return previous._replace(has_lasted=False)
+        return None
+    peer = ActivePeer(
+        name=marker.sender,
+        term=marker.term,
+        condition=classify_active_peer(marker),
+        since=now,
+        patch_level=marker.patch_level,
+        # During the start, a unit may exit until its database is up, for example.
+        restart_count=marker.restart_count if marker.is_serving else None,
+    )
+    if previous is None or (previous.name, previous.term) != (peer.name, peer.term):
+        return peer
+    if peer.restart_count is None:
+        peer = peer._replace(restart_count=previous.restart_count)
+    if previous.condition != peer.condition or has_crashed_since(previous, marker):
+        return peer
+    has_lasted = now - previous.since >= APPLICATION_TRIAL_SECONDS
+    return peer._replace(since=previous.since, has_lasted=has_lasted)
+
+
+def has_good_peer(context: ClusterContext, peer: ActivePeer | None, trial: PatchTrial) -> bool:
+    """Return whether the active peer would remain as a good node if this node installed updates."""
+    pending = context.software.pending_update
+    if not pending or not peer or not peer.has_lasted or peer.name in context.drained:
+        return False
+    if peer.has_passed_trial:
+        return True
+    # A manual stop or a fault on a node that has yet to be updated is not due to the updates. After
+    # a failed trial, however, such a node still has the updates of the earlier round.
+    is_updated = peer.patch_level >= int(pending.target)
+    return not is_updated and not trial.failure and peer.condition != PeerCondition.CHANGING
+
+
+def has_service_fault(marker: Marker) -> bool:
+    """Return whether a heartbeat says that the sender's service or a health check has failed."""
+    code = marker.outage_key.partition(" ")[0]
+    if marker.is_active:
+        return code == "service_failed"  # The other codes also occur during a normal start.
+    # A start that timed out loses its code in the peer's state file.
+    return bool(marker.node_outage) and code in ("", *APPLICATION_FAULT_CODES)
+
+
+def has_lost_term(previous: ActivePeer, peer: ActivePeer | None, markers: Markers) -> bool:
+    """Return whether a peer has just lost the active role other than by a planned handover."""
+    if peer and peer.name == previous.name:
+        return peer.term != previous.term
+    marker = markers.get(previous.name)
+    return marker is None or marker.rank.tier in (Tier.LAST_RESORT_ACTIVE, Tier.LAST_RESORT)
+
+
+def find_trial_fault(
+    trial: PatchTrial, previous: ActivePeer | None, peer: ActivePeer | None, markers: Markers
+) -> str | None:
+    """Return how an updated peer has failed the trial, or None if none has."""
+    for name in trial.fit_peers:
+        marker = markers.get(name)
+        if marker and has_service_fault(marker):
+            return f"on {name}, {marker.node_outage}"
+    if previous is None or previous.name not in trial.fit_peers:
+        return None
+    name = previous.name
+    if trial.lost_terms >= MAX_LOST_TERMS:
+        return f"{name} lost the active role before it had served for long enough"
+    if name in markers and has_crashed_since(previous, markers[name]):
+        return f"on {name}, the service crashed and was restarted"
+    if peer and peer.has_lasted and peer.condition == PeerCondition.IMPAIRED:
+        return f"on {name}, {markers[name].node_outage or 'the service did not become healthy'}"
+    return None
+
+
+def judge_patch_trial(
+    trial: PatchTrial, previous: ActivePeer | None, peer: ActivePeer | None, result: CycleResult
+) -> PatchTrial:
+    """Return the trial after an election cycle, in which the active peer went from `previous`."""
+    context = result.context
+    markers = result.view.markers
+    if peer and peer.has_passed_trial and peer.name not in context.drained:
+        trial = trial._replace(failure=None)
+    pending = context.software.pending_update
+    if not pending or pending.kind != UpdateKind.OS_PATCH:
+        return trial
+    due_at = int(pending.target)
+    if trial.due_at != due_at:
+        trial = PatchTrial(due_at, failure=trial.failure)
+    eligible = {name: marker for name, marker in markers.items() if name not in context.drained}
+    if any(marker.patch_level < due_at for marker in eligible.values()):
+        return trial  # This is not the last node.
+
+    fit_peers = {name for name, marker in eligible.items() if not has_service_fault(marker)}
+    fit_peers |= set(trial.fit_peers) - set(context.drained)
+    trial = trial._replace(fit_peers=tuple(sorted(fit_peers)))
+    if result.state.role == RolePhase.SERVING and not result.state.node_outage:
+        trial = trial._replace(has_served=True)
+    if not context.software.awaits_trial:
+        return trial
+    if previous and previous.name in fit_peers and has_lost_term(previous, peer, markers):
+        trial = trial._replace(lost_terms=trial.lost_terms + 1)
+    if cause := find_trial_fault(trial, previous, peer, markers):
+        updated_nodes = tuple(sorted(fit_peers.union(eligible)))
+        return trial._replace(failure=PatchTrialFailure(due_at, cause, updated_nodes))
+    return trial

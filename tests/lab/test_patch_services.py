@@ -1,0 +1,191 @@
+"""Bad and good updates of packaged servers go through `patch` while a client keeps writing.
+
+pytest -m long -s tests/lab/test_patch_services.py    # as root; prints the longest outages
+
+tests/protocol/test_patch_trial.py covers the same rules in a simulation.
+"""
+
+import itertools
+import os
+import re
+import shutil
+import threading
+import time
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+import pytest
+
+from deploy import CommandError
+from deploy.lab import LAB_STATE_DIR, packages
+from deploy.lab.rootfs import get_host_codename
+from tests.lab.support.cluster import run_and_check, run_cli
+from tests.lab.support.disk_lab import SLOW_SECONDS
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.os_updates import (
+    read_package_version,
+    use_package_source,
+    wait_for_patch_steps,
+)
+from tests.lab.support.service_lab import (
+    POSTGRESQL_BY_SUITE,
+    copy_service,
+    list_packages,
+    run_slow_command,
+)
+from tests.support.messages import assert_names
+
+pytestmark = pytest.mark.long
+
+SUITE = get_host_codename()
+CLUSTER_OPTION = f"--cluster={LAB_STATE_DIR}"
+DOES_NOT_START = "ExecStartPre=/bin/false"
+ENDS_SOON = "RuntimeMaxSec=30"
+
+
+class BadUpdate(NamedTuple):
+    """A package, and the setting with which its update breaks one of its units."""
+
+    package: str
+    unit: str
+    setting: str
+
+
+BAD_UPDATES = {
+    "mariadb": BadUpdate("mariadb-server", "mariadb", ENDS_SOON),
+    "postgresql": BadUpdate(
+        f"postgresql-{POSTGRESQL_BY_SUITE.get(SUITE, '18')}", "postgresql@", DOES_NOT_START
+    ),
+    "redis": BadUpdate("redis-server", "redis-server", ENDS_SOON),
+    "openldap": BadUpdate("slapd", "slapd", DOES_NOT_START),
+}
+
+
+def offer_update(lab, service, suffix, *, is_bad):
+    """Offer the service's package with a suffix to its version, next to the installed version."""
+    update = BAD_UPDATES[service]
+    cache = packages.get_cache_path(SUITE, list_packages(service))
+    (original,) = cache.glob(f"{update.package}_*.deb")
+    tree = lab.config.parent.parent / f"tree{suffix}"
+    source = lab.config.parent.parent / f"source{suffix}"
+    source.mkdir()
+    shutil.copy(original, source)
+    run_and_check(["dpkg-deb", "--raw-extract", str(original), str(tree)])
+    control = tree / "DEBIAN/control"
+    control.write_text(re.sub("(?m)^Version: .*", rf"\g<0>{suffix}", control.read_text()))
+    if is_bad:
+        drop_in = tree / f"usr/lib/systemd/system/{update.unit}.service.d/bad.conf"
+        drop_in.parent.mkdir(parents=True)
+        drop_in.write_text(f"[Service]\n{update.setting}\n")
+    run_and_check(["dpkg-deb", "-Znone", "--build", str(tree), str(source / "update.deb")])
+    shutil.rmtree(tree)
+    entries = map(packages.build_index_entry, list(source.glob("*.deb")))
+    (source / "Packages").write_text("\n".join(entries))
+    use_package_source(lab, source)
+
+
+@contextmanager
+def write_continuously(lab, prefix):
+    """Keep storing words on the active node. Afterwards, check that no confirmed word is lost."""
+    confirmed_at = {}
+    is_over = threading.Event()
+
+    def write():
+        for number in itertools.count():
+            if is_over.wait(0.5):
+                return
+            for node in lab.get_active_nodes():
+                with suppress(AssertionError, CommandError):  # The write was not confirmed.
+                    lab.store(node, f"{prefix}{number}")
+                    confirmed_at[f"{prefix}{number}"] = time.monotonic()
+
+    def wait_for_write():
+        count = len(confirmed_at)
+        lab.wait_for("a confirmed write", lambda: len(confirmed_at) > count, SLOW_SECONDS)
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        wait_for_write()
+        yield
+        wait_for_write()
+    finally:
+        is_over.set()
+        writer.join()
+    (active_node,) = lab.get_active_nodes()
+    assert confirmed_at.keys() <= lab.load(active_node)
+    outage = max(end - start for start, end in itertools.pairwise(confirmed_at.values()))
+    print(
+        f"The {prefix} round kept all {len(confirmed_at)} confirmed writes. Its longest outage was"
+        f" {outage:.1f} s, at a load of {os.getloadavg()[1]:.1f}.",
+        flush=True,
+    )
+
+
+def list_warning_codes(lab, name):
+    return [warning["code"] for warning in lab.fetch_status(name).get("warnings", ())]
+
+
+def fail_trial(lab, service):
+    """Run `patch` with a bad update, and check that node1 is spared and serves."""
+    package = BAD_UPDATES[service].package
+    lab.store("node1", "first")
+    offer_update(lab, service, "+bad", is_bad=True)
+    with write_continuously(lab, "bad"):
+        run_slow_command("patch", CLUSTER_OPTION)
+        wait_for_patch_steps(lab, {"node1": "failed", "node2": "done", "node3": "done"})
+        lab.wait_until_active("node1")
+    is_updated = [read_package_version(lab, name, package).endswith("+bad") for name in lab.nodes]
+    assert is_updated == [False, True, True]
+    (warning,) = (
+        warning
+        for warning in lab.fetch_status("node1")["warnings"]
+        if warning["code"] == "update_trial_failed"
+    )
+    assert_names(warning["message"], package)
+    output = run_cli("status", CLUSTER_OPTION)
+    print(output, flush=True)
+    assert package in output
+    assert "+bad" not in output
+
+
+@pytest.mark.parametrize("service", BAD_UPDATES)
+@with_no_lab
+def test_bad_update_spares_last_node_and_newer_update_reaches_all(tmp_path, service):
+    with copy_service(service, tmp_path, SUITE).run() as lab:
+        fail_trial(lab, service)
+        offer_update(lab, service, "+good", is_bad=False)
+        with write_continuously(lab, "good"):
+            run_slow_command("patch", CLUSTER_OPTION)
+            wait_for_patch_steps(lab, dict.fromkeys(lab.nodes, "done"))
+            lab.wait_until_active("node1")
+        for name in lab.nodes:
+            assert read_package_version(lab, name, BAD_UPDATES[service].package).endswith("+good")
+        assert "update_trial_failed" not in list_warning_codes(lab, "node1")
+
+
+@with_no_lab
+def test_downgrade_as_advised_ends_failed_trial(tmp_path):
+    package = BAD_UPDATES["openldap"].package
+    with copy_service("openldap", tmp_path, SUITE).run() as lab:
+        old_version = read_package_version(lab, "node1", package)
+        fail_trial(lab, "openldap")
+        with write_continuously(lab, "downgrade"):
+            for name in ("node2", "node3"):
+                downgrade = f"apt-get install --yes --allow-downgrades {package}={old_version}"
+                lab.shell(name, "env", "DEBIAN_FRONTEND=noninteractive", *downgrade.split())
+                lab.shell(name, "sync")
+                lab.power_off(name)
+                lab.power_on(name)
+                lab.wait_for(f"{name} is back", lambda n=name: lab.fetch_status(n).get("vote"), 120)
+            for name in lab.nodes:
+                lab.shell(name, "apt-mark", "hold", package)
+            run_slow_command("switchover", "--to=node2", CLUSTER_OPTION)
+            lab.wait_for(
+                "the end of the warning",
+                lambda: "update_trial_failed" not in list_warning_codes(lab, "node1"),
+                SLOW_SECONDS,
+            )
+            run_slow_command("patch", CLUSTER_OPTION)
+            wait_for_patch_steps(lab, dict.fromkeys(lab.nodes, "done"))
+        assert {read_package_version(lab, name, package) for name in lab.nodes} == {old_version}

@@ -1,0 +1,52 @@
+"""Run the agent of 0.10.0 in a simulated cluster, next to the current agent.
+
+Its records have the same field names as the current ones, so most of them need no conversion.
+"""
+
+import dataclasses
+import functools
+
+from tests.protocol.support.old_releases import get, get_fields, load_released_agent
+
+COMMIT_0_10 = "4db22674"
+
+
+class Agent010:
+    """An adapter that gives the agent of 0.10.0 the interface of the current agent."""
+
+    is_long_lived = True
+    leaves_by_itself = True
+
+    def __init__(self, current_agent):
+        self.current_agent = current_agent
+        self.old = load_released_agent(COMMIT_0_10)
+        self.kill_delay_seconds = get(self.old, "SERVICE_KILL_SECONDS")
+        self.old_service = functools.cache(self.old_service)
+
+    def __getattr__(self, name):
+        return get(self.old, name)
+
+    def old_service(self, status):
+        kind = get(self.old, "ServiceStatus")
+        names = {field.name for field in dataclasses.fields(kind)}
+        return kind(**{name: value for name, value in get_fields(status).items() if name in names})
+
+    def old_observation(self, observation):
+        return observation._replace(service=self.old_service(observation.service))
+
+    def run_cycles(self, get_context, state, observation, deadline, **_):
+        """Run the released agent's cycles, and yield each effect as the current agent's type."""
+        run_cycles = get(self.old, "run_cycles")
+        steps = run_cycles(get_context, state, self.old_observation(observation), deadline)
+        try:
+            effect = next(steps)
+            while True:
+                kind = getattr(self.current_agent, type(effect).__name__)
+                try:
+                    observation = yield kind(**get_fields(effect))
+                except OSError as error:
+                    effect = steps.throw(error)
+                else:
+                    effect = steps.send(self.old_observation(observation))
+        except StopIteration:
+            return
