@@ -2,49 +2,63 @@
 
 import contextlib
 import json
+import shlex
 import time
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 
 from agent.util.json_codec import to_json
-from deploy.cli.cluster_selection import cluster_option
+from deploy.cli.cluster_selection import cluster_option, list_local_clusters
 from deploy.cli.options import (
     DURATION_TYPE,
     PATH_TYPE,
 )
 from deploy.display.history import render_history_table, save_history_plot
-from deploy.display.status import print_status_changes, render_status, show_live_status
-from deploy.lab import LAB_STATE_DIR
+from deploy.display.status import Screen, print_status_changes, show_live_status
 from deploy.status.cluster_view import Verdict, fetch_cluster_view, poll_cluster_views
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.history import fetch_history
-from deploy.status.next_steps import fetch_unverified_release, list_down_nodes
 
 EXIT_NOT_SERVED = 3
+
+verbose_option = click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="Show all problems, and each node's addresses, vote, lease, term, agent and release.",
+)
+
+
+def create_screen(console: Console, state_dir: Path, *, verbose: bool) -> Screen:
+    """Return a screen whose commands repeat `--cluster` if the operator has typed that option."""
+    option = ""
+    if click.get_current_context().get_parameter_source("state_dir") == ParameterSource.COMMANDLINE:
+        is_named = state_dir in list_local_clusters().values()
+        option = shlex.join(["--cluster", state_dir.name if is_named else str(state_dir)])
+    return Screen(load_cluster_endpoints(state_dir), console.width, verbose, option)
 
 
 @click.command("status")
 @cluster_option
 @click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
+@verbose_option
 @click.pass_context
-def status_command(context: click.Context, state_dir: Path, as_json: bool) -> None:
-    """Show which node is active, and why.
+def status_command(context: click.Context, state_dir: Path, as_json: bool, verbose: bool) -> None:
+    """Show whether clients are served, and what to do if not.
 
     The exit code is 0 if exactly one node is active and the load balancer sends clients to it, 3 if
     not, and 2 on an error.
     """
-    cluster = load_cluster_endpoints(state_dir)
-    view = fetch_cluster_view(cluster)
+    console = Console()
+    screen = create_screen(console, state_dir, verbose=verbose)
+    view = fetch_cluster_view(screen.cluster)
     if as_json:
         click.echo(json.dumps(to_json(view), indent=2))
     else:
-        release = None
-        if cluster.web_site and list_down_nodes(view):
-            # The release shows whether operating system updates may be waiting for those nodes.
-            release = fetch_unverified_release(cluster.web_site)
-        Console().print(render_status(view, is_lab=state_dir == LAB_STATE_DIR, release=release))
+        console.print(screen.render(view), soft_wrap=True)
     context.exit(0 if view.verdict == Verdict.SERVED else EXIT_NOT_SERVED)
 
 
@@ -56,16 +70,18 @@ def status_command(context: click.Context, state_dir: Path, as_json: bool) -> No
     type=click.FloatRange(min=0),
     help="Stop after this many seconds, instead of running until you press Ctrl-C.",
 )
-def watch_command(state_dir: Path, seconds: float | None) -> None:
+@verbose_option
+def watch_command(state_dir: Path, seconds: float | None, verbose: bool) -> None:
     """Show a live `status` with the most recent changes.
 
     If the output is a pipe or a file, print one line per change instead.
     """
-    views = poll_cluster_views(load_cluster_endpoints(state_dir), seconds)
     console = Console()
+    screen = create_screen(console, state_dir, verbose=verbose)
+    views = poll_cluster_views(screen.cluster, seconds)
     with contextlib.suppress(KeyboardInterrupt):
         if console.is_terminal:
-            show_live_status(console, views, is_lab=state_dir == LAB_STATE_DIR)
+            show_live_status(console, screen, views)
         else:
             print_status_changes(views)
 

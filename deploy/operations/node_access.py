@@ -8,6 +8,7 @@ import json
 import shlex
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,9 +24,10 @@ from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
 from deploy.operations import node_program
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import fetch_cluster_view
+from deploy.status.cluster_view import ClusterView, fetch_cluster_view
 from deploy.status.fetch import PARSE_ERRORS, load_cluster_endpoints, sanitize_text
 
+DISK_MOVE_SECONDS = 60
 EXIT_SSH_FAILED = 255
 CALL_TIMEOUT_SECONDS = 120  # This leaves time to confirm a host key or to type a passphrase.
 MAX_OUTPUT_BYTES = 1 << 20
@@ -210,14 +212,39 @@ def read_last_line(file: IO[bytes]) -> str:
     return file.read(MAX_OUTPUT_BYTES).decode(errors="replace").strip().rpartition("\n")[2]
 
 
+def find_disk_holder(view: ClusterView) -> str | None:
+    """Return the node that has mounted the shared disk and is not giving it up, or None."""
+    for node in view.nodes:
+        if (
+            node.is_current
+            and node.disk_used_percent is not None
+            and node.reason_code != "stopping"
+        ):
+            return node.node
+    return None
+
+
+def is_disk_moving(view: ClusterView) -> bool:
+    """Return whether no node is active, and a full shared disk makes the nodes take turns."""
+    codes = {warning.code for node in view.nodes for warning in node.warnings}
+    return view.active is None and "disk_full" in codes
+
+
 def find_active_node(state_dir: Path, access: NodeAccess) -> str:
     """Return the name of the active node, or raise `CommandError` if there is none.
 
-    Nodes behind a jump host cannot be asked for their status over HTTP, so they are asked over SSH.
+    A node that has mounted the shared disk counts even if its service does not start, so that the
+    operator can repair the data. Nodes behind a jump host cannot be asked for their status over
+    HTTP, so they are asked over SSH.
     """
-    view = fetch_cluster_view(load_cluster_endpoints(state_dir))
-    if view.active:
-        return view.active
+    cluster = load_cluster_endpoints(state_dir)
+    deadline = time.monotonic() + DISK_MOVE_SECONDS
+    view = fetch_cluster_view(cluster)
+    while not find_disk_holder(view) and is_disk_moving(view) and time.monotonic() < deadline:
+        time.sleep(1)
+        view = fetch_cluster_view(cluster)
+    if name := view.active or find_disk_holder(view):
+        return name
     if view.is_reachable:
         raise CommandError(view.summary)
     problems = []

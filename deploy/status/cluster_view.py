@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
-from agent.util.json_codec import from_json
+from agent.util.json_codec import OMIT_IF_DEFAULT, from_json
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import (
     FETCH_TIMEOUT_SECONDS,
@@ -27,18 +27,10 @@ from deploy.status.fetch import (
     parse_json_object,
     sanitize_text,
 )
-from deploy.status.hints import (
-    find_failed_unit,
-    format_hint,
-    format_repair_hint,
-    is_covered_by_warning,
-)
-from deploy.status.latency import format_latency_warning
+from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
-from deploy.status.port_probe import PortProbe, is_untestable_port
-
-AZURE_PROBE_SOURCE_IP = "168.63.129.16"
-"""The source of Azure's health probes. A firewall that drops it does not affect our requests."""
+from deploy.status.outage import explain_outage
+from deploy.status.port_probe import PortProbe
 
 
 class Verdict(str, Enum):
@@ -72,16 +64,13 @@ class ClusterView(NamedTuple):
     load_balancer: Annotated[str, "load_balancer"]
     nodes: Annotated[tuple[NodeView, ...], "nodes"]
     demo_writes: Annotated[DemoWrites | None, "writes"] = None  # None without the lab's demo.
+    # Why clients do not reach an active node that reports no outage itself.
+    frontend_error: Annotated[str, "frontend_error", OMIT_IF_DEFAULT] = ""
 
     @property
     def is_reachable(self) -> bool:
         """Whether at least one node returned its status."""
         return any(node.is_reachable for node in self.nodes)
-
-    @property
-    def has_outage(self) -> bool:
-        """Whether the active node itself reports that clients are not served."""
-        return any(node.outage for node in self.nodes if node.node == self.active)
 
 
 def fetch_cluster_view(
@@ -222,230 +211,54 @@ def build_cluster_view(
             served_node = parse_json_object(balancer.body).get("node")
     if served_node not in [node.node for node in nodes]:
         served_node = None
-    active_nodes = [node.node for node in nodes if node.role == "active"]
-    view = ClusterView(
-        verdict=Verdict.NO_ACTIVE_NODE,
-        summary="",
-        active=active_nodes[0] if len(active_nodes) == 1 else None,
-        nodes_passing_probe=tuple(node.node for node in nodes if node.probe_code == HTTPStatus.OK),
+    passing = tuple(node.node for node in nodes if node.probe_code == HTTPStatus.OK)
+    active_nodes = [node for node in nodes if node.role == "active"]
+    active = active_nodes[0] if len(active_nodes) == 1 else None
+    frontend_error = ""
+    if len(passing) > 1:
+        verdict = Verdict.MULTIPLE_ACTIVE
+    elif active is None:
+        verdict = Verdict.NO_ACTIVE_NODE
+    elif active.outage or any(warning.code == "port_loopback_only" for warning in active.warnings):
+        verdict = Verdict.UNSERVED
+    else:
+        frontend_error = _find_frontend_error(cluster, active, served_node, balancer)
+        verdict = Verdict.UNSERVED if frontend_error else Verdict.SERVED
+    if active and verdict == Verdict.SERVED:
+        address = urlsplit(cluster.load_balancer).netloc
+        summary = f"Clients are served by {active.node} at {address}."
+    else:
+        summary = explain_outage(cluster, nodes, frontend_error).summary
+    return ClusterView(
+        verdict=verdict,
+        summary=summary,
+        active=active.node if active else None,
+        nodes_passing_probe=passing,
         served_node=served_node,
         load_balancer=cluster.load_balancer,
         nodes=nodes,
-    )
-    verdict, summary = _compute_verdict(view, balancer, cluster)
-    # If the active node reports an outage itself, the network is not the suspect.
-    is_unexplained = verdict == Verdict.UNSERVED and not view.has_outage
-    if is_unexplained and cluster.is_internal:
-        # Outside the virtual network, its private address may belong to another machine.
-        summary += (
-            " The load balancer is internal, so run this command from inside its virtual network."
-        )
-    if not view.is_reachable and all(node.public_ip == node.private_ip for node in cluster.nodes):
-        summary += (
-            " The nodes have only private addresses, so run this command from inside their network."
-        )
-    is_azure_balancer = not cluster.load_balancer_stats and not cluster.is_dns_frontend
-    if is_unexplained and not served_node and is_azure_balancer:
-        summary += (
-            f" Check that no firewall on {view.active} drops the load balancer's"
-            f" health probes, which come from {AZURE_PROBE_SOURCE_IP}."
-        )
-    return view._replace(verdict=verdict, summary=summary + format_latency_warning(nodes))
-
-
-def _compute_verdict(
-    view: ClusterView, balancer: FetchResult, cluster: ClusterEndpoints
-) -> tuple[Verdict, str]:
-    """Return whether the cluster serves clients, and a sentence that explains it."""
-    passing = view.nodes_passing_probe
-    if len(passing) > 1:
-        return Verdict.MULTIPLE_ACTIVE, (
-            f"MORE THAN ONE NODE PASSES THE HEALTH PROBE: {', '.join(passing)}."
-            " Only the active node should return 200 for /probe.html."
-        )
-    if view.active is None:
-        return Verdict.NO_ACTIVE_NODE, f"{_explain_no_active_node(view)}."
-    active = next(node for node in view.nodes if node.node == view.active)
-    if active.outage:
-        outage = active.get_reason_fields("outage")
-        is_covered = is_covered_by_warning(outage, active.warnings)
-        hint = "" if is_covered else format_hint(outage, active.node)
-        return Verdict.UNSERVED, f"Clients are not served. {active.outage}{hint}."
-    if cluster.is_dns_frontend:
-        return _compute_dns_verdict(view, balancer)
-    if not view.load_balancer.startswith("http:"):
-        return _compute_port_verdict(view, active, balancer)
-    return _compute_http_verdict(view, balancer)
-
-
-def _compute_http_verdict(view: ClusterView, balancer: FetchResult) -> tuple[Verdict, str]:
-    """Return the verdict and summary based on which node answers behind the load balancer."""
-    if view.served_node == view.active:
-        return (
-            Verdict.SERVED,
-            f"{view.active} is active, and the load balancer sends clients to it.",
-        )
-    if view.served_node:
-        return Verdict.UNSERVED, (
-            f"{view.active} is active, but the load balancer sends clients to {view.served_node}."
-        )
-    return Verdict.UNSERVED, (
-        f"{view.active} is active, but no node responds through the load balancer:"
-        f" {balancer.description}."
+        frontend_error=frontend_error,
     )
 
 
-def _compute_dns_verdict(view: ClusterView, response: FetchResult) -> tuple[Verdict, str]:
-    """Return the verdict and summary based on whether the DNS name points to the active node."""
-    hostname = urlsplit(view.load_balancer).hostname
-    if view.served_node == view.active:
-        return Verdict.SERVED, f"{view.active} is active, and the DNS name {hostname} points to it."
-    if view.served_node:
-        return Verdict.UNSERVED, (
-            f"{view.active} is active, but the DNS name {hostname} points to {view.served_node}."
+def _find_frontend_error(
+    cluster: ClusterEndpoints, active: NodeView, served_node: str | None, response: FetchResult
+) -> str:
+    """Return why clients do not reach the active node, or "" if they do."""
+    url = urlsplit(cluster.load_balancer)
+    if cluster.is_dns_frontend or url.scheme == "http":
+        frontend = (
+            f"the DNS name {url.hostname}" if cluster.is_dns_frontend else "the load balancer"
         )
-    return Verdict.UNSERVED, (
-        f"{view.active} is active, but clients cannot reach it at {hostname}:"
-        f" {response.description}."
-    )
-
-
-def _compute_port_verdict(
-    view: ClusterView, active: NodeView, balancer: FetchResult
-) -> tuple[Verdict, str]:
-    """Return the verdict and summary for a load balancer that forwards a plain TCP or UDP port.
-
-    The application's responses do not name a node, so only the connection attempt and the load
-    balancer's health check count.
-    """
-    url = urlsplit(view.load_balancer)
-    if balancer.error:
-        return Verdict.UNSERVED, (
-            f"{view.active} is active, but connecting to port {url.port} of the load balancer"
-            f" failed: {balancer.error}."
-        )
+        if served_node is None:
+            return f"no node responds through {frontend}: {response.description}"
+        return "" if served_node == active.node else f"{frontend} sends clients to {served_node}"
+    # The application's responses do not name a node.
+    if response.error:
+        return f"connecting to port {url.port} of the load balancer failed: {response.error}"
     if active.health_check and active.health_check != "up":
-        return Verdict.UNSERVED, (
-            f"{view.active} is active, but the load balancer's health probe reports the node as"
-            f" {active.health_check}."
-        )
-    if url.scheme == "udp":
-        return Verdict.SERVED, (
-            f"{view.active} is active. UDP port {url.port} is not tested, because this command"
-            " can only test TCP ports."
-        )
-    if is_untestable_port(view.load_balancer):
-        return Verdict.SERVED, (
-            f"{view.active} is active. Port {url.port} is not tested, because MySQL and MariaDB"
-            " block hosts that connect without logging in."
-        )
-    return Verdict.SERVED, f"{view.active} is active, and port {url.port} accepts connections."
-
-
-def _explain_no_active_node(view: ClusterView) -> str:
-    """Return the most specific explanation of why no node is active."""
-    reporting_nodes = [node for node in view.nodes if node.role != "unknown"]
-    if reason := _explain_missing_quorum(view, reporting_nodes):
-        return f"No node is active: {reason}"
-    if reason := _explain_service_failures(reporting_nodes):
-        return f"No node is active: {reason}"
-    if message := _explain_stalled_promotion(reporting_nodes):
-        return message
-    return f"No node is active: {_explain_pending_election(view, reporting_nodes)}"
-
-
-def _explain_missing_quorum(view: ClusterView, reporting_nodes: list[NodeView]) -> str | None:
-    """Explain that too few nodes report a role or reach each other, or return None if enough do."""
-    for node in view.nodes:
-        if node.probe_code == HTTPStatus.OK:
-            # The node passes its probe, but its status does not confirm that it is active.
-            return f"the role of {node.node} is unknown, because {node.reason.rstrip('.')}"
-    quorum = len(view.nodes) // 2 + 1
-    broken_links = [
-        f"{node.node} cannot reach {' and '.join(node.unreachable_peers)}"
-        for node in reporting_nodes
-        if node.unreachable_peers
-    ]
-    if len(reporting_nodes) < quorum:
-        shortage = (
-            f"{len(reporting_nodes)} of {len(view.nodes)} nodes report a current status,"
-            f" and a quorum needs {quorum}"
-        )
-        return "; ".join([shortage, *broken_links])
-    codes = {node.get_reason_fields("reason").get("code") for node in reporting_nodes}
-    if broken_links and codes == {"no_majority"}:
-        return f"too few nodes can reach each other to form a quorum: {'; '.join(broken_links)}"
-    return None
-
-
-def _explain_service_failures(reporting_nodes: list[NodeView]) -> str | None:
-    """Name the systemd units that failed, if no healthy node is left. Otherwise return None."""
-    nodes_by_unit: dict[str, list[str]] = {}
-    for node in reporting_nodes:
-        unit = find_failed_unit(node.get_reason_fields("unfit"))
-        if not unit:
-            unit = find_failed_unit(node.get_reason_fields("reason"))
-        if unit:
-            nodes_by_unit.setdefault(unit, []).append(node.node)
-        elif not node.unfit and not node.drained:
-            return None
-    if not nodes_by_unit:
-        return None
-    failures = [
-        f"{unit} has failed on {format_name_list(names)}" for unit, names in nodes_by_unit.items()
-    ]
-    first_unit, node_names = next(iter(nodes_by_unit.items()))
-    hint = format_repair_hint(first_unit, node_names[0] if len(node_names) == 1 else "all")
-    return f"{'; '.join(failures)}. {hint}"
-
-
-def _explain_stalled_promotion(reporting_nodes: list[NodeView]) -> str | None:
-    """Explain why the election winner is not active yet, or return None if no node reports that.
-
-    The winner's own report is preferred to those of its peers.
-    """
-    own_reports: list[str] = []
-    peer_reports: list[str] = []
-    for node in reporting_nodes:
-        outage = node.get_reason_fields("outage")
-        if outage.get("code") != "nobody_active" or "node" not in outage:
-            continue
-        reports = own_reports if outage["node"] == node.node else peer_reports
-        reports.append(f"{node.outage}{format_hint(outage, outage['node'])}")
-    return min(own_reports or peer_reports, default=None)
-
-
-def _explain_pending_election(view: ClusterView, reporting_nodes: list[NodeView]) -> str:
-    """Explain what the election is waiting for: votes, or the expiry of a lost node's lease."""
-    candidates = [
-        node
-        for node in reporting_nodes
-        if node.get_reason_fields("reason").get("code") == "waits_for_votes"
-    ]
-    reporter = candidates[0] if candidates else reporting_nodes[0]
-    reason = reporter.get_reason_fields("reason")
-    if reason.get("code") in ("passive", "leaves_role"):
-        last_active = reason.get("node")
-        if any(node.node == last_active and node.role == "unknown" for node in view.nodes):
-            return f"{last_active} stopped responding. The others wait until its lease expires"
-    return f"{reporter.node} reports: {reporter.reason.rstrip('.')}"
-
-
-def find_check_failing_on_passives(view: ClusterView) -> str:
-    """Return the health check that fails on every passive node but not the active one, or ""."""
-    unfit_reasons = {node.node: node.get_reason_fields("unfit") for node in view.nodes}
-    if not view.active or unfit_reasons[view.active]:
-        return ""
-    del unfit_reasons[view.active]
-    checks = {reason.get("check", "") for reason in unfit_reasons.values()}
-    return checks.pop() if len(checks) == 1 else ""
-
-
-def format_name_list(names: list[str]) -> str:
-    """Join one or more names in the form "a, b and c"."""
-    if len(names) == 1:
-        return names[0]
-    return f"{', '.join(names[:-1])} and {names[-1]}"
+        return f"the load balancer's health probe reports the node as {active.health_check}"
+    return ""
 
 
 def find_lagging_nodes(view: ClusterView, generation: int) -> dict[str, str]:
@@ -475,16 +288,8 @@ def _explain_release_lag(node: NodeView, generation: int) -> str | None:
         )
     if not release.current_generation:
         return "the node has not downloaded any release yet"
-    return (
-        format_release_refusal(node) or f"the node still has release {release.current_generation}"
-    )
-
-
-def format_release_refusal(node: NodeView) -> str:
-    """Return why a node rejected a release, with a hint, or "" if it has rejected none."""
-    if node.release is None:
-        return ""
-    return node.release.refused + format_hint(node.get_reason_fields("refused"), node.node)
+    refusal = release.refused + format_hint(node.get_reason_fields("refused"), node.node)
+    return refusal or f"the node still has release {release.current_generation}"
 
 
 def describe_view_changes(before: ClusterView | None, after: ClusterView) -> list[str]:

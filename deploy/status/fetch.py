@@ -51,6 +51,11 @@ class ClusterEndpoints:
     is_dns_frontend: bool = False  # Clients use a DNS name instead of a load balancer.
 
     @property
+    def is_lab(self) -> bool:
+        """Whether this is the lab, the only cluster whose load balancer has statistics."""
+        return self.load_balancer_stats is not None
+
+    @property
     def frontend_delay_seconds(self) -> int:
         """The longest time after a failover in which clients may still be sent to the old node."""
         if self.is_dns_frontend:

@@ -1,15 +1,13 @@
-"""Turn the reason codes that nodes report into troubleshooting hints for the operator.
+"""Read the reason codes that nodes report, and word remedies for the operator's computer.
 
-The codes are listed in docs/monitoring.md.
+A remedy has its commands in backticks. A command that begins with `active-passive` runs on the
+operator's computer, and any other runs as root on the node. docs/monitoring.md lists the codes.
 """
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
-
-from agent.util.node_warning import NodeWarning
 
 ReasonFields = Mapping[str, Any]
 """A machine-readable reason: a "code", its string fields, and optionally a nested "cause"."""
@@ -26,97 +24,61 @@ LONG_TERM_PASSIVE_CODES = {
 """The codes with which a node stays passive for a long time, or until it is repaired."""
 
 SHELL_COMMAND = "active-passive shell {} --"
-"""What `{shell}` stands for in a hint."""
+COMMAND_PATTERN = re.compile(r"`([a-z/][\w/-]* [^=`][^`]*)`")
+"""A command has arguments. This tells it from the name of a setting and from `key = value`."""
+NODE_COMMAND_PATTERN = re.compile(
+    rf"(?: this on the (?P<before>active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
+    r"(?: on (?:it\b|the (?P<after>active )?node\b))?"
+)
+"""A command, with the words that say on which node to type it."""
 
-JOURNAL_HINT = "To see why, run: `{shell} journalctl -u {unit}`"
-# A reason's `unit` is only the first of the failed units, which need not be the cause.
-FAILED_UNITS_HINT = (
-    "To list all failed units, run: `{shell} systemctl --failed`."
-    " Read the log of each failed unit, for example: `{shell} journalctl -u {unit}`"
+READ_LOGS = "to see why, run `active-passive logs {node}`"
+RUN_CHECK = "to see why, run `active-passive check {node}`"
+MAKE_ACTIVE = "run `active-passive switchover --to {node}`"
+RESET_FAILURE = (
+    f"{READ_LOGS}. When the cause is fixed, clear the failure with `systemctl reset-failed`"
 )
-REPAIR_HINT = FAILED_UNITS_HINT + (
-    ". After fixing the cause, reset each failed unit, for example:"
-    " `{shell} systemctl reset-failed {unit}`"
-)
-CONFIG_CHECK_HINT = (
-    "To list the configuration problems, run: `active-passive check {node_argument}`"
-)
-SETUP_LOG_HINT = "To see the setup script's log, run: `{shell} journalctl -u setup.service`"
-FAILED_VERSION_HINT = (
-    "To continue, publish a corrected version of the application or the previous version:"
-    " `active-passive {command} --config cluster.toml`"
-)
+PUBLISH = "`active-passive publish --config cluster.toml`"
+PUBLISH_CORRECTION = f"{READ_LOGS}. Correct or restore your files, and run {PUBLISH}"
 
-HINT_BY_CODE = {
-    "application_failed": JOURNAL_HINT,
+REMEDY_BY_CODE = {
+    "application_failed": PUBLISH_CORRECTION,
     "application_unreadable": (
-        "Check that {node_name} is not overloaded and has the same cluster key as this computer,"
-        " and publish the application again: `active-passive publish --config cluster.toml`"
+        "check that {node} is not overloaded and has the same cluster key as this computer,"
+        f" and run {PUBLISH}"
     ),
-    "drained": "To let {node_name} be active again, run: `active-passive undrain {node_argument}`",
+    "drained": "to let it be active again, run `active-passive undrain {node}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
-    "health_check_failed": (
-        "To see the health check's last line of output, run:"
-        " `{shell} cat /run/bootstrap/health.said`"
-    ),
-    "health_checks_silent": (
-        "To see whether a health check hangs, run:"
-        " `{shell} systemctl status health.service health.timer`"
-    ),
-    "installer_failed": SETUP_LOG_HINT,
+    "health_check_failed": "to see the check's output, run `cat /run/bootstrap/health.said`",
+    "health_checks_silent": "to see whether a check hangs, run `systemctl status health.service`",
+    "installer_failed": PUBLISH_CORRECTION,
     "late_start": (
-        "Fix the slow start of the service or raise start_seconds. Then make {node_name} active:"
-        " `active-passive switchover --to {node_argument}`"
+        "to see what the start waited for, run `active-passive logs {node}`. If the service was"
+        f" only slow, raise `start_seconds`. To try the node again, {MAKE_ACTIVE}"
     ),
-    "lease_ignored": CONFIG_CHECK_HINT,
-    "leaving": (
-        "If {node_name} is not shutting down, start its agent again:"
-        " `{shell} systemctl start loader.timer`"
-    ),
-    "not_set_up": SETUP_LOG_HINT,
-    "older_release": (
-        "If {node_name} does not get the new release within a minute, read its log:"
-        " `{shell} tail -n 50 /var/log/bootstrap/logfile.log`"
-    ),
-    "pages_unserved": CONFIG_CHECK_HINT,
-    "resting": (
-        "To see why {node_name} was demoted, run: `active-passive history --since 1d`."
-        " To make {node_name} active before its backoff period ends, run:"
-        " `active-passive switchover --to {node_argument}`"
-    ),
-    "run_failed": ("To see the agent's error, run: `active-passive logs {node_argument}`"),
-    "self_check_failed": (
-        "The node repeats the self-check every ten minutes. To see its last line of output, run:"
-        " `{shell} cat /run/bootstrap/self-check.said`"
-    ),
-    "service_ended": (
-        "The cluster does not restart stopped units. Start each of them:"
-        " `{shell} systemctl start {unit}`. If nobody stopped the unit, read its log:"
-        " `{shell} journalctl -u {unit}`"
-    ),
-    "service_failed": FAILED_UNITS_HINT,
-    "service_late": (
-        "To see why, run: `{shell} journalctl -u {unit}`."
-        " If the service needs more time to start, raise start_seconds"
-    ),
-    "service_not_started": JOURNAL_HINT,
-    "service_starting": JOURNAL_HINT,
-    "service_stopped": JOURNAL_HINT,
-    "setup_failed": (
-        "To see the setup's last line of output, run: `{shell} cat /etc/bootstrap/setup.said`"
-    ),
-    "setup_unfinished": SETUP_LOG_HINT,
-    "stopped_by_hand": (
-        "To start the service on {node_name} again, make that node active:"
-        " `active-passive switchover --to {node_argument}`"
-    ),
-    "timing_differs": CONFIG_CHECK_HINT,
+    "lease_ignored": RUN_CHECK,
+    "leaving": "if the node is not shutting down, run `systemctl start loader.timer`",
+    "not_set_up": READ_LOGS,
+    "older_release": RUN_CHECK,
+    "pages_unserved": RUN_CHECK,
+    "resting": f"no action is needed. To make the node active at once, {MAKE_ACTIVE}",
+    "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",
+    "service_ended": "to start it again, run `systemctl start {unit}`",
+    "service_failed": RESET_FAILURE,
+    "service_late": READ_LOGS,
+    "service_not_started": READ_LOGS,
+    "service_starting": READ_LOGS,
+    "service_stopped": READ_LOGS,
+    "setup_failed": "to see the setup's last line of output, run `cat /etc/bootstrap/setup.said`",
+    "stopped_by_hand": f"to start the service there again, {MAKE_ACTIVE}",
+    "timing_differs": RUN_CHECK,
+    # `systemctl enable` would follow a package's WantedBy=multi-user.target instead.
     "unit_not_enabled": (
-        "If {unit} belongs to your service, enable it: `{shell} systemctl enable {unit}`"
+        "if it belongs to your service, run `systemctl add-wants active.target {unit}`"
     ),
-    "unit_unguarded": CONFIG_CHECK_HINT,
+    "unit_unguarded": RUN_CHECK,
 }
-"""The next step for each reason code that needs one. Placeholders are the reason's fields."""
+"""The remedy for each reason whose message has none. `{node}` is the node that has the problem."""
 
 
 def walk_causes(reason: ReasonFields) -> Iterator[ReasonFields]:
@@ -142,55 +104,61 @@ def collect_reason_codes(reason: ReasonFields) -> set[str]:
     return {cause["code"] for cause in walk_causes(reason)}
 
 
-def find_failed_unit(reason: ReasonFields) -> str:
-    """Return the failed systemd unit that a reason or one of its causes names, or ""."""
-    for cause in walk_causes(reason):
-        if cause["code"] in SERVICE_FAILURE_CODES:
-            return str(cause.get("unit", ""))
+def find_remedy(reason: ReasonFields, node_name: str) -> str:
+    """Return the remedy for a reason of the named node, or "" if there is none.
+
+    The innermost cause that has a remedy decides, because it is the most specific one.
+    """
+    for cause in reversed(list(walk_causes(reason))):
+        if remedy := REMEDY_BY_CODE.get(cause["code"]):
+            return remedy.format(node=node_name, unit=shlex.quote(cause.get("unit", "UNIT")))
     return ""
 
 
-def find_hint(reason: ReasonFields, node_name: str | None) -> str | None:
-    """Return the next step for a reason that concerns the named node, without a final period.
+def split_remedy(text: str) -> tuple[str, str]:
+    """Split "MESSAGE; REMEDY" at the last semicolon before a command. The remedy may be ""."""
+    command = COMMAND_PATTERN.search(text)
+    position = text.rfind("; ", 0, command.start()) if command else -1
+    if position < 0:
+        return text, ""
+    return text[:position], text[position + 2 :]
 
-    The innermost cause that has a hint decides, because it is the most specific one.
+
+def convert_node_commands(remedy: str, selectors: Sequence[str]) -> str:
+    """Return a remedy in which each command for a node has become a `shell` command.
+
+    `selectors` names the nodes that have the problem, in the way that `shell` takes them.
     """
-    names = {"node_name": node_name or "that node", "node_argument": node_name or "NODE"}
-    names["shell"] = SHELL_COMMAND.format(names["node_argument"])
-    if reason.get("code") == "service_failed" and "unit" in reason:
-        return format_repair_hint(reason["unit"], names["node_argument"])
-    for cause in reversed(list(walk_causes(reason))):
-        if cause["code"] not in HINT_BY_CODE:
-            continue
-        fields = {name: shlex.quote(value) for name, value in cause.items() if name != "cause"}
-        with suppress(KeyError):  # The reason lacks a field that the hint needs.
-            return HINT_BY_CODE[cause["code"]].format_map(fields | names)
-    return None
+
+    def convert(match: re.Match[str]) -> str:
+        command = match[3].removeprefix("sudo ")
+        if command.startswith("active-passive "):
+            return match[0]
+        if re.search(r"[;|&<>$*]", re.sub(r"'[^']*'", "", command)):
+            # The operator's own shell must not interpret these characters.
+            command = shlex.join(["sh", "-c", command])
+        targets = ["active"] if match["before"] or match["after"] else selectors
+        commands = [f"`{SHELL_COMMAND.format(target)} {command}`" for target in targets]
+        return f"{match['colon'] or ''} {' '.join(commands)}"
+
+    return NODE_COMMAND_PATTERN.sub(convert, remedy)
 
 
-def format_repair_hint(unit: str, node_argument: str) -> str:
-    """Return the commands to inspect and reset the failed units, without a final period."""
-    return REPAIR_HINT.format(unit=shlex.quote(unit), shell=SHELL_COMMAND.format(node_argument))
+def capitalize(text: str) -> str:
+    """Begin a text with a capital, unless its first word is the name of a node, unit or file."""
+    if re.match(r"(?!systemd|apt)[a-z]+[ ,]", text):
+        return text[0].upper() + text[1:]
+    return text
 
 
-def format_hint(reason: ReasonFields, node_name: str | None = None) -> str:
-    """Return the next step for a reason as a suffix to its message, or "" if there is none."""
-    hint = find_hint(reason, node_name)
-    return f". {hint}" if hint else ""
+def format_hint(reason: ReasonFields, node_name: str = "NODE") -> str:
+    """Return the remedy for a reason as a suffix to its message, or "" if there is none."""
+    remedy = convert_node_commands(find_remedy(reason, node_name), [node_name])
+    return f". {capitalize(remedy)}" if remedy else ""
 
 
-def is_covered_by_warning(reason: ReasonFields, warnings: Iterable[NodeWarning]) -> bool:
-    """Return whether a node's warning already has the command to start a stopped service.
-
-    That command is better than the hint's, because it names all units that an operator stopped.
-    The reason names only one.
-    """
-    has_start_command = any(warning.code == "stopped_by_hand" for warning in warnings)
-    has_service_ended = any(cause["code"] == "service_ended" for cause in walk_causes(reason))
-    return has_service_ended and has_start_command
-
-
-def is_hint_repeated(hint: str, earlier_text: str) -> bool:
-    """Return whether all commands that a hint suggests already appear in `earlier_text`."""
-    commands = re.findall("`[^`]+`", hint)
-    return bool(commands) and all(command in earlier_text for command in commands)
+def format_name_list(names: Sequence[str]) -> str:
+    """Join one or more names in the form "a, b and c"."""
+    if len(names) == 1:
+        return names[0]
+    return f"{', '.join(names[:-1])} and {names[-1]}"

@@ -15,24 +15,24 @@ KEEP_ALIVE_SECONDS = 5
 """Apache closes a connection that has been idle for this long."""
 
 
-def format_latency_warning(nodes: Iterable[NodeView]) -> str:
-    """Return a warning if the slowest link between nodes is too slow for their timing, or ""."""
+def describe_high_latency(nodes: Iterable[NodeView]) -> tuple[str, str] | None:
+    """Return a message and a remedy if the slowest link is too slow for the nodes' timing."""
     links = [(seconds, node, peer) for node in nodes for peer, seconds in node.round_trips.items()]
     if not links:
-        return ""
+        return None
     round_trip_seconds, node, peer = max(links, key=lambda link: link[0])
     if not node.look_seconds:
-        return ""
+        return None
     if round_trip_seconds <= compute_max_round_trip_seconds(node, node.look_seconds):
-        return ""
+        return None
     look_seconds = find_sufficient_look_seconds(node, round_trip_seconds)
-    warning = (
-        f" The round trip between {node.node} and {peer} takes {round_trip_seconds * 1000:.0f} ms,"
-        " which can cause unnecessary failovers."
+    message = (
+        f"the round trip between {node.node} and {peer} takes {round_trip_seconds * 1000:.0f} ms,"
+        " which can cause unnecessary failovers"
     )
     if look_seconds is None:
-        return f"{warning} Place the nodes in regions that are closer together."
-    return f"{warning} To allow for this latency, set look_seconds = {look_seconds}."
+        return message, "place the nodes in regions that are closer together"
+    return message, f"to allow for this latency, set `look_seconds = {look_seconds}`"
 
 
 def find_sufficient_look_seconds(node: NodeView, round_trip_seconds: float) -> int | None:

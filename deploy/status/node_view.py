@@ -132,6 +132,11 @@ class NodeView(NamedTuple):
     application_due: Annotated[str | None, "application_due"] = None
     # The jobs that are running on the node. Agents up to 0.8.0 do not report them.
     running_jobs: Annotated[tuple[str, ...], "jobs", OMIT_IF_DEFAULT] = ()
+    # Agents up to 0.10.0 do not report the next three. `cause` is the part of `reason` that says
+    # why the node stays passive, or why its service is down.
+    cause: Annotated[str | None, "cause", OMIT_IF_DEFAULT] = None
+    units: Annotated[tuple[str, ...], "units", OMIT_IF_DEFAULT] = ()
+    failed_units: Annotated[tuple[str, ...], "failed_units", OMIT_IF_DEFAULT] = ()
     # The reason code and fields of each message above, by JSON key. See docs/monitoring.md.
     codes: Annotated[Mapping[str, Any], "codes"] = {}
 
@@ -139,6 +144,11 @@ class NodeView(NamedTuple):
         """Return the reason code and fields of a status message such as "unfit", or {} if none."""
         fields: ReasonFields = self.codes.get(key, {})
         return fields
+
+    @property
+    def reason_code(self) -> str:
+        """The code of `reason`, or "" if it has none."""
+        return str(self.get_reason_fields("reason").get("code", ""))
 
     @property
     def is_declining_role(self) -> bool:
@@ -152,6 +162,11 @@ class NodeView(NamedTuple):
     def is_stale(self) -> bool:
         """Whether the node's status is outdated, in which case `reachable` has been cleared."""
         return self.is_reachable and self.role == "unknown" and self.reachable is None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the node returned a status that describes the present."""
+        return self.is_reachable and not self.is_stale
 
     @property
     def is_reachable(self) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from deploy.cli.cluster_selection import CLUSTER_ENV_VAR
 from deploy.cli.status import status_command
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.status import fetch
@@ -65,9 +66,8 @@ class FakeNodes:
 
     def run(self, command, *options, columns=120, **env):
         """Run a click command against this cluster, in a terminal of the given width."""
-        arguments = ["--cluster", str(self.state), *options]
         env = {"COLUMNS": str(columns), "FORCE_COLOR": "", "TTY_COMPATIBLE": "", **env}
-        return CliRunner().invoke(command, arguments, env=env)
+        return CliRunner().invoke(command, options, env=env | {CLUSTER_ENV_VAR: str(self.state)})
 
 
 @contextmanager
