@@ -18,6 +18,7 @@ from deploy.cli.options import (
 )
 from deploy.display.history import render_history_table, save_history_plot
 from deploy.display.status import Screen, print_status_changes, show_live_status
+from deploy.lab import LAB_STATE_DIR
 from deploy.status.cluster_view import Verdict, fetch_cluster_view, poll_cluster_views
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.history import fetch_history
@@ -36,7 +37,7 @@ def create_screen(console: Console, state_dir: Path, *, verbose: bool) -> Screen
     """Return a screen whose commands repeat `--cluster` if the operator has typed that option."""
     option = ""
     if click.get_current_context().get_parameter_source("state_dir") == ParameterSource.COMMANDLINE:
-        is_named = state_dir in list_local_clusters().values()
+        is_named = state_dir in (LAB_STATE_DIR, *list_local_clusters().values())
         option = shlex.join(["--cluster", state_dir.name if is_named else str(state_dir)])
     return Screen(load_cluster_endpoints(state_dir), console.width, verbose, option)
 

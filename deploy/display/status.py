@@ -65,8 +65,11 @@ class Screen:
         lines += [Text(), *_render_table(view)]
         if remedy:
             lines += [Text(), *self._wrap(f"{remedy}.")]
-        if facts := " ".join(_list_facts(view)):
-            lines += [Text(), *self._wrap(facts)]
+        if facts := list(_list_facts(view)):
+            is_short = len(" ".join(facts)) <= self.width
+            lines.append(Text())
+            for fact in [" ".join(facts)] if is_short else facts:
+                lines += self._wrap(fact)
         for index, problem in enumerate(problems):
             paragraph = [Text(), *self._render_problem(problem)]
             remaining = len(problems) - index

@@ -33,6 +33,7 @@ NODE_COMMAND_PATTERN = re.compile(
 """A command, with the words that say on which node to type it."""
 
 READ_LOGS = "to see why, run `active-passive logs {node}`"
+FOLLOW_START = "to see what the service is doing, run `active-passive logs {node}`"
 RUN_CHECK = "to see why, run `active-passive check {node}`"
 MAKE_ACTIVE = "run `active-passive switchover --to {node}`"
 RESET_FAILURE = (
@@ -65,9 +66,9 @@ REMEDY_BY_CODE = {
     "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",
     "service_ended": "to start it again, run `systemctl start {unit}`",
     "service_failed": RESET_FAILURE,
-    "service_late": READ_LOGS,
+    "service_late": FOLLOW_START,
     "service_not_started": READ_LOGS,
-    "service_starting": READ_LOGS,
+    "service_starting": FOLLOW_START,
     "service_stopped": READ_LOGS,
     "setup_failed": "to see the setup's last line of output, run `cat /etc/bootstrap/setup.said`",
     "stopped_by_hand": f"to start the service there again, {MAKE_ACTIVE}",

@@ -5,7 +5,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import convert_node_commands
+from deploy.status.hints import capitalize, convert_node_commands, find_remedy
 from deploy.status.node_view import NodeView
 from deploy.status.problems import (
     WATCH,
@@ -40,7 +40,7 @@ def explain_outage(
     else:
         causes = _select_causes(problems, nodes)
     sentences = [cause.message for cause in causes]
-    remedy = causes[0].remedy if causes else ""
+    remedy = causes[0].remedy if causes else _find_reported_remedy(nodes)
     if _may_be_served(nodes):
         verdict = "It is unknown whether clients are served"
     else:
@@ -51,7 +51,10 @@ def explain_outage(
         elif active and not causes:
             sentences.append(describe_check_unit(active.outage or active.reason))
     summary = " ".join(f"{sentence.rstrip('.')}." for sentence in [verdict, *sentences])
-    return Outage(summary, remedy, [problem for problem in problems if problem not in causes])
+    others = [problem for problem in problems if problem not in causes]
+    if causes and causes[0].rank == Rank.CLUSTER and not frontend_error:
+        others = [problem for problem in others if problem.rank != Rank.FAULT]
+    return Outage(summary, remedy, others)
 
 
 def _select_causes(problems: list[Problem], nodes: Sequence[NodeView]) -> list[Problem]:
@@ -73,6 +76,16 @@ def _select_causes(problems: list[Problem], nodes: Sequence[NodeView]) -> list[P
     if suspects and suspects[0].rank == Rank.CLUSTER:
         return [suspects[0], *[problem for problem in suspects if problem.rank == Rank.FAULT][:1]]
     return suspects[:1]
+
+
+def _find_reported_remedy(nodes: Sequence[NodeView]) -> str:
+    """Return the remedy for an outage that only the nodes' own summaries describe, or ""."""
+    for node in nodes:
+        outage = node.get_reason_fields("outage")
+        name = outage.get("node", node.node)
+        if node.is_current and (remedy := find_remedy(outage, name)):
+            return capitalize(convert_node_commands(remedy, [name]))
+    return ""
 
 
 def _has_quorum(nodes: Sequence[NodeView]) -> bool:

@@ -16,7 +16,6 @@ from deploy.cluster.ports import HTTP_PORT
 from deploy.status.compat_0_10 import list_all_warnings
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
 from deploy.status.hints import (
-    PUBLISH,
     READ_LOGS,
     REMEDY_BY_CODE,
     RESET_FAILURE,
@@ -39,12 +38,14 @@ FREE_SPACE = (
     " that the service does not need with `active-passive shell active -- rm FILE`"
 )
 """A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
+REJECTED_RELEASE_REMEDY = 'see "A node rejects a release" in docs/operate.md'
 ALLOW_SILENCE = "If the service is only busy, set `silence_seconds = 60` in [service]"
 
 SHARED_DISK_CODES = {"disk_full", "disk_nearly_full"}
 SYSTEM_DISK_CODES = {"system_disk_full", "system_disk_nearly_full"}
 STOP_CODES = {"service_ended", "stopped_by_hand"}
 CAUSE_CODES = {
+    "disk_copy_unfinished",
     "disk_owner_differs",
     "disk_owner_missing",
     "file_missing",
@@ -111,7 +112,9 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
         *_find_warnings(current),
         *_find_failed_units(current),
         *_find_faults(current),
-        *_find_update_problems(current),
+        *_find_rollout_problems(current),
+        *_find_os_update_problems(current),
+        *_find_release_problems(current),
         *_find_timing_problems(nodes),
         *_find_directives(current),
     ]
@@ -310,6 +313,7 @@ def _has_failed_trial(node: NodeView) -> bool:
 
 def _find_faults(nodes: list[NodeView]) -> Iterator[Problem]:
     """Yield why each node does not serve or avoids the role, unless another problem says it."""
+    has_failures = any(map(list_failed_units, nodes))
     for node in nodes:
         if node.drained:
             remedy = REMEDY_BY_CODE["drained"].format(node=node.node)
@@ -318,7 +322,9 @@ def _find_faults(nodes: list[NodeView]) -> Iterator[Problem]:
         if _has_failed_trial(node):
             continue
         for text, reason in _list_fault_reasons(node):
-            if not _is_reported_elsewhere(node, text, reason):
+            # A start also times out while a unit fails or the disk refuses, here or elsewhere.
+            is_consequence = reason.get("code") == "late_start" and has_failures
+            if not is_consequence and not _is_reported_elsewhere(node, text, reason):
                 yield _quote(Rank.FAULT, node, text, reason)
     checks = {
         node.get_reason_fields("unfit").get("check") for node in nodes if node.role != "active"
@@ -359,10 +365,9 @@ def _is_reported_elsewhere(node: NodeView, text: str, reason: ReasonFields) -> b
     return any(warning.message in text for warning in node.warnings)
 
 
-def _find_update_problems(nodes: list[NodeView]) -> Iterator[Problem]:
-    """Yield the state of any rollout, of operating system updates, and of new releases."""
-    releases = [node.release.current_generation for node in nodes if node.release]
-    failed_rollouts: dict[str, Problem] = {}
+def _find_rollout_problems(nodes: list[NodeView]) -> Iterator[Problem]:
+    """Yield how far each node is with a new application version, or where that has failed."""
+    failures: dict[str, Problem] = {}
     for node in nodes:
         reason = node.get_reason_fields("application_due")
         if node.application_due and reason.get("code") == "application_failed":
@@ -370,22 +375,38 @@ def _find_update_problems(nodes: list[NodeView]) -> Iterator[Problem]:
             name = reason.get("node", node.node)
             message = f"the rollout has stopped, because {node.application_due}"
             problem = Problem(Rank.FAULT, message, find_remedy(reason, name), (name,))
-            yield failed_rollouts.setdefault(name, problem)
+            failures.setdefault(name, problem)
         elif node.application_due:
             yield _quote(Rank.WARNING, node, node.application_due, reason)
-        if node.updates:
-            yield _quote(Rank.WARNING, node, node.updates, node.get_reason_fields("updates"))
-        if node.release is None:
+    yield from failures.values()
+
+
+def _find_os_update_problems(nodes: list[NodeView]) -> Iterator[Problem]:
+    for node in nodes:
+        if not node.updates:
             continue
-        if node.release.ignored:
-            yield Problem(Rank.WARNING, *split_remedy(node.release.ignored), (node.node,))
-        if node.release.refused:
-            text = f"the agent rejected a release: {node.release.refused}"
+        reason = node.get_reason_fields("updates")
+        problem = _quote(Rank.WARNING, node, node.updates, reason)
+        if reason.get("code") == "updates_failed" and "active-passive patch" not in node.updates:
+            retry = "Once the cause is fixed, run `active-passive patch`"
+            problem = problem._replace(remedy=f"{problem.remedy}. {retry}".lstrip(". "))
+        yield problem
+
+
+def _find_release_problems(nodes: list[NodeView]) -> Iterator[Problem]:
+    """Yield the nodes that reject the newest release, lack it, or are trying its agent."""
+    releases = [(node, node.release) for node in nodes if node.release]
+    newest = max((release.current_generation for _, release in releases), default=0)
+    for node, release in releases:
+        if release.ignored:
+            yield Problem(Rank.WARNING, *split_remedy(release.ignored), (node.node,))
+        if release.refused:
+            text = f"the agent rejected a release: {release.refused}"
             problem = _quote(Rank.WARNING, node, text, node.get_reason_fields("refused"))
-            yield problem._replace(remedy=problem.remedy or f"to publish again, run {PUBLISH}")
-        elif node.release.effective_generation < max(releases):
+            yield problem._replace(remedy=problem.remedy or REJECTED_RELEASE_REMEDY)
+        elif release.effective_generation < newest:
             yield _quote(Rank.NOTE, node, "the newest release is not in effect yet")
-        if not node.release.proven and not node.updates:
+        if not release.proven and not node.updates:
             yield _quote(Rank.NOTE, node, "a new agent version is still in its trial period")
 
 

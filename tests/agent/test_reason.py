@@ -57,7 +57,7 @@ def fail_health_check(world):
 @pytest.mark.parametrize(
     ("cause_fault", "hint"),
     [
-        (fail_unit, " -- systemctl reset-failed a.service`"),
+        (fail_unit, " -- systemctl reset-failed`"),
         (fail_setup, " -- cat /etc/bootstrap/setup.said`"),
         (fail_health_check, " -- cat /run/bootstrap/health.said`"),
     ],

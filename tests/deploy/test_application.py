@@ -270,7 +270,7 @@ def test_publish_command_fails_if_new_version_causes_outage(app, monkeypatch):
     app.cluster.sites.balancer.pages["/status.json"] = serve_status
     app.cluster.extra_status = extra_status
     output = app.publish(code=1)
-    assert "clients: node1 is active, but no node responds through the load balancer" in output
+    assert "NOT served. node1 is active, but no node responds through the load balancer" in output
 
 
 def test_publish_command_fails_if_agent_update_fails(app):

@@ -12,7 +12,6 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import Settings
-from deploy.display.status import HUNG_SERVICE_TIP
 from deploy.operations import availability_sampler, drill
 from deploy.operations.apply_release import ClusterSession
 from deploy.operations.availability_sampler import (
@@ -239,7 +238,7 @@ def test_status_command_fails_if_service_port_closes_connection_at_once(probed_c
         status = probed_cluster.sites.run_status()
         return status.exit_code, " ".join(status.output.split())
 
-    assert "node1 is active, and the load balancer sends clients to it." in get_status()[1]
+    assert "Clients are served by node1" in get_status()[1]
     with open_tcp_balancer(lambda: True) as (url, _):
         probed_cluster.sites.set_endpoints(load_balancer=url)
         exit_code, output = get_status()
@@ -250,8 +249,7 @@ def test_status_command_fails_if_service_port_closes_connection_at_once(probed_c
         probed_cluster.sites.set_endpoints(load_balancer=url)
         exit_code, output = get_status()
         assert exit_code == 0
-        assert f"port {url[16:]} accepts connections." in output
-        assert HUNG_SERVICE_TIP in output
+        assert f"served by node1 at {url[6:]}." in output
     assert not any(sent)
 
 

@@ -12,7 +12,7 @@ from rich.console import Console
 from agent.util.json_codec import to_json
 from deploy.cli.status import history_command
 from deploy.display.history import render_history_table
-from deploy.display.status import render_status
+from deploy.display.status import Screen
 from deploy.status import fetch, history
 from deploy.status.cluster_view import (
     build_cluster_view,
@@ -75,7 +75,9 @@ def test_odd_status_of_one_node_does_not_hide_the_others(endpoints, page, probe_
         status = respond(read_status("passive", node.name))
         nodes.append(build_node_view(node, FetchResult(403), status))
     view = build_cluster_view(endpoints, tuple(nodes), respond(page))
-    output = render(render_status(view)) + "".join(describe_view_changes(None, view))
+    output = render(Screen(endpoints, is_verbose=True).render(view)) + "".join(
+        describe_view_changes(None, view)
+    )
     assert "node3: passive" in output
     assert "\x1b" not in output
     assert json.loads(json.dumps(to_json(view)))["nodes"][2]["role"] == "passive"

@@ -89,6 +89,6 @@ def test_mysql_port_is_never_connected_to(cluster, port):
     endpoints = load_cluster_endpoints(cluster.state)
     view = fetch_cluster_view(endpoints)
     assert view.verdict == "served"
-    assert_names(view.summary, 3306, "MySQL")
+    assert_names(view.summary, ":3306")
     assert BALANCER_TARGET not in AvailabilitySampler(endpoints).get_samples()
     assert port.connections == 0

@@ -60,7 +60,7 @@ def test_status_command_checks_that_dns_name_points_to_active_node(
 @pytest.mark.parametrize(
     ("addresses", "words"),
     [
-        (["127.0.0.11"], f"node1 is active, and the DNS name {NAME} points to it."),
+        (["127.0.0.11"], f"Clients are served by node1 at {NAME}"),
         (["127.0.0.12"], f"{NAME}: the DNS name points to node2, where the health"),
         (["127.0.0.99"], "resolves to 127.0.0.99, which is not a node's address"),
         ([], "the DNS name cannot be resolved"),
@@ -105,7 +105,7 @@ def test_status_suggests_remedy_for_high_latency(
     peers = {"node1": {"sees": True, "round_trip_seconds": milliseconds / 1000}}
     times = {"period_seconds": 20, "look_seconds": look_seconds, "pause_seconds": 5}
     cluster.set_status("node3", "passive", peers=peers, **times)
-    message = cluster.fetch_view()["sentence"]
+    message = cluster.run_status(columns=200).output
     assert names(message, milliseconds) == is_too_slow
-    assert names(message, "node3") == is_too_slow
+    assert names(message, "between node3") == is_too_slow
     assert re.findall(r"look_seconds = (\d+)", message) == suggested

@@ -85,7 +85,7 @@ def test_admin_command_prints_each_step_on_its_own_line(cluster):
     assert [line[10:] for line in lines if line.endswith(" has applied release 2")] == [
         f"{name} has applied release 2" for name in NODES
     ]
-    assert lines[-1] == "node3 is active, and the load balancer sends clients to it."
+    assert lines[-1].startswith("Clients are served by node3 ")
     again = cluster.run_checked("order", "node3", "node1", "node2")
     assert again.startswith("Nothing to change: release 2 of lab is already up to date.\n")
     assert "node3 has applied release 2" in again
@@ -390,7 +390,7 @@ def test_switchover_stops_waiting_when_target_fails(cluster):
     cluster.extra_status = lambda name: fields if name == "node2" else {}
     began = time.monotonic()
     output = cluster.run_checked("switchover", "--to", "node2", code=1)
-    assert_names(output, reason, "`active-passive shell node2 -- journalctl -u billing.service`")
+    assert_names(output, reason, "`active-passive logs node2`")
     assert time.monotonic() - began < LONG
 
 

@@ -52,8 +52,8 @@ def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
 
 SUMMARY_PHRASES = {
     "two nodes are active": "MORE THAN ONE NODE",
-    "the others wait for a lost node": "node1 stopped responding. The others wait until its lease",
-    "no majority sees each other": r"node1 cannot reach node2 and node3;.* cannot reach node1\.",
+    "the others wait for a lost node": "node1.* A failover is in progress",
+    "no majority sees each other": "network is down between node1 and node2, .* quorum",
     "TCP port refuses connections": "port 1 of the load balancer failed: connection refused",
     "an internal load balancer is not reached": "from inside its virtual network",
     "another host has the internal address": "from inside its virtual network",
@@ -66,19 +66,19 @@ SUMMARY_PHRASES = {
 def test_summary_tells_states_with_the_same_verdict_apart(case, cluster):
     change, _, _ = VERDICTS[case]
     change(cluster)
-    assert re.search(SUMMARY_PHRASES[case], cluster.fetch_view()["sentence"])
+    assert re.search(SUMMARY_PHRASES[case], " ".join(cluster.run_status().output.split()))
 
 
 def test_status_mentions_azure_probe_ip_if_load_balancer_reaches_no_node(cluster):
     hint = "168.63.129.16"  # A firewall may drop Azure's probes from this address.
     cluster.balancer.pages.clear()
-    assert hint not in cluster.fetch_view()["sentence"]  # The lab's HAProxy reports its own checks.
+    assert hint not in cluster.run_status().output  # The lab's HAProxy reports its own checks.
     (cluster.state / "endpoints.json").write_text(
         json.dumps({"load_balancer": cluster.balancer.url})
     )
-    assert hint in cluster.fetch_view()["sentence"]
-    cluster.serve("node2")
-    assert hint not in cluster.fetch_view()["sentence"]
+    assert hint in cluster.run_status().output
+    cluster.serve("node1")
+    assert hint not in cluster.run_status().output
 
 
 FAILS = "its service failed: app.service"
@@ -89,27 +89,13 @@ HELD = {"held": 7, "effective": 7, "waits_for": []}
 NODE_PROBLEMS = [
     (
         {"unfit": FAILS},
-        [
-            f"node2: {FAILS}",
-            "\n  `active-passive shell node2 -- systemctl --failed`",
-            "\n  `active-passive shell node2 -- journalctl -u app.service`",
-            "\n  `active-passive shell node2 -- systemctl reset-failed app.service`",
-        ],
+        ["app.service", "logs node2\n", "shell node2 -- systemctl reset-failed\n"],
     ),
-    (
-        {"unfit": NEW_FAILS},
-        [f"node2: {NEW_FAILS}", "\n  `active-passive shell node2 -- journalctl -u app.service`"],
-    ),
-    ({"setup": "it has not succeeded yet"}, ["node2: it has not succeeded yet"]),
+    ({"unfit": NEW_FAILS}, [f"node2, {NEW_FAILS}", "\n  active-passive logs node2\n"]),
+    ({"setup": "it has not succeeded yet"}, ["node2, ", ": it has not succeeded yet"]),
     # The output of a failed program is never public.
-    (
-        {"setup": SETUP_FAILS},
-        [SETUP_FAILS, "\n  `active-passive shell node2 -- cat /etc/bootstrap/setup.said`"],
-    ),
-    (
-        {"unfit": CHECK_FAILS},
-        [CHECK_FAILS, "\n  `active-passive shell node2 -- cat /run/bootstrap/health.said`"],
-    ),
+    ({"setup": SETUP_FAILS}, [SETUP_FAILS, "shell node2 -- cat /etc/bootstrap/setup.said\n"]),
+    ({"unfit": CHECK_FAILS}, [CHECK_FAILS, "shell node2 -- cat /run/bootstrap/health.said\n"]),
     (
         {"release": HELD | {"asked": "drain node1", "signed_by": "alice@desk"}},
         ["7: drain node1", "alice@desk"],
@@ -120,36 +106,16 @@ NODE_PROBLEMS = [
 @pytest.mark.parametrize(("fields", "facts"), NODE_PROBLEMS)
 def test_status_command_shows_node_problem_with_suggested_command(cluster, fields, facts):
     cluster.set_status("node2", "passive", **fields)
-    assert_names(cluster.run_status(columns=200).output, *facts)
-
-
-def test_service_failing_on_all_nodes_gets_one_journalctl_hint(cluster):
-    cluster.set_status("node1", "passive", unfit="its service failed: counter.service")
-    backoff = "node2 leaves the role to others: it lost the role once (its service did not start:"
-    cluster.set_status(
-        "node2", "passive", reason=f"{backoff} counter.service), and rests for 9 s more"
-    )
-    cluster.set_status("node3", "passive", unfit="its service failed: counter.service")
-    result = cluster.run_status()
-    # The command is on its own line.
-    assert "\n  `active-passive shell all -- journalctl -u counter.service`" in result.output
-    assert (
-        result.output.count(
-            "\n  `active-passive shell all -- systemctl reset-failed counter.service`"
-        )
-        == 1
-    )
-    cluster.set_status("node3", "passive", reason="node3 comes first, and waits for votes")
-    assert "node3 comes first" in cluster.fetch_view()["sentence"]
+    assert_names(cluster.run_status("--verbose", columns=200).output, *facts)
 
 
 def test_status_warns_about_clock_skew(cluster):
-    assert "`timedatectl`" not in cluster.run_status().output
+    assert "timedatectl" not in cluster.run_status().output
     page = make_status_page("node2", "passive", clock_seconds=-7200)
     cluster.nodes["node2"].pages["/status.json"] = page
     output = " ".join(cluster.run_status().output.split())
-    assert re.search(r"node2 \D*7[12][09][0-9] s .*`timedatectl`", output), output
-    assert output.count("`timedatectl`") == 1
+    assert re.search(r"node2 \D*7[12][09][0-9] s .*node2 -- timedatectl", output), output
+    assert output.count("timedatectl") == 1
 
 
 @pytest.mark.wording
@@ -272,7 +238,7 @@ def test_invalid_or_stale_status_makes_node_unknown(case, cluster):
     assert view["nodes"][0]["role"] == "unknown"
     assert view["active"] is None
     result = cluster.run_status()
-    assert "ACTIVE" not in result.output
+    assert re.search(r"^node1 +1 +unknown", result.output, re.MULTILINE)
     assert result.exit_code == 3
 
 
@@ -340,17 +306,16 @@ def test_unreachable_node_is_described_by_its_peers(cluster):
 def test_status_command_shows_unknown_role_and_cause_if_agent_has_failed(cluster):
     cause = "/etc/bootstrap/loader.conf is wrong: look at period_seconds"
     reason = f"node2 takes no part: {cause}"
-    unfit = f"{cause}: `sudo journalctl` there says why"
+    unfit = f"{cause}; run `sudo journalctl -u loader` on the node"
     stopped = {"reason": reason, "unfit": unfit, "fresh_seconds": 0.1, "look_seconds": 2}
-    stopped["codes"] = {"reason": {"code": "run_failed"}}
+    stopped["codes"] = {"reason": {"code": "run_failed"}, "unfit": {"code": "run_failed"}}
     cluster.set_status("node2", "passive", age_seconds=2, **stopped)
     node = cluster.fetch_view()["nodes"][1]
     assert node["role"] == "unknown"
     assert node["unfit"] == unfit
     assert "reason" not in node["codes"]
     assert re.search(rf"\d s .*passive: {reason}", node["reason"])
-    assert "`active-passive logs node2`" in cluster.run_status().output
-    assert f"node2: {cause}:\n  `sudo journalctl` there" in cluster.run_status().output
+    assert_names(cluster.run_status().output, cause, "\n  active-passive logs node2\n")
 
 
 def test_node_with_wrong_clock_is_still_recognized_as_active(cluster):
@@ -373,7 +338,7 @@ def test_status_shows_agent_version_and_build(cluster):
     assert nodes[0]["generation"] == "1a2b3c4d5e6f"
     assert nodes[1]["version"] == "9f8e7d6c5b4a"
     assert nodes[1]["generation"] is None
-    output = cluster.run_status(columns=80).output
+    output = cluster.run_status("--verbose", columns=80).output
     assert [word in output for word in ("0.2.0", "1a2b3c4d", "9f8e7d6c")] == [True] * 3
 
 
@@ -395,11 +360,12 @@ def test_displayed_lease_time_accounts_for_age_of_node_status(cluster):
 def test_status_command_shows_election_term_of_active_node(cluster):
     cluster.set_status("node1", "active", term=1_811_793_600, disk_used_percent=41)
     cluster.set_status("node2", "passive", term=1_811_793_500, worst_case_failover_seconds=29.5)
-    output = cluster.run_status().output
+    assert "1811793600" not in cluster.run_status().output
+    output = cluster.run_status("--verbose").output
     assert "29.5 s" in output
     assert "1811793600" in output
     assert "1811793500" not in output
-    assert re.search(r"node1.* 41 %", output)
+    assert "41 %" in output
     assert [node["term"] for node in cluster.fetch_view()["nodes"]][:2] == [1811793600, 1811793500]
 
 
@@ -412,15 +378,15 @@ def test_status_table_fits_terminal_width(columns, cluster):
     cluster.balancer.pages["/stats;csv"] = Page(HAPROXY_STATS)
     checks = [node["health_check"] for node in cluster.fetch_view()["nodes"]]
     assert checks == ["up", "down (404)", "down (L4TOUT)"]
-    output = cluster.run_status(columns=columns).output
-    assert "down (404)" in output
+    output = cluster.run_status("--verbose", columns=columns).output
+    assert "down (404)" in " ".join(output.split())
     assert max(map(len, output.splitlines())) <= columns
     assert "…" not in output
 
 
 def test_control_characters_in_reason_are_not_printed(cluster):
     cluster.set_status("node2", "passive", reason="\x1b[2J\x07[red]all is well[/red]\n\x9b1A")
-    output = cluster.run_status().output
+    output = cluster.run_status("--verbose").output
     assert "[red]all is well[/red]" in output
     assert not {"\x1b", "\x07", "\x9b"} & set(output)
 
@@ -438,7 +404,7 @@ def test_status_fields_of_wrong_type_are_treated_as_missing(cluster):
     for name in (*names, "pause_seconds", "host_clock", "release"):
         assert node[name] is None
         assert other[name] is None
-    output = cluster.run_status().output
+    output = cluster.run_status("--verbose").output
     assert [word for word in ("node1", "None", "pause", "elease") if word in output] == ["node1"]
     assert node["zone"] == "1"
     assert node["period_seconds"] == 20
@@ -460,7 +426,7 @@ def test_status_command_shows_which_node_runs_example_service(cluster):
     writes = {"node": "node1", "term": 7, "since": 1e9, "age_seconds": 0.05}
     writes["refused"] = "node2 with term 5, 3 s ago"
     cluster.balancer.pages["/"] = Page(json.dumps(writes))
-    output = cluster.run_status().output
+    output = " ".join(cluster.run_status().output.split())
     assert re.search(r"node1 .*01:46:40Z .* 7\b", output)
     assert "node2 with term 5" in output
 
@@ -479,7 +445,7 @@ def test_status_command_succeeds_if_example_service_data_is_unavailable(page, ha
     assert bool(problem) == has_problem
     assert names(problem, 404) == (page is NOT_FOUND)
     assert problem in result.output
-    assert result.output.count("\n") == lines_without_demo + 1
+    assert result.output.count("\n") == lines_without_demo + 2
     assert result.exit_code == 0
 
 

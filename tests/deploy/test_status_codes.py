@@ -83,4 +83,4 @@ def test_status_output_does_not_depend_on_message_wording(case, cluster):
 )
 def test_malformed_reason_codes_are_ignored(codes, cluster):
     cluster.set_status("node2", "passive", unfit="why", codes=codes)
-    assert "node2: why.\n" in cluster.run_status().output
+    assert "node2, why.\n" in cluster.run_status().output

@@ -44,14 +44,15 @@ def hand_over_to_node2(cluster):
 def test_watch_command_prints_one_line_per_change_when_piped(cluster):
     hand_over_to_node2(cluster)
     result = cluster.run(watch_command, "--seconds", "4")
+    address = cluster.balancer.url.removeprefix("http://")
     assert [line.split(" ", 2)[2] for line in result.output.splitlines()] == [
         "node1: active: because node1",
         "node2: passive: because node2",
         "node3: passive: because node3",
-        "node1 is active, and the load balancer sends clients to it.",
+        f"Clients are served by node1 at {address}.",
         "node1: active -> passive: because node1",
         "node2: passive -> active: because node2",
-        "node2 is active, and the load balancer sends clients to it.",
+        f"Clients are served by node2 at {address}.",
     ]
     assert result.exit_code == 0
 
@@ -59,8 +60,8 @@ def test_watch_command_prints_one_line_per_change_when_piped(cluster):
 def test_watch_command_lists_changes_below_table_on_terminal(cluster):
     hand_over_to_node2(cluster)
     result = cluster.run(watch_command, "--seconds", "3", FORCE_COLOR="1")
-    last = result.output[result.output.rindex("private") :]
-    assert last.index("ACTIVE") > last.index("node2")  # It was in the row of node1 at first.
+    last = result.output[result.output.rindex("zone") :]
+    assert last.index("running") > last.index("node2")  # It was in the row of node1 at first.
     assert "node2: passive -> active" in last
 
 

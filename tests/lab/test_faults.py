@@ -72,8 +72,9 @@ def kill_service_and_expect_reason_in_status(cluster):
     cluster.shell("node1", "systemctl", "kill", "--signal=KILL", demo.DEMO_UNIT_NAME)
     cluster.wait_until_settled("node2")
     status = " ".join(run_cli("status").split())
-    assert f"shell node1 -- systemctl reset-failed {demo.DEMO_UNIT_NAME}`" in status
-    cluster.shell("node1", "systemctl", "reset-failed", demo.DEMO_UNIT_NAME)
+    assert demo.DEMO_UNIT_NAME in status
+    assert "shell node1 -- systemctl reset-failed" in status
+    cluster.shell("node1", "systemctl", "reset-failed")
 
 
 def restart_service_and_expect_passive_node_to_refuse_start(cluster):

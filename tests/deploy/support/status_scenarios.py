@@ -93,7 +93,7 @@ VERDICTS = {
             "node1", "passive", reason="node3 promised its vote for 12 s more"
         ),
         "nobody",
-        ["node1", "node3 promised its vote for 12 s more"],
+        ["node3 promised its vote for 12 s more"],
     ),
     "second node waits for votes": (give_up_the_role, "nobody", ["node3's votes to expire, 7 s"]),
     "the others wait for a lost node": (
@@ -101,7 +101,7 @@ VERDICTS = {
         "nobody",
         ["node1"],
     ),
-    "no majority reports": (lose_majority, "nobody", [1, 3, 2]),
+    "no majority reports": (lose_majority, "nobody", ["node1", "node2", 3, 2]),
     "no majority sees each other": (
         cut_all_off,
         "nobody",
@@ -117,7 +117,7 @@ VERDICTS = {
     "UDP cannot be checked": (
         lambda cluster: cluster.set_endpoints(load_balancer="udp://127.0.0.1:1"),
         "served",
-        ["UDP"],
+        ["node1"],
     ),
     "an internal load balancer is not reached": (
         lambda cluster: cluster.set_endpoints(
@@ -131,19 +131,19 @@ VERDICTS = {
             "node1", "active", outage=f"node1 is active, but {FAILED}"
         ),
         "unserved",
-        [FAILED, "`active-passive shell node1 -- journalctl -u app.service`"],
+        [FAILED],
     ),
     "service failed on 0.4.0 node": (
         lambda cluster: cluster.set_status(
             "node1", "active", unfit="its service failed: app.service"
         ),
         "unserved",
-        ["node1", "its service failed: app.service"],
+        ["node1", "app.service"],
     ),
     "service is slow to start": (
         start_slowly,
         "nobody",
-        [LATE, "`active-passive shell node2 -- journalctl -u app.service`"],
+        [LATE],
     ),
     "invalid load balancer host name": (
         lambda cluster: cluster.set_endpoints(load_balancer="http://a..b"),

@@ -1,0 +1,429 @@
+"""Test that the first screen of `status` names the cause of each incident, and one next step."""
+
+import re
+
+import pytest
+from click.testing import CliRunner
+
+from agent.installer.description import CHECK_UNIT
+from agent.service.diagnostics import describe_manual_stop
+from agent.util.json_codec import to_json
+from deploy.cli.status import status_command
+from deploy.operations import node_access
+from deploy.status import cluster_view
+from deploy.status.fetch import FetchResult, fetch_url
+from deploy.status.hints import REMEDY_BY_CODE, convert_node_commands
+from deploy.util.checkout import CHECKOUT_DIR
+from tests.deploy.support import fake_nodes
+from tests.deploy.support.fake_nodes import NODES, serve_in_turn
+from tests.deploy.support.status_scenarios import VERDICTS, cut_all_off, forward_tcp
+from tests.support.http_server import make_status_page
+from tests.support.messages import assert_names, names
+
+cluster = fake_nodes.cluster
+
+DISK_FULL = {"code": "disk_full", "message": "the shared disk is full", "remedy": "free space"}
+TIMEOUT = FetchResult(error="no response within 2 s")
+REFUSED = FetchResult(error="connection refused", is_refused=True)
+
+
+def read_screen(cluster):
+    return cluster.run_status(columns=80).output
+
+
+def read_status(cluster):
+    """Return the output of `status` as one line."""
+    return " ".join(read_screen(cluster).split())
+
+
+def read_headline(cluster):
+    return " ".join(read_screen(cluster).partition("\n\n")[0].split())
+
+
+def list_commands(cluster):
+    return re.findall(r"^  active-passive (.*)", read_screen(cluster), re.MULTILINE)
+
+
+def fail_units(*units):
+    """Return the status fields of a passive node on which units have failed."""
+    cause = {"code": "service_failed", "unit": units[0]}
+    return {
+        "unfit": f"the service failed: {', '.join(units)}",
+        "failed_units": units,
+        "codes": {"unfit": cause, "reason": {"code": "leaves_role", "cause": cause}},
+    }
+
+
+def stay_passive(text, **cause):
+    """Return the status fields of a node that avoids the active role."""
+    return {"cause": text, "codes": {"reason": {"code": "leaves_role", "cause": cause}}}
+
+
+def stop_service(cluster, **fields):
+    cause = {"code": "service_ended", "unit": "shop.service"}
+    codes = {
+        "outage": {"code": "unserved", "node": "node1", "cause": cause},
+        "reason": {"code": "active", "cause": cause},
+    }
+    text = "the service was stopped manually: shop.service"
+    cluster.set_status("node1", "active", outage=text, cause=text, codes=codes, **fields)
+
+
+@pytest.fixture
+def silence(cluster, monkeypatch):
+    """Return a function that makes every request to some nodes fail, without the wait."""
+
+    def silence_nodes(*node_names, result=TIMEOUT):
+        urls = tuple(cluster.nodes[name].url for name in node_names)
+        monkeypatch.setattr(
+            cluster_view,
+            "fetch_url",
+            lambda url: result if url.startswith(urls) else fetch_url(url),
+        )
+
+    return silence_nodes
+
+
+# ---- The layout
+
+
+def test_healthy_cluster_takes_ten_lines_and_gets_no_advice(cluster):
+    forward_tcp(cluster)
+    units = ["active-disk", "nginx", "postgresql", "service-check", "shop", "worker"]
+    fields = {
+        "units": [f"{name}.service" for name in units] + ["nightly.timer"],
+        "application": "1.4 38a37baa",
+        "worst_case_failover_seconds": 12.8,
+        "release": {"held": 6, "effective": 6, "waits_for": [], "proven": True, "asked": "undrain"},
+    }
+    for name in NODES:
+        cluster.set_status(name, "passive", **fields)
+    cluster.set_status("node1", "active", disk_used_percent=12, term=77, **fields)
+    address = cluster.balancer.url.removeprefix("http://")
+    assert read_screen(cluster).splitlines() == [
+        f"Clients are served by node1 at {address}. A failover takes at most 12.8 s.",
+        "",
+        "node    zone   role      service   version",
+        "node1   1      active    running   1.4",
+        "node2   2      passive   ready     1.4",
+        "node3   3      passive   ready     1.4",
+        "",
+        "Running: nginx, postgresql, shop, worker, nightly.timer.",
+        "The shared disk is 12 % full.",
+    ]
+
+
+@pytest.mark.parametrize("case", VERDICTS)
+def test_first_line_says_whether_clients_are_served(cluster, case):
+    change, verdict, _ = VERDICTS[case]
+    change(cluster)
+    assert read_screen(cluster).startswith("Clients are served") == (verdict == "served")
+
+
+def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
+    warnings = [
+        {"code": "new", "message": f"job{number} {'failed ' * 200}", "remedy": "run `ls -l /`"}
+        for number in range(9)
+    ]
+    for name in NODES:
+        cluster.set_status(name, "passive", warnings=warnings, **fail_units("shop.service"))
+    lines = read_screen(cluster).splitlines()
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    assert lines[-1] == "  active-passive status --verbose"
+    assert_names(cluster.run_status("--verbose").output, *(f"job{n}" for n in range(9)))
+
+
+def test_long_command_is_not_wrapped(cluster):
+    command = f"chmod 755 /etc/{'long/' * 20}check.sh"
+    warning = {"code": "new", "message": "a file is wrong", "remedy": f"run `{command}`"}
+    cluster.set_status("node2", "passive", warnings=[warning])
+    assert list_commands(cluster) == [f"shell node2 -- {command}"]
+
+
+def test_commands_repeat_cluster_option(cluster):
+    cluster.set_status("node2", "passive", **fail_units("shop.service"))
+    output = CliRunner().invoke(status_command, ["--cluster", str(cluster.state)]).output
+    assert f"  active-passive logs node2 --cluster {cluster.state}\n" in output
+    assert f" node2 --cluster {cluster.state} -- systemctl reset-failed\n" in output
+
+
+def test_no_failover_time_is_promised_during_outage_or_without_standby(cluster):
+    cluster.set_status("node1", "active", worst_case_failover_seconds=12.8)
+    assert names(read_status(cluster), 12.8)
+    cluster.set_status("node1", "active", worst_case_failover_seconds=12.8, no_failover="At risk")
+    assert "No other node could take over" in read_headline(cluster)
+    assert not names(read_status(cluster), 12.8)
+    assert cluster.run_status().exit_code == 0
+    stop_service(cluster, worst_case_failover_seconds=12.8)
+    assert not names(read_status(cluster), 12.8)
+
+
+# ---- Any warning or reason
+
+
+@pytest.mark.parametrize(
+    ("remedy", "converted"),
+    [
+        ("run `sudo systemctl daemon-reload` on the node", "run `{} systemctl daemon-reload`"),
+        ("run this on the node: `ss -l sport = :80`", "run: `{} ss -l sport = :80`"),
+        ("run `rm a; ls b` on it", "run `{} sh -c 'rm a; ls b'`"),
+        ("run `journalctl -u 'loader.*'`", "run `{} journalctl -u 'loader.*'`"),
+        ("run `ls /` on the active node", "run `active-passive shell active -- ls /`"),
+        ("run `active-passive patch`", "run `active-passive patch`"),
+        ("set `ports` or `look_seconds = 4`", "set `ports` or `look_seconds = 4`"),
+    ],
+)
+def test_command_for_node_becomes_command_for_operators_computer(remedy, converted):
+    expected = converted.format("active-passive shell node2 --")
+    assert convert_node_commands(remedy, ["node2"]) == expected
+
+
+def test_unknown_warning_appears_once_with_all_its_nodes(cluster):
+    warning = {"code": "new", "message": "a package is broken", "remedy": "run `sudo dpkg -a`"}
+    for name in ("node2", "node3"):
+        cluster.set_status(name, "passive", warning="as one text", warnings=[warning])
+    assert read_status(cluster).count("a package is broken") == 1
+    assert "node2 and node3, a package is broken" in read_status(cluster)
+    assert list_commands(cluster) == ["shell node2 -- dpkg -a", "shell node3 -- dpkg -a"]
+    cluster.set_status("node1", "active", warnings=[warning])
+    assert list_commands(cluster) == ["shell all -- dpkg -a"]
+
+
+def test_unknown_reason_is_shown_with_remedy_in_its_message(cluster):
+    fields = stay_passive("the moon is full; run `sudo reboot now` on the node", code="new")
+    cluster.set_status("node2", "passive", **fields)
+    assert "node2, the moon is full." in read_status(cluster)
+    assert list_commands(cluster) == ["shell node2 -- reboot now"]
+
+
+@pytest.mark.parametrize(
+    ("cause", "command"),
+    [
+        ({"code": "resting"}, "switchover --to node2"),
+        ({"code": "late_start"}, "switchover --to node2"),
+        ({"code": "stopped_by_hand", "unit": "a.service"}, "switchover --to node2"),
+        (
+            {"code": "unit_not_enabled", "unit": "a.service"},
+            "shell node2 -- systemctl add-wants active.target a.service",
+        ),
+        ({"code": "pages_unserved"}, "check node2"),
+        ({"code": "leaving"}, "shell node2 -- systemctl start loader.timer"),
+        ({"code": "not_set_up"}, "logs node2"),
+        (
+            {"code": "not_set_up", "cause": {"code": "setup_failed"}},
+            "shell node2 -- cat /etc/bootstrap/setup.said",
+        ),
+    ],
+)
+def test_node_that_avoids_active_role_gets_command_for_its_reason(cluster, cause, command):
+    cluster.set_status("node2", "passive", **stay_passive("some text", **cause))
+    assert command in list_commands(cluster)
+
+
+def test_every_remedy_is_for_a_documented_code_and_uses_its_documented_fields():
+    manual = (CHECKOUT_DIR / "docs/monitoring.md").read_text().partition("## Reason codes")[2]
+    rows = dict(re.findall(r"^\| `(\w+)` \|([^|]*)\|", manual, re.MULTILINE))
+    for code, remedy in REMEDY_BY_CODE.items():
+        assert set(re.findall(r"{(\w+)}", remedy)) <= {"node", *re.findall(r"\w+", rows[code])}
+
+
+def test_drained_node_is_named_once_and_explains_outage_only_if_no_other_is_left(cluster):
+    drained = {"drained": True, **stay_passive("an operator drained the node", code="drained")}
+    cluster.set_status("node2", "passive", **drained)
+    assert list_commands(cluster) == ["undrain node2"]
+    cluster.set_status("node1", "passive", codes={"reason": {"code": "waits_for_votes"}})
+    assert "drained" not in read_headline(cluster)
+    for name in NODES:
+        cluster.set_status(name, "passive", **drained)
+    assert "drained all nodes" in read_headline(cluster)
+
+
+# ---- The service
+
+
+@pytest.mark.parametrize("fields", [{"warnings": [DISK_FULL]}, {"disk_used_percent": 100}])
+def test_full_shared_disk_comes_before_its_consequences(cluster, fields):
+    """Agents up to 0.10.0 report only the percentage."""
+    cluster.set_status("node1", "passive", **fail_units("worker.service"))
+    cluster.set_status("node2", "passive", **fail_units("shop.service"), **fields)
+    cluster.set_status("node3", "passive", **stay_passive("it timed out", code="late_start"))
+    assert read_headline(cluster).startswith("Clients are NOT served. The shared disk is full. ")
+    assert "shop.service and worker.service" in read_headline(cluster)
+    assert [command[:18] for command in list_commands(cluster)] == [
+        "shell active -- sh",
+        "shell active -- rm",
+    ]
+    assert "start_seconds" not in read_status(cluster)
+
+
+def test_shell_waits_for_node_that_has_the_full_disk(cluster, monkeypatch):
+    monkeypatch.setattr(node_access.time, "sleep", lambda _: None)
+    stopping = {"reason": {"code": "stopping"}}
+    cluster.set_status(
+        "node1", "passive", disk_used_percent=100, codes=stopping, warnings=[DISK_FULL]
+    )
+    cluster.nodes["node2"].pages["/status.json"] = serve_in_turn(
+        make_status_page("node2", "passive"),
+        make_status_page("node2", "passive", disk_used_percent=100),
+    )
+    assert node_access.find_active_node(cluster.state, access=None) == "node2"
+
+
+def test_service_that_fails_everywhere_is_reported_once(cluster):
+    for name in NODES:
+        cluster.set_status(name, "passive", **fail_units(CHECK_UNIT, "shop.service"))
+    assert read_headline(cluster) == "Clients are NOT served. shop.service failed on all nodes."
+    assert list_commands(cluster) == ["logs node1", "shell all -- systemctl reset-failed"]
+
+
+def test_failed_check_is_not_worded_as_unit_and_silence_is_suggested_after_second_node(cluster):
+    cluster.set_status("node2", "passive", **fail_units(CHECK_UNIT))
+    assert "its check on node2" in read_status(cluster)
+    assert list_commands(cluster) == ["logs node2", "shell node2 -- systemctl reset-failed"]
+    assert "silence_seconds" not in read_status(cluster)
+    cluster.set_status("node3", "passive", **fail_units(CHECK_UNIT))
+    assert "silence_seconds" in read_status(cluster)
+    assert CHECK_UNIT not in read_status(cluster)
+
+
+def test_service_that_ended_gets_start_command_and_no_firewall_advice(cluster):
+    stop_service(cluster)
+    cluster.set_endpoints(load_balancer_stats=None)
+    cluster.balancer.pages.clear()
+    assert list_commands(cluster) == ["shell node1 -- systemctl start shop.service"]
+    assert "168.63.129.16" not in read_status(cluster)
+
+
+@pytest.mark.parametrize("is_old_agent", [False, True])
+def test_manually_stopped_service_gets_one_start_command(cluster, is_old_agent):
+    warning = describe_manual_stop(["mail.service", CHECK_UNIT, "shop.service"])
+    fields = {"warning": str(warning)} if is_old_agent else {"warnings": [to_json(warning)]}
+    stop_service(cluster, **fields)
+    assert "an operator stopped mail.service, shop.service." in read_headline(cluster)
+    (command,) = list_commands(cluster)
+    assert re.fullmatch(r"shell \w+ -- systemctl start mail.service .*shop.service", command)
+
+
+def test_stop_by_disk_command_is_not_called_manual(cluster):
+    moving = {"code": "disk_copy_unfinished", "message": "/srv/a is being moved", "remedy": "wait"}
+    stop_service(cluster, warnings=[to_json(describe_manual_stop(["shop.service"])), moving])
+    assert "/srv/a is being moved" in read_headline(cluster)
+    assert not re.search("manually|operator|systemctl start", read_status(cluster))
+
+
+def test_ordinary_start_gets_no_advice_on_start_seconds(cluster):
+    cause = {"code": "service_late", "unit": CHECK_UNIT}
+    codes = {
+        "reason": {"code": "starting", "unit": CHECK_UNIT},
+        "outage": {"code": "nobody_active", "node": "node1", "cause": cause},
+    }
+    reason = f"node1 was elected and is starting the service (4 s so far): {CHECK_UNIT}"
+    cluster.set_status("node1", "passive", reason=reason, outage="some text", codes=codes)
+    assert "is starting the service (4 s so far)" in read_headline(cluster)
+    assert not re.search(f"start_seconds|{CHECK_UNIT}", read_status(cluster))
+
+
+def test_refused_disk_is_not_blamed_on_start_seconds(cluster):
+    cluster.set_status("node1", "passive", **fail_units("active-disk.service", "shop.service"))
+    cluster.set_status("node2", "passive", **stay_passive("it timed out", code="late_start"))
+    assert "shared disk could not be mounted" in read_headline(cluster)
+    assert "start_seconds" not in read_status(cluster)
+
+
+def test_old_failure_on_passive_node_is_not_the_cause_of_outage(cluster):
+    cluster.set_status("node2", "passive", **fail_units("worker.service"))
+    stop_service(cluster)
+    assert "worker.service" not in read_headline(cluster)
+    assert "worker.service" in read_status(cluster)
+
+
+def test_failed_version_is_reported_once_and_after_its_cause(cluster):
+    """Agents of different versions word the same failure differently."""
+    failed = {"code": "application_failed", "node": "node2", "version": "v2"}
+    hidden = {"code": "setup_changes_hidden", "message": "the disk hides /a", "remedy": "copy it"}
+    for name in NODES:
+        fields = fail_units("shop.service") if name == "node2" else {"codes": {}}
+        fields["codes"]["application_due"] = failed
+        fields["application_due"] = f"v2 failed on node2 ({name})"
+        fields["warnings"] = [hidden] if name == "node3" else []
+        cluster.set_status(name, "active" if name == "node1" else "passive", **fields)
+    output = read_status(cluster)
+    assert output.count("failed on node2") == 1
+    assert output.index("the disk hides /a") < output.index("v2 failed")
+    assert list_commands(cluster) == ["logs node2", "publish --config cluster.toml"]
+
+
+def test_failed_updates_get_command_to_repeat_them(cluster):
+    codes = {"updates": {"code": "updates_failed"}}
+    text = "OS updates failed; run `sudo journalctl -u patch` on the node for details"
+    cluster.set_status("node2", "passive", updates=text, codes=codes)
+    assert list_commands(cluster) == ["shell node2 -- journalctl -u patch", "patch"]
+
+
+# ---- Nodes and the network
+
+
+def test_node_that_is_down_gets_command_to_start_it(cluster, silence):
+    silence("node3")
+    assert list_commands(cluster) == ["lab on node3"]
+    cluster.set_endpoints(load_balancer_stats=None)
+    assert "Azure portal" in read_status(cluster)
+
+
+def test_lost_nodes_come_before_missing_quorum(cluster, silence):
+    silence("node1", "node2")
+    cluster.set_status("node3", "passive", **fail_units("shop.service"))
+    assert re.search(r"NOT served\. node1 and node2 are down.* quorum", read_headline(cluster))
+
+
+def test_node_that_has_just_crashed_is_not_called_running(cluster, silence):
+    """The pages of the other nodes are from before the crash."""
+    silence("node1")
+    vote = {"candidate": "node1", "seconds": 11}
+    cluster.set_status("node2", "passive", peers={"node1": {"sees": True}}, vote=vote)
+    assert read_headline(cluster).startswith("It is unknown whether clients are served.")
+    assert "running" not in read_status(cluster)
+    assert list_commands(cluster) == ["watch"]
+    cluster.set_status("node2", "passive", peers={"node1": {"sees": False}}, vote=vote)
+    assert read_headline(cluster).startswith("Clients are NOT served. node1 is down")
+
+
+def test_outage_is_not_claimed_if_no_node_responds(cluster, silence):
+    silence(*NODES)
+    cluster.set_endpoints(load_balancer_stats=None)
+    assert read_headline(cluster).startswith("It is unknown whether clients are served.")
+    assert "http_from" in read_status(cluster)
+
+
+def test_node_that_refuses_connections_gets_command_to_start_apache(cluster, silence):
+    silence("node3", result=REFUSED)
+    restart = "shell node3 -- systemctl restart apache2@bootstrap"  # The port is not 80.
+    assert list_commands(cluster) == [restart, "check node3"]
+
+
+def test_stopped_agent_gets_command_to_start_it(cluster):
+    cluster.set_status("node2", "passive", age_seconds=300)
+    assert "shell node2 -- systemctl start loader.timer" in list_commands(cluster)
+
+
+def test_stale_page_names_full_system_disk_and_nothing_else(cluster):
+    full = {"code": "system_disk_full", "message": "the system disk is full", "remedy": "free it"}
+    old = {"disk_used_percent": 55, "warnings": [full], **fail_units("shop.service")}
+    cluster.set_status("node2", "passive", age_seconds=300, **old)
+    cluster.set_status("node1", "active", disk_used_percent=12)
+    output = read_status(cluster)
+    assert_names(output, "the system disk is full", "12 %")
+    assert not re.search("hangs|55 %|shop.service", output)
+
+
+def test_failover_in_progress_needs_no_repair(cluster):
+    cluster.set_status("node1", "passive", codes={"reason": {"code": "waits_for_votes"}})
+    assert list_commands(cluster) == ["watch"]
+
+
+def test_network_partition_is_named_once_per_pair_of_nodes(cluster):
+    cut_all_off(cluster)
+    nodes = re.findall(r"node\d", read_headline(cluster))
+    assert nodes == ["node1", "node2", "node1", "node3", "node2", "node3"]
+    assert list_commands(cluster) == ["lab heal"]
