@@ -54,7 +54,7 @@ class Screen:
     def render(self, view: ClusterView) -> Text:
         """Return whether clients are served, the table of nodes, and the problems."""
         if view.verdict == Verdict.SERVED:
-            lines = self._wrap(f"{view.summary} {_describe_redundancy(view)}", "bold green")
+            lines = self._wrap_sentences([view.summary, _describe_redundancy(view)], "bold green")
             problems = find_problems(self.cluster, view.nodes)
             remedy = ""
         else:
@@ -66,10 +66,7 @@ class Screen:
         if remedy:
             lines += [Text(), *self._wrap(f"{remedy}.")]
         if facts := list(_list_facts(view)):
-            is_short = len(" ".join(facts)) <= self.width
-            lines.append(Text())
-            for fact in [" ".join(facts)] if is_short else facts:
-                lines += self._wrap(fact)
+            lines += [Text(), *self._wrap_sentences(facts)]
         for index, problem in enumerate(problems):
             paragraph = [Text(), *self._render_problem(problem)]
             remaining = len(problems) - index
@@ -89,6 +86,12 @@ class Screen:
     def _render_problem(self, problem: Problem) -> list[Text]:
         lines = self._wrap(f"{problem.message}.", "" if problem.rank == Rank.NOTE else "yellow")
         return lines + self._wrap(f"{problem.remedy}.") if problem.remedy else lines
+
+    def _wrap_sentences(self, sentences: list[str], style: str = "") -> list[Text]:
+        """Put sentences on one line if they fit, or else begin a line for each."""
+        if len(" ".join(sentences)) <= self.width:
+            return self._wrap(" ".join(sentences), style)
+        return [line for sentence in sentences for line in self._wrap(sentence, style)]
 
     def _wrap(self, text: str, style: str = "") -> list[Text]:
         """Wrap a text, and put each command on a line of its own, so that it can be copied."""
