@@ -16,7 +16,13 @@ from rich.text import Text
 
 from agent.installer.description import CHECK_UNIT
 from agent.service.systemd import DISK_UNIT
-from deploy.status.cluster_view import ClusterView, DemoWrites, Verdict, describe_view_changes
+from deploy.status.cluster_view import (
+    ClusterView,
+    DemoWrites,
+    Verdict,
+    describe_view_changes,
+    find_lagging_nodes,
+)
 from deploy.status.compat_0_1 import get_version_and_build
 from deploy.status.fetch import ClusterEndpoints
 from deploy.status.hints import capitalize, collect_reason_codes
@@ -198,6 +204,8 @@ def _list_details(view: ClusterView) -> Iterator[str]:
     if releases:
         newest = max(releases, key=lambda release: (release.current_generation, release.directive))
         yield f"Release {newest.current_generation}{newest.directive_suffix}."
+        for name, reason in find_lagging_nodes(view, newest.current_generation).items():
+            yield f"{name} has not applied release {newest.current_generation}: {reason}."
     if is_untestable_port(view.load_balancer):
         yield (
             "The service's port is not tested. UDP cannot be tested, and MySQL and MariaDB block"
@@ -213,8 +221,6 @@ def _list_node_details(node: NodeView) -> Iterator[str]:
         return
     yield f"updated {node.age_seconds:.0f} s ago"
     yield f"agent {' '.join(get_version_and_build(node))}"
-    if node.release:
-        yield f"release {node.release.effective_generation}"
     if node.application:
         yield f"application {node.application}"
     if node.term and node.role == "active":

@@ -20,8 +20,9 @@ from agent.protocol.marker import (
 from agent.util.json_codec import from_json, json_fields
 from deploy import CommandError
 from deploy.status.agent_versions import is_version_older
-from deploy.status.cluster_view import fetch_cluster_view, format_name_list
+from deploy.status.cluster_view import fetch_cluster_view
 from deploy.status.fetch import PARSE_ERRORS, ClusterEndpoints, fetch_url
+from deploy.status.hints import format_name_list
 from deploy.util.environment import get_program_command
 
 MIN_VERSION_FOR_SHORT_HEARTBEATS = (0, 10)

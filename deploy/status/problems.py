@@ -112,6 +112,7 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
         *_find_warnings(current),
         *_find_failed_units(current),
         *_find_faults(current),
+        *_find_check_of_service(current),
         *_find_rollout_problems(current),
         *_find_os_update_problems(current),
         *_find_release_problems(current),
@@ -326,13 +327,19 @@ def _find_faults(nodes: list[NodeView]) -> Iterator[Problem]:
             is_consequence = reason.get("code") == "late_start" and has_failures
             if not is_consequence and not _is_reported_elsewhere(node, text, reason):
                 yield _quote(Rank.FAULT, node, text, reason)
+
+
+def _find_check_of_service(nodes: list[NodeView]) -> Iterator[Problem]:
+    """Yield a problem if one health check fails on all passive nodes, and only on them."""
+    if not any(node.role == "active" and not node.unfit for node in nodes):
+        return
     checks = {
         node.get_reason_fields("unfit").get("check") for node in nodes if node.role != "active"
     }
-    is_active_fit = any(node.role == "active" and not node.unfit for node in nodes)
-    if is_active_fit and len(nodes) > 1 and len(checks) == 1 and None not in checks:
-        message = "a health check must not query your service, because passive nodes do not run it"
-        yield Problem(Rank.WARNING, message)
+    if len(checks) == 1 and (check := checks.pop()):
+        message = f"the health check {check} fails on all passive nodes"
+        remedy = "a health check must not query your service, because passive nodes do not run it"
+        yield Problem(Rank.WARNING, message, remedy)
 
 
 def _is_any_active(nodes: Iterable[NodeView]) -> bool:
@@ -433,11 +440,13 @@ def _find_directives(nodes: list[NodeView]) -> Iterator[Problem]:
             remedy = "to end it, run `active-passive switchover off`"
             yield Problem(Rank.NOTE, f"a switchover to {node.prefer} is in effect", remedy)
         if node.role_pin_reason:
-            remedy = "to turn failback on, run `active-passive failback auto`"
+            remedy = "to end this, run"
             if node.maintenance_until:
-                remedy = "to end maintenance mode, run `active-passive maintenance off`"
+                remedy += " `active-passive maintenance off`"
+            if node.failback == "never":
+                remedy += " `active-passive failback auto`"
             message = f"a healthy active node stays active: {node.role_pin_reason}"
-            yield Problem(Rank.NOTE, message, remedy)
+            yield Problem(Rank.NOTE, message, remedy if "`" in remedy else "")
         if node.failback not in ("auto", "never", None):
             yield Problem(Rank.NOTE, f"a recovered preferred node becomes active {node.failback}")
         _, _, awaited_job = node.reason.partition("; ")

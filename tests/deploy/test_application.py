@@ -337,11 +337,11 @@ def test_status_shows_application_version_and_failure_per_node(app):
     version = app.application.version
     sites = app.cluster.sites
     output = sites.run_status().output
-    assert f"Application version: {version} on node1, node2 and node3.\n" in output
+    assert output.count(f"   {version.rsplit(' ', 1)[0]}\n") == 3
     app.due["node3"] = [Reason("application_failed", "its new application failed")]
     output = sites.run_status().output
-    assert f"Application version: {version} on node1 and node2.\n" in output
-    assert "The rollout has stopped: its new application failed.\n" in output
+    assert output.count(f"   {version.rsplit(' ', 1)[0]}\n") == 2
+    assert "The rollout has stopped, because its new application failed.\n" in output
     nodes = sites.fetch_view()["nodes"]
     assert [node["application"] for node in nodes] == [version, version, None]
     assert nodes[2]["application_due"] == "its new application failed"

@@ -645,13 +645,14 @@ def test_republishing_config_of_local_cluster_keeps_nodes_drained(lab_state):
 
 def test_status_command_shows_nodes_with_outdated_cluster_config(cluster):
     cluster.run("drain", "node2")
-    assert "Release 2." in cluster.sites.run_status().output
+    assert "Release 2." in cluster.sites.run_status("--verbose").output
     reason = "generation 3: its signature is no operator's"
     cluster.release_overrides = {
         "node1": {"held": 1, "effective": 1},
         "node3": {"effective": 1, "waits_for": ["node1"], "refused": reason},
     }
-    output = cluster.sites.run_status().output
+    assert find_lines(cluster.sites.run_status().output, "node1", "release")
+    output = cluster.sites.run_status("--verbose").output
     assert find_lines(output, "node1", 2, 1)  # It still has release 1.
     assert find_lines(output, "node3", "node1", 2)  # It waits for node1.
     assert find_lines(output, "node3", reason)
@@ -667,13 +668,13 @@ def test_status_command_shows_manual_failover_overrides(cluster, fields):
     output = cluster.sites.run_status().output
     for line in (
         NO_FAILBACK_REASON,
-        "`active-passive undrain node2`",
-        "`active-passive switchover off`",
-        "`active-passive maintenance off`",
-        "`active-passive failback auto`",
+        "active-passive undrain node2",
+        "active-passive switchover off",
+        "active-passive maintenance off",
+        "active-passive failback auto",
     ):
         assert line in " ".join(output.split())
-    assert re.search(r"node3.*\n +`active-passive switchover off`", output)
+    assert re.search(r"node3.*\n.*\n +active-passive switchover off", output)
 
 
 def test_status_command_warns_if_health_check_fails_on_all_passive_nodes(cluster):
@@ -684,7 +685,7 @@ def test_status_command_warns_if_health_check_fails_on_all_passive_nodes(cluster
     output = cluster.sites.run_status().output
     # One line is about the health check as such, and not about a node.
     assert [line for line in find_lines(output, "web.sh") if not re.search(r"node\d", line)]
-    assert "node1: its clock is slow." in output
+    assert "all nodes, its clock is slow." in output
 
 
 def test_watch_command_shows_which_nodes_applied_new_cluster_config(cluster):
