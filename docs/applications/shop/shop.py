@@ -54,5 +54,9 @@ if sys.argv[1] == "serve":
         systemd.sendto(b"READY=1", os.environ["NOTIFY_SOCKET"])
     server.serve_forever()
 while True:
-    query("UPDATE orders SET sent = true WHERE NOT sent RETURNING number")
+    try:
+        query("UPDATE orders SET sent = true WHERE NOT sent RETURNING number")
+    except psycopg2.OperationalError as error:
+        # The database may be restarting. A worker that kept exiting would cause a failover.
+        print(error, file=sys.stderr)
     time.sleep(1)
