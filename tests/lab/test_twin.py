@@ -1,0 +1,204 @@
+"""A service is never worse off in a cluster than on its twin, which is one plain server.
+
+Both get the same packages, configuration and client, and then the same event. The events of one
+service share a lab. The two tables are in tests/lab/support/twin: services.py and events.py.
+
+    sh tests/own_machine.sh .venv/bin/python -m pytest -m long -s tests/lab/test_twin.py -k nginx
+"""
+
+import json
+import os
+import shlex
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import lru_cache
+
+import pytest
+
+from agent.config.timing import compute_max_failover_seconds
+from deploy.cli.check import NODE_CHECK_ARGV
+from deploy.lab.rootfs import get_host_codename
+from deploy.lab.state import require_lab
+from deploy.operations.lab import wait_for_application
+from deploy.operations.lab_advice import fetch_local_data_advice
+from tests.lab.support.cluster import (
+    LEASE_EXPIRED_MESSAGES,
+    repeat_in_background,
+    run_cli,
+    run_lab,
+)
+from tests.lab.support.disk_lab import SLOW_SECONDS
+from tests.lab.support.marks import NO_LAB, parametrize_lab
+from tests.lab.support.service_lab import ServiceLab
+from tests.lab.support.twin.events import EVENTS, list_event_names
+from tests.lab.support.twin.observers import Client, StatusReader, fetch_status, list_complaints
+from tests.lab.support.twin.services import SERVICES
+from tests.lab.support.twin.sites import ClusterSite, TwinSite, run_on, try_run_on, wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.lab, parametrize_lab(NO_LAB, "no lab")]
+
+RETURN_SECONDS = 120
+CLEAN_SECONDS = 60
+TWIN_IDLE_SECONDS = 10
+IS_SYSTEMD_IDLE = """
+test -z "$(systemctl list-jobs --no-legend; systemctl list-units --state=activating --no-legend)"
+"""
+REMEDY_BY_CODE = {"service_failed": "systemctl reset-failed {unit}"}
+"""The commands that `status` prints, to be run on the node once the cause has gone."""
+
+
+class Pair:
+    """A cluster and its twin, each with a client."""
+
+    def __init__(self, service, directory):
+        self.service = service
+        self.lab = ServiceLab(directory, get_host_codename())
+        self.cluster = ClusterSite(self.lab)
+        self.twin = TwinSite(self.lab)
+        self.cluster_client = Client(self.cluster)
+        self.twin_client = Client(self.twin)
+        self.status = StatusReader(self.cluster_client)
+
+    def start(self, stack):
+        """Install both sites, and observe them until the exit stack is closed."""
+        self.cluster.boot()
+        self.twin.install()
+        assert wait_for_application(require_lab())
+        run_cli("failback", "never")  # A failback would disturb the next event.
+        self.lab.start_sampling()
+        stack.callback(self.lab.stop_sampling)
+        stack.enter_context(repeat_in_background(self.cluster_client.write, 1))
+        stack.enter_context(repeat_in_background(self.twin_client.write, 1))
+        stack.enter_context(repeat_in_background(self.status.read, 3))
+        for client in (self.twin_client, self.cluster_client):
+            is_served = client.wait_until_served(0, RETURN_SECONDS)
+            assert is_served, f"{client.site.name} does not serve\n{self.format_journals(0)}"
+
+    def repair(self):
+        """Make both sites serve, even if the previous event has left one of them down."""
+        for client in (self.twin_client, self.cluster_client):
+            if not client.wait_until_served(0, TWIN_IDLE_SECONDS):
+                client.site.restart_service()
+                is_served = client.wait_until_served(0, RETURN_SECONDS)
+                assert is_served, f"{client.site.name} does not serve before the event"
+
+    def apply(self, event):
+        """Let the event happen to both sites at once."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda site: event.apply(site, self.service), (self.cluster, self.twin)))
+
+    def wait_for_twin(self, since):
+        """Return whether the twin serves again. That is hopeless once its systemd is idle."""
+
+        def is_decided():
+            is_served = self.twin_client.wait_until_served(since, 0)
+            return is_served or try_run_on(self.twin.find_server(), IS_SYSTEMD_IDLE) is not None
+
+        wait_until(is_decided, SLOW_SECONDS)
+        return self.twin_client.wait_until_served(since, TWIN_IDLE_SECONDS)
+
+    def run_remedies(self):
+        """Do what `status` advises, and return its complaints."""
+        complaints = list_complaints(fetch_status())
+        machines = {machine.name: machine for machine in self.cluster.machines}
+        for code, name, unit in complaints:
+            if code in REMEDY_BY_CODE:
+                try_run_on(machines[name], REMEDY_BY_CODE[code].format(unit=unit))
+        return complaints
+
+    def list_advice(self):
+        """Return all warnings and tips. Without any, `check` prints one line on each node."""
+        advice = [*list_complaints(fetch_status()), *fetch_local_data_advice(require_lab())]
+        for machine in self.cluster.machines:
+            advice += run_on(machine, shlex.join(NODE_CHECK_ARGV)).splitlines()[:-1]
+        return advice
+
+    def has_lost_lease(self, since):
+        """Return whether the host was so busy that a node could not renew its lease."""
+        return any(self.lab.find_log_lines(text, since) for text in LEASE_EXPIRED_MESSAGES)
+
+    def format_journals(self, since):
+        """Return the status, and what each machine has logged, for a failure message."""
+        parts = [json.dumps(fetch_status())]
+        script = f"journalctl --since=@{since:.0f} --lines=300 --no-hostname"
+        for machine in (*self.cluster.machines, *self.twin.machines):
+            parts.append(f"---- the journal of {machine.name}\n{try_run_on(machine, script)}")
+        return "\n".join([*parts, self.lab.format_diagnostics()])
+
+
+@pytest.fixture(scope="module")
+def get_pair(machine, tmp_path_factory):  # noqa: ARG001 - `machine` requires a host for labs.
+    """Yield a function that returns a service's pair, which runs until another one is needed."""
+    with ExitStack() as stack:
+
+        @lru_cache(maxsize=1)
+        def start_pair(service):
+            stack.close()
+            stack.callback(run_lab, "down")
+            pair = Pair(service, service.copy_files(tmp_path_factory.mktemp("twin")))
+            pair.start(stack)
+            return pair
+
+        yield start_pair
+
+
+def list_cases():
+    return [
+        pytest.param(service, name, id=f"{service.name}-{name}")
+        for service in SERVICES
+        for name in list_event_names(service)
+    ]
+
+
+@pytest.mark.parametrize(("service", "event_name"), list_cases())
+def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_name):
+    """The cluster must serve again even where the twin needs help, as after a crash."""
+    event = EVENTS[event_name]
+    case = f"{service.name} after {event_name.replace('_', ' ')}"
+    pair = get_pair(service)
+    pair.repair()
+    earlier_complaints = list_complaints(fetch_status())
+    started_at = time.time()
+    try:
+        pair.apply(event)
+    except AssertionError as error:
+        pytest.fail(f"{error}\n{pair.format_journals(started_at)}")
+    ended_at = time.time()
+
+    problems = []
+    cluster_losses = []
+    if pair.cluster_client.wait_until_served(ended_at, RETURN_SECONDS):
+        cluster_losses = pair.cluster_client.find_new_losses()
+    else:
+        problems.append("the cluster does not serve again")
+    if not wait_until(lambda: pair.run_remedies() <= earlier_complaints, CLEAN_SECONDS):
+        problems.append(f"status is not clean: {pair.run_remedies() - earlier_complaints}")
+    problems += pair.status.find_false_claims(started_at)
+    if service.is_example and event_name == "nothing":
+        problems += [f"a healthy example gets advice: {line}" for line in pair.list_advice()]
+    holders = pair.lab.list_role_holders(started_at)
+    if len(holders) > 1 and not event.may_fail_over and not pair.has_lost_lease(started_at):
+        problems.append("the event has caused a failover")
+    cluster_seconds = pair.cluster_client.measure_downtime(started_at)
+
+    twin_losses = []
+    twin_result = "needs help"
+    if pair.wait_for_twin(ended_at):
+        twin_losses = pair.twin_client.find_new_losses()
+        twin_seconds = pair.twin_client.measure_downtime(started_at)
+        twin_result = f"{twin_seconds:.0f} s"
+        if cluster_seconds - twin_seconds > compute_max_failover_seconds(pair.lab.timing):
+            print(f"\n{case}: extra downtime,{cluster_seconds - twin_seconds:.1f}")
+    if len(cluster_losses) > len(twin_losses):
+        problems.append(f"the cluster has lost the confirmed writes {cluster_losses}")
+    print(
+        f"\n{case}: cluster {cluster_seconds:.0f} s on {' '.join(holders)}; twin {twin_result};"
+        f" lost writes {len(cluster_losses)} and {len(twin_losses)};"
+        f" load {os.getloadavg()[0]:.0f}; {'; '.join(problems) or 'ok'}",
+        flush=True,
+    )
+    if problems:
+        print(pair.format_journals(started_at), flush=True)
+    assert not problems
+    pair.lab.assert_never_two()
