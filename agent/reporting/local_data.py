@@ -68,7 +68,7 @@ def is_ordinary_log(file: Path) -> bool:
     """Return whether a file in /var/log is a log for people, unlike MariaDB's binary log."""
     if NON_TEXT_LOG_PATTERN.fullmatch(file.name):
         return True
-    with contextlib.suppress(OSError), open(file, "rb", opener=open_regular_file) as log:
+    with contextlib.suppress(OSError), os.fdopen(open_regular_file(file, os.O_RDONLY), "rb") as log:
         # logrotate's `copytruncate` can leave zeros at the start of a text log.
         return b"\0" not in log.read(LOG_SAMPLE_BYTES).strip(b"\0")
     return True

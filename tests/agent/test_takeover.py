@@ -10,8 +10,9 @@ from hypothesis import given
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods
-from tests.agent.support.world import LOAD_BALANCER, Page
+from tests.agent.support.world import LOAD_BALANCER
 from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
+from tests.support.http_server import Page
 from tests.support.mutants import mutate, seeded
 
 UNIT = "shop.service"
@@ -114,9 +115,7 @@ def test_ports_of_another_version_do_not_block_its_successor(open_node, monkeypa
     ],
 )
 def test_forwarded_port_needs_a_listener_beyond_loopback(addresses, is_reported):
-    lines = [
-        f'tcp LISTEN 0 80 {host}:3306 *:* users:(("a",pid=7,fd=5))' for host in addresses
-    ]
+    lines = [f'tcp LISTEN 0 80 {host}:3306 *:* users:(("a",pid=7,fd=5))' for host in addresses]
     listeners = loader.parse_listeners(SS_OUTPUT + "\n".join(lines), service_pids={"7"})
     warnings = [*loader.find_loopback_ports(listeners, ("443/tcp", "3306/tcp", "53/udp"))]
     assert ["3306" in warning.message for warning in warnings] == ([True] if is_reported else [])
@@ -134,9 +133,8 @@ def test_active_node_warns_of_forwarded_port_on_loopback(world, monkeypatch):
     world.systemd.properties[UNIT] = {"ControlGroup": f"/active.slice/{UNIT}"}
     private_ip = world.nodes["node1"]["private_ip"]
     rule = {"protocol": "Tcp", "backendPort": 5432, "privateIpAddress": private_ip}
-    world.serve_metadata(
-        LOAD_BALANCER, Page(json.dumps({"loadbalancer": {"inboundRules": [rule]}}))
-    )
+    document = {"loadbalancer": {"inboundRules": [rule]}}
+    world.serve_metadata(LOAD_BALANCER, Page(json.dumps(document)))
     prepare = [partial(move_cgroup_root, Path(world.root))]
     world.run(prepare=prepare)
     world.serve_metadata(LOAD_BALANCER, Page("no JSON"))  # The ports are remembered.

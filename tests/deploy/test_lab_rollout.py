@@ -6,6 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from agent.features.hidden_files import describe_hidden_files
+from agent.features.service_ports import find_loopback_ports
+from agent.service.listeners import parse_listeners
 from deploy.operations import lab_rollout
 from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
 from deploy.status.cluster_view import ClusterView
@@ -53,6 +55,16 @@ def test_hidden_changes_of_the_new_version_are_named_even_if_the_role_moves_at_t
     lines = []
     follow_rollout(views, "v2", lines.append)
     assert [line for line in lines if "/data/" in line] == [f"warning: {new}."]
+
+
+def test_port_on_loopback_is_named_once_even_if_the_node_then_loses_its_role():
+    listeners = parse_listeners('tcp LISTEN 0 9 127.0.0.1:1883 *:* users:(("a",pid=7,fd=5))', {"7"})
+    (warning,) = find_loopback_ports(listeners, ("1883/tcp",))
+    starting = make_view("nobody", warnings=(warning,))
+    lines = []
+    follow_rollout([starting, starting, make_view("nobody")], "v1", lines.append)
+    (line,) = lines
+    assert_names(line, warning.message, warning.remedy)
 
 
 def test_rollout_failure_is_reported_with_troubleshooting_hint():
