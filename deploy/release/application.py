@@ -149,6 +149,7 @@ def build_service_files(service: Service, settings: Settings) -> SetupFiles:
         script=script,
         uses_apache=uses_apache(service),
         needs_port_80=needs_port_80(service, settings),
+        silence_seconds=service.silence_seconds,
     )
     return {
         INSTALLER_NAME: build_program(INSTALLER_ENTRY_MODULE),
