@@ -13,28 +13,14 @@ from agent.disk.declarations import (
     find_path_problem,
     lock_directory,
     read_declarations,
-    replace_file,
 )
 from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
+from agent.disk.dpkg_wrapper import install_dpkg_wrapper, remove_dpkg_wrapper
 from agent.disk.filesystem import run_disk_command
-from agent.disk.mounts import detach_mount, find_top_mount, is_bound, read_mounts
+from agent.disk.mounts import COVER_SOURCE, detach_mount, find_top_mount, is_bound, read_mounts
 
-COVER_SOURCE = "cluster-cover"  # `findmnt` shows this name.
 # With mode 0, a reader gets an error instead of the wrong answer that there are no files.
 COVER_OPTIONS = "ro,mode=0,size=4k"
-
-DPKG_WRAPPER_PATH = Path("/etc/bootstrap/dpkg")
-DPKG_WRAPPER = f"""\
-#!/bin/sh
-# apt runs this instead of dpkg, so that packages can be upgraded on a passive node (docs/disk.md).
-case $1 in --assert-* | --print-*) exec /usr/bin/dpkg "$@" ;; esac
-exec /usr/bin/python3 -B {PROGRAM_PATH} with-local /usr/bin/dpkg "$@"
-"""
-APT_CONFIG_PATH = Path("/etc/apt/apt.conf.d/99bootstrap")
-APT_CONFIG = f"""\
-// Written by disk.py, which removes this file when no directory is on the shared disk any more.
-Dir::Bin::dpkg "{DPKG_WRAPPER_PATH}";
-"""
 
 
 def is_covered(directory: Path) -> bool:
@@ -88,10 +74,8 @@ def set_covers(directories: frozenset[Path]) -> None:
         if not find_path_problem(directory) and not directory.is_relative_to(LAB_DISK_DIR):
             unmount_cover(directory)
     if not directories:
-        APT_CONFIG_PATH.unlink(missing_ok=True)
-        DPKG_WRAPPER_PATH.unlink(missing_ok=True)
-    elif not (APT_CONFIG_PATH.exists() and DPKG_WRAPPER_PATH.exists()):
-        # A full disk must not stop a promotion. The next regular check tries again.
-        with contextlib.suppress(OSError):
-            replace_file(DPKG_WRAPPER_PATH, DPKG_WRAPPER.encode(), mode=0o755)
-            replace_file(APT_CONFIG_PATH, APT_CONFIG.encode())
+        remove_dpkg_wrapper()
+        return
+    # A full disk must not stop a promotion. The next regular check tries again.
+    with contextlib.suppress(OSError):
+        install_dpkg_wrapper()

@@ -10,6 +10,7 @@ from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
 from agent.disk.filesystem import run_disk_command
 from agent.disk.path_rules import MOUNT_POINT
 
+COVER_SOURCE = "cluster-cover"  # `findmnt` shows this as the source of a cover (covers.py).
 UMOUNT_FAILED = 32  # This is an exit code of umount.
 
 

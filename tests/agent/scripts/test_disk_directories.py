@@ -19,17 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="nee
 
 WITH_LOCAL = ("python3", "/etc/bootstrap/disk.py", "with-local")
 FORGET_SCRIPT = "rm -rf /var/lib/lab-disk/* /etc/systemd/system/active-disk.service.d"
-PACKAGE_SCRIPT = f"""
-mkdir -p /run/deb/DEBIAN /var/lib/dpkg /var/cache/apt/archives/partial /var/log/apt
-touch /var/lib/dpkg/status
-cd /run/deb
-printf 'Package: shop\\nVersion: 1\\nArchitecture: all\\nMaintainer: x\\nDescription: x\\n' \\
-    > DEBIAN/control
-printf '#!/bin/sh -e\\necho upgraded >> {DATA}/table\\n' > DEBIAN/postinst
-chmod 755 DEBIAN DEBIAN/postinst
-dpkg-deb --build . /run/shop.deb
-find /etc/apt/apt.conf.d -type f ! -name '*bootstrap' -delete
-"""
 
 
 @pytest.fixture
@@ -500,21 +489,12 @@ def test_upgrade_can_go_on_while_the_role_moves(sharing):
     assert node2.read() == "more orders"
 
 
-def test_apt_upgrades_the_local_copy_on_a_passive_node_and_the_shared_one_otherwise(sharing):
-    node1, node2 = sharing
-    for node in sharing:
-        node.shell(PACKAGE_SCRIPT)
-        node.shell("apt-get install --yes /run/shop.deb")
-    assert node1.read() == "more orders\nupgraded"
-    assert node2.read_local() == "package of node2\nupgraded"
-    assert node2.is_covered()
-
-
 def test_uncover_leaves_nothing_behind_and_keeps_the_shared_copy(sharing):
     node1, node2 = sharing
     for node in sharing:
         node.disk("uncover")
         assert "bootstrap" not in node.shell("apt-config dump Dir::Bin::dpkg")
+        assert node.shell("find /etc/bootstrap /usr/local/sbin -name 'dpkg*'") == ""
     assert node1.read() == "more orders"
     assert node2.read() == "package of node2"
 

@@ -19,7 +19,9 @@ BOOT_SCRIPT = """
 mount -t tmpfs none "$NODE"
 mkdir "$NODE/upper" "$NODE/work" "$NODE/bin"
 mount -t overlay overlay -o "lowerdir=/etc,upperdir=$NODE/upper,workdir=$NODE/work" /etc
-for directory in /run /srv /var /sys/fs/cgroup; do mount -t tmpfs none $directory; done
+for directory in /run /srv /var /sys/fs/cgroup /usr/local/sbin; do
+    mount -t tmpfs none $directory
+done
 mkdir -p /etc/bootstrap /etc/systemd/system/active.target.wants /run/bootstrap /var/lib/lab-disk
 mount --move "$SHARED" /var/lib/lab-disk
 cp "$SHARED/../disk.py" /etc/bootstrap
@@ -67,7 +69,7 @@ class Node:
         self.directory = shared.with_name(name)
         self.directory.mkdir()
         self.env = os.environ | {"NAME": name, "NODE": str(self.directory), "SHARED": str(shared)}
-        self.env["PATH"] = f"{self.directory}/bin:/usr/bin:/usr/sbin:/bin:/sbin"
+        self.env["PATH"] = f"{self.directory}/bin:/usr/local/sbin:/usr/bin:/usr/sbin:/bin:/sbin"
         self.env |= {"CLUSTER_TERM": "1", "SERVICE_RESULT": "success"}  # systemd sets these.
         command = ["unshare", "--mount", "sh", "-euc", BOOT_SCRIPT]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

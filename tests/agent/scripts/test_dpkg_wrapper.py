@@ -1,0 +1,142 @@
+"""Test which copy of a shared directory the scripts of a package see, with real apt and mounts."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from agent.disk.dpkg_wrapper import DPKG_WRAPPER
+from tests.agent.support.disk_nodes import DATA, boot_disk_nodes
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]
+
+DUMP_AND_LOAD = {"preinst": f"cp {DATA}/table /run/dump", "postinst": f"cp /run/dump {DATA}/table"}
+APPEND = {"postinst": f"echo upgraded >> {DATA}/table"}
+PREPARE_SCRIPT = """
+mkdir -p /run/deb/DEBIAN /var/lib/dpkg /var/cache/apt/archives/partial /var/log/apt
+touch /var/lib/dpkg/status
+find /etc/apt/apt.conf.d -type f ! -name '*bootstrap' -delete
+cd /run/deb/DEBIAN
+printf '%s: %s\\n' Package shop Version 1 Architecture all Maintainer x Description x > control
+"""
+WRAPPER_OF_0_10 = """#!/bin/sh
+exec /usr/bin/python3 -B /etc/bootstrap/disk.py with-local /usr/bin/dpkg "$@"
+"""
+
+
+def build_package(node, scripts):
+    commands = [
+        f"cat > {name} <<'END'\n#!/bin/sh -e\n{text}\nEND" for name, text in scripts.items()
+    ]
+    build = "chmod -R 755 .; dpkg-deb --build .. /run/shop.deb"
+    node.shell("\n".join([PREPARE_SCRIPT, *commands, build]))
+
+
+def promote(node):
+    node.shell("touch /run/bootstrap/starts")
+    node.disk("take")
+
+
+def demote(node):
+    node.shell("rm /run/bootstrap/starts")
+    node.disk("leave")
+
+
+@pytest.fixture
+def sharing(tmp_path):
+    """Return an active node and a passive one, whose local copy is stale."""
+    with boot_disk_nodes(tmp_path) as (active, passive):
+        for node in (active, passive):
+            node.disk(f"bind {DATA}")
+        promote(active)
+        active.write("orders")
+        passive.disk("refresh")
+        yield active, passive
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "apt-get install --yes /run/shop.deb",
+        "dpkg -i /run/shop.deb",
+        "dpkg --unpack /run/shop.deb; dpkg --configure -a",
+    ],
+)
+def test_package_gets_the_shared_copy_on_the_active_node_and_else_the_local_one(sharing, command):
+    active, passive = sharing
+    for node in sharing:
+        build_package(node, APPEND)
+        node.shell(command)
+    assert active.read() == "orders\nupgraded"
+    assert passive.read_local() == "package of node2\nupgraded"
+    assert passive.is_covered()
+
+
+def test_upgrade_that_began_on_the_local_copy_ends_there_after_a_promotion(sharing):
+    old, new = sharing
+    build_package(new, DUMP_AND_LOAD)
+    new.shell("dpkg --unpack /run/shop.deb")
+    demote(old)
+    promote(new)
+    new.shell("dpkg --configure -a")
+    assert new.read() == "orders"
+
+    build_package(new, APPEND)
+    new.shell("dpkg -i /run/shop.deb")
+    assert new.read() == "orders\nupgraded"
+
+
+def test_script_goes_from_the_shared_copy_straight_to_the_local_one_at_a_demotion(sharing):
+    active, passive = sharing
+    follow = f"""echo; timeout 30 sh -ec '
+        until [ "${{table-}}" = "package of node1" ]; do read -r table < {DATA}/table; done'"""
+    build_package(active, {"postinst": follow})
+    active.shell("dpkg --unpack /run/shop.deb")
+    with active.start("dpkg --configure -a") as process:
+        process.stdout.readline()
+        demote(active)
+        assert active.refresh() == []
+        assert process.wait(timeout=40) == 0
+    assert active.is_covered()
+    promote(passive)
+    assert passive.read() == "orders"
+
+
+def test_running_upgrade_is_not_reported_as_holding_the_local_copy(sharing):
+    _, passive = sharing
+    build_package(passive, {"postinst": f"cd {DATA}; echo; read -r _"})
+    passive.shell("dpkg --unpack /run/shop.deb")
+    with passive.start("dpkg --configure -a") as process:
+        process.stdout.readline()
+        assert passive.refresh() == []
+        process.communicate("\n", timeout=10)
+
+
+def test_packages_are_installed_while_python_is_broken_and_see_no_chroot(sharing):
+    _, passive = sharing
+    build_package(passive, {"postinst": f"ischroot || {APPEND['postinst']}"})
+    passive.shell("mount --bind /bin/false /usr/bin/python3; apt-get install --yes /run/shop.deb")
+    passive.shell("umount /usr/bin/python3")
+    assert passive.read_local() == "package of node2\nupgraded"
+
+
+@pytest.mark.parametrize("program", ["unshare", "umount"])
+def test_no_script_runs_if_the_cover_cannot_be_removed(sharing, program):
+    _, passive = sharing
+    build_package(passive, {"preinst": "touch /run/has-run"})
+    passive.fake_program(program, "exit 1")
+    passive.shell("dpkg -i /run/shop.deb", code=1)
+    passive.shell("test ! -e /run/has-run; dpkg --print-architecture")
+
+
+def test_wrapper_of_an_earlier_release_is_replaced(sharing):
+    _, passive = sharing
+    passive.call("sh", "-c", 'echo "$0" > /etc/bootstrap/dpkg', WRAPPER_OF_0_10)
+    passive.disk("refresh")
+    assert passive.shell("cat /etc/bootstrap/dpkg") == DPKG_WRAPPER.strip()
+
+
+@pytest.mark.skipif(not shutil.which("shellcheck"), reason="needs shellcheck")
+def test_wrapper_passes_shellcheck():
+    subprocess.run(["shellcheck", "-"], input=DPKG_WRAPPER, text=True, check=True, timeout=30)
