@@ -17,6 +17,7 @@ NODE_SCRIPTS = (
     "undo.sh",
     "rollback.sh",
     "patch.sh",
+    "dpkg_hook.sh",
     "disk.py",
 )
 """Every node has these scripts in /etc/bootstrap."""
@@ -72,6 +73,8 @@ def render_node_files(
         **{f"/etc/bootstrap/{name}": EMBEDDED_FILES[name] for name in scripts},
         **FORWARDING_SETUP_SCRIPTS,
         GENERATOR_PATH: EMBEDDED_FILES["generator.sh"],
+        "/etc/apt/apt.conf.d/90bootstrap-conffiles": EMBEDDED_FILES["apt.conf"],
+        "/etc/dpkg/dpkg.cfg.d/bootstrap": EMBEDDED_FILES["dpkg.conf"],
         "/etc/logrotate.d/bootstrap": EMBEDDED_FILES["logrotate.conf"],
         "/etc/needrestart/conf.d/bootstrap.conf": EMBEDDED_FILES["needrestart.conf"],
         "/etc/apache2/conf-available/bootstrap.conf": EMBEDDED_FILES["apache.conf"],
