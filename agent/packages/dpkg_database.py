@@ -71,12 +71,30 @@ def read_installed_packages(paths: Paths) -> dict[str, InstalledPackage]:
     return packages
 
 
+def find_file_list(paths: Paths, package: InstalledPackage) -> Path:
+    """Return the file that lists a package's files. dpkg writes it when it unpacks the package."""
+    directory = Path(paths.root, DPKG_DIR, "info")
+    path = directory / f"{package.name}:{package.architecture}.list"
+    return path if path.exists() else directory / f"{package.name}.list"
+
+
 def list_package_files(paths: Paths, package: InstalledPackage) -> list[str]:
     """Return the paths of a package's files and directories. Raises `OSError`."""
-    directory = Path(paths.root, DPKG_DIR, "info")
-    text = read_dpkg_file(directory / f"{package.name}.list")
-    text = text or read_dpkg_file(directory / f"{package.name}:{package.architecture}.list")
-    return text.splitlines()
+    return read_dpkg_file(find_file_list(paths, package)).splitlines()
+
+
+def find_packages_with_files(paths: Paths, files: set[str]) -> set[str]:
+    """Return the names of the packages that have any of these files. Raises `OSError`."""
+    return {
+        path.stem.partition(":")[0]
+        for path in Path(paths.root, DPKG_DIR).glob("info/*.list")
+        if not files.isdisjoint(read_dpkg_file(path).splitlines())
+    }
+
+
+def read_last_change_time(paths: Paths) -> float:
+    """Return the Unix time at which dpkg last recorded a step. Raises `OSError`."""
+    return Path(paths.root, DPKG_DIR, "updates").stat().st_mtime
 
 
 def is_dpkg_locked(paths: Paths) -> bool:

@@ -10,6 +10,7 @@ from pathlib import Path
 from agent.packages.dpkg_database import (
     DPKG_DIR,
     InstalledPackage,
+    find_packages_with_files,
     list_package_files,
     read_installed_packages,
 )
@@ -57,13 +58,8 @@ def find_service_packages(
     """Return the listed packages, those that have one of the units, and the parts of both."""
     paths = Paths(root)
     installed = read_installed_packages(paths)
-    unit_files = {path for unit in units for path in iter_packaged_unit_paths(unit)}
-    pending = [
-        package
-        for package in installed.values()
-        if package.name in listed_names
-        or unit_files.intersection(list_package_files(paths, package))
-    ]
+    names = {*listed_names, *find_unit_packages(root, units)}
+    pending = [installed[name] for name in names if name in installed]
     found = {}
     while pending:
         package = pending.pop()
@@ -71,6 +67,13 @@ def find_service_packages(
             found[package.name] = package
             pending += list_package_parts(package, list_package_files(paths, package), installed)
     return dict(sorted(found.items()))
+
+
+@functools.lru_cache(maxsize=1)
+def find_unit_packages(root: str, units: tuple[str, ...]) -> set[str]:
+    """Return the packages that have one of the units. The search reads hundreds of files."""
+    unit_files = {path for unit in units for path in iter_packaged_unit_paths(unit)}
+    return find_packages_with_files(Paths(root), unit_files)
 
 
 def iter_packaged_unit_paths(unit: str) -> Iterator[str]:

@@ -25,6 +25,7 @@ class NodeFacts(NamedTuple):
     settings: AgentSettings
     identity: Identity
     nodes: Nodes
+    addresses: Mapping[str, str]  # The address at which this node reaches each peer.
     release: Release | None
     context: ClusterContext  # This lacks what the features and the operator's commands add.
     role: RolePhase | str

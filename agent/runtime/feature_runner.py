@@ -21,6 +21,7 @@ def collect_node_facts(executor: EffectExecutor) -> NodeFacts:
         settings=node.settings,
         identity=node.identity,
         nodes=node.nodes,
+        addresses=node.addresses,
         release=node.release,
         context=node.context,
         role=executor.role,
