@@ -23,7 +23,9 @@ def patch_command(session: ClusterSession, off: str | None, *, dry_run: bool, wi
     """Install operating system updates, one node at a time.
 
     The passive nodes install their updates and reboot first. The active node then hands over the
-    active role, and is updated last. `patch` only starts the updates: run `status` to follow them.
+    active role, and is updated only after the service has worked on an updated node for 100
+    seconds. Otherwise it takes the role back. If you run `patch` during an outage, the nodes skip
+    that trial. `patch` only starts the updates: run `status` to follow them.
 
     If a node is powered off, the other nodes wait for it before they install updates. Start that
     node (in the lab: `lab on NODE`), or skip it with `patch --without NODE`.

@@ -1,4 +1,4 @@
-"""Test that `patch` explains how to continue when the updates wait for a node that is off."""
+"""Test what `patch` does and says if a node is off, or if the service is down."""
 
 import pytest
 
@@ -42,3 +42,26 @@ def test_patch_does_not_blame_nodes_if_none_is_reachable(cluster):
     for site in cluster.sites.nodes.values():
         site.pages.clear()
     assert SKIP_COMMAND not in cluster.run_checked("patch", code=1)
+
+
+FAILED = {"code": "nobody_active", "cause": {"code": "service_failed"}}
+STOPPED_MANUALLY = {"code": "unserved", "cause": {"code": "service_ended"}}
+
+
+@pytest.mark.parametrize(
+    ("outages", "skips_trial"),
+    [
+        ({}, False),
+        ({"node3": FAILED}, False),  # Only this node has lost contact with the others.
+        (dict.fromkeys(("node1", "node2", "node3"), STOPPED_MANUALLY), False),
+        (dict.fromkeys(("node1", "node2", "node3"), FAILED), True),
+    ],
+)
+def test_patch_skips_trial_only_during_outage(cluster, outages, skips_trial):
+    cluster.extra_status = lambda name: (
+        {"outage": "down", "codes": {"outage": outages[name]}} if name in outages else {}
+    )
+    output = cluster.run_checked("patch")
+    release = cluster.read_release()
+    assert release.patch_during_outage_at == (release.patch_requested_at if skips_trial else 0)
+    assert ("`patch off`" in output) == skips_trial
