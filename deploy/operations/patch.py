@@ -16,11 +16,10 @@ from deploy.status.cluster_view import (
     ClusterView,
     fetch_cluster_view,
     find_lagging_nodes,
-    format_name_list,
 )
 from deploy.status.compat_0_5 import describe_nodes_without_patching
 from deploy.status.fetch import fetch_url, load_cluster_endpoints, sanitize_text
-from deploy.status.hints import collect_reason_codes
+from deploy.status.hints import collect_reason_codes, format_name_list
 from deploy.status.node_view import NodeView
 
 MAX_UPDATE_LIST_BYTES = 1 << 20
