@@ -84,9 +84,17 @@ class Pair:
                 assert is_served, f"{client.site.name} does not serve before the event"
 
     def apply(self, event):
-        """Let the event happen to both sites at once."""
+        """Let the event happen to both sites at once, and return the errors of its commands."""
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda site: event.apply(site, self.service), (self.cluster, self.twin)))
+            futures = {
+                site.name: pool.submit(event.apply, site, self.service)
+                for site in (self.cluster, self.twin)
+            }
+        return [
+            f"the event has failed on {name}: {error!r}"
+            for name, future in futures.items()
+            if (error := future.exception())
+        ]
 
     def wait_for_twin(self, since):
         """Return whether the twin serves again. That is hopeless once its systemd is idle."""
@@ -160,13 +168,9 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
     pair.repair()
     earlier_complaints = list_complaints(fetch_status())
     started_at = time.time()
-    try:
-        pair.apply(event)
-    except AssertionError as error:
-        pytest.fail(f"{error}\n{pair.format_journals(started_at)}")
+    problems = pair.apply(event)
     ended_at = time.time()
 
-    problems = []
     cluster_losses = []
     if pair.cluster_client.wait_until_served(ended_at, RETURN_SECONDS):
         cluster_losses = pair.cluster_client.find_new_losses()

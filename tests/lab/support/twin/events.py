@@ -120,7 +120,7 @@ def recover_slowly(site, service):
     cut_power(site, service)
     has_recovered = wait_until(lambda: not flag_on_host.exists(), RECOVERY_TIMEOUT_SECONDS)
     flag_on_host.unlink(missing_ok=True)
-    assert has_recovered, f"{site.name}: the recovery has not ended"
+    assert has_recovered, "the recovery has not ended"
 
 
 def update_packages(site, service):
