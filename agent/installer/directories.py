@@ -60,10 +60,10 @@ def list_server_units(units: ServiceUnits) -> list[UnitProperties]:
     names = []
     for unit in units.all:
         if unit["Id"].endswith(".socket"):
-            names += unit["Triggers"].split()
+            names += unit.get("Triggers", "").split()
         elif unit["Id"] in units.servers:
             names.append(unit["Id"])
-    return [by_name[name] for name in names]
+    return [by_name[name] for name in names if name in by_name]
 
 
 def is_packaged_unit(unit: UnitProperties) -> bool:

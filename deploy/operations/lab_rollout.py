@@ -9,12 +9,13 @@ from deploy.operations.rollout_progress import (
     describe_hidden_changes,
     describe_missing_directories,
 )
-from deploy.status.cluster_view import ClusterView, Verdict, format_name_list
+from deploy.status.cluster_view import ClusterView, Verdict
 from deploy.status.hints import (
     APPLICATION_FAILURE_CODES,
     SERVICE_FAILURE_CODES,
     collect_reason_codes,
     format_hint,
+    format_name_list,
     walk_causes,
 )
 from deploy.status.node_view import NodeView

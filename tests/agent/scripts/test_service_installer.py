@@ -5,10 +5,12 @@ import os
 
 import pytest
 
+from agent.installer.accounts import ACCOUNTS_RECORD, update_created_accounts
 from agent.installer.files import install_files
+from agent.installer.tools import load_record
 from agent.installer.units import GUARD_DROP_IN, get_drop_in_path
 from tests.agent.support.disk_nodes import boot_disk_nodes
-from tests.agent.support.installer_node import InstallerNode
+from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
 from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")
@@ -64,6 +66,14 @@ def test_setup_script_can_overrule_the_refusal_of_a_directory(node):
     node.refuse(table, SHOP_UNIT | {"setup.sh": "#!/bin/sh\n"}, SCRIPT_SETTING)
     node.install(table, {"setup.sh": "#!/bin/sh\nmkdir /srv/uploads\n"}, SCRIPT_SETTING)
     assert "/srv/uploads" in node.read(DECLARATIONS)
+
+
+def test_account_that_another_program_creates_meanwhile_is_not_claimed(node):
+    update_created_accounts(node.root, keep_watching=True)  # A power cut has left this.
+    node.fake_program("systemctl", f"echo other$$:x:2000:0::/: >> /etc/passwd{FAKE_SYSTEMCTL}")
+    script = "#!/bin/sh\necho own:x:2001:0::/: >> /etc/passwd\n"
+    node.install('units = ["mariadb"]', {"setup.sh": script}, SCRIPT_SETTING)
+    assert load_record(node.root, ACCOUNTS_RECORD)["user"]["created"] == ["own"]
 
 
 def test_path_changes_between_file_and_directory(node):

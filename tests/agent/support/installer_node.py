@@ -40,6 +40,7 @@ class InstallerNode:
 
     def __init__(self, node, directory):
         self.shell = node.shell
+        self.fake_program = node.fake_program
         self.root = Path(f"/proc/{node.process.pid}/root")
         self.directory = directory
         node.shell("mount -t tmpfs none /usr/local; rm -rf /etc/apache2 /etc/postgresql")
