@@ -54,6 +54,7 @@ CAUSE_CODES = {
     "setup_changes_hidden",
     "stopped_by_hand",
     "system_disk_full",
+    "update_trial_failed",
 }
 """The warnings that may explain an outage, besides those that block a takeover."""
 ROUTINE_CODES = {
@@ -390,7 +391,8 @@ def _find_rollout_problems(nodes: list[NodeView]) -> Iterator[Problem]:
 
 def _find_os_update_problems(nodes: list[NodeView]) -> Iterator[Problem]:
     for node in nodes:
-        if not node.updates:
+        has_failed_trial = any(warning.code == "update_trial_failed" for warning in node.warnings)
+        if not node.updates or has_failed_trial:
             continue
         reason = node.get_reason_fields("updates")
         problem = _quote(Rank.WARNING, node, node.updates, reason)

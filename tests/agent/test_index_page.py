@@ -139,7 +139,7 @@ KNOWN_ROLES = {
             peers=PEERS,
             vote={"candidate": "node1", "seconds": 126.1},
             lease_seconds=125.9,
-            overdue={"orders": "the web site is away", "messages": "", "updates": "none came"},
+            warnings=[{"message": "the web site is away"}, {"message": "the disk is full"}],
             term=1811793600,
             version="0.2.0",
             generation="3f2a90c1d2e4",
@@ -191,7 +191,9 @@ def test_index_page_shows_role_reason_and_peers(rendered):
     page = pages["active"]
     assert find_text(page, "role") == "● Active"
     assert find_text(page, "reason") == "because node1"
-    assert find_text(page, "overdue") == "the web site is away; none came"
+    assert find_text(page, "verdict") == "Clients are served by node1."
+    assert "the web site is away; the disk is full" in find_text(page, "problems")
+    assert page.index('id="problems"') < page.index("<details>") < page.index('id="lease"')
     assert re.fullmatch(r"Updated \d+ s ago \(normally every 2 s\)", find_text(page, "age"))
     assert re.fullmatch(r"promised to node1 for another 1[12]\d s", find_text(page, "vote"))
     assert re.fullmatch(r"expires in 1[12]\d s", find_text(page, "lease"))
@@ -218,7 +220,8 @@ def test_index_page_shows_role_reason_and_peers(rendered):
     page = pages["without its service"]
     assert find_text(page, "role") == "● Active"
     assert find_text(page, "reason") == "node1 is active, but its service failed"
-    assert 'id="now" aria-label="Role" class="outage"' in page
+    assert find_text(page, "verdict") == "Clients are NOT served."
+    assert 'id="now" aria-label="Summary" class="outage"' in page
 
     page = pages["behind the load balancer"]  # The page names the node that responds.
     assert "<h1>node2</h1>" in page
@@ -341,6 +344,7 @@ def test_index_page_shows_unknown_role_for_stale_or_invalid_status(rendered):
         page = rendered[0][case]
         found = find_text(page, "role"), find_text(page, "reason"), shows_details(page)
         assert found == ("? Unknown", reason, False), case
+        assert "cannot tell" in find_text(page, "verdict"), case
 
 
 @pytest.mark.browser
