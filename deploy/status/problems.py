@@ -416,7 +416,8 @@ def _find_release_problems(nodes: list[NodeView]) -> Iterator[Problem]:
         elif release.effective_generation < newest:
             yield _quote(Rank.NOTE, node, "the newest release is not in effect yet")
         if not release.proven and not node.updates:
-            yield _quote(Rank.NOTE, node, "a new agent version is still in its trial period")
+            text = "there is a new agent version, which is still in its trial period"
+            yield _quote(Rank.NOTE, node, text)
 
 
 def _find_timing_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:

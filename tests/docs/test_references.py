@@ -73,7 +73,7 @@ def test_referenced_section_numbers_exist():
 def test_sections_that_messages_quote_exist():
     sources = [*CHECKOUT.glob("agent/**/*.py"), *CHECKOUT.glob("deploy/**/*.py")]
     references = {match for path in sources for match in QUOTED_SECTION.findall(path.read_text())}
-    assert ("Detect a hung service", "docs/service.md") in references
+    assert ("A node rejects a release", "docs/operate.md") in references
     assert [pair for pair in references if f"# {pair[0]}\n" not in read_document(pair[1])] == []
 
 
