@@ -18,7 +18,7 @@ from agent.util.paths import Paths
 from agent.util.state_file import StateFile
 
 MAX_EDITED_FILES = 3
-REPEAT_INSTALLATION_COMMAND = "sudo sh -c 'rm /etc/bootstrap/setup.done; systemctl start setup'"
+REPEAT_INSTALLATION_COMMAND = "rm /etc/bootstrap/setup.done; systemctl start setup"
 
 
 class SeenPackages(NamedTuple):

@@ -1,0 +1,70 @@
+"""Follow docs/upgrade-os.md with the MariaDB example, while a client writes."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.lab.support import applications
+from tests.lab.support.cluster import list_test_suites, repeat_in_background
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.release_upgrade import NEW_SUITE, OLD_SUITE, offer_new_release
+from tests.lab.support.service_lab import ROLLOUT_SECONDS, ServiceLab, run_slow_command
+from tests.lab.test_applications import Client
+from tests.lab.test_package_updates import list_warning_codes, run_on_node
+
+MANUAL = Path(__file__).parents[2] / "docs/upgrade-os.md"
+UPGRADE_SCRIPT = "apt-get update; apt-get --yes --no-install-recommends dist-upgrade"
+
+
+def list_commands(step):
+    """Return the arguments of the commands in a numbered step of the manual."""
+    text = re.search(rf"^{step}\. .*?(?=^\d\. )", MANUAL.read_text(), re.MULTILINE | re.DOTALL)[0]
+    return [line.split() for line in re.findall(r"^ {7}active-passive (.*)", text, re.MULTILINE)]
+
+
+def upgrade_node(lab, name):
+    run_on_node(name, f"{UPGRADE_SCRIPT}; sync", seconds=2 * ROLLOUT_SECONDS)
+    assert NEW_SUITE in lab.shell(name, "cat", "/etc/os-release")
+    lab.power_off(name)
+    lab.power_on(name)
+    lab.wait_for(f"{name} back", lambda: lab.fetch_status(name).get("drained"), ROLLOUT_SECONDS)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(OLD_SUITE not in list_test_suites(), reason="needs a Debian 12 host")
+@with_no_lab
+def test_mariadb_example_moves_to_the_next_release_without_losing_a_write(tmp_path, monkeypatch):
+    directory = applications.copy_example("mariadb", tmp_path)
+    monkeypatch.chdir(directory)
+    lab = ServiceLab(directory, OLD_SUITE)
+    client = Client("mariadb")
+    with lab.run(), repeat_in_background(client.write, 0.5):
+        client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
+        offer_new_release()
+        drain_node3, drain_node2 = list_commands(2)
+        run_slow_command(*drain_node3)
+        upgrade_node(lab, "node3")
+        lab.wait_for("a warning", lambda: "os_differs" in list_warning_codes(lab), ROLLOUT_SECONDS)
+
+        lab.power_off("node1")
+        assert lab.wait_until_active("node2", "node3") == "node2"
+        client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
+        lab.power_on("node1")
+        lab.fail_back()
+
+        run_slow_command(*drain_node2)
+        upgrade_node(lab, "node2")
+        for command in list_commands(3):
+            run_slow_command(*command)
+        client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
+        assert lab.get_active_nodes() == {"node2"}
+
+        upgrade_node(lab, "node1")
+        for command in list_commands(4):
+            run_slow_command(*command)
+        client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
+        assert lab.shell("node1", "mariadb", "-Ne", "SELECT version()").startswith("11.")
+        lab.wait_for("no warning", lambda: not list_warning_codes(lab), ROLLOUT_SECONDS)
+        run_slow_command("status")
+    print(f"{len(client.confirmed)} writes, longest gap {client.measure_gap_seconds(0):.0f} s")
