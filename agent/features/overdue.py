@@ -155,7 +155,7 @@ RECURRING_TASKS = {
         NodeWarning(
             "os_unsupported",
             "the node's OS version no longer gets security updates",
-            "upgrade or replace the nodes one at a time",
+            "upgrade the nodes one at a time, as docs/upgrade-os.md describes",
         ),
     ),
 }

@@ -6,11 +6,10 @@ from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
-from rich.console import Console
 
-from deploy.display.status import render_status
+from deploy.display.status import Screen
 from deploy.status.cluster_view import ClusterView
-from deploy.status.fetch import FetchResult
+from deploy.status.fetch import ClusterEndpoints, FetchResult
 from deploy.status.node_view import build_node_view
 from tests.agent.support import loader
 from tests.agent.support.metrics import read_metrics
@@ -99,10 +98,8 @@ def render_status_output(world):
         status,
     )
     view = ClusterView("served", "", "node1", (), "node1", "", (node,))
-    console = Console(width=400)
-    with console.capture() as captured:
-        console.print(render_status(view))
-    return captured.get().replace("\n  ", " ")
+    cluster = ClusterEndpoints((), "", None, 80, is_internal=False)
+    return Screen(cluster, width=400).render(view).plain
 
 
 @pytest.mark.parametrize("name", loader.RECURRING_TASKS)
