@@ -190,3 +190,14 @@ def test_failure_before_another_server_is_ready_points_to_the_order(world, ready
     start = {loader.INACTIVE_EXIT: "1", loader.ACTIVE_ENTER: format_timestamp(ready_at)}
     world.systemd.properties = {UNIT: {loader.INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
     assert list_codes(query_status(world, {UNIT: "failed", OTHER: "active"})) == codes
+
+
+@pytest.mark.parametrize(("target", "jobs"), [("active", ("backup.service",)), ("inactive", ())])
+def test_stop_that_is_queued_at_a_shutdown_is_not_a_running_job(world, target, jobs):
+    world.join_unit("backup.timer")
+    world.systemd.properties = {
+        "backup.timer": {"Triggers": "backup.service"},
+        "backup.service": {"Type": "oneshot", "Job": "7", "TriggeredBy": "backup.timer"},
+    }
+    world.systemd.units = {loader.ACTIVE_TARGET: target}
+    assert loader.refresh_service_status(world.paths, (UNIT,)).running_jobs == jobs
