@@ -169,7 +169,7 @@ write_start_limit() {
         # dependency that has crashed and is restarting.
         cat << 'END'
 [Service]
-ExecStopPost=-+/bin/sh -c '[ -e /run/bootstrap/starts ] && \
+ExecStopPost=-+/bin/sh -c 'PATH=/usr/bin:/bin; [ -e /run/bootstrap/starts ] && \
     systemctl list-jobs -- "$$0" | grep -qE " (stop|restart) " && \
     ! systemctl is-active -- $$(systemctl show --value --property=Requires,BindsTo,PartOf -- "$$0") | \
     grep -qx activating && systemctl reset-failed -- "$$0"; :' %n

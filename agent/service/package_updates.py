@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 
 from agent.packages.dpkg_database import HALF_INSTALLED_STATES, is_dpkg_locked
@@ -29,7 +30,7 @@ def read_dpkg_log(paths: Paths) -> str:
 def convert_dpkg_time(text: str) -> float:
     """Convert a local time in dpkg's log to the monotonic clock. A damaged time is long ago."""
     with contextlib.suppress(ValueError, OverflowError):
-        wall_seconds = time.mktime(time.strptime(text, "%Y-%m-%d %H:%M:%S"))
+        wall_seconds = datetime.fromisoformat(text).timestamp()
         return wall_seconds - time.time() + time.monotonic()
     return -math.inf
 

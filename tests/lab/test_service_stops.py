@@ -1,0 +1,94 @@
+"""Stops, restarts and slow starts of a `[service]`, with the real systemd and dpkg."""
+
+import pytest
+
+from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.service_lab import ServiceLab, run_slow_command
+
+pytestmark = pytest.mark.long  # tests/agent/test_service_stops.py has the rules themselves.
+
+SHOP_FILES = {
+    "cluster.toml": """\
+ports = ["8080"]
+disk_gib = 1
+start_seconds = 10
+
+[service]
+units = ["shop"]
+directories = ["/var/lib/shop"]
+check = "http://localhost:8080/"
+silence_seconds = 60
+files = { "/usr/local/bin/shop" = "shop.sh" }
+""",
+    "shop.service": "[Service]\nExecStart=/usr/local/bin/shop\nRestart=on-failure\n",
+    "shop.sh": """\
+#!/bin/sh
+cd /var/lib/shop
+if [ -e damaged ]; then
+    hostname >> recoveries
+    sleep 45
+    rm damaged
+fi
+trap 'exit 0' USR1
+python3 -m http.server 8080 2> /dev/null &
+wait
+""",
+}
+# The package has a file that belongs to the unit, stops the server, and never starts it.
+BUILD_PACKAGE = r"""
+mkdir -p /opt/shop/DEBIAN /opt/shop/etc/init.d
+cd /opt/shop
+touch etc/init.d/shop
+printf 'Package: shop\nVersion: 1\nArchitecture: all\nMaintainer: -\nDescription: -\n' \
+    > DEBIAN/control
+printf '#!/bin/sh\nsystemctl stop shop\nsleep 15\n' > DEBIAN/prerm
+chmod 755 DEBIAN/prerm
+dpkg-deb --build . /opt/shop.deb
+dpkg --install /opt/shop.deb
+"""
+ANSWERS = "systemctl is-active shop && systemctl is-active service-check"
+
+
+@with_no_lab
+def test_service_moves_only_when_it_has_failed(tmp_path):
+    for name, text in SHOP_FILES.items():
+        (tmp_path / name).write_text(text)
+    with ServiceLab(tmp_path, period_seconds=6).run() as lab:
+        run_slow_command("failback", "never")
+        term = lab.fetch_status("node1")["term"]
+
+        def assert_node1_still_serves():
+            lab.wait_for("the check runs", lambda: succeeds(lab, "node1", ANSWERS), SLOW_SECONDS)
+            assert lab.fetch_status("node1")["term"] == term
+            assert lab.get_active_nodes() == {"node1"}
+
+        run_script(lab, "node1", "for n in $(seq 12); do systemctl restart shop || exit; done")
+        assert_node1_still_serves()
+
+        run_script(
+            lab, "node1", "systemctl kill -s STOP shop; sleep 30; systemctl kill -s CONT shop"
+        )
+        assert_node1_still_serves()
+
+        run_script(lab, "node1", f"{BUILD_PACKAGE} dpkg --install /opt/shop.deb")
+        assert not succeeds(lab, "node1", "grep shop /etc/bootstrap/stopped")
+        assert_node1_still_serves()
+
+        run_script(lab, "node1", "systemctl kill --kill-who=main -s USR1 shop")  # It exits with 0.
+        second = lab.wait_until_active("node2", "node3")
+
+        run_script(
+            lab, second, "for n in $(seq 6); do systemctl kill -s KILL shop; sleep 1; done; :"
+        )
+        third = lab.wait_until_active(*set(lab.nodes) - {second})
+
+        run_script(lab, second, "systemctl reset-failed")
+        run_script(lab, third, "touch /var/lib/shop/damaged; systemctl kill -s KILL shop")
+        lab.wait_for("the recovery is cut off", lambda: not lab.get_active_nodes(), SLOW_SECONDS)
+        lab.wait_for("a node has recovered", lab.get_active_nodes, 600)
+        (last,) = lab.get_active_nodes()
+        assert not succeeds(lab, last, "test -e /var/lib/shop/damaged"), "clients came too early"
+        recoveries = run_script(lab, last, "cat /var/lib/shop/recoveries").split()
+        print(recoveries)
+        assert len(recoveries) <= 2 * len(lab.nodes)
