@@ -13,7 +13,12 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import UpdateKind
 from agent.protocol.patch_trial import ActivePeer, PatchTrial, PatchTrialFailure
 from agent.rules.effects import CycleResult
-from agent.rules.patch_trial import has_good_peer, judge_patch_trial, watch_active_peer
+from agent.rules.patch_trial import (
+    has_good_peer,
+    judge_patch_trial,
+    track_outage,
+    watch_active_peer,
+)
 from agent.runtime.feature import Feature
 from agent.service.status import format_units
 from agent.update.os_patching import (
@@ -90,8 +95,7 @@ class PatchTrialFeature(Feature):
         release = self.node.release
         if release and pending and pending.kind == UpdateKind.OS_PATCH:
             due_at = int(pending.target)
-            has_served = trial.due_at == due_at and trial.has_served
-            if release.patch_during_outage_at == due_at and not has_served:
+            if release.patch_during_outage_at == due_at and trial.ended_outage_at != due_at:
                 software = software._replace(awaits_trial=False)
             elif trial.failure and not may_repeat_trial(self.paths, release, trial.failure, due_at):
                 software = software._replace(pending_update=None)
@@ -109,7 +113,10 @@ class PatchTrialFeature(Feature):
             trial = trial._replace(failure=add_suspects(self.paths, trial.failure))
         if result.context.software.is_patching:
             trial = trial._replace(failure=None)  # The old packages are being replaced.
-        self.trial.commit(trial)
+        if release := self.node.release:
+            trial = track_outage(trial, result, release.patch_during_outage_at)
+        if trial != self.trial.value:
+            self.trial.commit(trial)
         if trial.failure:
             self.end_round(trial.failure.due_at)
         return {}

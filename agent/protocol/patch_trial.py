@@ -43,12 +43,12 @@ class PatchTrialFailure(NamedTuple):
 
 
 class PatchTrial(NamedTuple):
-    """The content of `patch_trial.json`. Only `failure` outlasts a round of updates."""
+    """The content of `patch_trial.json`. The first three fields are about one round."""
 
     due_at: Annotated[int, "round"] = 0
     # The updated peers that have been without a fault, so that a later fault is known to be new.
     fit_peers: Annotated[tuple[str, ...], "fit"] = ()
     lost_terms: Annotated[int, "lost_terms"] = 0  # How often an updated peer has lost the role.
-    # This node was serving when its turn came, so there is no outage that the updates could cure.
-    has_served: Annotated[bool, "served"] = False
     failure: Annotated[PatchTrialFailure | None, "failure"] = None
+    # A round that was requested during an outage, if this node's last time as active ended it.
+    ended_outage_at: Annotated[int, "ended_outage"] = 0

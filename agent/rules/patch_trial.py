@@ -117,6 +117,19 @@ def find_trial_fault(
     return None
 
 
+def track_outage(trial: PatchTrial, result: CycleResult, requested_at: int) -> PatchTrial:
+    """Record whether this node has ended the outage during which updates were requested.
+
+    Such a node is a good one, so it does not skip the trial.
+    """
+    state = result.state
+    if state.has_role and state.node_outage:
+        return trial._replace(ended_outage_at=0)
+    if state.role == RolePhase.SERVING:
+        return trial._replace(ended_outage_at=requested_at)
+    return trial
+
+
 def judge_patch_trial(
     trial: PatchTrial, previous: ActivePeer | None, peer: ActivePeer | None, result: CycleResult
 ) -> PatchTrial:
@@ -130,7 +143,7 @@ def judge_patch_trial(
         return trial
     due_at = int(pending.target)
     if trial.due_at != due_at:
-        trial = PatchTrial(due_at, failure=trial.failure)
+        trial = trial._replace(due_at=due_at, fit_peers=(), lost_terms=0)
     eligible = {name: marker for name, marker in markers.items() if name not in context.drained}
     if any(marker.patch_level < due_at for marker in eligible.values()):
         return trial  # This is not the last node.
@@ -138,8 +151,6 @@ def judge_patch_trial(
     fit_peers = {name for name, marker in eligible.items() if not has_service_fault(marker)}
     fit_peers |= set(trial.fit_peers) - set(context.drained)
     trial = trial._replace(fit_peers=tuple(sorted(fit_peers)))
-    if result.state.role == RolePhase.SERVING and not result.state.node_outage:
-        trial = trial._replace(has_served=True)
     if not context.software.awaits_trial:
         return trial
     if previous and previous.name in fit_peers and has_lost_term(previous, peer, markers):
