@@ -81,7 +81,8 @@ def find_down_application_units(state: ApplicationState, service: ServiceStatus)
         return service.failed_units
     if state.stage == ApplicationStage.PROVEN:
         return ()  # After the trial, the operator may stop units without failing the version.
-    return service.stopped_units
+    # A package update that stops a unit only restarts the trial's timer.
+    return () if service.updating_units else service.stopped_units
 
 
 def has_crashed_while_serving(state: ApplicationState, service: ServiceStatus) -> bool:

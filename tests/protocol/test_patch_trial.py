@@ -14,6 +14,7 @@ from tests.support.messages import assert_names
 
 __all__ = ["make_updated_cluster"]  # Makes the fixture available here.
 
+BAD = "ends after a minute"
 OUTAGE_SECONDS = {
     "fails": 40,
     "waits": 85,
@@ -27,6 +28,10 @@ OUTAGE_SECONDS = {
     CRASHES_NODE: 65,
 }
 """The longest allowed total outage of a round, by the way in which a bad update fails."""
+
+
+def mark_rest_long(cases, *cases_in_ci):
+    return [pytest.param(case, marks=() if case in cases_in_ci else LONG) for case in cases]
 
 
 def finish_round(simulation, since):
@@ -60,7 +65,7 @@ def test_good_update_reaches_last_node_after_trial(make_updated_cluster, nodes):
     assert simulation.outage_seconds < 20
 
 
-@pytest.mark.parametrize("fault", OUTAGE_SECONDS)
+@pytest.mark.parametrize("fault", mark_rest_long(OUTAGE_SECONDS, "fails", "waits", BAD))
 def test_bad_update_stops_and_last_node_takes_role_back(make_updated_cluster, fault):
     simulation = make_updated_cluster()
     simulation.patch(fault)
@@ -259,7 +264,6 @@ STEPS = {
     "trial": lambda cluster: cluster.served_seconds["node2"] > 30,
     "verdict": lambda cluster: cluster.read_progress("node1").step in ("installs", "failed"),
 }
-BAD = "ends after a minute"
 CRASHES_IN_CI = {("node1", "handover", BAD), ("node2", "trial", "good"), ("node1", "verdict", BAD)}
 
 
@@ -296,7 +300,9 @@ def test_bad_update_spares_one_node_despite_random_faults(seed, make_updated_clu
     assert "old" in simulation.installed.values()
 
 
-@pytest.mark.parametrize("version", ["good", "fails", "waits", FAILS_CHECK])
+@pytest.mark.parametrize(
+    "version", mark_rest_long(["good", "fails", "waits", FAILS_CHECK], "good", "fails")
+)
 def test_trial_works_with_updated_nodes_of_0_10(make_updated_cluster, version):
     simulation = make_updated_cluster(old=["node2", "node3"])
     since = simulation.patch(version)
