@@ -309,7 +309,8 @@ def describe_patch_hold(context: ClusterContext) -> str | None:
             "OS updates are on hold while the node is drained;"
             f" run `active-passive undrain {context.node_name}` to continue"
         )
-    if context.software.has_last_good_packages and not context.software.pending_update:
+    software = context.software
+    if software.has_last_good_packages and software.awaits_trial and not software.pending_update:
         return "OS updates are on hold, because they have already failed on another node"
     return None
 

@@ -9,7 +9,7 @@ from tests.protocol.simulator.faults import Faults
 from tests.protocol.support.bad_updates import CRASHES_NODE, FAILS_CHECK, make_updated_cluster
 from tests.protocol.support.clusters import AGENT, seeds
 from tests.protocol.support.patching import is_fully_patched
-from tests.protocol.support.releases import LONG, make_release, publish
+from tests.protocol.support.releases import LONG
 from tests.support.messages import assert_names
 
 __all__ = ["make_updated_cluster"]  # Makes the fixture available here.
@@ -208,15 +208,11 @@ def test_window_during_outage_does_not_skip_trial(make_updated_cluster):
 def test_patch_during_outage_that_ends_by_itself_keeps_trial(make_updated_cluster):
     """The peers have the bad update already, as when `patch` is typed while a trial fails."""
     simulation = make_updated_cluster()
-    simulation.other_update = ""
-    simulation.install("node2", "fails")
-    simulation.install("node3", "fails")
-    simulation.offered = "fails"
     since = int(simulation.now)
-    release = make_release(2, patch_requested_at=since, patch_during_outage_at=since)
-    publish(
-        simulation, release, after=(80, 0, 0)
-    )  # So it is node1's turn as soon as it has listed.
+    for name in ("node2", "node3"):
+        simulation.install(name, "fails")
+        AGENT.save_patch_progress(simulation.paths[name], AGENT.PatchProgress(since))
+    simulation.patch("fails", patch_during_outage_at=since)
     simulation.wait_for_failed_trial()
 
 
