@@ -16,7 +16,7 @@ from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import copy_service, list_packages, run_slow_command
 from tests.lab.support.upgrades import extract_release_with_lab
 
-pytestmark = [pytest.mark.long, with_no_lab]
+pytestmark = pytest.mark.long
 
 RELEASED_COMMIT = "4db22674"
 UNATTENDED_UPGRADES = ("unattended-upgrades",)
@@ -93,6 +93,7 @@ def begin_slow_upgrade(lab, pool, node, package):
     return future
 
 
+@with_no_lab
 def test_failover_during_upgrade_keeps_the_shared_database(tmp_path):
     """From version 2.4 on, slapd's first script dumps the database, and its second one loads it."""
     lab = copy_service("openldap", tmp_path, list_test_suites()[0])
@@ -112,6 +113,7 @@ def test_failover_during_upgrade_keeps_the_shared_database(tmp_path):
         assert lab.load(lab.wait_until_active("node2")) == {"first"}
 
 
+@with_no_lab
 def test_planned_move_waits_for_upgrade_and_interrupted_upgrade_is_repaired(tmp_path):
     lab = copy_service("postgresql", tmp_path, list_test_suites()[0])
     with lab.run(), ThreadPoolExecutor() as pool:
@@ -134,6 +136,7 @@ def test_planned_move_waits_for_upgrade_and_interrupted_upgrade_is_repaired(tmp_
 
 
 @pytest.mark.parametrize("commit", ["", RELEASED_COMMIT], ids=["new", "upgraded"])
+@with_no_lab
 def test_update_leaves_each_server_as_it_was(tmp_path, commit):
     """slapd has an init script and is in `units`. Redis is only in `packages`."""
     lab = copy_service("openldap", tmp_path, list_test_suites()[0])
@@ -175,6 +178,7 @@ def test_update_leaves_each_server_as_it_was(tmp_path, commit):
         assert lab.load(lab.wait_until_active("node1")) == {"first"}
 
 
+@with_no_lab
 def test_changes_on_one_node_are_reported_and_repaired_as_printed(tmp_path):
     lab = copy_service("redis", tmp_path, list_test_suites()[0])
     with lab.run(options=("--package", *UNATTENDED_UPGRADES)):
