@@ -35,9 +35,11 @@ list_packaged_servers() {
 # Usage: is_needed UNIT
 # Succeed if the unit is enabled or belongs to the service, or if another unit depends on it.
 is_needed() {
-    if [ -L "$unit_dir/active.target.wants/$1" ] || grep -qsF -- "$1" /etc/bootstrap/service; then
-        return 0
-    fi
+    # A release upgrade calls dpkg hundreds of times, so the links are tested before systemd is asked.
+    for wants in active.target.wants $boot_wants; do
+        [ ! -L "$unit_dir/$wants/$1" ] || return 0
+    done
+    ! grep -qsF -- "$1" /etc/bootstrap/service || return 0
     dependents=$(call_systemctl show --value --property=WantedBy,RequiredBy,BoundBy -- "$1") || return 0
     [ -n "$dependents" ]
 }
