@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.application.setup_result import find_setup_problem
+from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.disk.path_rules import MOUNT_POINT
 from agent.features.compat_0_8 import has_outdated_secrets
 from agent.features.periodic_check import PeriodicCheck
 from agent.service.records import enabled_units, known_units
 from agent.service.unit_settings import read_unit_settings
+from agent.util.files import read_optional_text
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 
@@ -26,11 +28,12 @@ CREDENTIAL_STORES = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
 """systemd searches these directories for a credential without an absolute path."""
 
 MAX_REPORTED_FILES = 3
-OUTDATED_SECRETS_WARNING = NodeWarning(
-    "secrets_outdated",
-    "the application's secrets are not installed",
+REINSTALL_SECRETS = (
     "while the node is passive, run `rm /etc/bootstrap/setup.done; systemctl start setup.service`"
-    " on it",
+    " on it"
+)
+OUTDATED_SECRETS_WARNING = NodeWarning(
+    "secrets_outdated", "the application's secrets are not installed", REINSTALL_SECRETS
 )
 
 
@@ -78,19 +81,24 @@ def find_missing_files(paths: Paths) -> list[NodeWarning]:
     files, mount_points = list_required_files(paths)
     # Skip places such as the shared disk and /run, where files may exist only on the active node.
     unchecked = [Path(paths.root, name[1:]) for name in (*UNCHECKED_DIRECTORIES, *mount_points)]
-    missing = []
-    for unit, locations in dict.fromkeys(files):
+    secret_names = read_optional_text(paths.config_dir / "setup" / SECRET_NAMES_FILE) or ""
+    secret_paths = {f"{CREDENTIAL_STORES[0]}/{name}" for name in secret_names.split()}
+    # The service can start without a job or another unit that it merely pulls in.
+    essential_units = enabled_units(paths)
+    missing: dict[str, NodeWarning] = {}
+    for unit, locations in sorted(files, key=lambda file: file.unit not in essential_units):
         candidates = [Path(paths.root, location[1:]) for location in locations]
         target = Path(os.path.realpath(candidates[0]))
         if any(map(target.is_relative_to, unchecked)) or any(map(os.path.exists, candidates)):
             continue
         message = f"{unit} needs {locations[0]}, which is missing"
-        remedy = "copy the file to the node"
-        # The service can start without a job or another unit that it merely pulls in.
-        is_essential = unit in enabled_units(paths)
-        missing.append(NodeWarning("file_missing", message, remedy, blocks_takeover=is_essential))
-    missing.sort(key=lambda warning: not warning.blocks_takeover)
-    return missing[:MAX_REPORTED_FILES]
+        remedy = "copy the file from another node, with the same owner and mode"
+        if locations[0] in secret_paths:
+            remedy = f"to install the secrets again {REINSTALL_SECRETS}"
+        is_essential = unit in essential_units
+        warning = NodeWarning("file_missing", message, remedy, blocks_takeover=is_essential)
+        missing.setdefault(locations[0], warning)
+    return list(missing.values())[:MAX_REPORTED_FILES]
 
 
 class RequiredFilesFeature(PeriodicCheck):

@@ -109,7 +109,7 @@ def watch_command(state_dir: Path, seconds: float | None, verbose: bool) -> None
     help="Also save a timeline to this .svg or .png file.",
 )
 def history_command(state_dir: Path, seconds: int, as_json: bool, plot_file: Path | None) -> None:
-    """List when and why the active node changed.
+    """List the outages, and when and why the active node changed.
 
     Each row also shows how long no node was active. The nodes keep 90 days of history.
     """

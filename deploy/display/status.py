@@ -171,7 +171,13 @@ def _list_facts(view: ClusterView) -> Iterator[str]:
     if view.verdict != Verdict.SERVED:
         return
     active = next(node for node in view.nodes if node.node == view.active)
-    units = [unit for unit in active.units if unit not in (CHECK_UNIT, DISK_UNIT)]
+    # A wrapper such as postgresql.service stands for its instances.
+    units = [
+        unit
+        for unit in active.units
+        if unit not in (CHECK_UNIT, DISK_UNIT)
+        and not ("@" in unit and re.sub(r"@.*\.", ".", unit) in active.units)
+    ]
     if units:
         yield f"Running: {', '.join(unit.removesuffix('.service') for unit in units)}."
     if active.disk_used_percent is not None:

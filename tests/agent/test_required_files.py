@@ -62,6 +62,20 @@ def test_drop_ins_and_files_in_etc_override_those_of_packages(tmp_path):
     assert find_missing_paths(tmp_path, files) == ["/etc/a", "/etc/b", "/etc/c"]
 
 
+def test_missing_secret_is_reported_once_with_command_to_install_it(tmp_path):
+    credential = "LoadCredential=password"
+    files = {
+        UNIT: credential,
+        f"{WANTS}/billing@eu.service": "",
+        f"{WANTS}/worker.service": "",
+        "etc/systemd/system/worker.service": credential,
+        f"etc/bootstrap/setup/{SECRET_NAMES_FILE}": "password\n",
+    }
+    write_files(tmp_path, files)
+    (warning,) = find_missing_files(Paths(str(tmp_path)))
+    assert_names(warning.remedy, "systemctl start setup.service")
+
+
 def test_files_mounted_only_on_active_node_are_not_reported_as_missing(tmp_path):
     files = {
         UNIT: "LoadCredential=a:/var/lib/db/a\nLoadCredential=b:/mnt/b\nLoadCredential=c:/link/c",

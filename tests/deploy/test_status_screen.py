@@ -89,7 +89,15 @@ def silence(cluster, monkeypatch):
 
 def test_healthy_cluster_takes_ten_lines_and_gets_no_advice(cluster):
     forward_tcp(cluster)
-    units = ["active-disk", "nginx", "postgresql", "service-check", "shop", "worker"]
+    units = [
+        "active-disk",
+        "nginx",
+        "postgresql",
+        "postgresql@15",
+        "service-check",
+        "shop",
+        "worker",
+    ]
     fields = {
         "units": [f"{name}.service" for name in units] + ["nightly.timer"],
         "application": "1.4 38a37baa",
