@@ -66,9 +66,9 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
         keys_by_node = {name: answer["keys"] for name, answer in answers.items()}
         validate_nodes_can_serve(previous.release, keys_by_node, "can be reached")
 
-        new_key = ensure_pending_key(state)
         old_keys = [key for keys in keys_by_node.values() for key in keys]
-        old_keys.extend(filter(None, [state.read_key()]))
+        old_keys.extend(filter(None, [state.read_key(), state.read_key(state.pending_key_file)]))
+        new_key = generate_pending_key(state, previous.release)
         with write_temporary_keys([new_key, *old_keys]) as key_files:
             release = drop_expired_directives(previous.release, session.now())
             release, files = reencrypt_everything(session, site, release, key_files)
@@ -110,12 +110,17 @@ def validate_nodes_can_serve(release: Release, names: Iterable[str], condition: 
         )
 
 
-def ensure_pending_key(state: StateDir) -> str:
-    """Return the key of an interrupted replacement, or else generate and save a new one."""
-    key = state.read_key(state.pending_key_file)
-    if key is None:
-        key = secrets.token_hex(32)
-        write_key_file(state.pending_key_file, key)
+def generate_pending_key(state: StateDir, release: Release) -> str:
+    """Generate, save and return a new cluster key.
+
+    The key of an interrupted replacement is never used again, because it may be the one that has
+    leaked since. If `release` is already encrypted with it, it is kept as the current key.
+    """
+    interrupted_key = state.read_key(state.pending_key_file)
+    if interrupted_key and compute_key_fingerprint(interrupted_key) == release.key_fingerprint:
+        write_key_file(state.key_file, interrupted_key)
+    key = secrets.token_hex(32)
+    write_key_file(state.pending_key_file, key)
     return key
 
 
