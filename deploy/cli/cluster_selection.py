@@ -1,8 +1,8 @@
 """Select the cluster that a command acts on.
 
-The first of these applies: the `--cluster` option, the cluster named in the `--config` file, a
-running local lab, the cluster named in `./cluster.toml`, or the only cluster on this computer.
-A cluster is identified by its state directory, which holds its addresses and its key.
+The first of these applies: the `--cluster` option, a running local lab, the cluster named in the
+settings file, or the only cluster on this computer. `publish` asks if it could mean the lab or
+another cluster. A cluster is identified by its state directory, which holds its addresses and key.
 """
 
 import functools
@@ -103,13 +103,9 @@ def resolve_configured_cluster(name: str, file: Path, clusters: Mapping[str, Pat
     """
     if name in clusters:
         return clusters[name]
-    lab_command = f"{get_program_command()} lab up --config {file}"
-    if LAB_STATE.exists():
-        lab_hint = f"To apply the file to the lab, run `{lab_command}`."
-    else:
-        lab_hint = f"No lab is running either. To start one, run `{lab_command}`."
     raise CommandError(
-        f"{file} is for cluster {name}, which is not known on this computer. {lab_hint}"
+        f"{file} is for cluster {name}, which is not known on this computer. No lab is running"
+        f" either. To start one, run `{get_program_command()} lab up --config {file}`."
         f" {RECOVER_HINT} To select a different cluster, use --cluster."
     )
 
@@ -177,14 +173,32 @@ def select_cluster_for_change(cluster_argument: str | None) -> Path:
 def select_cluster_for_publish(cluster_argument: str | None, config: Path | None) -> Path:
     """Return the state directory of the cluster that `publish` should update.
 
-    While a local lab runs next to other clusters, the operator must name the cluster explicitly.
+    Neither a running lab nor another cluster is chosen by default if both could be meant.
     """
+    if cluster_argument:
+        return resolve_cluster(cluster_argument)
     clusters = list_local_clusters()
-    if not cluster_argument and config and (name := read_cluster_name(config)):
+    name = read_cluster_name(config) if config else ""
+    if is_lab_up():
+        others = [other for other in clusters if not name or other == name]
+        if others:
+            return resolve_cluster(ask_for_cluster([LAB_NAME, *others]))
+        click.echo("Using the local lab.", err=True)
+        return LAB_STATE
+    if config and name:
         return resolve_configured_cluster(name, config, clusters)
-    if not cluster_argument and clusters and is_lab_up():
-        raise CommandError(format_cluster_choices({LAB_NAME: LAB_STATE} | clusters))
-    return select_cluster_for_read(cluster_argument)
+    return select_cluster_for_read(None)
+
+
+def ask_for_cluster(names: list[str]) -> str:
+    """Return the cluster name that the operator types. Raise `CommandError` without a terminal."""
+    if not sys.stdin.isatty():
+        raise CommandError(
+            "A lab is running, so it is unclear which cluster to change. Select one with"
+            f" {format_cluster_options(names)}."
+        )
+    question = "A lab is running. Which cluster do you want to change?"
+    return str(click.prompt(question, type=click.Choice(names), err=True))
 
 
 def make_cluster_option(

@@ -7,7 +7,6 @@ import click
 from deploy import CommandError
 from deploy.cli.cluster_selection import (
     CLUSTER_ENV_VAR,
-    CLUSTER_OPTION_HELP,
     resolve_cluster,
     select_cluster_for_publish,
 )
@@ -28,7 +27,12 @@ from deploy.state_dir import StateDir
     " for the nodes. By default, the release is uploaded to the cluster's web site.",
 )
 @click.option(
-    "--cluster", envvar=CLUSTER_ENV_VAR, metavar="NAME|DIRECTORY", help=CLUSTER_OPTION_HELP
+    "--cluster",
+    envvar=CLUSTER_ENV_VAR,
+    metavar="NAME|DIRECTORY",
+    help=f"Name or state directory of the cluster. Default: {CLUSTER_ENV_VAR}, the running lab, the"
+    " cluster named in the settings file, or the only cluster that this computer manages. If both"
+    " the lab and another cluster could be meant, the command asks, or fails without a terminal.",
 )
 @click.option(
     "--nodes-info",

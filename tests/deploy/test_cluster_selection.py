@@ -100,23 +100,47 @@ def test_commands_select_default_cluster_only_if_unambiguous(create_scenario, mo
     scenario = SCENARIOS[name]
     create_scenario(scenario)
     monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
-    found = (
-        select_or_refuse(select_cluster_for_read, None),
-        select_or_refuse(select_cluster_for_change, None),
-        select_or_refuse(select_cluster_for_publish, None, None),
-    )
-    assert found == (scenario.status, scenario.order, scenario.publish)
+    assert select_or_refuse(select_cluster_for_read, None) == scenario.status
+    assert select_or_refuse(select_cluster_for_change, None) == scenario.order
     # Without a terminal, a change never goes to an unnamed cluster other than the lab.
     monkeypatch.setattr(sys, "stdin", io.StringIO())
+    assert select_or_refuse(select_cluster_for_publish, None, None) == scenario.publish
     assert select_or_refuse(select_cluster_for_change, None) == (
         "lab" if scenario.order == "lab" else REFUSED
     )
 
 
-def test_publish_command_suggests_alternative_if_only_local_cluster_exists(create_scenario):
-    create_scenario(Scenario((), "up", NAMED))
-    with pytest.raises(CommandError, match=r"lab up --config cluster\.toml`"):
-        select_cluster_for_publish(None, Path("cluster.toml"))
+@pytest.mark.parametrize(
+    ("scenario", "expected"),
+    [
+        (Scenario((), "up", NAMED), "lab"),
+        (Scenario((MAIL,), "up", NAMED), "lab"),
+        (Scenario((MAIL, SHOP), "", NAMED), SHOP),
+        (Scenario((MAIL,), "", NAMED), REFUSED),
+        (Scenario((SHOP,), "half made", NAMED), REFUSED),
+    ],
+)
+def test_publish_with_file_asks_nothing_if_one_cluster_can_be_meant(
+    create_scenario, monkeypatch, scenario, expected
+):
+    create_scenario(scenario)
+    monkeypatch.setattr(sys, "stdin", Terminal())
+    assert select_or_refuse(select_cluster_for_publish, None, Path("cluster.toml")) == expected
+
+
+@pytest.mark.parametrize("file", [NAMED, "disk_gib = 4"])
+def test_publish_without_terminal_names_lab_and_cluster(create_scenario, expect_error, file):
+    create_scenario(Scenario((SHOP,), "up", file))
+    error = expect_error("publish", "--config", "cluster.toml")
+    assert_names(error, "--cluster lab", "--cluster shop")
+
+
+@pytest.mark.parametrize("answer", ["lab", SHOP])
+def test_publish_at_terminal_asks_for_lab_or_cluster(create_scenario, monkeypatch, answer):
+    """Neither an empty answer nor a cluster that the file is not for is accepted."""
+    create_scenario(Scenario((MAIL, SHOP), "up", NAMED))
+    monkeypatch.setattr(sys, "stdin", Terminal(f"\n{MAIL}\n{answer}\n"))
+    assert select_cluster_for_publish(None, Path("cluster.toml")).name == answer
 
 
 def test_status_beside_settings_file_says_that_no_lab_is_running(create_scenario):
