@@ -5,6 +5,7 @@ from typing import NamedTuple
 from deploy import CommandError
 from deploy.azure.client import AzureClient, VmSize, parse_capability_list
 from deploy.azure.resources import Body
+from deploy.cluster.operating_systems import DEBIAN_13, UBUNTU_24_04
 from deploy.cluster.settings import Settings
 
 
@@ -41,12 +42,13 @@ class VmImage(NamedTuple):
         )
 
 
-DEFAULT_IMAGE = VmImage(
+GENERATION_2_IMAGE = VmImage(
     hyperv_generations=frozenset({"V2"}),
     disk_controllers=frozenset({"SCSI", "NVME"}),
     has_trusted_launch=True,
 )
-"""The requirements of the default image, hard-coded because few Azure roles may look them up."""
+RECORDED_IMAGES = {DEBIAN_13.image: GENERATION_2_IMAGE, UBUNTU_24_04.image: GENERATION_2_IMAGE}
+"""The requirements of the usual images, hard-coded because few Azure roles may look them up."""
 
 
 def resolve_image(client: AzureClient, settings: Settings) -> VmImage:
@@ -54,8 +56,8 @@ def resolve_image(client: AzureClient, settings: Settings) -> VmImage:
 
     Raise `CommandError` if the image does not exist, or its marketplace terms are not accepted.
     """
-    if settings.image == Settings.image:
-        return DEFAULT_IMAGE
+    if settings.image in RECORDED_IMAGES:
+        return RECORDED_IMAGES[settings.image]
     properties = client.get_image_properties(settings.image, settings.region)
     if not properties:
         return VmImage()

@@ -39,6 +39,7 @@ from deploy.release.edit import (
     build_agent,
     build_first_release,
     build_next_release,
+    drain_node,
     has_service_config,
     list_settings_to_apply,
     set_agent_and_addresses,
@@ -98,8 +99,11 @@ class AzureCluster:
     # Changes to these settings are left out of the next release, and the message explains why.
     deferred_settings: tuple[str, ...] = ()
     deferral_message: str = ""
-    # These messages name the secret files that are missing or oddly encoded.
+    # These messages name the secret files that are misplaced, missing or oddly encoded.
     secret_messages: list[str] = field(default_factory=list)
+    # The next release drains these nodes before their VMs are created, and the messages say why.
+    nodes_to_drain: tuple[str, ...] = ()
+    node_messages: list[str] = field(default_factory=list)
     # This is the error message if the release website could not be read.
     site_error: str = ""
     unregistered_providers: frozenset[str] = frozenset()
@@ -203,6 +207,8 @@ class AzureCluster:
             base = build_first_release(
                 settings, nodes, build_agent(), self.get_allowed_signers(), cluster=settings.name
             )
+        for name in self.nodes_to_drain:
+            base = drain_node(base, name)
         # The firewall rules follow the planned `peer_address`, so the nodes must always get it too.
         settings = replace(settings, explicit_names=settings.explicit_names | {"peer_address"})
         return build_next_release(

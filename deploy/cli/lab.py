@@ -83,7 +83,8 @@ def lab_command() -> None:
     "--suite",
     type=click.Choice(rootfs.list_supported_suites()),
     help=(
-        "Debian or Ubuntu release to install on the nodes. Default: the release of this machine."
+        "Debian or Ubuntu release to install on the nodes. Default: the release that `image` names"
+        " in the --config file, or else the release of this machine."
     ),
 )
 @click.option(

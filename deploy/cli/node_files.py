@@ -80,7 +80,7 @@ def user_data_command(
         overrides = {"name": release.cluster} | published | overrides
     settings = build_plan(load_settings(None, overrides)).settings
     setup_files = build_application_files(settings)
-    for message in review_secrets(settings.secrets, release, key_file or state.key_file):
+    for message in review_secrets(settings, release, key_file or state.key_file):
         click.echo(message, err=True)
     if release:
         validate_key_is_current(release, key_file or state.key_file)

@@ -35,12 +35,10 @@ def plan_command(
     plan = build_plan(settings, existing_nodes, network=network)
     # The files are read only to validate them.
     build_application_files(plan.settings)
-    if settings.secrets:
-        state = get_state_dir(settings.name)
-        for message in review_secrets(
-            settings.secrets, load_cached_release(state.path), state.key_file
-        ):
-            click.echo(message, err=True)
+    state = get_state_dir(settings.name)
+    release = load_cached_release(state.path) if settings.secrets else None
+    for message in review_secrets(settings, release, state.key_file):
+        click.echo(message, err=True)
     if as_json:
         click.echo(json.dumps(plan.to_json(), indent=2))
     else:

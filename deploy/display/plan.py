@@ -21,12 +21,7 @@ from deploy.cluster.plan import (
     is_url,
 )
 from deploy.cluster.ports import format_number_ranges, format_ports
-
-NEEDRESTART_NOTICE = (
-    "Without patch_window, Ubuntu installs security updates by itself, and needrestart then"
-    " restarts your service on the active node, without a switchover. Set patch_window, such as"
-    ' "Sun 02:00", to update one passive node at a time instead.'
-)
+from deploy.display.production import describe_production_gaps
 
 
 def print_plan(plan: Plan, console: Console) -> None:
@@ -37,8 +32,8 @@ def print_plan(plan: Plan, console: Console) -> None:
         render_summary_table("Worst-case times after a crash", describe_worst_case_times(plan))
     )
     console.print(render_firewall_table(plan))
-    if not plan.settings.patch_window:
-        console.print(NEEDRESTART_NOTICE)
+    for line in describe_production_gaps(plan):
+        console.print(line, markup=False, highlight=False, soft_wrap=True)
 
 
 def render_nodes_table(plan: Plan) -> Table:

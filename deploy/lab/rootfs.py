@@ -208,6 +208,15 @@ def list_supported_suites() -> tuple[str, ...]:
     return DEBIAN_SUITES if get_host_codename() in DEBIAN_SUITES else (get_host_codename(),)
 
 
+def can_build(suite: str) -> bool:
+    """Return whether this host can build a node image of the suite from its APT sources."""
+    try:
+        render_apt_sources(suite)
+    except CommandError:
+        return False
+    return suite in list_supported_suites()
+
+
 def get_host_codename() -> str:
     """Return the host's distribution code name, such as `bookworm`, or "" if it is unknown."""
     with suppress(OSError):

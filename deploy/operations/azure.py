@@ -26,7 +26,7 @@ from deploy.azure.discovery import discover_cluster
 from deploy.azure.disk import validate_no_shared_disk
 from deploy.azure.error_hints import RESUME_HINT, expand_hint_commands
 from deploy.azure.error_text import format_azure_error
-from deploy.azure.image import DEFAULT_IMAGE, resolve_image
+from deploy.azure.image import RECORDED_IMAGES, resolve_image
 from deploy.azure.immutable_settings import resolve_immutable_settings
 from deploy.azure.inventory import (
     PLACEHOLDER_KEY,
@@ -35,6 +35,8 @@ from deploy.azure.inventory import (
     inspect_cluster,
     inspect_providers,
 )
+from deploy.azure.new_nodes import plan_drained_nodes
+from deploy.azure.node_systems import describe_other_systems
 from deploy.azure.policy_hints import register_hint_providers
 from deploy.azure.preflight import validate_existing_group
 from deploy.azure.preflight_subnet import validate_subnet
@@ -50,21 +52,26 @@ from deploy.azure.reconcile import (
 from deploy.azure.resources import RESOURCE_TYPES, Body
 from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
+from deploy.cluster.operating_systems import find_image_system
 from deploy.cluster.plan import Plan, build_plan, is_url
 from deploy.cluster.ports import format_ports
 from deploy.cluster.settings import Settings
+from deploy.display.production import describe_permanent_settings, describe_production_gaps
 from deploy.display.status import create_progress_display
 from deploy.release.application import build_application_files
-from deploy.release.edit import validate_key_is_current
+from deploy.release.edit import format_key_label, validate_key_is_current
 from deploy.release.publish import AGENT_DOWNGRADE_WARNING, cache_release, load_cached_release
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import (
     compute_key_fingerprint,
     find_signing_key,
+    is_same_key,
+    parse_allowed_signers,
     read_login_key,
     read_public_key,
 )
-from deploy.state_dir import apply_saved_region, get_state_dir
+from deploy.state_dir import StateDir, apply_saved_region, get_state_dir
+from deploy.status.reported_systems import fetch_reported_systems
 from deploy.util.environment import get_program_command
 
 PERMANENT_STATUS_CODES = (400, 401, 403, 404)
@@ -85,6 +92,7 @@ def deploy_cluster(
             cluster.state_dir.write_settings(settings)
             print_cluster_summary(cluster, console)
             return
+        print_production_review(cluster, console)
         if not yes:
             click.confirm("Apply these changes?", abort=True)
             # The resources may have changed while the prompt was waiting.
@@ -137,6 +145,7 @@ def preview_changes(
     """Print what `azure up` would do, and return whether it would change anything."""
     cluster, changes = compare_with_azure(target, resolve_plan(settings), adopt=adopt)
     print_changes(cluster, changes, console)
+    print_production_review(cluster, console)
     return has_pending_changes(changes)
 
 
@@ -153,10 +162,12 @@ def generate_template(target: AzureTarget, settings: Settings) -> tuple[Body, Pa
         allowed_signers = release.allowed_signers
     else:
         allowed_signers = state_dir.ensure_initial_signers(public_signing_key)
+        warn_about_saved_signer(state_dir, allowed_signers, public_signing_key)
     cluster_key = state_dir.ensure_key(region)
+    warn_about_template_image(plan.settings.image, state_dir)
 
-    image = DEFAULT_IMAGE
-    if plan.settings.image != Settings.image:
+    image = RECORDED_IMAGES.get(plan.settings.image)
+    if image is None:
         client = connect_to_azure(target, plan.settings.name)
         with client.translate_errors("Azure"):
             image = resolve_image(client, plan.settings)
@@ -170,6 +181,31 @@ def generate_template(target: AzureTarget, settings: Settings) -> tuple[Body, Pa
         if resource["type"] == RESOURCE_TYPES["virtual machine"]:
             resource.update(image.purchase_body)
     return template, state_dir.key_file
+
+
+def warn_about_saved_signer(state_dir: StateDir, allowed_signers: str, public_key: str) -> None:
+    """Warn if the template trusts the signing key of an earlier export, and not the current one."""
+    signers = parse_allowed_signers(allowed_signers)
+    if not any(is_same_key(signer, public_key) for signer in signers):
+        click.echo(
+            "warning: the template trusts the signing key of an earlier `azure template`"
+            f" ({', '.join(map(format_key_label, signers))}), and not your current key. If you have"
+            f" not deployed a template yet, delete {state_dir.path} and run this command again.",
+            err=True,
+        )
+
+
+def warn_about_template_image(image: str, state_dir: StateDir) -> None:
+    """Warn if a VM from the template would get another release than the running nodes report."""
+    wanted = find_image_system(image)
+    reported = fetch_reported_systems(state_dir) if wanted else {}
+    others = {name: system for name, system in reported.items() if system and system != str(wanted)}
+    if others:
+        click.echo(
+            f"{describe_other_systems(image, others)} A template cannot drain a node, so run"
+            " `drain` before you replace one.",
+            err=True,
+        )
 
 
 def compare_with_azure(
@@ -212,11 +248,12 @@ def compare_with_azure(
             cache_release(state_dir.path, cluster.latest_release)
         validate_existing_group(cluster, adopt=adopt)
         release = load_cached_release(state_dir.path) if cluster.group else None
-        cluster.secret_messages = review_secrets(settings.secrets, release, state_dir.key_file)
+        cluster.secret_messages = review_secrets(settings, release, state_dir.key_file)
         validate_subnet(cluster)
         inspect_providers(cluster)
         if not cluster.unregistered_providers & CAPACITY_PROVIDERS:
             validate_capacity(cluster)
+    plan_drained_nodes(cluster)
     determine_deferred_settings(cluster)
     return cluster, plan_changes(cluster)
 
@@ -405,7 +442,7 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
                 console.print(f"          {prefix}{line}")
     if unchanged_count:
         console.print(f"Unchanged resources: {unchanged_count}.")
-    for message in cluster.secret_messages:
+    for message in (*cluster.secret_messages, *cluster.node_messages):
         console.print(message)
     if cluster.deferral_message:
         console.print(cluster.deferral_message)
@@ -415,6 +452,15 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
     auth_methods = client.credential.get_claim("amr")
     if auth_methods and "mfa" not in auth_methods and has_pending_changes(changes):
         console.print(client.format_error_with_hint(ClientAuthenticationError(format_mfa_error())))
+
+
+def print_production_review(cluster: AzureCluster, console: Console) -> None:
+    """Print what a new cluster cannot change later, and what any cluster lacks for production."""
+    if not cluster.latest_release:
+        console.print(describe_permanent_settings(cluster.settings))
+    draft = cluster.build_next_release()
+    for line in describe_production_gaps(cluster.plan, draft.release if draft else None):
+        console.print(line)
 
 
 def format_failure(tracker: StepTracker, error: Exception, cluster: AzureCluster) -> str:

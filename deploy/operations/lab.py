@@ -19,7 +19,12 @@ from deploy.cluster.nodes_info import build_nodes_info, read_nodes
 from deploy.cluster.plan import Node, Plan
 from deploy.cluster.ports import format_number_ranges
 from deploy.cluster.service import Service
-from deploy.cluster.settings import Settings, read_cluster_toml
+from deploy.cluster.settings import (
+    Settings,
+    list_settings,
+    read_cluster_toml,
+    validate_given_settings,
+)
 from deploy.cluster.setup_files import SetupFiles
 from deploy.display.status import create_progress_display
 from deploy.lab import (
@@ -51,6 +56,11 @@ from deploy.lab.state import (
 )
 from deploy.lab.variants import old_release, qemu, vm_image
 from deploy.lab.variants.customized_host import PROXIED
+from deploy.operations.lab_differences import (
+    choose_suite,
+    describe_lab_differences,
+    omit_patch_window,
+)
 from deploy.operations.lab_rollout import (
     describe_rollout_failure,
     follow_rollout,
@@ -104,6 +114,8 @@ LIVE_SETTINGS = tuple(
 The lab's firewall rules depend on `peer_address`, and are created only once.
 """
 
+UNSAVED_SETTINGS = ("image", "notify", "patch_window", "secrets", "service", "witness_size")
+"""The settings that `lab up` reads, but does not save in the lab's settings.json."""
 
 console = Console(highlight=False, soft_wrap=True)
 
@@ -121,45 +133,53 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     plan = _resolve_plan(given, existing)
 
     overrides = {name: given[name] for name in VARIANT_OPTIONS if name in given}
+    if "image" in given and not existing:
+        overrides.setdefault("suite", choose_suite(given["image"]))
     if "machines" in overrides:
         overrides["machines"] = frozenset(overrides["machines"])
-    secrets = given.get("secrets", ())
-    service = given.get("service")
+    unsaved = {name: given[name] for name in UNSAVED_SETTINGS if name in given}
     # Settings that were not given explicitly keep their values from the latest release.
-    settings = replace(
-        plan.settings, explicit_names=frozenset(given), secrets=secrets, service=service
-    )
+    settings = replace(plan.settings, explicit_names=frozenset(given), **unsaved)
+    validate_given_settings(settings, unsaved.keys() - {"service"}, config)
+    secrets = settings.secrets
     if "setup" in given or "demo" in given or secrets:
         application = replace(settings, setup=given.get("setup", ()))
         overrides["setup"] = load_setup_files(application, with_demo="demo" in given)
         release = load_cached_release(LAB_STATE_DIR) if existing else None
-        for message in review_secrets(secrets, release, LAB_STATE_DIR / "cluster.key"):
+        for message in review_secrets(application, release, LAB_STATE_DIR / "cluster.key"):
             console.print(message, markup=False)
     elif config and existing and existing.setup:
         console.print(KEPT_APPLICATION_WARNING, markup=False)
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 
-    if secrets and lab.commit:
+    validate_variant(lab, settings)
+    if existing and lab != apply_live_settings(existing, lab):
+        raise CommandError(
+            f"A lab with different settings is already running ({existing}; started from"
+            f" {existing.checkout}). Run `lab down` first."
+        )
+    for message in describe_lab_differences(settings, lab.suite):
+        console.print(message, markup=False)
+    return replace(lab, plan=replace(plan, settings=settings))
+
+
+def validate_variant(lab: Lab, settings: Settings) -> None:
+    """Raise `CommandError` if an option of `lab up` does not fit the cluster's settings."""
+    if settings.secrets and lab.commit:
         raise CommandError(
             "The `secrets` setting cannot be combined with --commit, because the agent of an older"
             " commit may not support secrets. Start the lab without secrets, run `publish` to"
             " update the agent, and then add the secrets with `publish --config`."
         )
-    if service and (lab.commit or lab.bare):
-        raise service.config.make_error(
+    if settings.service and (lab.commit or lab.bare):
+        raise settings.service.config.make_error(
             "[service] cannot be combined with --commit or --bare, because those nodes lack the"
             " current agent. Start the lab without --config, and use `publish --config` later.",
             "service",
         )
     for name in lab.machines:
         lab.get_node(name)  # This raises an error for an unknown node.
-    if existing and lab != apply_live_settings(existing, lab):
-        raise CommandError(
-            f"A lab with different settings is already running ({existing}; started from"
-            f" {existing.checkout}). Run `lab down` first."
-        )
-    return replace(lab, plan=replace(plan, settings=settings))
 
 
 def _resolve_plan(given: Mapping[str, Any], existing: Lab | None) -> Plan:
@@ -271,20 +291,21 @@ def publish_lab_release(lab: Lab) -> Release:
     now = time.time()
     previous = fetch_and_cache_release(site, LAB_STATE_DIR, key)
     signers = format_allowed_signers([read_public_key(key)])
-    settings = lab.plan.settings
+    settings = omit_patch_window(lab.plan.settings)
     nodes = build_nodes_info(lab.plan)
 
     release = build_first_release(settings, nodes, build_agent(), signers, cluster=LAB_CLUSTER_NAME)
     if previous:
         release = set_agent_and_addresses(previous.release, nodes, now)
-    settings = replace(settings, explicit_names=settings.explicit_names & {*LIVE_SETTINGS, "setup"})
+    names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "setup"}
+    settings = replace(settings, explicit_names=names)
     release, files, _ = build_next_release(
         release, settings, lab.setup, LAB_STATE_DIR / "cluster.key"
     )
     if previous:
         current = drop_expired_directives(previous.release, now)
         for name, change in find_release_changes(current, release).items():
-            if name in list_shared_settings(Delivery.AT_ONCE):
+            if name in list_settings(Delivery.AT_ONCE):
                 console.print(f"Changing a setting on all nodes at once: {change}")
             else:
                 console.print(f"Rolling out a change to one node at a time: {change}")

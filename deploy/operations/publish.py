@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import click
 
-from agent import ConfigError
+from agent import ConfigError, __version__
 from agent.config.release import Release
 from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.util.json_codec import values_by_key
@@ -20,7 +20,7 @@ from deploy.cluster.settings import (
     Settings,
     load_settings,
     read_cluster_toml,
-    validate_setting_values,
+    validate_given_settings,
 )
 from deploy.cluster.setup_files import SetupFiles
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
@@ -37,6 +37,7 @@ from deploy.operations.apply_release import (
     wait_and_report,
 )
 from deploy.operations.lab import provide_service_packages
+from deploy.operations.lab_differences import describe_lab_differences, omit_patch_window
 from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
 from deploy.operations.undelivered_settings import describe_undelivered_settings
 from deploy.release.application import build_application_files
@@ -73,6 +74,10 @@ MISSING_CLUSTER_KEY_WARNING = (
     " cluster key. The nodes keep their current version. To publish the application, select the"
     f" cluster's state directory with --cluster. {RECOVER_HINT}"
 )
+NEW_AGENT_NOTICE = (
+    "This release also replaces the agent on the nodes with the one of this installation (version"
+    f" {__version__}). The nodes update one at a time, which can move the service to another node."
+)
 DEFAULT_REQUEST = ChangeRequest()
 # Some settings are left out until every node has a newer agent. Such a request is never fulfilled,
 # so stop waiting as soon as the nodes have applied the release.
@@ -100,10 +105,7 @@ def load_validated_settings(config: Path | None, options: Mapping[str, str]) -> 
     Timing settings are not checked against each other here, because that needs the nodes' values.
     """
     settings = load_settings(config, options)
-    try:
-        validate_setting_values(settings, sorted(settings.explicit_names))
-    except ConfigError as error:
-        raise CommandError(f"{config or SETTINGS_FILE}: {error}") from error
+    validate_given_settings(settings, settings.explicit_names, config)
     return settings
 
 
@@ -190,7 +192,7 @@ def apply_config_file(
         setup_files = build_application_files(settings)
     key_file = StateDir(state_dir or Path()).key_file
     if not is_quiet:
-        for message in review_secrets(settings.secrets, release, key_file):
+        for message in review_secrets(settings, release, key_file):
             click.echo(message, err=True)
     try:
         return build_next_release(release, settings, setup_files, key_file, deferred_settings)
@@ -258,6 +260,9 @@ def prepare_config_change(
     """
     settings = load_settings_for_cluster(config, release.cluster)
     warn_about_undelivered_settings(settings, release, session.state_dir)
+    is_lab = session.state_dir == LAB_STATE_DIR
+    if is_lab:
+        settings = adapt_settings_to_lab(settings)
 
     view = fetch_cluster_view(load_cluster_endpoints(session.state_dir))
     if installed:
@@ -266,7 +271,7 @@ def prepare_config_change(
     release, files, deferred = apply_config_file(
         release, config, settings, session.state_dir, list_unsupported_settings(view)
     )
-    if settings.service and session.state_dir == LAB_STATE_DIR:
+    if settings.service and is_lab:
         provide_service_packages(require_lab(), settings.service)
     has_setup = files or (deferred and settings.has_application)
     if installed and not has_setup:
@@ -288,6 +293,13 @@ def prepare_config_change(
     if files:
         return PreparedChange(release, files, RolloutMonitor(session).build_request())
     return PreparedChange(release, files, DEFAULT_REQUEST)
+
+
+def adapt_settings_to_lab(settings: Settings) -> Settings:
+    """Return the settings to publish to the running lab, and print what works differently there."""
+    for message in describe_lab_differences(settings, require_lab().suite):
+        click.echo(message, err=True)
+    return omit_patch_window(settings)
 
 
 def warn_about_undelivered_settings(settings: Settings, release: Release, state_dir: Path) -> None:
@@ -359,8 +371,10 @@ def prepare_agent_update(
 ) -> Release:
     """Return the release with this checkout's agent, and with the nodes in `nodes_info`, if any."""
     nodes = read_nodes_info(nodes_info) if nodes_info else release.nodes
-    release = set_agent_and_addresses(release, nodes, session.now())
-    return set_node_order(release, tuple(nodes))
+    updated = set_agent_and_addresses(release, nodes, session.now())
+    if updated.files != release.files:
+        session.echo(NEW_AGENT_NOTICE)
+    return set_node_order(updated, tuple(nodes))
 
 
 def validate_timing_matches_nodes(view: ClusterView, settings: Settings) -> None:

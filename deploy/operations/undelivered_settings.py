@@ -5,6 +5,7 @@ from typing import Any
 
 from agent.config.release import Release
 from agent.config.settings import Delivery, format_setting_value
+from deploy.cluster.ports import Port, parse_port_range
 from deploy.cluster.settings import SETTING_FIELDS, Settings, list_settings
 from deploy.lab import LAB_CLUSTER_NAME
 from deploy.state_dir import StateDir
@@ -38,13 +39,25 @@ def describe_undelivered_settings(
             continue
         setting = SETTING_FIELDS[name]
         wanted = format_setting_value(getattr(settings, name))
-        if wanted == deployed.get(name, format_setting_value(setting.default)):
+        if is_same_value(name, wanted, deployed.get(name, format_setting_value(setting.default))):
             continue
         remedy = LAB_REMEDY if is_lab else REMEDY_BY_DELIVERY[setting.metadata["delivery"]]
         current = (
             f"has {deployed[name] or 'none'}" if name in deployed else "may have another value"
         )
         yield f"warning: `publish` cannot apply {name} = {wanted}. The cluster {current}. {remedy}"
+
+
+def is_same_value(name: str, wanted: str, deployed: str) -> bool:
+    """Return whether two texts mean the same value of a setting. The lab saves ranges expanded."""
+    if name == "ports":
+        return expand_ports(wanted) == expand_ports(deployed)
+    return wanted == deployed
+
+
+def expand_ports(text: str) -> set[Port]:
+    """Return every port in a comma-separated list of ports and ranges."""
+    return {port for entry in text.split(", ") for port in parse_port_range(entry)}
 
 
 def read_deployed_settings(release: Release, state: StateDir) -> dict[str, str]:

@@ -226,7 +226,8 @@ def build_first_release(
 ) -> Release:
     """Build a new cluster's initial configuration as an unsigned release.
 
-    Publishing sets the final generation number and the timestamp.
+    Publishing sets the final generation number and the timestamp. A witness starts drained, because
+    its VM may be too small for the service.
     """
     node_settings = {name: getattr(settings, name) for name in RELEASE_CLUSTER_SETTINGS}
     return Release(
@@ -235,7 +236,7 @@ def build_first_release(
         files=describe_agent_files(code),
         nodes=redact_subscription_ids(nodes),
         settings=NodeSettings(**keys_to_attributes(NodeSettings, node_settings), failback="auto"),
-        drained=[],
+        drained=list(nodes)[-1:] if settings.witness_size else [],
         preferred=None,
         maintenance_until=None,
         allowed_signers=signers,

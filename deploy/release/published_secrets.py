@@ -12,7 +12,9 @@ from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.config.release import Application, Release
 from deploy import CommandError
 from deploy.cluster.secret_files import find_secret_encoding_problem, read_secret_files
+from deploy.cluster.settings import Settings
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets, parse_checksums
+from deploy.release.private_keys import describe_private_keys
 from deploy.release.signing import RECOVER_HINT
 
 
@@ -49,11 +51,14 @@ def load_secrets(paths: Iterable[str], release: Release | None, key_file: Path) 
     return secrets
 
 
-def review_secrets(paths: tuple[str, ...], release: Release | None, key_file: Path) -> list[str]:
-    """Return messages on missing and oddly encoded secret files. Raise as `load_secrets` does."""
-    load_secrets(paths, release, key_file)
-    messages = []
-    for name, content in read_secret_files(paths).items():
+def review_secrets(settings: Settings, release: Release | None, key_file: Path) -> list[str]:
+    """Return messages on misplaced, missing and oddly encoded secrets.
+
+    Raise `CommandError` as `load_secrets` does.
+    """
+    load_secrets(settings.secrets, release, key_file)
+    messages = list(describe_private_keys(settings))
+    for name, content in read_secret_files(settings.secrets).items():
         if content is None:
             messages.append(f"The secret {name} keeps its published value, as its file is missing.")
         elif problem := find_secret_encoding_problem(content):

@@ -8,8 +8,11 @@ import pytest
 from agent import ConfigError
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
-from deploy.lab import cloud_services, network, state
+from deploy.lab import cloud_services, network, rootfs, state
+from deploy.operations import lab as lab_operations
 from deploy.operations.lab import resolve_lab_config
+from deploy.release.edit import WEBHOOK_URL_PATTERN
+from deploy.release.signing import decrypt_text, ensure_generated_key
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.util.environment import RootRequiredError
 from tests.lab.support.host import write_lab_state
@@ -196,3 +199,83 @@ def test_local_cluster_can_forward_299_ports(lab_dir):
     (lab_dir / "endpoints.json").write_text("{}")
     assert resolve_lab_config(ports=("30001-30299",)) == lab
     assert cloud_services.render_haproxy_frontend(lab.plan).count(" bind ") == 299
+
+
+DEBIAN_13 = 'image = "Debian:debian-13:13-gen2:latest"'
+
+
+def resolve_file(directory, text, **options):
+    config = directory / "cluster.toml"
+    config.write_text(text)
+    return resolve_lab_config(config, **options)
+
+
+@pytest.fixture
+def set_host(monkeypatch, tmp_path):
+    """Return a function that sets the host's code name, and the suite in its APT sources."""
+
+    def set_release(codename, sources_suite=""):
+        sources = tmp_path / "sources.list"
+        sources.write_text(f"deb http://mirror.example {sources_suite or codename} main\n")
+        monkeypatch.setattr(rootfs, "APT_SOURCE_FILES", (sources,))
+        monkeypatch.setattr(
+            "platform.freedesktop_os_release", lambda: {"VERSION_CODENAME": codename}
+        )
+
+    return set_release
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("host", "text", "options", "suite", "named"),
+    [
+        (("bookworm",), "", {}, "bookworm", ()),
+        (("bookworm",), DEBIAN_13, {}, "trixie", ()),
+        (("trixie",), 'image = "debian:debian-12-daily:12:latest"', {}, "bookworm", ()),
+        (("noble",), 'image = "Canonical:ubuntu-24_04-lts:minimal:latest"', {}, "noble", ()),
+        (("bookworm",), DEBIAN_13, {"suite": "bookworm"}, "bookworm", ("Debian 12", "Debian 13")),
+        (("bookworm", "stable"), DEBIAN_13, {}, "bookworm", ("Debian 12", "Debian 13")),
+        (("jammy",), DEBIAN_13, {}, "jammy", ("Ubuntu 22.04", "Debian 13")),
+        (("trixie",), 'image = "acme:debian-12:cis:1"', {}, "trixie", ("Debian 13", "acme:")),
+    ],
+)
+def test_lab_boots_release_of_image_or_names_its_substitute(  # noqa: PLR0917
+    set_host, tmp_path, capsys, host, text, options, suite, named
+):
+    set_host(*host)
+    assert resolve_file(tmp_path, text, **options).suite == suite
+    output = capsys.readouterr().out
+    assert bool(output) == bool(named)
+    assert [name for name in named if name not in output] == []
+
+
+@pytest.mark.quick
+def test_running_lab_keeps_its_release_and_says_so(set_host, lab_dir, tmp_path, capsys):
+    set_host("bookworm")
+    write_lab_state(lab_dir, period_seconds=20, suite="bookworm")
+    assert resolve_file(tmp_path, DEBIAN_13).suite == "bookworm"
+    assert_names(capsys.readouterr().out, "Debian 13", "`lab down`")
+
+
+@pytest.mark.quick
+def test_lab_release_has_web_hook_and_drained_witness_but_no_patch_window(
+    lab_dir, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(lab_operations, "LAB_STATE_DIR", lab_dir)
+    monkeypatch.setattr(cloud_services, "LAB_SITE_DIR", lab_dir / "site")
+    url = "http://203.0.113.254:9000/"
+    text = f'notify = "{url}"\npatch_window = "Sun 02:00"\nwitness_size = "Standard_B1s"'
+    lab = resolve_file(tmp_path, text)
+    state.save_lab(lab)
+    ensure_generated_key(lab_dir)
+    release = lab_operations.publish_lab_release(lab)
+    key_file = lab_dir / "cluster.key"
+    assert decrypt_text(release.encrypted_webhook_url, key_file, WEBHOOK_URL_PATTERN) == url
+    assert release.settings.patch_window == ""
+    assert release.drained == ["node3"]
+
+
+@pytest.mark.quick
+def test_lab_refuses_invalid_web_hook(tmp_path):
+    with raises_naming(CommandError, "cluster.toml", "notify = nowhere"):
+        resolve_file(tmp_path, 'notify = "nowhere"')

@@ -42,6 +42,7 @@ IMAGES = {
     ("canonical", "ubuntu-24_04-lts", "server"): GEN2_IMAGE,
     ("canonical", "ubuntu-24_04-lts", "server-gen1"): GEN1_IMAGE,
     ("debian", "debian-12", "12-gen2"): GEN2_IMAGE,
+    ("debian", "debian-13", "13-gen2"): GEN2_IMAGE,
     ("debian", "debian-12", "withdrawn"): GEN2_IMAGE,  # No versions: Azure/azure-cli issue 9011.
     PAID_IMAGE: GEN1_IMAGE,
 }

@@ -1,0 +1,82 @@
+"""List what a cluster's settings fix for good, and what they still lack for production."""
+
+from collections.abc import Iterator
+
+from agent.config.release import Release
+from agent.config.settings import format_setting_value
+from deploy.cluster.plan import Plan
+from deploy.cluster.ports import Port, format_ports
+from deploy.cluster.settings import INTERNET, Settings
+
+PERMANENT_SETTINGS = (
+    "name",
+    "region",
+    "nodes",
+    "frontend",
+    "cluster_port",
+    "subnet",
+    "public_ips",
+    "web_site",
+)
+EVERYBODY = (INTERNET, "0.0.0.0/0")
+PLACEHOLDER_RANGE = "192.0.2.0/24"
+"""The `http_from` of `init` and the examples. RFC 5737 reserves it, so no client is in it."""
+
+
+def describe_permanent_settings(settings: Settings) -> str:
+    """Return a sentence with the value of each setting that only a new cluster can change."""
+    values = (
+        f"{name} = {format_setting_value(getattr(settings, name)) or 'none'}"
+        for name in PERMANENT_SETTINGS
+    )
+    return f"These settings cannot be changed later: {', '.join(values)}."
+
+
+def describe_production_gaps(plan: Plan, release: Release | None = None) -> list[str]:
+    """Return a heading and a line for each gap, or nothing. `release` is the one to publish."""
+    gaps = [*find_operational_gaps(plan, release), *find_network_gaps(plan, is_new=release is None)]
+    return ["Still missing for production:", *(f"- {gap}" for gap in gaps)] if gaps else []
+
+
+def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
+    """Yield what is missing to notice a failure, and to avoid one."""
+    settings = plan.settings
+    has_notify = bool(settings.notify)
+    has_patch_window = bool(settings.patch_window)
+    # The nodes keep the published value of a setting that the file does not mention.
+    if release and "notify" not in settings.explicit_names:
+        has_notify = bool(release.encrypted_webhook_url)
+    if release and "patch_window" not in settings.explicit_names:
+        has_patch_window = bool(release.settings.patch_window)
+    if not has_notify:
+        yield "Without `notify`, nobody is told about a failover or an outage."
+    if settings.service and not settings.service.check:
+        yield "Without `check` in [service], a service that hangs causes no failover."
+    if not has_patch_window:
+        yield (
+            "Without `patch_window`, each node installs updates on its own schedule, which can"
+            " restart your service."
+        )
+    witness = plan.nodes[-1].name
+    if release and settings.witness_size and witness not in release.drained:
+        yield f"The witness {witness} can become active. To prevent that, run `drain {witness}`."
+
+
+def find_network_gaps(plan: Plan, *, is_new: bool) -> Iterator[str]:
+    """Yield the problems with who can reach which port."""
+    settings = plan.settings
+    ports = format_ports(plan.ports)
+    if any(source in EVERYBODY for source in settings.http_from):
+        yield f"Everybody can connect to port {ports}. Set `http_from` to your clients' addresses."
+    elif settings.frontend == "public" and settings.http_from == (PLACEHOLDER_RANGE,):
+        yield (
+            f"Nobody can connect to port {ports}, because `http_from` is only an example. Set it to"
+            " your own and your clients' addresses."
+        )
+    if any(source in EVERYBODY for source in settings.ssh_from):
+        yield "Everybody can connect to SSH. Set `ssh_from` to your operators' addresses."
+    if is_new and Port("Tcp", settings.cluster_port) in plan.ports:
+        yield (
+            f"Clients share port {settings.cluster_port} with the nodes' heartbeats, so slow"
+            " requests can cause a failover. Set cluster_port = 8001 before you create the cluster."
+        )

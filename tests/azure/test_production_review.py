@@ -1,0 +1,84 @@
+"""Tests of what `azure up` lists before its confirmation, and of clusters from version 0.10.0."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from deploy.lab.variants.old_release import extract_commit
+from tests.azure.support.helpers import create_cluster, list_mutations, run_up, take_snapshot
+from tests.azure.support.templates import deploy_template, generate_template
+from tests.support.messages import assert_names
+from tests.support.released import read_released_file
+
+RELEASED = "4db22674"
+READY = {
+    "notify": "https://hooks.example.com/shop",
+    "patch_window": "Sun 02:00",
+    "http_from": "198.51.100.0/24",
+}
+
+
+def test_permanent_settings_and_gaps_are_listed_before_confirmation_and_not_refused(operator):
+    with (operator.folder / "cluster.toml").open("a") as file:
+        file.write('[service]\nunits = ["shop"]\n')
+    output = operator.run("up", typed="y\n").expect_success()
+    review = output.partition("Apply these changes?")[0]
+    assert_names(review, "region = swedencentral", "cluster_port = 80", "nodes = 3")
+    assert_names(review, "`notify`", "`check`", "`patch_window`", "`http_from`")
+
+
+def test_settings_that_the_nodes_already_have_are_not_listed_as_missing(operator):
+    create_cluster(operator)
+    operator.write_settings(**READY)
+    run_up(operator)
+    operator.write_settings(http_from="198.51.100.0/25")
+    output = operator.run("up", "--yes").expect_success()
+    assert "production" not in output
+    assert "cluster_port" not in output
+
+
+def run_released(operator, checkout, command, *options):
+    """Run an `azure` command of version 0.10.0, and return its standard output."""
+    argv = [sys.executable, "-m", "deploy", *operator.build_arguments(command, *options)]
+    environment = operator.environment | {"PYTHONPATH": str(checkout)}
+    return subprocess.check_output(argv, cwd=checkout, env=environment, text=True, timeout=300)
+
+
+def drop_custom_data(value):
+    """Return a template without the VMs' first-boot files, which come from the current agent."""
+    return json.loads(
+        json.dumps(value),
+        object_hook=lambda fields: {key: fields[key] for key in fields if key != "customData"},
+    )
+
+
+@pytest.mark.parametrize("settings", [{}, {"disk_gib": 4, "witness_size": "Standard_B2ats_v2"}])
+def test_released_cluster_gets_only_the_new_agent_from_up_and_template(
+    operator, tmp_path, settings
+):
+    read_released_file(RELEASED, "README.md")  # This skips the test without the history.
+    checkout = tmp_path / "released"
+    checkout.mkdir()
+    extract_commit(RELEASED, checkout)
+    operator.write_settings(**settings)
+    run_released(operator, checkout, "up", "--yes")
+    old_template = json.loads(run_released(operator, checkout, "template"))
+    old_release = json.loads(operator.azure.web_files["bootstrap/release.json"])
+    old_resources = take_snapshot(operator)["resources"]
+    operator.azure.log.records.clear()
+
+    operator.run("up", "--yes").expect_success()
+    assert [
+        one.path for one in list_mutations(operator.azure) if "/subscriptions/" in one.path
+    ] == []
+    release = json.loads(operator.azure.web_files["bootstrap/release.json"])
+    changed = {key for key in {*release, *old_release} if release.get(key) != old_release.get(key)}
+    assert changed <= {"files", "generation", "published"}
+    assert take_snapshot(operator)["resources"] == old_resources
+
+    template = generate_template(operator)
+    assert drop_custom_data(template) == drop_custom_data(old_template)
+    assert deploy_template(operator, template).status_code == 201
+    assert operator.run("plan").code == 0
