@@ -4,7 +4,12 @@ from pathlib import Path
 
 import click
 
-from deploy.operations.init import build_example_files, create_new_files, list_examples
+from deploy.operations.init import (
+    GITIGNORE_NAME,
+    build_example_files,
+    create_new_files,
+    list_examples,
+)
 from deploy.util.environment import get_program_command
 
 
@@ -14,15 +19,18 @@ def init_command(example: str | None) -> None:
     """Create a cluster.toml, or copy an example.
 
     Without EXAMPLE, `init` writes a short cluster.toml for you to fill in. With EXAMPLE, it copies
-    that example's files and generates its secrets. The files go into the current directory. If one
-    of them exists already, `init` writes nothing.
+    that example's files, generates its secrets, and lists those in .gitignore. The files go into
+    the current directory. If one of them exists already, `init` writes nothing.
+
+    The file's `image` is Debian 13. On Ubuntu, it is the release of this computer instead, because
+    the lab cannot build another one there.
     """
     files = build_example_files(example)
     create_new_files(Path.cwd(), files)
     click.echo(f"Created {', '.join(files)}.")
     for name, file in files.items():
         if file.is_secret:
-            click.echo(f"{name} holds a new random password. Keep it out of version control.")
+            click.echo(f"{name} holds a new random password. {GITIGNORE_NAME} keeps it out of Git.")
     first_step = "Read README.md" if example else "Describe your service in cluster.toml"
     click.echo(f"{first_step}, and then try the cluster on this machine:")
     click.echo(f"  {get_program_command()} lab up --config cluster.toml")

@@ -1,12 +1,23 @@
 """Create the files of a new cluster: a `cluster.toml` to fill in, or a copy of an example."""
 
 import os
+import platform
+import posixpath
+import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from deploy import CommandError
+from deploy import PROJECT_NAME, CommandError
+from deploy.cluster.operating_systems import (
+    DEBIAN_13,
+    UBUNTU_24_04,
+    UBUNTU_26_04,
+    OperatingSystem,
+    find_system_by_codename,
+)
 from deploy.cluster.settings import read_cluster_toml
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.files import create_atomically
@@ -14,12 +25,27 @@ from deploy.util.files import create_atomically
 EXAMPLES_DIR = CHECKOUT_DIR / "docs/applications"
 SECRET_BYTES = 16
 SECRET_MODE = 0o600
+GITIGNORE_NAME = ".gitignore"
 
-STARTER_SETTINGS = """\
+MANUAL_LINK_PATTERN = re.compile(r"\[([^][]+)\]\((\.\./[^)]+)\)")
+"""Captures the text and the target of a Markdown link that leads out of an example's directory."""
+MANUAL_NOTE = (
+    f"\nNames such as `docs/disk.md` refer to the manual in the repository of {PROJECT_NAME}.\n"
+)
+
+MOVED_PATHS = {UBUNTU_26_04: {"/var/lib/mysql": "/var/lib/mariadb"}}
+"""The paths in the examples that a release's packages have moved, and where they are there."""
+
+STARTER_SETTINGS = f"""\
 # The cluster's settings. They must stay above [service].
 name = "my-service"
-ports = ["8080"]      # The load balancer forwards these ports to the active node.
-disk_gib = 4          # The size of the shared disk.
+image = "{DEBIAN_13.image}"
+ports = ["8080"]                # The load balancer forwards these ports to the active node.
+http_from = ["192.0.2.0/24"]    # Replace this with your own and your clients' address ranges.
+cluster_port = 8001             # The nodes use this port among themselves. It cannot be changed.
+disk_gib = 4                    # The size of the shared disk.
+patch_window = "Sun 02:00"      # The nodes install updates one at a time from then on (UTC).
+#notify = "https://hooks.example.com/cluster"   # This web hook is told about outages.
 
 [service]
 # The Debian or Ubuntu packages to install on every node, such as "mariadb-server".
@@ -28,10 +54,10 @@ packages = []
 units = []
 # The directories whose data must survive a failover, such as "/var/lib/mysql".
 directories = []
-# A command or URL that succeeds while the service works. Three failures in a row cause a failover.
+# A command or URL that succeeds while the service works. If it keeps failing, the service moves.
 #check = "http://localhost:8080/"
 # Paths on the nodes, and the files or directories from here that belong there.
-#files = { "/etc/my-service.conf" = "my-service.conf" }
+#files = {{ "/etc/my-service.conf" = "my-service.conf" }}
 """
 
 
@@ -47,17 +73,54 @@ def list_examples() -> list[str]:
     return sorted(path.parent.name for path in EXAMPLES_DIR.glob("*/cluster.toml"))
 
 
+def choose_system() -> OperatingSystem:
+    """Return the release for a new cluster: Debian 13, unless this computer runs Ubuntu.
+
+    The lab on Ubuntu can build only the computer's own release.
+    """
+    host: dict[str, str] = {}
+    with suppress(OSError):  # Only Linux has this file.
+        host = platform.freedesktop_os_release()
+    if host.get("ID") != "ubuntu":
+        return DEBIAN_13
+    return find_system_by_codename(host.get("VERSION_CODENAME", "")) or UBUNTU_24_04
+
+
+def adapt_to_system(text: str, system: OperatingSystem) -> str:
+    """Return a file that was written for Debian 13, with the image and the paths of `system`."""
+    replacements = {DEBIAN_13.image: system.image, **MOVED_PATHS.get(system, {})}
+    for old, new in replacements.items():
+        text = text.replace(old, new)
+    return text
+
+
+def replace_manual_links(readme: str, example: str) -> str:
+    """Return a README in which each link to the manual, which is not copied, names its page."""
+
+    def name_page(link: re.Match[str]) -> str:
+        page = posixpath.normpath(f"docs/applications/{example}/{link[2]}")
+        return f"{link[1]} (`{page}`)"
+
+    text, count = MANUAL_LINK_PATTERN.subn(name_page, readme)
+    return text + MANUAL_NOTE if count else text
+
+
 def build_example_files(example: str | None) -> dict[str, NewFile]:
     """Return an example's files with new secrets, or without an example only a `cluster.toml`."""
+    system = choose_system()
     if example is None:
-        return {"cluster.toml": NewFile(STARTER_SETTINGS.encode())}
+        return {"cluster.toml": NewFile(adapt_to_system(STARTER_SETTINGS, system).encode())}
     if example not in list_examples():
         raise CommandError(
             f"There is no example named {example!r}. Choose one of {', '.join(list_examples())}."
         )
     directory = EXAMPLES_DIR / example
-    paths = sorted(path for path in directory.iterdir() if path.is_file())
-    files = {path.name: NewFile(path.read_bytes()) for path in paths}
+    files = {}
+    for path in sorted(filter(Path.is_file, directory.iterdir())):
+        text = adapt_to_system(path.read_text(encoding="utf-8"), system)
+        if path.suffix == ".md":
+            text = replace_manual_links(text, example)
+        files[path.name] = NewFile(text.encode())
     for secret in read_cluster_toml(directory / "cluster.toml").get("secrets", ()):
         password = f"{secrets.token_hex(SECRET_BYTES)}\n"
         files[Path(secret).name] = NewFile(password.encode(), is_secret=True)
@@ -65,7 +128,10 @@ def build_example_files(example: str | None) -> dict[str, NewFile]:
 
 
 def create_new_files(directory: Path, files: Mapping[str, NewFile]) -> None:
-    """Create all of the files, or none of them if one exists already or cannot be written."""
+    """Create all of the files, or none of them if one exists already or cannot be written.
+
+    The secret files are also added to the directory's .gitignore.
+    """
     existing = [name for name in files if os.path.lexists(directory / name)]
     if existing:
         raise CommandError(
@@ -80,7 +146,19 @@ def create_new_files(directory: Path, files: Mapping[str, NewFile]) -> None:
             if not create_atomically(path, file.content, mode=mode):
                 raise FileExistsError(f"Another program has just created {path}. Try again.")
             created.append(path)
+        ignore_in_git(directory, [name for name, file in files.items() if file.is_secret])
     except OSError:
         for path in created:
             path.unlink()
         raise
+
+
+def ignore_in_git(directory: Path, names: Iterable[str]) -> None:
+    """Append the files to the directory's .gitignore, which is created if that is necessary."""
+    patterns = "".join(f"/{name}\n" for name in names).encode()
+    if not patterns:
+        return
+    path = directory / GITIGNORE_NAME
+    has_open_line = path.exists() and path.read_bytes()[-1:] not in (b"", b"\n")
+    with path.open("ab") as file:
+        file.write(b"\n" + patterns if has_open_line else patterns)

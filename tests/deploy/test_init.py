@@ -1,14 +1,17 @@
 """Tests for `init`. tests/deploy/test_package.py runs it from an installed package."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from deploy import CommandError
+from deploy.cluster.settings import tomllib
 from deploy.operations.init import EXAMPLES_DIR, NewFile, create_new_files, list_examples
 from deploy.root_command import root_command
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.support.messages import raises_naming
 
 
@@ -18,6 +21,21 @@ def project(tmp_path, monkeypatch):
     directory.mkdir()
     monkeypatch.chdir(directory)
     return directory
+
+
+def set_host(monkeypatch, **os_release):
+    """Pretend that /etc/os-release has these fields, or that it is missing if there are none."""
+
+    def read_os_release():
+        if not os_release:
+            raise FileNotFoundError
+        return os_release
+
+    monkeypatch.setattr("platform.freedesktop_os_release", read_os_release)
+
+
+def list_names():
+    return {path.name for path in Path().iterdir()}
 
 
 def run(*arguments):
@@ -30,8 +48,65 @@ def run(*arguments):
 @pytest.mark.parametrize("example", list_examples())
 def test_copied_example_is_complete(example):
     assert run("init", example).count("README.md") == 2  # It is created, and recommended.
-    assert Path("README.md").read_bytes() == (EXAMPLES_DIR / example / "README.md").read_bytes()
+    assert {path.name for path in (EXAMPLES_DIR / example).iterdir()} <= list_names()
     assert "node1" in run("plan")
+
+
+@pytest.mark.parametrize("example", list_examples())
+def test_copied_readme_names_pages_of_manual_instead_of_dead_links(example):
+    run("init", example)
+    readme = Path("README.md").read_text()
+    assert [
+        link for link in re.findall(r"\]\((?!https:|#)(.*?)\)", readme) if not Path(link).exists()
+    ] == []
+    pages = re.findall(r"\(`([\w/-]+\.md)(?:#[\w-]+)?`\)", readme)
+    assert len(pages) == (EXAMPLES_DIR / example / "README.md").read_text().count("](../")
+    assert [page for page in pages if not (CHECKOUT_DIR / page).exists()] == []
+
+
+@pytest.mark.parametrize("arguments", [(), *((name,) for name in list_examples())], ids=str)
+def test_settings_are_fit_for_production_and_fit_on_one_screen(monkeypatch, arguments):
+    set_host(monkeypatch, ID="debian", VERSION_CODENAME="bookworm")
+    run("init", *arguments)
+    text = Path("cluster.toml").read_text()
+    settings = tomllib.loads(text)
+    assert settings["image"] == "Debian:debian-13:13-gen2:latest"
+    assert settings["cluster_port"] == 8001
+    assert settings["patch_window"]
+    assert "Internet" not in settings["http_from"]
+    assert "\n#notify = " in text
+    assert len(text.splitlines()) <= 28
+
+
+@pytest.mark.parametrize(
+    ("host", "image", "directory"),
+    [
+        (None, "debian-13", "/var/lib/mysql"),
+        (("fedora", ""), "debian-13", "/var/lib/mysql"),
+        (("ubuntu", "jammy"), "server-jammy", "/var/lib/mysql"),
+        (("ubuntu", "noble"), "24_04", "/var/lib/mysql"),
+        (("ubuntu", "questing"), "24_04", "/var/lib/mysql"),
+        (("ubuntu", "resolute"), "26_04", "/var/lib/mariadb"),
+    ],
+)
+def test_image_and_paths_suit_release_that_computer_can_boot(monkeypatch, host, image, directory):
+    set_host(monkeypatch, **dict(zip(("ID", "VERSION_CODENAME"), host or (), strict=False)))
+    run("init", "mariadb")
+    settings = tomllib.loads(Path("cluster.toml").read_text())
+    assert image in settings["image"]
+    assert settings["service"]["directories"] == [directory]
+
+
+@pytest.mark.parametrize("ignored", [None, "build\n", "build"])
+def test_git_ignores_generated_secret_and_what_it_ignored_before(ignored):
+    if ignored:
+        Path(".gitignore").write_text(ignored)
+        Path("build").touch()
+    run("init", "mariadb")
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    untracked = subprocess.check_output(["git", "ls-files", "-o", "--exclude-standard"], text=True)
+    assert list_names() - set(untracked.split()) - {"build"} == {".git", "db-password"}
+    assert "build" not in untracked.split()
 
 
 @pytest.mark.usefixtures("home")

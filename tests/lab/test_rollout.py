@@ -91,7 +91,7 @@ class Rollout:
             "\n\nclass",
             "\nimport time\nBEGAN = time.monotonic()\n\nclass",
         )
-        self.cluster = BootedLab(3, 6, 2, demo=True)
+        self.cluster = BootedLab(3, 6, 2, demo=True, port=8001)
         self.client = Client()
 
     def edit(self, path, old, changed):
