@@ -16,7 +16,7 @@ from deploy.status.reported_systems import fetch_reported_systems
 class SystemComparison(NamedTuple):
     """The result of comparing an image with the existing nodes."""
 
-    # These nodes do not run the image's release. The values say what they run instead.
+    # These nodes do not run the image's release. Each has a phrase like "runs Debian 12".
     other_systems: Mapping[str, str] = {}
     # This is true if no node responded, so that an upgrade in place would have gone unnoticed.
     is_unverified: bool = False
@@ -24,20 +24,16 @@ class SystemComparison(NamedTuple):
 
 def compare_node_systems(image: str, vms: Mapping[str, Body], state: StateDir) -> SystemComparison:
     """Compare an image with the release that each node reports, or else with its VM's image."""
-    if not vms:
-        return SystemComparison()
-    systems = {name: identify_image(get_vm_image(vm)) for name, vm in vms.items()}
-    is_unverified = False
     # What a custom image contains is unknown, so it can only be compared with other images.
-    if find_image_system(image):
-        reported = fetch_reported_systems(state)
-        is_unverified = not reported.keys() & vms.keys()
-        if not is_unverified:
-            # The VM of a silent node may have been upgraded together with the others.
-            systems = {name: reported[name] or systems[name] for name in vms if name in reported}
-    wanted = identify_image(image)
-    other_systems = {name: system for name, system in systems.items() if system != wanted}
-    return SystemComparison(other_systems, is_unverified)
+    is_known = find_image_system(image) is not None
+    reported = fetch_reported_systems(state) if vms and is_known else {}
+    other_systems = {}
+    for name, vm in vms.items():
+        system = reported.get(name) or identify_image(get_vm_image(vm))
+        if system != identify_image(image):
+            verb = "runs" if reported.get(name) else "was created with"
+            other_systems[name] = f"{verb} {system}"
+    return SystemComparison(other_systems, is_unverified=bool(vms) and is_known and not reported)
 
 
 def get_vm_image(vm: Body) -> str:
@@ -59,7 +55,7 @@ def identify_image(image: str) -> str:
 
 def describe_other_systems(image: str, other_systems: Mapping[str, str]) -> str:
     """Return a warning that names the nodes which do not run the release of `image`."""
-    differences = ", ".join(f"{name} runs {system}" for name, system in other_systems.items())
+    differences = ", ".join(f"{name} {phrase}" for name, phrase in other_systems.items())
     return (
         f"warning: the `image` setting is {identify_image(image)}, but {differences}. Unless you"
         " are changing the operating system, set `image` to the release that the nodes run."

@@ -199,7 +199,11 @@ def warn_about_template_image(image: str, state_dir: StateDir) -> None:
     """Warn if a VM from the template would get another release than the running nodes report."""
     wanted = find_image_system(image)
     reported = fetch_reported_systems(state_dir) if wanted else {}
-    others = {name: system for name, system in reported.items() if system and system != str(wanted)}
+    others = {
+        name: f"runs {system}"
+        for name, system in reported.items()
+        if system not in (None, str(wanted))
+    }
     if others:
         click.echo(
             f"{describe_other_systems(image, others)} A template cannot drain a node, so run"

@@ -46,7 +46,7 @@ def report_systems(operator, web, **systems):
         (DEBIAN_13, {"node1": "debian 12", "node2": "debian 12"}, ["node3"]),
         (DEBIAN_12, {"node1": "debian 13", "node2": "debian 13"}, ["node3"]),
         (DEBIAN_13, {"node1": "debian 13", "node2": "debian 13"}, []),
-        (DEBIAN_13, {"node1": "debian 13"}, []),
+        (DEBIAN_13, {"node1": "debian 13"}, ["node3"]),
         (DEBIAN_13, {"node1": "debian 13", "node2": "debian 14"}, ["node3"]),
         (DEBIAN_13, {"node1": OLD_AGENT, "node2": OLD_AGENT}, ["node3"]),
         (DEBIAN_12, {"node1": OLD_AGENT, "node2": OTHER_KEY}, []),
@@ -55,7 +55,7 @@ def report_systems(operator, web, **systems):
         "image changed",
         "upgraded in place",
         "upgraded and image changed",
-        "upgraded with one node silent",
+        "silent node may still have old release",
         "unknown release",
         "old agents and image changed",
         "no usable report",
@@ -79,7 +79,7 @@ def test_node_is_drained_before_its_vm_exists_although_no_node_responds(operator
     operator.azure.remove_vm("node1")
     operator.write_settings(image=DEBIAN_13)
     output = operator.run("up", "--yes").expect_success()
-    assert_names(output, "Debian 13", "node2 runs Ubuntu 24.04")
+    assert_names(output, "Debian 13", "node2 was created with Ubuntu 24.04")
     assert read_drained(operator) == ["node1"]
     paths = [request.path.lower() for request in operator.azure.log.list_requests("PUT")]
     uploads = [index for index, path in enumerate(paths) if path.endswith("bootstrap/release.json")]
