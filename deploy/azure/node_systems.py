@@ -7,10 +7,10 @@ shared disk, or convert it so that the other nodes cannot read it any more.
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from deploy.azure.reported_systems import fetch_reported_systems
 from deploy.azure.resources import Body
 from deploy.cluster.operating_systems import find_image_system
 from deploy.state_dir import StateDir
-from deploy.status.reported_systems import fetch_reported_systems
 
 
 class SystemComparison(NamedTuple):

@@ -49,6 +49,7 @@ from deploy.azure.reconcile import (
     plan_changes,
     reconcile_cluster,
 )
+from deploy.azure.reported_systems import fetch_reported_systems
 from deploy.azure.resources import RESOURCE_TYPES, Body
 from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
@@ -71,7 +72,6 @@ from deploy.release.signing import (
     read_public_key,
 )
 from deploy.state_dir import StateDir, apply_saved_region, get_state_dir
-from deploy.status.reported_systems import fetch_reported_systems
 from deploy.util.environment import get_program_command
 
 PERMANENT_STATUS_CODES = (400, 401, 403, 404)
