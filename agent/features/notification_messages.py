@@ -1,23 +1,22 @@
 """Word the web hook messages about the cluster's current condition.
 
-Each message has a topic, which is a key that identifies the condition, such as "outage".
+Each message has a topic, which is a key that identifies the condition, such as "unpatched".
 notification_state.py uses the topics to send each message only once.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from itertools import chain
 
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Markers
-from agent.protocol.state import RolePhase
 from agent.reporting.legacy_status import OVERDUE_CODES
 from agent.rules.effects import CycleResult
 from agent.rules.explain import find_no_failover_reason
 from agent.util.node_warning import NodeWarning
 
 # Topics are stored in the state file, so their values must not change.
-OUTAGE_TOPIC = "outage"
 NO_REDUNDANCY_TOPIC = "weak"
+REDUNDANCY_RESTORED_TOPIC = "strong"
 UNPATCHED_TOPIC = "unpatched"
 WARNING_TOPIC_PREFIX = "warning: "
 
@@ -30,11 +29,6 @@ OVERDUE_TASK_DESCRIPTIONS: Mapping[str, str] = {
     "packages": "The upgrade of packages that apt has kept back is overdue",
     "support": "The upgrade to a supported OS version is overdue",
 }
-
-
-def format_takeover_topic(term: int) -> str:
-    """Return the key of the message that announces the winner of election number `term`."""
-    return f"term {term}"
 
 
 def describe_takeover(node_name: str, previous_active_node: str) -> str:
@@ -85,27 +79,20 @@ def describe_warnings(node_name: str, warnings: Iterable[NodeWarning]) -> dict[s
     }
 
 
-def build_active_node_messages(result: CycleResult, previous_active_node: str) -> MessagesByTopic:
-    """Return the active node's alerts: its takeover, and any problems of the whole cluster."""
+def build_active_node_messages(
+    result: CycleResult, notified_topics: Collection[str]
+) -> MessagesByTopic:
+    """Return the problems of the whole cluster, which only the active node reports."""
     context = result.context
     heartbeats = result.view.markers
-    takeover_topic = format_takeover_topic(result.state.term)
-    messages: MessagesByTopic = {
-        takeover_topic: describe_takeover(context.node_name, previous_active_node)
-    }
+    messages: MessagesByTopic = {}
     if risk := find_no_failover_reason(context, heartbeats):
         messages[NO_REDUNDANCY_TOPIC] = f"{risk}."
+    elif (
+        NO_REDUNDANCY_TOPIC in notified_topics and REDUNDANCY_RESTORED_TOPIC not in notified_topics
+    ):
+        messages[NO_REDUNDANCY_TOPIC] = None  # This is remembered until its end has been sent.
+        messages[REDUNDANCY_RESTORED_TOPIC] = "The cluster can survive a failure again."
     if unpatched_message := describe_unpatched_nodes(context, heartbeats):
         messages[UNPATCHED_TOPIC] = unpatched_message
     return messages | describe_overdue_tasks(context, heartbeats)
-
-
-def build_notification_messages(result: CycleResult, previous_active_node: str) -> MessagesByTopic:
-    """Return an alert for each condition that this node should report after an election cycle."""
-    messages: MessagesByTopic = {}
-    if result.cluster_outage:
-        messages[OUTAGE_TOPIC] = f"{result.cluster_outage}."
-    # Only one node reports the remaining conditions, so that operators get no duplicates.
-    if result.state.role == RolePhase.SERVING:
-        messages |= build_active_node_messages(result, previous_active_node)
-    return messages

@@ -12,23 +12,22 @@ from collections.abc import Sequence
 import requests
 
 from agent.config.keys import read_keys
-from agent.features.notification_messages import OUTAGE_TOPIC
 from agent.features.notification_state import (
     NotificationState,
     create_notification_state,
     is_waiting_to_retry,
     record_delivery,
-    requeue_delivered_messages,
+    record_refusal,
     schedule_notification_retry,
+    share_announcement,
     update_notification_state,
 )
-from agent.features.webhook import format_webhook_payload, post_to_webhook
+from agent.features.webhook import WebhookRefusedError, deliver_to_webhook, format_webhook_payload
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundWorker
-from agent.util.http_client import request_with_proxy_fallback
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
@@ -52,9 +51,7 @@ def send_notification(
 ) -> bool:
     """Send a message to the web hook and return True. Raises `RequestError` if not delivered."""
     url, content = prepare_request(encrypted_url, paths, text)
-    request_with_proxy_fallback(
-        session, url, lambda: post_to_webhook(session, url, content, timeout_seconds)
-    )
+    deliver_to_webhook(session, url, content, timeout_seconds)
     return True
 
 
@@ -77,7 +74,8 @@ class NotificationFeature(Feature):
         """Load the saved notification state, and send any messages that are still undelivered."""
         self.saved = StateFile(self.paths.notification_state, create_notification_state())
         self.sender: BackgroundWorker[bool] = self.create_worker()
-        self.topics_in_flight: list[str] = []  # These identify the messages being delivered.
+        # This is the state whose pending messages are being delivered.
+        self.in_flight: NotificationState | None = None
         self.has_failed_in_this_period = False
         self.send_pending()
         self.rehearse_delivery()
@@ -97,9 +95,11 @@ class NotificationFeature(Feature):
             )
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Record in the context whether an outage alert was sent, so that no peer repeats it."""
-        was_sent = OUTAGE_TOPIC in self.state.notified_topics
-        return context._replace(alerts=context.alerts._replace(outage_alert_sent=was_sent))
+        """Tell the peers what the web hook was last told."""
+        if not (self.node.release and self.node.release.encrypted_webhook_url):
+            return context
+        self.collect_delivery_result(timeout_seconds=0)
+        return share_announcement(context, self.state)
 
     def announce_cycle(self, result: CycleResult, warnings: Sequence[NodeWarning]) -> None:
         """Start sending the notifications that are due."""
@@ -122,16 +122,19 @@ class NotificationFeature(Feature):
 
     def reset_if_webhook_changed(self, encrypted_url: str) -> None:
         """Forget what was sent if the web hook is new, so that it gets a first message."""
-        if encrypted_url == self.state.encrypted_webhook_url:
+        fresh = create_notification_state(encrypted_url)
+        if self.state.story.told.webhook_id == fresh.story.told.webhook_id:
             return
-        if self.topics_in_flight:
+        if self.in_flight:
             # Let the delivery to the old web hook end, or it would be credited to the new one.
             return
-        self.saved.save(create_notification_state(self.state.last_active_node, encrypted_url))
+        if encrypted_url == self.state.encrypted_webhook_url:
+            fresh = self.state._replace(story=fresh.story)  # An agent up to 0.10.0 had no story.
+        self.saved.save(fresh)
 
     def is_delivery_due(self) -> bool:
         """Return whether messages are pending, and no earlier delivery or failure holds them up."""
-        if not self.state.pending_messages or self.topics_in_flight:
+        if not self.state.pending_messages or self.in_flight:
             return False
         return not self.has_failed_in_this_period and not is_waiting_to_retry(self.state)
 
@@ -147,7 +150,7 @@ class NotificationFeature(Feature):
         messages = self.state.pending_messages
         text = f"{release.cluster}: {' '.join(messages.values())}"
         encrypted_url = release.encrypted_webhook_url
-        self.topics_in_flight = list(messages)
+        self.in_flight = self.state
         self.sender.submit(
             lambda session: send_notification(session, encrypted_url, self.paths, text, timeout)
         )
@@ -155,14 +158,17 @@ class NotificationFeature(Feature):
     def collect_delivery_result(self, timeout_seconds: float) -> None:
         """Record the success or failure of a delivery, if it finishes within the timeout."""
         result = self.sender.result(timeout_seconds)
-        if result is None:
+        if result is None or self.in_flight is None:
             return
         if isinstance(result, RequestError):
             self.has_failed_in_this_period = True
-            state = schedule_notification_retry(self.state, self.settings.timing.period_seconds)
-            self.saved.save(requeue_delivered_messages(state))
+            if isinstance(result, WebhookRefusedError):
+                self.saved.save(record_refusal(self.state))
+            else:
+                period_seconds = self.settings.timing.period_seconds
+                self.saved.save(schedule_notification_retry(self.state, period_seconds))
             logging.warning("Could not send a notification to the web hook: %s", result)
         else:
-            self.saved.save(record_delivery(self.state, self.topics_in_flight))
+            self.saved.save(record_delivery(self.state, self.in_flight))
             logging.info("Sent a notification to the web hook")
-        self.topics_in_flight = []
+        self.in_flight = None

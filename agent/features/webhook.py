@@ -6,8 +6,8 @@ from urllib.parse import parse_qs
 
 import requests
 
-from agent.util.http_client import http_request
-from agent.util.http_types import RequestError
+from agent.util.http_client import http_request, request_with_proxy_fallback
+from agent.util.http_types import ConnectionClosedError, RequestError
 
 TEAMS_URL_PATTERN = re.compile(
     r"https://[^/]+\.(logic\.azure|api\.powerplatform|webhook\.office)\.com[:/]"
@@ -23,6 +23,13 @@ DISCORD_MAX_CHARS = 2000
 NTFY_TOPIC_URL_PATTERN = re.compile(r"https?://([^/@]+@)?ntfy\.[^/]+/[\w-]+(\?|$)")
 """This matches a topic on ntfy.sh, or on a self-hosted server whose name begins with "ntfy."."""
 NTFY_TEMPLATE_PARAMETERS = frozenset({"tpl", "template", "x-template"})
+
+REFUSAL_STATUSES = frozenset({*range(400, 500), 500, 503})
+"""After a redirect or a gateway's error, the message may have arrived. After these, it has not."""
+
+
+class WebhookRefusedError(RequestError):
+    """A message has certainly not been delivered, so sending it again causes no duplicate."""
 
 
 def parse_query_names(url: str) -> set[str]:
@@ -67,13 +74,44 @@ def post_to_webhook(
     A timeout proves nothing, even after the body was written: a proxy may have swallowed it.
     """
     content_type = "text/plain" if expects_plain_text(url) else "application/json"
-    response = http_request(
-        session,
-        add_confirmation_parameter(url),
-        timeout_seconds=timeout_seconds,
-        max_body_bytes=0,
-        headers={"Content-Type": content_type},
-        content=content,
-    )
+    try:
+        response = http_request(
+            session,
+            add_confirmation_parameter(url),
+            timeout_seconds=timeout_seconds,
+            max_body_bytes=0,
+            headers={"Content-Type": content_type},
+            content=content,
+        )
+    except RequestError as error:
+        was_connected = isinstance(error, ConnectionClosedError)
+        if isinstance(error.__cause__, requests.ConnectionError) and not was_connected:
+            raise WebhookRefusedError(str(error)) from error
+        raise
+    if response.status in REFUSAL_STATUSES:
+        raise WebhookRefusedError(f"HTTP status {response.status}")
     if not 200 <= response.status < 300:
         raise RequestError(f"HTTP status {response.status}")
+
+
+def deliver_to_webhook(
+    session: requests.Session, url: str, content: str, timeout_seconds: float
+) -> None:
+    """POST a body through the proxy, or else directly. Raises `RequestError` if neither works.
+
+    The error is a `WebhookRefusedError` only if the message cannot have arrived by either route.
+    """
+    unconfirmed: list[RequestError] = []
+
+    def post() -> None:
+        try:
+            post_to_webhook(session, url, content, timeout_seconds)
+        except WebhookRefusedError as error:
+            if unconfirmed:
+                raise unconfirmed[0] from error
+            raise
+        except RequestError as error:
+            unconfirmed.append(error)
+            raise
+
+    request_with_proxy_fallback(session, url, post)

@@ -83,5 +83,4 @@ class AlertStatus(NamedTuple):
 
     overdue_tasks: tuple[str, ...] = ()  # The recurring tasks that have failed for too long.
     outage_alert_sent: bool = False  # The operator has been notified of the current outage.
-    killed_stop: Reason | None = None  # The units that a recent demotion had to kill.
     announcement: Announcement | None = None  # What the web hook was last told.

@@ -1,4 +1,4 @@
-"""Record changes of role, release, fitness and clock in the node's history, one JSON line each."""
+"""Record outages, and changes of role, release, fitness and clock, as one JSON line each."""
 
 import contextlib
 import json
@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.state import ElectionState
+from agent.reporting.failed_rollout import find_failed_rollout
+from agent.reporting.outages import Availability, track_availability
 from agent.rules.effects import CycleResult
 from agent.rules.votes import compute_lease_expiry
 from agent.runtime.executor import ProbeCreation, ProbeRemoval
@@ -16,11 +18,13 @@ from agent.util.files import write_atomic
 from agent.util.json_codec import OPTIONAL_REASON, from_json, to_json, values_by_key
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields
+from agent.util.state_file import StateFile, TextStateFile
 
 HISTORY_RETENTION_SECONDS = 90 * 86_400
 MAX_HISTORY_BYTES = 500_000
 # The agent writes only ASCII. A line may follow other bytes, such as the zeros of a power cut.
 HISTORY_LINE_PATTERN = re.compile(rb'\{"at": "[ -~]*\}(?=\r?$)', re.MULTILINE)
+ROLE_EVENT_PATTERN = re.compile('"event": "(?:role|fence|outage|served)"')
 
 
 class HistoryContext(NamedTuple):
@@ -39,14 +43,13 @@ class HistoryContext(NamedTuple):
 def trim_history(lines: list[str]) -> list[str]:
     """Return the newest history lines that fit into the size limit.
 
-    Role changes have half of the space to themselves, so that a flapping health check cannot push
-    them out.
+    Role changes and outages have half of the space to themselves, so that a flapping health check
+    cannot push them out.
     """
     free_bytes = {"role": MAX_HISTORY_BYTES // 2, "other": MAX_HISTORY_BYTES // 2}
     kept = []
     for line in reversed(lines):
-        is_role_change = '"event": "role"' in line or '"event": "fence"' in line
-        category = "role" if is_role_change else "other"
+        category = "role" if ROLE_EVENT_PATTERN.search(line) else "other"
         free_bytes[category] -= len(line)
         if free_bytes[category] >= 0:
             kept.append(line)
@@ -81,6 +84,8 @@ class HistoryRecorder:
         self._paths = paths
         self._last_state = state
         self._context = read_history_context(paths)
+        self._availability = StateFile(paths.runtime_dir / "availability.json", Availability())
+        self._failed_rollout = TextStateFile(paths.runtime_dir / "failed_rollout", "")
 
     def record_cycle(
         self,
@@ -98,6 +103,8 @@ class HistoryRecorder:
         if current != self._context:
             lines.extend(self._report_role_changes(current, status, result, probe_changes))
             lines.extend(self._report_release_and_fitness(current, status["release"]))
+        lines.extend(self._report_outage(current, result))
+        lines.extend(self._report_failed_rollout(current, result))
         self._last_state = result.state
         self._context = current
         # Another program may have deleted the published copy from the document root.
@@ -132,6 +139,32 @@ class HistoryRecorder:
             yield format_history_line(
                 "clock", time.time(), current, {"step_seconds": round(offset - last_offset, 1)}
             )
+
+    def _report_outage(self, current: HistoryContext, result: CycleResult) -> Iterator[str]:
+        """Yield a history line when an outage has become long, and one when it is over."""
+        before = self._availability.value.outage
+        self._availability.save(track_availability(self._availability.value, result))
+        after = self._availability.value.outage
+        observation = result.view.observation
+        offset_seconds = observation.wall_seconds - observation.now_seconds
+        was_long = before and before.is_long
+        if after and after.is_long and not was_long:
+            details = {"reason": result.cluster_outage}
+            yield format_history_line("outage", after.began_at + offset_seconds, current, details)
+        elif before and was_long and not after:
+            yield format_history_line("served", before.confirmed_at + offset_seconds, current)
+
+    def _report_failed_rollout(self, current: HistoryContext, result: CycleResult) -> Iterator[str]:
+        """Yield a history line if a rollout has just failed.
+
+        A node that learns of the failure much later, such as after a reboot, must not date it.
+        """
+        rollout = find_failed_rollout(result)
+        if not rollout or rollout.key == self._failed_rollout.value:
+            return
+        self._failed_rollout.save(rollout.key)
+        if rollout.term == result.state.term:
+            yield format_history_line("rollout", time.time(), current, {"reason": rollout.reason})
 
     def _report_role_changes(
         self,

@@ -12,6 +12,7 @@ from agent.config.timing import (
     timing_settings,
 )
 from agent.protocol.state import RolePhase
+from agent.reporting.outages import find_serving_node
 from agent.reporting.trace_log import list_reachable_nodes
 from agent.rules.effects import CycleResult, find_unfit_reason
 from agent.rules.explain import find_no_failover_reason
@@ -112,20 +113,6 @@ def build_peer_status(executor: EffectExecutor, result: CycleResult, name: str) 
     }
 
 
-def find_serving_node_name(result: CycleResult) -> str | None:
-    """Return the name of the node that this node sees serving clients, or None if it sees none.
-
-    A peer's marker (heartbeat) also says "active" while its service starts or stops, so it must say
-    "serving" as well.
-    """
-    if result.state.role == RolePhase.SERVING:
-        return result.context.node_name
-    for name, marker in result.view.markers.items():
-        if marker.is_active and marker.is_serving:
-            return name
-    return None
-
-
 def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str, Any]:
     """Return the content of `status.json`. Remaining times count from the timestamp in `at`."""
     context = result.context
@@ -144,6 +131,7 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
     with contain("disk_usage"):
         if state.has_role:
             disk_used_percent = measure_shared_disk_percent(executor.paths)
+    serving = find_serving_node(result)
     no_failover = None
     if state.role == RolePhase.SERVING:
         no_failover = find_no_failover_reason(context, result.view.markers)
@@ -151,7 +139,7 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "node": context.node_name,
         "zone": identity.zone,
         "role": "active" if state.role == RolePhase.SERVING else "passive",
-        "active": find_serving_node_name(result) or "",
+        "active": serving.name if serving else "",
         "term": state.term if state.has_role else state.highest_voted_term.number,
         "reason": result.reason,
         # `reason` quotes this: why the node stays passive, or why its service is down.

@@ -9,10 +9,12 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from agent.reporting.outages import format_outage_length
 from agent.util.clocks import format_utc
 from deploy import CommandError
 from deploy.status.hints import collect_reason_codes
-from deploy.status.history import RoleChange, RoleHistory
+from deploy.status.history import RoleChange, RoleHistory, parse_timestamp
+from deploy.status.outage_history import RecordedOutage
 from deploy.util.environment import format_install_hint
 from deploy.util.files import write_atomically
 
@@ -22,7 +24,7 @@ MIN_UNCERTAINTY_SHOWN_SECONDS = 0.1
 
 
 def render_history_table(history: RoleHistory) -> RenderableType:
-    """Return a table of the role changes, with notes on absent nodes, kills, jobs and patching."""
+    """Return a table of the role changes, with notes on outages and other events."""
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
     for heading in ("time", "from", "to", "no active node", "reason"):
         table.add_column(heading, overflow="fold")
@@ -47,7 +49,11 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         )
         for name, error in history.fetch_errors.items()
     ]
+    notes += [Text(describe_outage(outage), "bold red") for outage in history.outages]
     for event in history.events:
+        if event["event"] == "rollout":
+            moment = format_utc(parse_timestamp(event["at"]))
+            notes.append(Text(f"{moment}: {event.get('reason', '')}.", "bold yellow"))
         if event["event"] in ("killed", "job"):
             notes.append(Text(f"{event['node']}: {event.get('reason', '')}.", "bold yellow"))
     notes += [Text(line) for line in describe_patch_outages(history.role_changes)]
@@ -57,6 +63,15 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         else Text("No change of the active node was recorded in this period."),
         *notes,
     )
+
+
+def describe_outage(outage: RecordedOutage) -> str:
+    """Return when clients were not served, for how long, and why."""
+    if outage.seconds is None:
+        summary = "an outage began, whose end no node has seen"
+    else:
+        summary = f"clients were not served for {format_outage_length(outage.seconds)}"
+    return f"{format_utc(outage.at)}: {summary}. {outage.reason}."
 
 
 def describe_patch_outages(changes: Sequence[RoleChange]) -> Iterator[str]:

@@ -23,11 +23,14 @@ from deploy.status.fetch import (
     parse_json_object,
 )
 from deploy.status.hints import ReasonFields, collect_reason_codes, is_valid_reason
+from deploy.status.outage_history import RecordedOutage, merge_outages
 
 SAME_TERM_TOLERANCE_SECONDS = 30.0
 """Observations without a term number belong to the same term if they began this close together."""
 PLANNED_HANDOVER_CODES = {"other_first", "drained"}
 """The reason codes of a handover that an operator's command may have caused."""
+ROLLOUT_FAILURE_TOLERANCE_SECONDS = 15.0
+"""A rollout is declared failed within this time of the handover that the failure causes."""
 MAX_HISTORY_BYTES = 1_000_000
 HISTORY_TIMEOUT_SECONDS = 10.0
 
@@ -37,7 +40,8 @@ class HistoryEntry(NamedTuple):
 
     at: Annotated[str, "at"]
     # One of "role", "fence" (the lease expired), "killed" (units did not stop in time), "job" (a
-    # run was lost), "release", "refused", "check" and "clock".
+    # run was lost), "outage" and "served" (a long outage began or ended), "rollout" (one failed),
+    # "release", "refused", "check" and "clock".
     event: Annotated[str, "event"]
     node: Annotated[str, "node"]  # The node that logged the entry.
     active: Annotated[str, "active"] = ""
@@ -112,12 +116,14 @@ class RoleHistory:
     role_changes: Annotated[tuple[RoleChange, ...], "moves"]
     events: Annotated[tuple[dict[str, Any], ...], "events"]
     fetch_errors: Annotated[dict[str, str], "unasked"]  # Why a node's log is missing, by node.
+    outages: Annotated[tuple[RecordedOutage, ...], "outages"] = ()
 
     def filter_since(self, since: float) -> "RoleHistory":
-        """Return a copy without the role changes and events before the Unix time `since`."""
+        """Return a copy without what happened before the Unix time `since`."""
         changes = tuple(change for change in self.role_changes if change.at >= since)
         events = tuple(event for event in self.events if parse_timestamp(event["at"]) >= since)
-        return replace(self, role_changes=changes, events=events)
+        outages = tuple(outage for outage in self.outages if outage.known_end >= since)
+        return replace(self, role_changes=changes, events=events, outages=outages)
 
 
 def fetch_history(cluster: ClusterEndpoints, now: float) -> RoleHistory:
@@ -148,7 +154,10 @@ def fetch_history(cluster: ClusterEndpoints, now: float) -> RoleHistory:
     events = []
     for entry in sorted(other_entries, key=lambda entry: entry.timestamp):
         events.append({key: value for key, value in values_by_key(entry).items() if value})
-    return RoleHistory(tuple(derive_role_changes(logs, now)), tuple(events), errors)
+    rollouts = [entry for entry in other_entries if entry.event == "rollout"]
+    changes = [blame_failed_rollout(change, rollouts) for change in derive_role_changes(logs, now)]
+    outages = merge_outages(outage for log in logs for outage in extract_outages(log))
+    return RoleHistory(tuple(changes), tuple(events), errors, outages)
 
 
 def parse_history_entries(body: bytes) -> Iterator[HistoryEntry]:
@@ -164,6 +173,32 @@ def parse_history_entries(body: bytes) -> Iterator[HistoryEntry]:
         except PARSE_ERRORS:
             continue
         yield entry._replace(codes=valid_codes)
+
+
+def extract_outages(log: Iterable[HistoryEntry]) -> Iterator[RecordedOutage]:
+    """Yield the long outages in one node's log. One has no end if the node rebooted during it."""
+    entries = [entry for entry in log if entry.event in ("outage", "served")]
+    for start, end in zip_longest(entries, entries[1:]):
+        if start.event != "outage":
+            continue
+        seconds = None
+        if end and end.event == "served":
+            seconds = max(0.0, end.timestamp - start.timestamp)
+        yield RecordedOutage(start.timestamp, seconds, start.reason, extract_reason_codes(start))
+
+
+def blame_failed_rollout(change: RoleChange, failures: Iterable[HistoryEntry]) -> RoleChange:
+    """Return the role change, with a rollout's failure as its reason if that made a node yield."""
+    if not is_planned_handover(change.codes.get("why", {})):
+        return change
+    earliest = change.at - (change.no_active_seconds or 0) - ROLLOUT_FAILURE_TOLERANCE_SECONDS
+    for entry in failures:
+        # The move to the node that tried the version came before the failure, and was planned.
+        failed_node = entry.codes.get("reason", {}).get("node")
+        is_near = earliest <= entry.timestamp <= change.at + ROLLOUT_FAILURE_TOLERANCE_SECONDS
+        if is_near and failed_node != change.new_active:
+            return replace(change, reason=entry.reason, codes=extract_reason_codes(entry))
+    return change
 
 
 def extract_observed_terms(log: Iterable[HistoryEntry]) -> Iterator[ObservedTerm]:

@@ -7,6 +7,7 @@ import pytest
 
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.notifications import run_periods
 from tests.support.http_server import SILENT
 from tests.support.messages import assert_names, list_reason_codes
 
@@ -164,3 +165,22 @@ def test_history_records_every_role_change_within_one_election_round(world):
         ("node1", 99),
         ("", 99),
     ]
+
+
+@pytest.mark.slow
+def test_long_outage_is_recorded_although_the_role_does_not_move(open_node):
+    node = open_node(me="node2")
+    node.set_peer_active("node1")
+    run_periods(node)
+    node.set_peer_active("node1", node_outage=loader.parse_reason("shop.service was stopped"))
+    began_at = loader.time.time()
+    while loader.time.time() < began_at + 70:
+        run_periods(node)
+    node.set_peer_active("node1")
+    run_periods(node, 6)
+    lines = [json.loads(line) for line in node.paths.history_page.read_text().splitlines()]
+    start, end = (line for line in lines if line["event"] in ("outage", "served"))
+    assert (start["event"], end["event"]) == ("outage", "served")
+    assert "shop.service" in start["reason"]
+    assert start["at"] < loader.format_utc_ms(began_at + 25)
+    assert end["at"] > loader.format_utc_ms(began_at + 45)

@@ -98,13 +98,17 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
             drained=["node3"], notify=loader.load_current_release(node.paths).encrypted_webhook_url
         )
     )
-    fields = {"outage_alert_sent": alerted, "rank": loader.Rank(loader.Tier.UNFIT, 0, 0)}
+    url = loader.load_current_release(node.paths).encrypted_webhook_url
+    told = loader.create_notification_state(url).story.told
+    if alerted:
+        told = told._replace(number=1, outage_began_at=1)
+    fields = {"announcement": told, "rank": loader.Rank(loader.Tier.UNFIT, 0, 0)}
     for peer in node.peers:
         node.serve_marker(
             peer, lambda _, peer=peer: Page(node.sign_marker(node.make_marker(peer, **fields)))
         )
     run_periods(node)
-    node.advance_clock(loader.ALERT_DELAY_SECONDS)
+    node.advance_clock(loader.LONG_OUTAGE_SECONDS)
     run_periods(node)
     assert list_messages(node) == []  # node1 is first in line to send the alert.
     node.advance_clock(4 * node.period)
@@ -152,6 +156,27 @@ def test_webhook_errors_cause_few_duplicate_notifications(world):
     copies = [run_periods(world) or len(list_messages(world)) for _ in range(24)]
     assert copies[1] == 2
     assert copies[-1] == 4
+
+
+@pytest.mark.parametrize("status", [404, 503])
+def test_webhook_that_refused_for_a_long_time_gets_the_message_at_once(world, status):
+    configure_webhook(world, Page("down", status))
+    run_periods(world, 6)
+    refused_count = len(list_messages(world))
+    world.serve(WEBHOOK_HOST, "/secret", OK)
+    run_periods(world, 3)
+    assert list_messages(world)[refused_count:] == [NODE1_ACTIVE]
+
+
+def test_only_message_that_cannot_have_arrived_counts_as_refused():
+    with socket.create_server(("127.0.0.1", 0)) as server, loader.create_session() as session:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}/secret"
+        with pytest.raises(loader.RequestError) as unanswered:
+            loader.post_to_webhook(session, url, "{}", 0.1)
+        assert not isinstance(unanswered.value, loader.WebhookRefusedError)
+        server.close()
+        with pytest.raises(loader.WebhookRefusedError):
+            loader.post_to_webhook(session, url, "{}", 0.1)
 
 
 def test_webhook_is_contacted_directly_if_proxy_fails(world, monkeypatch):

@@ -1,13 +1,10 @@
 """Check that every outage is reported.
 
-After each cycle, the node's result, `status` and the notifications are compared with what clients
-get.
+After each cycle, the node's result and `status` are compared with what clients get.
 """
 
 import json
-import re
 from dataclasses import replace
-from typing import NamedTuple
 
 import pytest
 
@@ -17,43 +14,20 @@ from deploy.status.node_view import NodeView
 from tests.protocol.simulator.faults import Faults
 from tests.protocol.support import clusters
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
-from tests.support.contexts import with_status
-from tests.support.messages import assert_names, list_reason_codes
+from tests.protocol.support.webhook import Webhook
+from tests.support.messages import assert_names
 
 SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10)
 MAX_DETECTION_SECONDS = 60.0
 """Every node knows of an outage within one probe check and the expiry of the votes."""
 
 
-class Alert(NamedTuple):
-    """One delivery to the web hook."""
-
-    topics: list[str]  # The topic of any takeover is "takeover".
-    nodes: list[str]  # The nodes that the text names, in that order.
-    outage_codes: list[str]
-    text: str
-
-
-def describe_alert(messages_by_topic, cycle_result):
-    takeover_topic = AGENT.format_takeover_topic(cycle_result.state.term)
-    topics = ["takeover" if topic == takeover_topic else topic for topic in messages_by_topic]
-    text = " ".join(messages_by_topic.values())
-    return Alert(topics, re.findall(r"node\d", text), list_outage_codes(cycle_result), text)
-
-
-def list_outage_codes(cycle_result):
-    codes = AGENT.collect_reason_fields({"outage": cycle_result.cluster_outage})
-    return list_reason_codes({"codes": codes}, "outage")
-
-
 class ReportChecker:
-    """Checks the result of every cycle, and collects notifications."""
+    """Checks the result of every cycle."""
 
     def __init__(self, simulation):
         self.simulation = simulation
         self.agent = simulation.agent
-        self.notifications = {}
-        self.alerts = []
         self.outcomes = {}
         self.seemed_served = True
         self.since = simulation.now
@@ -86,7 +60,6 @@ class ReportChecker:
                 assert seems_served or self.has_unseen_candidate(name, cycle_result), message
             self.check_status(seems_served)
         self.outcomes[name] = simulation.now, cycle_result
-        self.collect_notifications(name, cycle_result)
         return self.next_handler(process, cycle_result)
 
     def record_votes(self):
@@ -129,61 +102,42 @@ class ReportChecker:
         view = build_cluster_view(cluster, tuple(views), balancer)
         assert seems_served == (view.verdict == "served"), view.summary
 
-    def collect_notifications(self, name, cycle_result):
-        empty = self.agent.NotificationState("", {}, [], {})
-        notifications = self.agent.update_notification_state(
-            self.notifications.get(name, empty), cycle_result, (), self.simulation.now
-        )
-        if notifications.pending_messages:
-            self.alerts.append(describe_alert(notifications.pending_messages, cycle_result))
-            notifications = notifications._replace(
-                notified_topics=[*notifications.notified_topics, *notifications.pending_messages],
-                pending_messages={},
-            )
-        self.notifications[name] = notifications
-        context = self.simulation.contexts[name]
-        self.simulation.contexts[name] = with_status(
-            context, outage_alert_sent=self.agent.OUTAGE_TOPIC in notifications.notified_topics
-        )
-
 
 @pytest.mark.parametrize("how", ["ends", "fails", "waits", "hangs"])
 def test_cluster_wide_service_failure_sends_one_outage_alert(how):
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
-    checker = ReportChecker(simulation)
+    ReportChecker(simulation)
+    hook = Webhook(simulation)
     simulation.run_for(30)
     simulation.set_service_fault(simulation.order, how, 600)
     simulation.fail_service("node1")
     simulation.run_for(600)
-    first, *moves, outage = checker.alerts
-    assert (first.topics, first.nodes) == (["takeover"], ["node1"])
-    # A hung service appears to run for a while, so the role may have failed back.
-    back = [("takeover", ["node1", "node2"])] if how == "hangs" else []
-    known = [("takeover", ["node2", "node1"]), *back]
-    assert [(move.topics[0], move.nodes[:2]) for move in moves] == known[: len(moves)]
-    assert outage.topics == [AGENT.OUTAGE_TOPIC]
-    causes = ["service_late"] if how == "waits" else ["service_failed", "service_not_started"]
-    assert outage.outage_codes[-1] in causes
+    first, *moves, outage = hook.messages
+    assert first.serving_node == "node1"
+    # A hung service appears to run for a while, so the first moves are taken for recoveries.
+    assert len(moves) <= (2 if how == "hangs" else 0)
+    assert all(move.serving_node for move in moves)
+    assert outage.reports_outage
     assert_names(outage.text, "writer.service")
-    checker.alerts.clear()
     # A hang lasts up to 35 s. The last retry, the recovery and its message take a minute each.
     # Starts that timed out get more time.
     simulation.run_for(400 if how == "waits" else 240)
-    (active,) = simulation.active()
-    recovery = checker.alerts[0]
-    assert (recovery.topics[0], recovery.nodes[0]) == ("takeover", active)
+    recovery = hook.messages[len(moves) + 2]
+    assert [recovery.serving_node] == simulation.active()
+    assert recovery.outage_seconds > 500
 
 
 def test_broken_link_between_two_nodes_is_reported_as_lost_redundancy():
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     checker = ReportChecker(simulation)
+    hook = Webhook(simulation)
     simulation.run_for(30)
     simulation.cut("node1", "node2")
     simulation.run_for(300)
-    assert [(alert.topics, alert.nodes) for alert in checker.alerts] == [
-        (["takeover"], ["node1"]),
-        ([AGENT.NO_REDUNDANCY_TOPIC], ["node1", "node2"]),
-    ]
+    _, result = checker.outcomes["node1"]
+    risk = AGENT.find_no_failover_reason(result.context, result.view.markers)
+    assert_names(risk.message, "node1", "node2")
+    assert [message.text for message in hook.messages[1:]] == [f"{risk}."]
 
 
 @pytest.mark.wording
@@ -206,6 +160,7 @@ def test_outage_is_alerted_once_if_starting_node_hangs():
     """The hung node may be serving for all its peers know, but only until its votes expire."""
     simulation = clusters.start_cluster(SERVICE, agent=AGENT)
     checker = ReportChecker(simulation)
+    hook = Webhook(simulation)
     simulation.run_for(30)
     simulation.set_service_fault(simulation.order, "waits")
     simulation.fail_service("node1")
@@ -217,10 +172,9 @@ def test_outage_is_alerted_once_if_starting_node_hangs():
         _, cycle_result = checker.outcomes[name]
         assert cycle_result.cluster_outage, name
     simulation.run_for(120)
-    first, outage = checker.alerts
-    assert (first.topics, first.nodes) == (["takeover"], ["node1"])
-    assert outage.topics == [AGENT.OUTAGE_TOPIC]
-    assert outage.outage_codes[0] == "nobody_active"
+    first, outage = hook.messages
+    assert first.serving_node == "node1"
+    assert outage.reports_outage
 
 
 @seeds(2, 10)

@@ -1,0 +1,32 @@
+"""Merge the nodes' records of long outages, which are the outages that the web hook is told of."""
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, NamedTuple
+
+from agent.reporting.outages import LONG_OUTAGE_SECONDS
+
+
+class RecordedOutage(NamedTuple):
+    """A time in which clients were not served, whether or not the active role moved."""
+
+    at: Annotated[float, "at"]  # The Unix time at which it began.
+    seconds: Annotated[float | None, "seconds"]  # This is None if no node has seen it end.
+    reason: Annotated[str, "why"]
+    codes: Annotated[Mapping[str, Any], "codes"]  # The code of `reason`, under the key "why".
+
+    @property
+    def known_end(self) -> float:
+        """The Unix time until which the outage is known to have lasted."""
+        return self.at + (self.seconds or LONG_OUTAGE_SECONDS)
+
+
+def merge_outages(outages: Iterable[RecordedOutage]) -> tuple[RecordedOutage, ...]:
+    """Return each outage once, oldest first, by joining the records that overlap."""
+    merged: list[RecordedOutage] = []
+    for outage in sorted(outages, key=lambda outage: outage.at):
+        if not merged or outage.at > merged[-1].known_end:
+            merged.append(outage)
+        elif outage.seconds is not None:
+            first = merged[-1]
+            merged[-1] = first._replace(seconds=max(first.known_end, outage.known_end) - first.at)
+    return tuple(merged)

@@ -1,0 +1,74 @@
+"""Test that `history` shows long outages and failed rollouts."""
+
+import json
+import time
+
+import pytest
+
+from agent.util.reason import Reason
+from deploy.cli.status import history_command
+from tests.agent.support import loader
+from tests.deploy.support import fake_nodes
+from tests.support.http_server import Page
+from tests.support.messages import assert_names
+
+cluster = fake_nodes.cluster
+
+STOPPED = "node1 is active, but the service was stopped manually: shop.service"
+FAILED = Reason("application_failed", "version 2 failed on node2: it hangs", node="node2")
+
+
+def serve_log(cluster, name, *entries):
+    """Serve a history. An entry has the seconds since an hour ago, an event, and its details."""
+    began_at = time.time() - 3600
+    lines = []
+    for seconds, event, details in entries:
+        context = loader.HistoryContext(name, details.get("active", ""), details.get("term", 0))
+        fields = {"at": loader.format_utc_ms(began_at + seconds), "event": event}
+        codes = {"codes": {"reason": details["code"]}} if "code" in details else {}
+        lines.append(
+            json.dumps(
+                fields | loader.to_json(context) | {"reason": details.get("why", "")} | codes
+            )
+        )
+    cluster.nodes[name].pages["/history.jsonl"] = Page("\n".join(lines))
+
+
+def read_history(cluster):
+    return json.loads(cluster.run(history_command, "--json").output)
+
+
+def test_outage_without_a_role_change_is_shown_once(cluster):
+    elected = (0, "role", {"active": "node1", "term": 1})
+    serve_log(cluster, "node1", elected, (100, "outage", {"why": STOPPED}), (181, "served", {}))
+    serve_log(cluster, "node2", elected, (102, "outage", {"why": STOPPED}), (181, "served", {}))
+    # node3 has rebooted during the first outage, and has seen only the beginning of the second.
+    serve_log(cluster, "node3", (101, "outage", {"why": STOPPED}), (900, "outage", {"why": "new"}))
+    first, second = read_history(cluster)["outages"]
+    assert (first["seconds"], first["why"]) == (pytest.approx(81, abs=0.5), STOPPED)
+    assert (second["seconds"], second["why"]) == (None, "new")
+    assert_names(cluster.run(history_command).output, "81 s", "shop.service")
+
+
+def test_failed_rollout_is_the_reason_for_the_move_back(cluster):
+    def yields_to(name):
+        cause = Reason("other_first", f"{name} ranks higher", node=name)
+        return {"why": cause.message, "code": Reason("gave_up", "", cause).describe_code()}
+
+    serve_log(
+        cluster,
+        "node1",
+        (0, "role", {"active": "node1", "term": 1}),
+        (100, "role", yields_to("node2")),
+        (125, "role", {"active": "node1", "term": 3}),
+    )
+    serve_log(
+        cluster,
+        "node2",
+        (103, "role", {"active": "node2", "term": 2}),
+        (110, "rollout", {"why": FAILED.message, "code": FAILED.describe_code()}),
+        (112, "role", yields_to("node1")),
+    )
+    _, there, back = read_history(cluster)["moves"]
+    assert there["codes"]["why"]["code"] == "gave_up"
+    assert (back["why"], back["codes"]["why"]["code"]) == (FAILED.message, "application_failed")

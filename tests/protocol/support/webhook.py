@@ -1,0 +1,149 @@
+"""Give a simulated cluster a web hook, and check its messages against what clients really get.
+
+The checks read only the text of the messages, as an operator would.
+"""
+
+import re
+from typing import NamedTuple
+
+MAX_OUTDATED_SECONDS = 60.0
+MAX_LENGTH_ERROR_SECONDS = 20.0
+"""The nodes notice a crash only when their votes have expired."""
+SAMPLE_SECONDS = 0.5
+
+
+class Message(NamedTuple):
+    """One delivery to the web hook."""
+
+    at: float
+    sender: str
+    text: str
+
+    @property
+    def serving_node(self):
+        """The node that is said to serve, or None."""
+        match = re.match(r"(node\d) is active(?!,)", self.text)
+        return match and match[1]
+
+    @property
+    def reports_outage(self):
+        return bool(re.match(r"No node is active|node\d is active, but", self.text))
+
+    @property
+    def is_hedged(self):
+        """Whether the sender admits that it cannot see the cluster."""
+        return "as far as" in self.text
+
+    @property
+    def outage_seconds(self):
+        """The length of the outage that is said to be over, or None."""
+        match = re.search(r"outage of about (\d+) (s|min)", self.text)
+        return match and int(match[1]) * (60 if match[2] == "min" else 1)
+
+
+class Webhook:
+    """Runs the agent's notification rules after each cycle, and fails if their story is untrue."""
+
+    def __init__(self, simulation):
+        self.simulation = simulation
+        self.agent = simulation.agent
+        self.messages = []
+        self.refused_nodes = set()  # These nodes cannot reach the web hook.
+        self.states = {}  # By node and boot, because a reboot erases the state.
+        self.outdated_since = None
+        self.outages = []  # The beginning and the end of each time without service.
+        self.unserved_since = None
+        self.next_handler = simulation._handlers[self.agent.CycleResult]
+        simulation._handlers[self.agent.CycleResult] = self.run_rules
+        self.sample()
+
+    @property
+    def story(self):
+        """The messages that say whether clients are served."""
+        return [each for each in self.messages if each.serving_node or each.reports_outage]
+
+    def run_rules(self, process, result):
+        simulation = self.simulation
+        node = process.node
+        key = node.name, node.lifetime_id
+        state = self.states.get(key) or self.agent.create_notification_state("url")
+        wall_seconds = result.view.observation.wall_seconds
+        state = self.agent.update_notification_state(state, result, (), wall_seconds)
+        if state.pending_messages and node.name in self.refused_nodes:
+            state = self.agent.record_refusal(state)
+        elif state.pending_messages:
+            text = " ".join(state.pending_messages.values())
+            self.messages.append(Message(simulation.now, node.name, text))
+            state = self.agent.record_delivery(state, state)
+        self.states[key] = state
+        context = simulation.contexts[node.name]
+        simulation.contexts[node.name] = self.agent.share_announcement(context, state)
+        return self.next_handler(process, result)
+
+    def find_serving_node(self):
+        """Return the node whose whole service runs. No agent can tell yet if that service hangs."""
+        for node in self.simulation.nodes.values():
+            is_whole = not node.part_failed and node.part_started_at is None
+            if is_whole and node.service == "running" and self.simulation.answers_probe(node):
+                return node.name
+        return None
+
+    def list_working_nodes(self):
+        """Return the nodes that work, and are in contact with a majority of such nodes."""
+        simulation = self.simulation
+        healthy = [name for name in simulation.order if simulation.is_healthy(name)]
+        return [
+            name
+            for name in healthy
+            if sum(not {(name, peer), (peer, name)} & simulation.cuts for peer in healthy)
+            > len(simulation.order) // 2
+        ]
+
+    def is_last_message_true(self, serving):
+        if not self.story:
+            return False
+        last = self.story[-1]
+        if last.is_hedged and last.sender not in self.list_working_nodes():
+            return True
+        return last.serving_node == serving
+
+    def sample(self):
+        """Record what clients get, and fail if the last message has been untrue for too long."""
+        now = self.simulation.now
+        serving = self.find_serving_node()
+        if not serving and self.unserved_since is None:
+            self.unserved_since = now
+        elif serving and self.unserved_since is not None:
+            self.outages.append((self.unserved_since, now))
+            self.unserved_since = None
+        can_tell = set(self.list_working_nodes()) - self.refused_nodes
+        if self.is_last_message_true(serving) or not can_tell:
+            self.outdated_since = None
+        elif self.outdated_since is None:
+            self.outdated_since = now
+        else:
+            assert now - self.outdated_since <= MAX_OUTDATED_SECONDS, (
+                f"at {now:.0f} s, {serving or 'no node'} serves, but the web hook has:"
+                f" {self.story[-3:]}"
+            )
+        self.simulation.at(now + SAMPLE_SECONDS, self.sample)
+
+    def check_outages(self):
+        """Fail if a long outage lacks one of its two messages, or if a message has invented one."""
+        for began_at, ended_at in self.outages:
+            earlier = [each for each in self.story if each.at <= ended_at]
+            later = [each for each in self.story if each.at > ended_at and each.serving_node]
+            if ended_at - began_at > MAX_OUTDATED_SECONDS and earlier and later:
+                assert earlier[-1].reports_outage, (began_at, ended_at, earlier[-1])
+                claimed_seconds = later[0].outage_seconds or 0
+                shortfall_seconds = ended_at - began_at - claimed_seconds
+                assert shortfall_seconds <= MAX_LENGTH_ERROR_SECONDS, (began_at, ended_at, later[0])
+        outages = [*self.outages, (self.unserved_since or self.simulation.now, self.simulation.now)]
+        for message in self.story:
+            if message.reports_outage and not message.is_hedged:
+                assert self.has_outage_near(outages, message.at), message
+
+    @staticmethod
+    def has_outage_near(outages, moment):
+        slack = MAX_LENGTH_ERROR_SECONDS
+        return any(began - slack <= moment <= ended + slack for began, ended in outages)

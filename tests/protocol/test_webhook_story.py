@@ -1,0 +1,166 @@
+"""Check the web hook's story against what clients get. `Webhook` checks its truth throughout."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from tests.protocol.simulator.faults import Faults
+from tests.protocol.support.clusters import AGENT, seeds, start_cluster
+from tests.protocol.support.rollouts import SERVICE, make_rollout_cluster
+from tests.protocol.support.webhook import MAX_LENGTH_ERROR_SECONDS, Webhook
+
+__all__ = ["make_rollout_cluster"]
+
+
+def connect_webhook(simulation):
+    """Return a web hook that has had its first message."""
+    hook = Webhook(simulation)
+    simulation.run_for(60)
+    assert [message.serving_node for message in hook.messages] == ["node1"]
+    return hook
+
+
+@pytest.fixture
+def cluster():
+    simulation = start_cluster(SERVICE)
+    return simulation, connect_webhook(simulation)
+
+
+def summarize(hook):
+    """Return the node that each message after the first calls active, or None for an outage."""
+    hook.check_outages()
+    return [message.serving_node for message in hook.story[1:]]
+
+
+def test_short_failover_gives_one_message(cluster):
+    simulation, hook = cluster
+    simulation.crash("node1")
+    simulation.run_for(180)
+    assert summarize(hook) == ["node2"]
+    assert len(hook.messages) == 2
+
+
+@pytest.mark.parametrize("seconds", [61, 200])
+def test_outage_without_a_failover_gives_two_messages_and_its_length(cluster, seconds):
+    simulation, hook = cluster
+    simulation.stop_service_manually("node1", seconds)
+    simulation.run_for(seconds + 120)
+    assert summarize(hook) == [None, "node1"]
+    ((began_at, ended_at),) = hook.outages
+    recovery = hook.messages[-1]
+    assert recovery.at - ended_at < 10
+    assert recovery.outage_seconds == pytest.approx(ended_at - began_at, rel=0.05, abs=5)
+
+
+def test_outage_soon_after_a_failover_is_reported_by_itself(cluster):
+    simulation, hook = cluster
+    simulation.set_service_fault(["node1"], "fails")
+    simulation.fail_service("node1")
+    simulation.run_for(50)
+    simulation.stop_service_manually("node2", 81)
+    simulation.run_for(200)
+    assert summarize(hook) == ["node2", None, "node2"]
+    assert hook.messages[-1].outage_seconds == pytest.approx(81, abs=10)
+
+
+def test_other_node_speaks_if_the_first_cannot_reach_the_webhook(cluster):
+    simulation, hook = cluster
+    hook.refused_nodes = {"node1"}
+    simulation.stop_service_manually("node1", 100)
+    simulation.run_for(200)
+    assert summarize(hook) == [None, "node1"]
+
+
+def test_webhook_that_was_down_during_an_outage_learns_its_length(cluster):
+    simulation, hook = cluster
+    hook.refused_nodes = set(simulation.order)
+    simulation.stop_service_manually("node1", 100)
+    simulation.run_for(300)
+    hook.refused_nodes = set()
+    simulation.run_for(60)
+    assert hook.messages[1].outage_seconds == pytest.approx(100, abs=10)
+
+
+def test_length_of_outage_is_known_to_a_node_that_booted_during_it(cluster):
+    simulation, hook = cluster
+    for name in ("node1", "node2"):
+        simulation.crash(name)
+    simulation.run_for(300)
+    simulation.boot("node1")
+    simulation.run_for(200)
+    outage, recovery = hook.story[1:]
+    assert outage.is_hedged
+    assert recovery.outage_seconds == pytest.approx(
+        hook.outages[0][1] - hook.outages[0][0], abs=MAX_LENGTH_ERROR_SECONDS
+    )
+
+
+@pytest.mark.parametrize("name", ["node1", "node3"])
+def test_alarm_of_isolated_node_is_corrected_and_claims_no_outage(cluster, name):
+    simulation, hook = cluster
+    for peer in {*simulation.order} - {name}:
+        simulation.cut(name, peer)
+    simulation.run_for(300)
+    simulation.heal()
+    simulation.run_for(200)
+    assert [message.sender for message in hook.story if message.reports_outage] == [name]
+    assert summarize(hook)[-1] == "node1"
+    assert not any(message.outage_seconds for message in hook.messages)
+
+
+@pytest.mark.wording
+def test_return_of_redundancy_is_reported(cluster):
+    simulation, hook = cluster
+    simulation.crash("node3")
+    simulation.run_for(120)
+    simulation.boot("node3")
+    simulation.run_for(300)
+    _, lost, restored = hook.messages
+    assert "would not survive" in lost.text
+    assert "can survive" in restored.text
+
+
+@pytest.mark.parametrize("how", ["fails", "ends", pytest.param("waits", marks=pytest.mark.long)])
+def test_failed_rollout_gives_one_message(make_rollout_cluster, how):
+    simulation = make_rollout_cluster(1)
+    hook = connect_webhook(simulation)
+    simulation.version_faults["two"] = how
+    simulation.publish_all(2, "two")
+    simulation.run_for(900 if how == "waits" else 300)
+    version = simulation.application("two").version
+    assert summarize(hook) == ([None, "node1"] if how == "waits" else ["node1"])
+    assert f"version {version} failed on node2" in hook.story[-1].text
+
+
+def inject_long_faults(simulation, hook, seed):
+    """Every few minutes, cause a fault that outlasts the short ones of `Faults`."""
+    chance = random.Random(seed)
+
+    def inject():
+        seconds = chance.uniform(30, 150)
+        name = chance.choice(simulation.order)
+        kind = chance.choice(["stop", "fails", "waits", "ends", "webhook"])
+        hook.refused_nodes = {name} if kind == "webhook" else set()
+        if kind == "stop":
+            for active in simulation.active():
+                simulation.stop_service_manually(active, seconds)
+        elif kind != "webhook":
+            simulation.set_service_fault(simulation.order, kind, seconds)
+            for active in simulation.active():
+                simulation.fail_service(active)
+        simulation.at(simulation.now + chance.uniform(100, 400), inject)
+
+    inject()
+
+
+@seeds(2, 40)
+def test_story_is_true_under_random_faults(seed):
+    conditions = replace(SERVICE, nodes=5 if seed % 5 == 0 else 3)
+    simulation = start_cluster(conditions, seed=seed, agent=AGENT)
+    hook = connect_webhook(simulation)
+    Faults(simulation, every_seconds=60).start()
+    inject_long_faults(simulation, hook, seed)
+    simulation.run_for(1500)
+    hook.check_outages()
+    assert any(message.outage_seconds for message in hook.messages)
