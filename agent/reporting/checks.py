@@ -1,13 +1,11 @@
 """Implement the agent's read-only commands: `--dry-run`, `--self-check` and `check`."""
 
-import contextlib
 import logging
-import re
 import sys
 import time
 from collections.abc import Iterable
 from dataclasses import replace
-from pathlib import Path
+from typing import Annotated, NamedTuple
 
 from agent import ConfigError
 from agent.config.identity import Identity, fetch_identity
@@ -30,32 +28,30 @@ from agent.rules.role import decide_role
 from agent.runtime.executor import EffectExecutor, create_executor
 from agent.runtime.feature import Feature
 from agent.runtime.feature_runner import collect_node_facts
-from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status
 from agent.service.records import (
-    enabled_units,
-    has_cluster_drop_in,
     known_units,
     read_managed_units,
 )
-from agent.service.show_output import parse_show_output
 from agent.service.stop_timeouts import describe_long_stop_timeouts
-from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
-from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
+from agent.service.systemd import ACTIVE_TARGET
 from agent.util.background import BackgroundTasks
 from agent.util.clocks import read_raw_clock
 from agent.util.commands import run_command
 from agent.util.containment import TASK_ERRORS
-from agent.util.files import read_optional_text
 from agent.util.http_client import create_session
 from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
+from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 
 READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check", LOCAL_DATA_COMMAND)
-DOCKER_RESTART_POLICY_PATTERN = re.compile(
-    r"\brestart[:= ]+[\"']?(always|unless-stopped|on-failure)"
-)
+
+
+class PublishedWarnings(NamedTuple):
+    """The part of `status.json` that `check` reads."""
+
+    warnings: Annotated[tuple[NodeWarning, ...], "warnings"] = ()
 
 
 def evaluate_responses(
@@ -124,9 +120,7 @@ def check_node(
     for feature_class in features:
         problems += feature_class(facts, BackgroundTasks(), 0.0).find_problems()
     problems += [
-        *diagnose_unenabled_units(paths),
         *verify_unit_files(paths),
-        *diagnose_docker_restart_policies(paths),
         *refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warnings,
         *TASK_ERRORS.list_warnings(),
     ]
@@ -138,14 +132,29 @@ def check_node(
     for unit, pulled_in_by in read_managed_units(paths):
         if pulled_in_by:
             print(f"{unit} runs only on the active node, because {pulled_in_by} pulls it in.")
-    stop_warnings = describe_long_stop_timeouts(paths, settings.stop_seconds)
-    for warning in (*stop_warnings, *describe_slow_relative_timers(paths)):
+    warning_texts = [
+        *list_other_published_warnings(paths, problems),
+        *describe_long_stop_timeouts(paths, settings.stop_seconds),
+        *describe_slow_relative_timers(paths),
+    ]
+    for warning in warning_texts:
         print(f"Warning: {warning}")
     for line in (*describe_package_jobs(paths), *advise_on_local_data(paths)):
         print(line)
     if any(problems):
         raise ConfigError("\nloader.py: ".join(str(problem) for problem in problems if problem))
-    print(f"{result.reason}. No problems were found on this node.")
+    if not warning_texts:
+        print(f"{result.reason}. No problems were found on this node.")
+
+
+def list_other_published_warnings(paths: Paths, problems: Iterable[object]) -> list[str]:
+    """Return the running agent's warnings that are not among the problems that `check` has found.
+
+    Some conditions, such as an unreachable release web site, show only over time.
+    """
+    page = read_json(paths.status, PublishedWarnings) or PublishedWarnings()
+    known_text = "\n".join(map(str, problems)).lower()
+    return [str(each) for each in page.warnings if each.message.lower() not in known_text]
 
 
 def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> str | None:
@@ -173,81 +182,15 @@ def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> st
     return f"the node has no quorum, because too few peers are reachable ({errors})"
 
 
-def diagnose_unenabled_units(paths: Paths) -> list[str]:
-    """Return a message for each unit that stops with `active.target` but does not start with it.
-
-    A package may install such a unit without enabling it.
-    """
-    # The disk's unit is enabled automatically if the cluster has a shared disk.
-    enabled = {resolve_unit_alias(paths, name) for name in (*enabled_units(paths), DISK_UNIT)}
-    # A timer starts the service that has the same name.
-    triggered = {f"{name.rpartition('.')[0]}.service" for name in enabled}
-    declared = {name for name, _ in scan_units_part_of(paths, [ACTIVE_TARGET])}
-    messages = []
-    left_by_old_versions = list_dropped_units(paths)
-    for name in sorted(declared - enabled - triggered - left_by_old_versions):
-        if "@." in name:  # A template is never enabled, only its instances are.
-            continue
-        is_needed_on_every_node = has_cluster_drop_in(paths, name)
-        if not is_needed_on_every_node:
-            messages.append(
-                f"{name} is not enabled, so it will not start when the node becomes active;"
-                f" run `systemctl add-wants {ACTIVE_TARGET} {name}`"
-            )
-    return messages
-
-
-def run_with_managed_units(paths: Paths, *argv: str) -> str:
-    """Run a command on all of the service's units. Return its output, or "" if it cannot run."""
-    with contextlib.suppress(RequestError):
-        _, output = run_command([*argv, "--", *known_units(paths)], timeout_seconds=30)
-        return output
-    return ""
-
-
 def verify_unit_files(paths: Paths) -> list[str]:
     """Return the errors that `systemd-analyze verify` reports for the service's units."""
-    output = run_with_managed_units(paths, "systemd-analyze", "verify", "--man=no")
     units = known_units(paths)
+    command = ["systemd-analyze", "verify", "--man=no", "--", *units]
+    try:
+        _, output = run_command(command, timeout_seconds=30)
+    except RequestError:
+        return []
     return [line for line in output.splitlines() if line.partition(": ")[0] in units]
-
-
-def read_referenced_yaml_files(paths: Paths, unit_properties: str) -> list[str]:
-    """Return the text of each YAML file that a unit may use to configure Docker Compose.
-
-    `unit_properties` is the output of `systemctl show`, with the unit's command lines and working
-    directory. Each absolute path in it is read if it is a YAML file, or searched for Compose files
-    if it is a directory.
-    """
-    texts = []
-    for relative_path in re.findall(r"/([^\s;'\"]+)", unit_properties):
-        path = Path(paths.root, relative_path)
-        for file in (path, *path.glob("*compose*.y*ml")):
-            # This matches both .yml and .yaml.
-            if file.suffix.startswith(".y"):
-                texts.append(read_optional_text(file) or "")
-    return texts
-
-
-def diagnose_docker_restart_policies(paths: Paths) -> list[str]:
-    """Return a message for each unit whose container Docker would restart on a passive node.
-
-    Docker applies a restart policy without asking systemd, so the container could run on two nodes.
-    The policy is searched for in each unit's command lines and Compose files.
-    """
-    property_option = "--property=Id,WorkingDirectory,ExecStart,ExecStartPost"
-    output = run_with_managed_units(paths, "systemctl", "show", property_option)
-    messages = []
-    for unit in parse_show_output(output):
-        properties = "\n".join(unit.values())
-        configuration = "\n".join([properties, *read_referenced_yaml_files(paths, properties)])
-        if "docker" in properties and DOCKER_RESTART_POLICY_PATTERN.search(configuration):
-            unit_name = unit.get("Id", "a unit")
-            messages.append(
-                f"Docker would restart the container of {unit_name} after a crash, even on a"
-                ' passive node; set `restart: "no"` for the container'
-            )
-    return messages
 
 
 def run_self_check(paths: Paths) -> None:

@@ -1,22 +1,29 @@
 """The `check` command, which validates the configuration on a cluster's nodes."""
 
 import subprocess
+import tempfile
+import textwrap
 from pathlib import Path
+from typing import IO
 
 import click
 
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
+from deploy.operations.check_report import CheckFinding, group_findings, parse_findings
 from deploy.operations.node_access import (
+    NodeAccess,
     NodeAccessError,
     find_active_node,
     open_node_access,
     select_nodes,
 )
+from deploy.status.cluster_view import format_name_list
 
 NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
 CHECK_TIMEOUT_SECONDS = 1500  # One round of health checks may take up to 1200 seconds.
 EXIT_CHECK_FAILED = 2
+MAX_OUTPUT_BYTES = 1 << 20
 
 
 @click.command("check")
@@ -38,19 +45,48 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
         for name in select_nodes(state_dir, access, selector)
     ]
     has_failed = False
+    findings_by_node = {}
     for name in names:
-        click.echo(f"{name}:")
-        try:
-            if access.run(
-                name, NODE_CHECK_ARGV, stdin=subprocess.DEVNULL, timeout=CHECK_TIMEOUT_SECONDS
-            ):
-                has_failed = True
-        except NodeAccessError as error:
-            click.echo(str(error), err=True)
-            has_failed = True
+        has_passed, findings_by_node[name] = run_node_check(access, name)
+        has_failed = has_failed or not has_passed
+    for group, findings in group_findings(findings_by_node):
+        click.echo(f"{format_name_list(group)}:")
+        for finding in findings:
+            click.echo(textwrap.indent(finding.text, "  "), err=finding.is_problem)
     try:
         find_active_node(state_dir, access)
     except CommandError as error:
         click.echo(str(error), err=True)
         has_failed = True
+    has_only_advice = all(each.is_advice for found in findings_by_node.values() for each in found)
+    if has_only_advice and not has_failed:
+        click.echo(f"No problems were found on {format_name_list(list(findings_by_node))}.")
     click.get_current_context().exit(EXIT_CHECK_FAILED if has_failed else 0)
+
+
+def run_node_check(access: NodeAccess, name: str) -> tuple[bool, list[CheckFinding]]:
+    """Run `loader.py check` on a node, and return whether it has passed and what it has found."""
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+        try:
+            exit_code = access.run(
+                name,
+                NODE_CHECK_ARGV,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=errors,
+                timeout=CHECK_TIMEOUT_SECONDS,
+            )
+        except NodeAccessError as error:
+            return False, [CheckFinding(str(error), is_problem=True)]
+        findings = parse_findings(read_output(output), are_problems=False)
+        if exit_code == 0:
+            return True, findings  # The error output can only have a login banner.
+        problems = parse_findings(read_output(errors), are_problems=True)
+    silent_failure = CheckFinding(f"The check ended with exit code {exit_code}.", is_problem=True)
+    return False, [*(problems or [silent_failure]), *findings]
+
+
+def read_output(file: IO[bytes]) -> str:
+    """Return what a command has written to a file."""
+    file.seek(0)
+    return file.read(MAX_OUTPUT_BYTES).decode(errors="replace")

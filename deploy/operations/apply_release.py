@@ -52,6 +52,7 @@ from deploy.status.cluster_view import (
     Verdict,
     fetch_cluster_view,
     find_lagging_nodes,
+    format_name_list,
     poll_cluster_views,
 )
 from deploy.status.fetch import (
@@ -73,6 +74,7 @@ APPLY_TIMEOUT_PERIODS = 4
 APPLY_SLACK_SECONDS = 20.0
 
 BALANCER_WAIT_SECONDS = 12.0
+FETCH_PERIODS = 1.25  # A node asks for a new release at least once in each period.
 """The load balancer detects a new active node within two health probes."""
 
 MAX_UNREACHABLE_POLLS = 3
@@ -205,8 +207,7 @@ def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
             session, site, previous, release, key=key, folder=session.state_dir
         )
         encrypted_files = encrypt_application_files(files, application, cluster_key_file)
-        for path in upload_changed_files(site, encrypted_files):
-            session.echo(f"Uploaded {site.location}/{path}")
+        upload_changed_files(site, encrypted_files)
         if not files:
             session.echo(
                 "warning: your application's files on the release web site could not be encrypted"
@@ -276,9 +277,6 @@ def announce_and_publish(
     )
     cache_release(folder, publication.after)
 
-    if code is not None:  # Without a new agent, the same four files are written every time.
-        for path in publication.written_paths:
-            session.echo(f"Uploaded {site.location}/{path}")
     current = publication.after.release
     if publication.after is previous:
         session.echo(
@@ -381,7 +379,7 @@ def wait_until_applied(
     timeout += request.extra_timeout_seconds
 
     announced_nodes: set[str] = set()
-    announced_job_wait = None
+    announced_delay = None
     known_kills = set(describe_killed_stops(initial_view))
     completed_at = None
     spinner_text = f"Waiting up to {timeout:.0f} s for the nodes to apply the release"
@@ -392,12 +390,12 @@ def wait_until_applied(
             if poll_count == 1:
                 for notice in request.list_notices(view, release):
                     session.echo(notice)
-            job_wait = find_job_wait(view, release, request)
-            if job_wait and job_wait != announced_job_wait:
-                session.echo(job_wait)
-                announced_job_wait = job_wait
+            elapsed = time.monotonic() - started_at
+            delay = find_job_wait(view, release, request) or find_site_wait(view, release, elapsed)
+            if delay and delay != announced_delay:
+                session.echo(delay)
+                announced_delay = delay
             for name in list_reachable_nodes(view, excluding={*lagging_nodes, *announced_nodes}):
-                elapsed = time.monotonic() - started_at
                 session.echo(f"{elapsed:6.1f} s  {name} has applied release {release.generation}")
                 announced_nodes.add(name)
 
@@ -416,6 +414,25 @@ def wait_until_applied(
             if view.verdict == Verdict.SERVED or has_waited_enough:
                 break
     return view
+
+
+def find_site_wait(view: ClusterView, release: Release, elapsed_seconds: float) -> str | None:
+    """Return a message about nodes that are late with the download or cannot reach the site."""
+    is_late = elapsed_seconds > FETCH_PERIODS * release.settings.period_seconds
+    names = [
+        node.node
+        for node in view.nodes
+        if node.release
+        and node.release.current_generation < release.generation
+        and not has_refused_release(node, release)
+        and (is_late or node.overdue.get("orders"))
+    ]
+    if not names:
+        return None
+    return (
+        f"Release {release.generation} has not reached {format_name_list(names)}. The release web"
+        " site may be unreachable from there. The change takes effect as soon as the site answers."
+    )
 
 
 def list_reachable_nodes(view: ClusterView, *, excluding: set[str]) -> list[str]:

@@ -7,6 +7,8 @@ import pytest
 from tests.agent.support import loader
 from tests.agent.support.disk_space import fake_disks
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.node_warnings import read_warnings
+from tests.agent.support.notifications import run_periods
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
 
@@ -69,7 +71,7 @@ def test_check_command_reports_unsafe_docker_restart_policy(node, unit, policy, 
     (directory / "docker-compose.yml").write_text(f'services:\n  shop:\n    restart: "{policy}"\n')
     result = node.run("check")
     assert result.code == code
-    assert ("shop.service" in result.errors and '`restart: "no"`' in result.errors) == bool(code)
+    assert ("shop.service" in result.errors and 'restart: "no"' in result.errors) == bool(code)
 
 
 def test_check_command_fails_once_an_installed_file_is_modified(node):
@@ -197,3 +199,19 @@ def test_check_command_warns_if_unit_stop_timeout_exceeds_cluster_limit(
     assert len(warnings) == bool(requested)
     for warning in warnings:
         assert_names(warning, "redis.service", requested, "10 s")
+
+
+def test_check_command_repeats_warnings_of_running_agent_and_claims_no_success(node):
+    node.run(prepare=[fake_disks(system=95)])
+    result = node.run("check", prepare=[fake_disks(system=95)])
+    assert (result.code, result.errors) == (0, "")
+    (line,) = result.journal.splitlines()
+    assert line.startswith("Warning: the system disk")
+
+
+def test_unit_that_would_not_start_is_a_warning_of_the_running_agent(world):
+    edited = world.paths.agent_unit.parent / "billing.service.d/override.conf"
+    edited.parent.mkdir(parents=True)
+    edited.write_text("[Unit]\nPartOf=active.target\n")
+    run_periods(world, 2)
+    assert "billing.service" in read_warnings(world)["unit_never_starts"]["message"]

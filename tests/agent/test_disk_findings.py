@@ -1,5 +1,8 @@
 """Test the file in which disk.py passes its findings to the agent."""
 
+import subprocess
+from subprocess import PIPE
+
 import pytest
 
 from agent.disk.findings import (
@@ -8,6 +11,7 @@ from agent.disk.findings import (
     format_disk_findings,
     read_disk_findings,
 )
+from agent.disk.holders import describe_holders, find_processes
 
 
 def test_findings_are_read_as_they_were_written(tmp_path):
@@ -23,3 +27,11 @@ def test_missing_or_damaged_file_has_no_findings(tmp_path, content):
     if content is not None:
         (tmp_path / "findings").write_bytes(content)
     assert read_disk_findings(tmp_path / "findings") == ()
+
+
+def test_name_of_a_process_cannot_control_the_terminal():
+    script = r"printf '\033[2Jowned' > /proc/$$/comm; echo; read -r _"
+    with subprocess.Popen(["sh", "-c", script], stdin=PIPE, stdout=PIPE) as process:
+        process.stdout.readline()
+        description = describe_holders(find_processes(lambda pid: pid == process.pid))
+    assert description.startswith("?[2Jowned")

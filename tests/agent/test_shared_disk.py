@@ -4,8 +4,9 @@ import pytest
 
 from agent.disk.disk import DISK_FINDINGS_PATH
 from agent.disk.findings import DiskFinding, PromotionFailure, format_disk_findings
+from agent.disk.procedures import PAUSED_PREFIX
 from agent.disk.validation import SERVICE_HAS_RUN_PATH
-from agent.features import shared_disk
+from agent.features import unit_mistakes
 from agent.service.systemd import Unit
 from agent.util.paths import Paths
 from tests.agent.support import loader
@@ -45,20 +46,10 @@ def test_active_node_records_that_service_has_run(world):
 
 
 @pytest.fixture
-def disk_calls(world, monkeypatch):
+def disk_calls(world):
     """Return the subcommands of disk.py that the agent starts in the background."""
-    calls = []
-    run_unit = world.systemd._run_transient_unit
-
-    def record_call(argv):
-        if "--unit=disk-refresh.service" not in argv:
-            return run_unit(argv)
-        calls.append(argv[-1])
-        return ""
-
-    monkeypatch.setattr(world.systemd, "_run_transient_unit", record_call)
     world.install_all_files()
-    return calls
+    return world.systemd.disk_tasks
 
 
 def test_passive_node_enables_the_disk_when_the_active_node_has_it(world, disk_calls):
@@ -110,8 +101,18 @@ def test_agent_warns_if_bind_paths_is_set_only_on_wrapper_unit(monkeypatch, serv
     def show_bind_paths(*argv):
         return binds if server_has_bind or argv[-1] == "postfix.service" else "\n"
 
-    monkeypatch.setattr(shared_disk, "show_units", lambda _: units)
-    monkeypatch.setattr(shared_disk, "run_systemd_command", show_bind_paths)
-    warnings = list(shared_disk.describe_ineffective_binds(Paths(), units))
+    monkeypatch.setattr(unit_mistakes, "show_units", lambda _: units)
+    monkeypatch.setattr(unit_mistakes, "run_systemd_command", show_bind_paths)
+    warnings = list(unit_mistakes.find_ineffective_binds(Paths(), units))
     assert len(warnings) == (0 if server_has_bind else 1)
-    assert all(warning.endswith("disk.py copy /var/spool/postfix`") for warning in warnings)
+    assert all(warning.remedy.endswith("disk.py copy /var/spool/postfix`") for warning in warnings)
+
+
+def test_node_says_that_disk_program_has_stopped_the_service(world):
+    world.join_unit("shop.service")
+    world.run()
+    (world.paths.config_dir / f"{PAUSED_PREFIX}var-lib-shop").write_text("shop.service\n")
+    world.systemd.units["shop.service"] = "inactive"
+    world.systemd.stop_requested_at["shop.service"] = 2
+    world.run()
+    assert "disk_copy_unfinished" in [each["code"] for each in world.read_status()["warnings"]]

@@ -299,6 +299,14 @@ def test_lagging_node_is_reported_with_reason(cluster):
     assert find_lines(messages, "node2", reasons["node2"])
 
 
+@pytest.mark.usefixtures("short_timeout")
+def test_command_says_once_that_release_has_not_reached_a_node(cluster, monkeypatch):
+    monkeypatch.setattr(apply_release, "FETCH_PERIODS", 0)
+    cluster.release_overrides["node2"], _ = LAGGING_NODES["has previous release"]
+    _, messages = run_for_json(cluster, "maintenance", "on", code=1)
+    assert len(find_lines(messages, "node2", "web site")) == 1
+
+
 @pytest.mark.parametrize("case", LAGGING_NODES)
 def test_node_without_current_release_counts_as_lagging(case, cluster):
     cluster.release_overrides["node2"], _ = LAGGING_NODES[case]

@@ -83,6 +83,7 @@ class Systemd:
         self.environment = []
         self.started = []
         self.installs = []  # The commands of the transient installer units.
+        self.disk_tasks = []  # The subcommands of disk.py that were started in the background.
         self.keepers = []  # The term of each keeper that was started.
         self.is_responding = True
         self.verbs_to_drop = []  # Each entry makes one call with that verb time out.
@@ -224,6 +225,9 @@ class Systemd:
         if name in self.units.keys() - {TARGET, STOP}:
             self.units[name] = self.state_after_start
             self.stop_requested_at.pop(name, None)
+            return ""
+        if name.startswith("disk-task@"):
+            self.disk_tasks.append(name.removeprefix("disk-task@").removesuffix(".service"))
             return ""
         assert name in (TARGET, STOP, UPDATES, SETUP)
         if name in (UPDATES, SETUP):

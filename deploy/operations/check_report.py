@@ -1,0 +1,50 @@
+"""Merge the output of `loader.py check` on several nodes, so that nothing is said twice."""
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from deploy.status.fetch import sanitize_text
+
+PROBLEM_PREFIX = "loader.py: "
+WARNING_PREFIX = "Warning: "
+SUCCESS_SUFFIX = "No problems were found on this node."
+"""Agents up to 0.10.0 end with this even after a warning, so the verdict is made here."""
+
+
+class CheckFinding(NamedTuple):
+    """One line of a node's output, together with the indented lines below it."""
+
+    text: str
+    is_problem: bool
+
+    @property
+    def is_advice(self) -> bool:
+        """Whether this is neither a problem nor a warning."""
+        return not self.is_problem and not self.text.startswith(WARNING_PREFIX)
+
+
+def parse_findings(output: str, *, are_problems: bool) -> list[CheckFinding]:
+    """Return the findings in one of a node's output streams, made safe for a terminal."""
+    texts: list[str] = []
+    for line in output.splitlines():
+        text = sanitize_text(line).removeprefix(PROBLEM_PREFIX)
+        if text.startswith(" ") and texts:
+            texts[-1] += f"\n{text}"
+        elif text and not text.endswith(SUCCESS_SUFFIX):
+            texts.append(text)
+    return [CheckFinding(text, are_problems) for text in texts]
+
+
+def group_findings(
+    findings_by_node: Mapping[str, list[CheckFinding]],
+) -> Iterator[tuple[list[str], list[CheckFinding]]]:
+    """Yield each set of nodes with the findings that they alone share, the largest set first."""
+    nodes_by_finding: dict[CheckFinding, list[str]] = {}
+    for name, findings in findings_by_node.items():
+        for finding in dict.fromkeys(findings):
+            nodes_by_finding.setdefault(finding, []).append(name)
+    groups: dict[tuple[str, ...], list[CheckFinding]] = {}
+    for finding, names in nodes_by_finding.items():
+        groups.setdefault(tuple(names), []).append(finding)
+    for group in sorted(groups, key=len, reverse=True):
+        yield list(group), groups[group]
