@@ -13,7 +13,7 @@ from agent.protocol.rank import Tier
 from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
-from agent.rules.update_order import is_peer_manually_stopped
+from agent.rules.update_order import find_rollout_node, is_peer_manually_stopped
 
 MAX_LOST_TERMS = 2
 """A node may lose the role for an unrelated reason, so the updates get a second attempt."""
@@ -142,6 +142,9 @@ def judge_patch_trial(
     if not pending or pending.kind != UpdateKind.OS_PATCH:
         return trial
     due_at = int(pending.target)
+    # The failure of a new application version says nothing about the OS updates.
+    if find_rollout_node(context):
+        return trial._replace(fit_peers=(), lost_terms=0)
     if trial.due_at != due_at:
         trial = trial._replace(due_at=due_at, fit_peers=(), lost_terms=0)
     eligible = {name: marker for name, marker in markers.items() if name not in context.drained}

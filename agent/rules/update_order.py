@@ -98,12 +98,16 @@ def find_nodes_updating_first(
     if pending.kind == UpdateKind.OS_PATCH_IN_PROGRESS:
         return set()
     names = {name for name in context.peers if must_wait_for(name)}
-    # OS patches also wait for the node that is installing or trying a new application version.
+    if is_os_patch and (rollout_node := find_rollout_node(context)):
+        names.add(rollout_node)
+    return names
+
+
+def find_rollout_node(context: ClusterContext) -> str | None:
+    """Return the node that is installing or trying a new application version, or None."""
     step = context.application.rollout_step
     idle_states = (RolloutState.NOT_STARTED, RolloutState.WAITING, RolloutState.FAILED)
-    if is_os_patch and step.state not in idle_states and step.node:
-        names.add(step.node)
-    return names
+    return None if step.state in idle_states else step.node
 
 
 def describe_update_blocker(

@@ -70,6 +70,15 @@ class RandomEvents:
         choices += [{"patch_requested_at": now}, {"start_seconds": draw.randrange(61, 99)}]
         self.publish(**draw.choice([*choices, {"build": draw.choice("12") * 64}]))
 
+    def repeat_failed_os_updates(self):
+        """Request OS updates again if their trial has failed, and return whether it had."""
+        simulation = self.simulation
+        failed = self.directives["patch_requested_at"], "failed"
+        has_failed = failed in [simulation.read_progress(name)[:2] for name in simulation.order]
+        if has_failed:
+            self.publish(patch_requested_at=int(simulation.now))
+        return has_failed
+
     def version(self):
         """Publish a random version, which may be the current or an older one."""
         self.text = self.draw.choice(["one", "two", "three", "bad"])
@@ -194,6 +203,8 @@ def run_until_converged(seed, make_cluster):
         if has_given_up(simulation, "last"):  # For example, the canary was lost twice.
             simulation.publish_again("last")
             events.publish()
+        if events.repeat_failed_os_updates():  # For example, an updated node was lost twice.
+            ended = simulation.now
         details = lacking, events.log, simulation.rollout_log, simulation.log
         assert simulation.now < ended + MAX_UPDATE_SECONDS * len(names), details
     arrived = simulation.now
@@ -229,6 +240,8 @@ def test_only_working_version_spreads_under_random_faults(seed, make_rollout_clu
             simulation.publish_again("new")
             events.publish()
             simulation.run_for(1000)
+    if events.repeat_failed_os_updates():
+        simulation.run_for(2000)
     simulation.run_for(500)
     simulation.longest_outage_seconds = simulation.outage_seconds = 0.0
     simulation.run_for(100)
@@ -258,7 +271,11 @@ def test_only_working_version_spreads_under_random_faults(seed, make_rollout_clu
     )
     reached = others if has_no_successor else simulation.order
     updates = {simulation.read_progress(name).step for name in reached}
-    assert updates == {"done"} or not events.directives["patch_requested_at"], details
+    # No node installs OS updates while the service works nowhere.
+    works_nowhere = how and "one" not in simulation.installed_versions()
+    assert updates == {"done"} or works_nowhere or not events.directives["patch_requested_at"], (
+        details
+    )
     assert {simulation.nodes[name].build for name in reached} == {events.directives["build"]}, (
         details
     )
