@@ -8,7 +8,7 @@ import pytest
 
 from deploy.lab.rootfs import get_host_codename
 from tests.lab.support.cluster import boot_lock
-from tests.lab.support.disk_lab import run_script
+from tests.lab.support.disk_lab import run_script, switch_over
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import copy_service, run_slow_command
 from tests.support.messages import assert_names
@@ -53,5 +53,6 @@ def test_nginx_serves_the_default_document_root_after_home_was_refused(tmp_path)
     assert_names(bring_up(lab, code=1), "/home/azureuser/.ssh")
     lab.edit(', "/home"', "")
     with lab.run():
-        response = run_script(lab, "node1", "curl --silent --include http://localhost/")
+        switch_over(lab, "node3")
+        response = run_script(lab, "node3", "curl --silent --include http://localhost/")
         assert_names(response, "nginx", "hello")
