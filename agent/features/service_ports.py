@@ -83,6 +83,7 @@ class ServicePortsFeature(PeriodicCheck):
     def start_run(self) -> None:
         """Load the last scan and the ports of the service."""
         super().start_run()
+        self.was_serving = self.node.role == RolePhase.SERVING
         runtime_dir = self.paths.runtime_dir
         self.scan = StateFile(runtime_dir / "listeners.json", ListenerScan())
         # The ports are remembered, so that they are still known after the active node has crashed.
@@ -128,6 +129,11 @@ class ServicePortsFeature(PeriodicCheck):
                 is_same_version = get_version_on_node(marker) == local_version
                 ports = marker.service_ports if is_same_version else ()
                 self.peer_ports.save(ports[:MAX_SERVICE_PORTS])
+        is_serving = self.node.role == RolePhase.SERVING
+        if is_serving and not self.was_serving and not self.checker.is_pending:
+            # Without a second check in this pass, `status` would miss the new ports for a while.
+            self.has_started = False
+            self.was_serving = True
         return super().after_cycle(result)
 
     def fits_role(self, warning: NodeWarning) -> bool:

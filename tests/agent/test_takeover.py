@@ -3,6 +3,7 @@
 import json
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -142,6 +143,25 @@ def test_active_node_warns_of_forwarded_port_on_loopback(world, monkeypatch):
     for _ in range(2):
         world.run(prepare=prepare)
     assert "5432" in read_warnings(world)["port_loopback_only"]["message"]
+
+
+def test_ports_are_scanned_again_in_the_pass_in_which_the_service_starts(world, monkeypatch):
+    identity = loader.Identity("node1", "")
+    node = SimpleNamespace(paths=world.paths, settings=None, identity=identity, role="")
+    context = SimpleNamespace(
+        application=loader.ApplicationStatus(), service=loader.LocalService(units=(UNIT,))
+    )
+    result = SimpleNamespace(context=context, view=SimpleNamespace(markers={}))
+    feature = loader.ServicePortsFeature(node, loader.BackgroundTasks(), 0)
+    scan_counts = []
+    for inode, role in enumerate(("PASSIVE", "SERVING", "SERVING")):
+        calls = set_listeners(world, monkeypatch, SS_OUTPUT, inode)
+        node.role = loader.RolePhase[role]
+        feature.after_cycle(result)
+        feature.checker.result(timeout_seconds=60)
+        scan_counts.append(len(calls))
+    feature.checker.shutdown()
+    assert scan_counts == [1, 1, 0]
 
 
 @pytest.mark.parametrize(("unit", "is_certain"), [(UNIT, True), ("backup.service", False)])
