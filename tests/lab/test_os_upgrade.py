@@ -41,6 +41,8 @@ def test_mariadb_example_moves_to_the_next_release_without_losing_a_write(tmp_pa
     client = Client("mariadb")
     with lab.run(), repeat_in_background(client.write, 0.5):
         client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
+        # The client is that of node3. Its new version insists on TLS, which the old server lacks.
+        (lab.get_root("node3") / "etc/mysql/conf.d/client.cnf").write_text("[client]\nskip-ssl\n")
         offer_new_release()
         drain_node3, drain_node2 = list_commands(2)
         run_slow_command(*drain_node3)
