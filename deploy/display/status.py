@@ -34,6 +34,7 @@ from deploy.status.problems import Problem, Rank, find_problems, list_failed_uni
 MAX_SCREEN_LINES = 24
 MAX_PARAGRAPH_LINES = 5
 MAX_RECENT_CHANGES = 5
+SHOW_ALL = "To see the remaining problems, run `active-passive status --verbose`"
 ROLE_STYLES = {"active": "bold green", "passive": "", "unknown": "bold yellow"}
 SERVICE_STATE_BY_CODE = {
     "starting": "starting",
@@ -73,15 +74,12 @@ class Screen:
             lines += [Text(), *self._wrap(f"{remedy}.")]
         if facts := list(_list_facts(view)):
             lines += [Text(), *self._wrap_sentences(facts)]
-        for index, problem in enumerate(problems):
+        for problem in problems:
             paragraph = [Text(), *self._render_problem(problem)]
-            remaining = len(problems) - index
             # Unless this is the last problem, two lines must be left to say that there are more.
-            limit = MAX_SCREEN_LINES - (2 if remaining > 1 else 0)
+            limit = MAX_SCREEN_LINES if problem is problems[-1] else MAX_SCREEN_LINES - 2
             if self._count_rows(lines + paragraph) > limit and not self.is_verbose:
-                lines += self._wrap(
-                    f"To see {remaining} more, run `active-passive status --verbose`"
-                )
+                lines += self._wrap(SHOW_ALL, "dim")
                 break
             lines += paragraph
         if self.is_verbose:

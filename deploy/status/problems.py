@@ -3,6 +3,7 @@
 Warnings and reasons are shown as the nodes word them, so a new one needs no code here.
 """
 
+import math
 import re
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
@@ -40,6 +41,8 @@ FREE_SPACE = (
 """A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
 REJECTED_RELEASE_REMEDY = 'see "A node rejects a release" in docs/operate.md'
 ALLOW_SILENCE = "If the service is only busy, set `silence_seconds = 60` in [service]"
+
+UTC_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
 
 SHARED_DISK_CODES = {"disk_full", "disk_nearly_full"}
 SYSTEM_DISK_CODES = {"system_disk_full", "system_disk_nearly_full"}
@@ -120,25 +123,30 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
         *_find_timing_problems(nodes),
         *_find_directives(current),
     ]
-    merged: dict[str, Problem] = {}
+    groups: dict[str, list[Problem]] = {}
     for problem in found:
-        first = merged.get(problem.message, problem)
-        names = tuple(sorted({*first.nodes, *problem.nodes}))
-        merged[problem.message] = first._replace(nodes=names)
-    problems = [_fill_in_nodes(problem, len(nodes)) for problem in merged.values()]
+        groups.setdefault(UTC_TIME_PATTERN.sub("", problem.message), []).append(problem)
+    problems = [_merge_problems(group, len(nodes)) for group in groups.values()]
     return sorted(problems, key=lambda problem: problem.rank)
 
 
-def _fill_in_nodes(problem: Problem, node_count: int) -> Problem:
-    """Name the nodes in a problem's message and commands, and word the check as the user did."""
-    is_everywhere = len(problem.nodes) == node_count > 1
-    names = "all nodes" if is_everywhere else format_name_list(problem.nodes or ("",))
-    selectors = ("all",) if is_everywhere else problem.nodes
-    message = convert_node_commands(problem.message.replace(NODES, names), selectors)
-    return problem._replace(
-        message=capitalize(describe_check_unit(message)),
-        remedy=capitalize(convert_node_commands(problem.remedy, selectors)),
-    )
+def _merge_problems(group: list[Problem], node_count: int) -> Problem:
+    """Return one problem that names all the nodes and times of several reports."""
+    first = group[0]
+    nodes = tuple(sorted({name for problem in group for name in problem.nodes}))
+    message = first.message
+    if len(UTC_TIME_PATTERN.findall(message)) == 1:
+        times = {time for problem in group for time in UTC_TIME_PATTERN.findall(problem.message)}
+        message = UTC_TIME_PATTERN.sub(format_name_list(sorted(times)), message)
+    is_everywhere = len(nodes) == node_count > 1
+    if len(nodes) == 1:
+        message = message.replace(f"on {NODES}, the node ", f"{NODES} ")
+    if nodes:
+        message = message.replace(NODES, "all nodes" if is_everywhere else format_name_list(nodes))
+    selectors = ("all",) if is_everywhere else nodes
+    message = describe_check_unit(convert_node_commands(message, selectors))
+    remedy = convert_node_commands(first.remedy, selectors)
+    return Problem(first.rank, capitalize(message), capitalize(remedy), nodes)
 
 
 def describe_check_unit(message: str) -> str:
@@ -244,6 +252,8 @@ def _find_broken_links(cluster: ClusterEndpoints, nodes: list[NodeView]) -> Iter
     if not links:
         return
     pairs = ", and between ".join(" and ".join(link) for link in sorted(links))
+    if len(links) == math.comb(len(cluster.nodes), 2):
+        pairs = "all nodes"
     remedy = "check the firewalls and routes. To see the errors, run `active-passive check`"
     if cluster.is_lab:
         remedy = "to restore the lab's network, run `active-passive lab heal`"

@@ -53,7 +53,7 @@ def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
 SUMMARY_PHRASES = {
     "two nodes are active": "MORE THAN ONE NODE",
     "the others wait for a lost node": "node1.* A failover is in progress",
-    "no majority sees each other": "network is down between node1 and node2, .* quorum",
+    "no majority sees each other": "network is down between all nodes.* quorum",
     "TCP port refuses connections": "port 1 of the load balancer failed: connection refused",
     "an internal load balancer is not reached": "from inside its virtual network",
     "another host has the internal address": "from inside its virtual network",

@@ -198,6 +198,15 @@ def test_unknown_warning_appears_once_with_all_its_nodes(cluster):
     assert list_commands(cluster) == ["shell all -- dpkg -a"]
 
 
+def test_warnings_that_differ_only_in_their_time_appear_once(cluster):
+    times = {"node2": "2026-01-01T10:00:00Z", "node3": "2026-01-01T10:05:00Z"}
+    for name, at in times.items():
+        warning = {"code": "stop_killed", "message": f"a unit was killed at {at}", "remedy": "look"}
+        cluster.set_status(name, "passive", warnings=[warning])
+    assert read_status(cluster).count("was killed") == 1
+    assert_names(read_status(cluster), "node2 and node3", *times.values())
+
+
 def test_unknown_reason_is_shown_with_remedy_in_its_message(cluster):
     fields = stay_passive("the moon is full; run `sudo reboot now` on the node", code="new")
     cluster.set_status("node2", "passive", **fields)
@@ -431,7 +440,9 @@ def test_failover_in_progress_needs_no_repair(cluster):
 
 
 def test_network_partition_is_named_once_per_pair_of_nodes(cluster):
+    cluster.set_status("node1", "active", peers={"node3": {"sees": False}})
+    cluster.set_status("node3", "passive", peers={"node1": {"sees": False}})
+    assert "The network is down between node1 and node3." in read_status(cluster)
     cut_all_off(cluster)
-    nodes = re.findall(r"node\d", read_headline(cluster))
-    assert nodes == ["node1", "node2", "node1", "node3", "node2", "node3"]
+    assert "between all nodes" in read_headline(cluster)
     assert list_commands(cluster) == ["lab heal"]

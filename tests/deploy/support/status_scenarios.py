@@ -105,7 +105,7 @@ VERDICTS = {
     "no majority sees each other": (
         cut_all_off,
         "nobody",
-        ["node1", "node2", "node3"],
+        ["all nodes"],
     ),
     "TCP port accepts connections": (forward_tcp, "served", ["node1"]),
     "TCP port refuses connections": (
