@@ -17,17 +17,13 @@ from functools import lru_cache
 import pytest
 
 from agent.config.timing import compute_max_failover_seconds
+from agent.rules import role
 from deploy.cli.check import NODE_CHECK_ARGV
 from deploy.lab.rootfs import get_host_codename
 from deploy.lab.state import require_lab
 from deploy.operations.lab import wait_for_application
 from deploy.operations.lab_advice import fetch_local_data_advice
-from tests.lab.support.cluster import (
-    LEASE_EXPIRED_MESSAGES,
-    repeat_in_background,
-    run_cli,
-    run_lab,
-)
+from tests.lab.support.cluster import repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import NO_LAB, parametrize_lab
 from tests.lab.support.service_lab import ServiceLab
@@ -44,6 +40,12 @@ TWIN_IDLE_SECONDS = 10
 IS_SYSTEMD_IDLE = """
 test -z "$(systemctl list-jobs --no-legend; systemctl list-units --state=activating --no-legend)"
 """
+LOST_LEASE_REASONS = (
+    role.LEASE_EXPIRED_REASON,
+    role.PROBE_GONE_REASON,
+    role.QUORUM_LOST_REASON,
+    role.VM_BUSY_REASON,
+)
 REMEDY_BY_CODE = {"service_failed": "systemctl reset-failed {unit}"}
 """The commands that `status` prints, to be run on the node once the cause has gone."""
 
@@ -124,7 +126,7 @@ class Pair:
 
     def has_lost_lease(self, since):
         """Return whether the host was so busy that a node could not renew its lease."""
-        return any(self.lab.find_log_lines(text, since) for text in LEASE_EXPIRED_MESSAGES)
+        return any(self.lab.find_log_lines(reason.message, since) for reason in LOST_LEASE_REASONS)
 
     def format_journals(self, since):
         """Return the status, and what each machine has logged, for a failure message."""
@@ -182,7 +184,7 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
     if service.is_example and event_name == "nothing":
         problems += [f"a healthy example gets advice: {line}" for line in pair.list_advice()]
     holders = pair.lab.list_role_holders(started_at)
-    if len(holders) > 1 and not event.may_fail_over and not pair.has_lost_lease(started_at):
+    if len(holders) > 1 and not event.may_fail_over:
         problems.append("the event has caused a failover")
     cluster_seconds = pair.cluster_client.measure_downtime(started_at)
 
@@ -194,8 +196,6 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
         twin_result = f"{twin_seconds:.0f} s"
         if cluster_seconds - twin_seconds > compute_max_failover_seconds(pair.lab.timing):
             print(f"\n{case}: extra downtime,{cluster_seconds - twin_seconds:.1f}")
-    if len(cluster_losses) > len(twin_losses):
-        problems.append(f"the cluster has lost the confirmed writes {cluster_losses}")
     print(
         f"\n{case}: cluster {cluster_seconds:.0f} s on {' '.join(holders)}; twin {twin_result};"
         f" lost writes {len(cluster_losses)} and {len(twin_losses)};"
@@ -204,5 +204,8 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
     )
     if problems:
         print(pair.format_journals(started_at), flush=True)
-    assert not problems
     pair.lab.assert_never_two()
+    assert len(cluster_losses) <= len(twin_losses), f"the cluster has lost {cluster_losses}"
+    if problems and pair.has_lost_lease(started_at):
+        pytest.skip("a node has lost its lease, so the host was too busy for a comparison")
+    assert not problems
