@@ -6,7 +6,7 @@ Warnings and reasons are shown as the nodes word them, so a new one needs no cod
 import math
 import re
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from http import HTTPStatus
 from typing import NamedTuple
@@ -123,6 +123,8 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
         *_find_timing_problems(nodes),
         *_find_directives(current),
     ]
+    if not any(problem.rank <= Rank.FAULT for problem in found):
+        found += _find_unexplained_risks(current)
     groups: dict[str, list[Problem]] = {}
     for problem in found:
         groups.setdefault(UTC_TIME_PATTERN.sub("", problem.message), []).append(problem)
@@ -277,14 +279,11 @@ def _find_warnings(nodes: list[NodeView]) -> Iterator[Problem]:
 def _quote(rank: Rank, node: NodeView, text: str, reason: ReasonFields | None = None) -> Problem:
     """Return a problem in a node's own words, with the remedy in the text or else for the code."""
     message, remedy = split_remedy(text)
-    if reason and collect_reason_codes(reason) & ROUTINE_CODES and not _has_setup_failed(reason):
+    codes = collect_reason_codes(reason or {})
+    if codes & ROUTINE_CODES and "setup_failed" not in codes:
         rank = Rank.NOTE
     remedy = remedy or find_remedy(reason or {}, node.node)
     return Problem(rank, f"on {NODES}, {message}", remedy, (node.node,))
-
-
-def _has_setup_failed(reason: ReasonFields) -> bool:
-    return "setup_failed" in collect_reason_codes(reason)
 
 
 def list_failed_units(node: NodeView) -> list[str]:
@@ -325,11 +324,12 @@ def _has_failed_trial(node: NodeView) -> bool:
 
 def _find_faults(nodes: list[NodeView]) -> Iterator[Problem]:
     """Yield why each node does not serve or avoids the role, unless another problem says it."""
+    can_serve = list_candidates(nodes) or any(node.role == "active" for node in nodes)
     has_failures = any(map(list_failed_units, nodes))
     for node in nodes:
         if node.drained:
             remedy = REMEDY_BY_CODE["drained"].format(node=node.node)
-            rank = Rank.NOTE if list_candidates(nodes) or _is_any_active(nodes) else Rank.FAULT
+            rank = Rank.NOTE if can_serve else Rank.FAULT
             yield Problem(rank, f"an operator has drained {NODES}", remedy, (node.node,))
         if _has_failed_trial(node):
             continue
@@ -353,20 +353,16 @@ def _find_check_of_service(nodes: list[NodeView]) -> Iterator[Problem]:
         yield Problem(Rank.WARNING, message, remedy)
 
 
-def _is_any_active(nodes: Iterable[NodeView]) -> bool:
-    return any(node.role == "active" for node in nodes)
-
-
 def _list_fault_reasons(node: NodeView) -> Iterator[tuple[str, ReasonFields]]:
-    """Yield why a node is unfit, and then why it has its role, unless that is a consequence."""
+    """Yield why a node is unfit, or else why it avoids the active role or does not serve."""
     if node.setup:
         yield f"the application is not set up: {node.setup}", node.get_reason_fields("setup")
     elif node.unfit:
         yield node.unfit, node.get_reason_fields("unfit")
-    cause = node.get_reason_fields("reason").get("cause", {})
-    is_new = cause and not (node.setup or node.unfit or node.failed_units)
-    if is_new and node.reason_code in ("active", "leaves_role"):
-        yield node.cause or node.reason, cause
+    elif node.reason_code in ("active", "leaves_role") and not node.failed_units:
+        cause = node.get_reason_fields("reason").get("cause")
+        if cause:
+            yield node.cause or node.reason, cause
 
 
 def _is_reported_elsewhere(node: NodeView, text: str, reason: ReasonFields) -> bool:
@@ -381,6 +377,15 @@ def _is_reported_elsewhere(node: NodeView, text: str, reason: ReasonFields) -> b
     if code in STOP_CODES and node.role == "active":
         return any(warning.code == "stopped_by_hand" for warning in node.warnings)
     return any(warning.message in text for warning in node.warnings)
+
+
+def _find_unexplained_risks(nodes: list[NodeView]) -> Iterator[Problem]:
+    """Yield that a node has no quorum or no standby, for when no other problem is the cause."""
+    for node in nodes:
+        if node.reason_code == "no_majority":
+            yield Problem(Rank.CONTACT, node.reason, RUN_CHECK.format(node=node.node), (node.node,))
+        elif node.no_failover:
+            yield Problem(Rank.WARNING, node.no_failover)
 
 
 def _find_rollout_problems(nodes: list[NodeView]) -> Iterator[Problem]:
@@ -453,13 +458,13 @@ def _find_directives(nodes: list[NodeView]) -> Iterator[Problem]:
             remedy = "to end it, run `active-passive switchover off`"
             yield Problem(Rank.NOTE, f"a switchover to {node.prefer} is in effect", remedy)
         if node.role_pin_reason:
-            remedy = "to end this, run"
+            commands = ""
             if node.maintenance_until:
-                remedy += " `active-passive maintenance off`"
+                commands += " `active-passive maintenance off`"
             if node.failback == "never":
-                remedy += " `active-passive failback auto`"
+                commands += " `active-passive failback auto`"
             message = f"a healthy active node stays active: {node.role_pin_reason}"
-            yield Problem(Rank.NOTE, message, remedy if "`" in remedy else "")
+            yield Problem(Rank.NOTE, message, commands and f"to end this, run{commands}")
         if node.failback not in ("auto", "never", None):
             yield Problem(Rank.NOTE, f"a recovered preferred node becomes active {node.failback}")
         _, _, awaited_job = node.reason.partition("; ")

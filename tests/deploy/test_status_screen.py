@@ -161,6 +161,7 @@ def test_no_failover_time_is_promised_during_outage_or_without_standby(cluster):
     assert names(read_status(cluster), 12.8)
     cluster.set_status("node1", "active", worst_case_failover_seconds=12.8, no_failover="At risk")
     assert "No other node could take over" in read_headline(cluster)
+    assert "At risk" in read_status(cluster)  # No other problem explains it.
     assert not names(read_status(cluster), 12.8)
     assert cluster.run_status().exit_code == 0
     stop_service(cluster, worst_case_failover_seconds=12.8)
@@ -315,7 +316,8 @@ def test_service_that_ended_gets_start_command_and_no_firewall_advice(cluster):
 @pytest.mark.parametrize("is_old_agent", [False, True])
 def test_manually_stopped_service_gets_one_start_command(cluster, is_old_agent):
     warning = describe_manual_stop(["mail.service", CHECK_UNIT, "shop.service"])
-    fields = {"warning": str(warning)} if is_old_agent else {"warnings": [to_json(warning)]}
+    old_text = str(warning).replace("`systemctl", "`sudo systemctl")
+    fields = {"warning": old_text} if is_old_agent else {"warnings": [to_json(warning)]}
     stop_service(cluster, **fields)
     assert "an operator stopped mail.service, shop.service." in read_headline(cluster)
     (command,) = list_commands(cluster)
@@ -432,6 +434,14 @@ def test_stale_page_names_full_system_disk_and_nothing_else(cluster):
     output = read_status(cluster)
     assert_names(output, "the system disk is full", "12 %")
     assert not re.search("hangs|55 %|shop.service", output)
+
+
+def test_node_without_quorum_is_named_although_its_links_work(cluster):
+    """The nodes may have different cluster keys."""
+    codes = {"reason": {"code": "no_majority"}}
+    cluster.set_status("node3", "passive", reason="node3 has no quorum", codes=codes)
+    assert "node3 has no quorum" in read_status(cluster)
+    assert list_commands(cluster) == ["check node3"]
 
 
 def test_failover_in_progress_needs_no_repair(cluster):
