@@ -1,5 +1,7 @@
 """Tests that deploying the output of `azure template` gives the same cluster as `azure up`."""
 
+import base64
+import gzip
 import json
 import re
 
@@ -53,7 +55,8 @@ def test_service_table_reaches_the_nodes_by_up_command_and_by_arm_template(opera
     run_up(operator)
     by_up = operator.azure.get_cloud_init_files("node2")
     assert by_up["/etc/bootstrap/setup/service-installer.py"]["permissions"] == "0755"
-    assert by_up["/etc/bootstrap/setup/cluster.cnf"]["content"] == "[mysqld]\n"
+    compressed = base64.b64decode(by_up["/etc/bootstrap/setup/cluster.cnf"]["content"])
+    assert gzip.decompress(compressed) == b"[mysqld]\n"
     assert operator.run("down", "--yes", "--disk").code == 0
     assert deploy_template(operator, generate_template(operator)).status_code == 201
     by_template = operator.azure.get_cloud_init_files("node2")

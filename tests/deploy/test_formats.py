@@ -250,7 +250,7 @@ def make_release_result(recorded):
     )
     before = SignedRelease(release, b"", None, b"")
     after = SignedRelease(release._replace(generation=10, drained=["node2"]), b"", None, b"")
-    return build_json_result(Publication(before, after, ()), CLUSTER_VIEW, done=True)
+    return build_json_result(Publication(before, after), CLUSTER_VIEW, done=True)
 
 
 def read_node_status(recorded, date):
