@@ -3,13 +3,17 @@
 `UpdatedCluster` checks that rule at the start of every installation.
 """
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.protocol.simulator.faults import Faults
 from tests.protocol.support.bad_updates import CRASHES_NODE, FAILS_CHECK, make_updated_cluster
 from tests.protocol.support.clusters import AGENT, seeds
+from tests.protocol.support.markers import make_marker
 from tests.protocol.support.patching import is_fully_patched
 from tests.protocol.support.releases import LONG
+from tests.support.contexts import with_status
 from tests.support.messages import assert_names
 
 __all__ = ["make_updated_cluster"]  # Makes the fixture available here.
@@ -248,6 +252,20 @@ def test_maintenance_during_trial_holds_last_node_and_role(make_updated_cluster)
     assert simulation.active() == ["node2"]
     assert simulation.installed["node1"] == "old"
     finish_round(simulation, since)
+
+
+@pytest.mark.parametrize(("rollout_state", "is_blamed"), [("waits", True), ("tries", False)])
+def test_failure_of_canary_is_not_blamed_on_os_updates(rollout_state, is_blamed):
+    context = with_status(
+        AGENT.ClusterContext("node1", ("node1", "node2"), (b"key",), AGENT.derive_timing(20, 2, 5)),
+        pending_update=AGENT.PendingUpdate("patched", 7, AGENT.OS_PATCH_REASON),
+        awaits_trial=True,
+        rollout_step=AGENT.RolloutStep(state=rollout_state, node="node2"),
+    )
+    marker = make_marker("node2", patch_level=7, is_active=True, outage_key="service_failed")
+    result = SimpleNamespace(context=context, view=SimpleNamespace(markers={"node2": marker}))
+    trial = AGENT.judge_patch_trial(AGENT.PatchTrial(7, ("node2",)), None, None, result)
+    assert bool(trial.failure) == is_blamed
 
 
 STEPS = {

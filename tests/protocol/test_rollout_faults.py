@@ -209,20 +209,6 @@ def test_hung_installer_on_one_node_does_not_block_failback(make_rollout_cluster
     assert simulation.active() == ["node1"], simulation.rollout_log
 
 
-def test_failed_version_is_not_blamed_on_os_updates(make_rollout_cluster):
-    simulation = make_rollout_cluster(1)
-    since = int(simulation.now)
-    simulation.publish_all(2, "one", patch_requested_at=since)
-    while simulation.active() != ["node2"]:
-        simulation.run_for(5)
-        assert simulation.now < since + 3600, simulation.log
-    simulation.version_faults["bad"] = "ends after a minute"
-    simulation.publish_all(3, "bad", patch_requested_at=since, order=["node2", "node3", "node1"])
-    simulation.run_for(900)
-    assert simulation.installed_versions() == ["one", "one", "bad"]
-    assert "failed" not in [step for _, _, step in simulation.log]
-
-
 def test_hung_installer_delays_os_updates_by_about_an_hour(make_rollout_cluster):
     simulation = make_rollout_cluster(1, kind=SetupHangsOnNode3, look_seconds=20)
     since = int(simulation.now)
