@@ -6,8 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.covers import COVER_SOURCE
-from agent.disk.mounts import Mount, read_mounts
+from agent.disk.mounts import COVER_SOURCE, Mount, read_mounts
 
 WITH_LOCAL_COMMANDS = (b"/disk.py\0with-local\0", b"/bin/sh\0/etc/bootstrap/dpkg\0")
 

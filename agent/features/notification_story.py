@@ -94,8 +94,8 @@ def adopt_announcement(story: Story, result: CycleResult) -> Story:
     if told != story.told:
         story = story._replace(told=told, outdated_since=None)
     serving = find_serving_node(result)
-    marker = result.view.markers.get(serving.name) if serving else None
-    if serving and marker and marker.announcement is None and not told.outage_began_at:
+    peer = result.view.markers.get(serving.name) if serving else None
+    if serving and peer and peer.announcement is None and not told.outage_began_at:
         # An agent up to 0.10.0 announces its own takeover, and does not tell its peers.
         return story._replace(told=told._replace(node=serving.name, term=serving.term))
     return story

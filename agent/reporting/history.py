@@ -163,7 +163,8 @@ class HistoryRecorder:
         if not rollout or rollout.key == self._failed_rollout.value:
             return
         self._failed_rollout.save(rollout.key)
-        if rollout.term == result.state.term:
+        # The context shows a decision one cycle late, when this node may have stepped down.
+        if rollout.term in (self._last_state.term, result.state.term):
             yield format_history_line("rollout", time.time(), current, {"reason": rollout.reason})
 
     def _report_role_changes(

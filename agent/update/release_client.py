@@ -482,7 +482,7 @@ def fetch_and_record_contact(
     """Request release.json, and save whether the site has answered. Raises `RequestError`."""
     is_unreachable = True
     try:
-        response = request_with_proxy_fallback(
+        response: HttpResponse = request_with_proxy_fallback(
             session, url, lambda: fetch_latest_release(session, url, etag)
         )
         is_unreachable = False

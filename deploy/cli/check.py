@@ -18,7 +18,7 @@ from deploy.operations.node_access import (
     open_node_access,
     select_nodes,
 )
-from deploy.status.cluster_view import format_name_list
+from deploy.status.hints import format_name_list
 
 NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
 CHECK_TIMEOUT_SECONDS = 1500  # One round of health checks may take up to 1200 seconds.

@@ -2,6 +2,7 @@
 
 import json
 from datetime import datetime
+from types import SimpleNamespace
 
 import pytest
 
@@ -184,3 +185,17 @@ def test_long_outage_is_recorded_although_the_role_does_not_move(open_node):
     assert "shop.service" in start["reason"]
     assert start["at"] < loader.format_utc_ms(began_at + 25)
     assert end["at"] > loader.format_utc_ms(began_at + 45)
+
+
+@pytest.mark.parametrize(("term", "count"), [(7, 1), (6, 0)], ids=["own term", "earlier term"])
+def test_failed_rollout_is_recorded_once_by_the_node_that_decided_it(world, term, count):
+    step = loader.RolloutStep(term, 1, "v2", 0, loader.RolloutState.FAILED, "node1", "it hangs")
+    context = SimpleNamespace(application=SimpleNamespace(rollout_step=step))
+    stepped_down = SimpleNamespace(context=context, state=SimpleNamespace(term=0))
+    recorder = loader.HistoryRecorder(world.paths, SimpleNamespace(term=7))
+    lines = [
+        line
+        for _ in range(2)
+        for line in recorder._report_failed_rollout(loader.HistoryContext("node1"), stepped_down)
+    ]
+    assert [json.loads(line)["codes"]["reason"]["version"] for line in lines] == ["v2"] * count
