@@ -48,7 +48,7 @@ def read_dpkg_file(path: Path) -> str:
 
 def read_installed_packages(paths: Paths) -> dict[str, InstalledPackage]:
     """Return all packages of the node by name. Raises `OSError`."""
-    records = {}
+    records: dict[tuple[str, str], dict[str, str]] = {}
     for path in list_status_files(paths):
         for paragraph in read_dpkg_file(path).split("\n\n"):
             fields = dict(FIELD_PATTERN.findall(paragraph))
