@@ -52,7 +52,6 @@ from deploy.status.cluster_view import (
     Verdict,
     fetch_cluster_view,
     find_lagging_nodes,
-    format_name_list,
     poll_cluster_views,
 )
 from deploy.status.fetch import (
@@ -60,7 +59,7 @@ from deploy.status.fetch import (
     load_cluster_endpoints,
     measure_clock_offset_seconds,
 )
-from deploy.status.hints import format_hint
+from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import NodeView
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import RootRequiredError
