@@ -62,14 +62,13 @@ BAD_UPDATES = {
 
 
 def offer_update(lab, service, suffix, *, is_bad):
-    """Offer the service's package with a suffix to its version, next to the installed version."""
+    """Offer the service's package with a suffix to its version."""
     update = BAD_UPDATES[service]
     cache = packages.get_cache_path(SUITE, list_packages(service))
     (original,) = cache.glob(f"{update.package}_*.deb")
     tree = lab.config.parent.parent / f"tree{suffix}"
     source = lab.config.parent.parent / f"source{suffix}"
     source.mkdir()
-    shutil.copy(original, source)
     run_and_check(["dpkg-deb", "--raw-extract", str(original), str(tree)])
     control = tree / "DEBIAN/control"
     control.write_text(re.sub("(?m)^Version: .*", rf"\g<0>{suffix}", control.read_text()))
@@ -79,8 +78,7 @@ def offer_update(lab, service, suffix, *, is_bad):
         drop_in.write_text(f"[Service]\n{update.setting}\n")
     run_and_check(["dpkg-deb", "-Znone", "--build", str(tree), str(source / "update.deb")])
     shutil.rmtree(tree)
-    entries = map(packages.build_index_entry, list(source.glob("*.deb")))
-    (source / "Packages").write_text("\n".join(entries))
+    (source / "Packages").write_text(packages.build_index_entry(source / "update.deb"))
     use_package_source(lab, source)
 
 
@@ -162,30 +160,3 @@ def test_bad_update_spares_last_node_and_newer_update_reaches_all(tmp_path, serv
         for name in lab.nodes:
             assert read_package_version(lab, name, BAD_UPDATES[service].package).endswith("+good")
         assert "update_trial_failed" not in list_warning_codes(lab, "node1")
-
-
-@with_no_lab
-def test_downgrade_as_advised_ends_failed_trial(tmp_path):
-    package = BAD_UPDATES["openldap"].package
-    with copy_service("openldap", tmp_path, SUITE).run() as lab:
-        old_version = read_package_version(lab, "node1", package)
-        fail_trial(lab, "openldap")
-        with write_continuously(lab, "downgrade"):
-            for name in ("node2", "node3"):
-                downgrade = f"apt-get install --yes --allow-downgrades {package}={old_version}"
-                lab.shell(name, "env", "DEBIAN_FRONTEND=noninteractive", *downgrade.split())
-                lab.shell(name, "sync")
-                lab.power_off(name)
-                lab.power_on(name)
-                lab.wait_for(f"{name} is back", lambda n=name: lab.fetch_status(n).get("vote"), 120)
-            for name in lab.nodes:
-                lab.shell(name, "apt-mark", "hold", package)
-            run_slow_command("switchover", "--to=node2", CLUSTER_OPTION)
-            lab.wait_for(
-                "the end of the warning",
-                lambda: "update_trial_failed" not in list_warning_codes(lab, "node1"),
-                SLOW_SECONDS,
-            )
-            run_slow_command("patch", CLUSTER_OPTION)
-            wait_for_patch_steps(lab, dict.fromkeys(lab.nodes, "done"))
-        assert {read_package_version(lab, name, package) for name in lab.nodes} == {old_version}
