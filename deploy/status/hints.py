@@ -28,7 +28,7 @@ COMMAND_PATTERN = re.compile(r"`([a-z/][\w/-]* [^=`][^`]*)`")
 """A command has arguments. This tells it from the name of a setting and from `key = value`."""
 NODE_COMMAND_PATTERN = re.compile(
     rf"(?: this on the (?P<before>active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
-    r"(?: on (?:it\b|the (?P<after>active )?node\b))?"
+    r"(?: on (?:it\b|the (?P<after>active )?node\b))?(?: for details)?"
 )
 """A command, with the words that say on which node to type it."""
 

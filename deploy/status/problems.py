@@ -61,7 +61,6 @@ CAUSE_CODES = {
 }
 """The warnings that may explain an outage, besides those that block a takeover."""
 ROUTINE_CODES = {
-    "agent_on_trial",
     "application_heard_of",
     "application_on_trial",
     "application_set_up",
@@ -273,7 +272,7 @@ def _find_warnings(nodes: list[NodeView]) -> Iterator[Problem]:
             elif not (warning.code == "stopped_by_hand" and is_moving_data):
                 is_cause = warning.blocks_takeover or warning.code in CAUSE_CODES
                 problem = _quote(Rank.CAUSE if is_cause else Rank.WARNING, node, warning.message)
-                yield problem._replace(remedy=warning.remedy or problem.remedy)
+                yield _add_remedy(problem, warning.remedy)
 
 
 def _quote(rank: Rank, node: NodeView, text: str, reason: ReasonFields | None = None) -> Problem:
@@ -284,6 +283,11 @@ def _quote(rank: Rank, node: NodeView, text: str, reason: ReasonFields | None = 
         rank = Rank.NOTE
     remedy = remedy or find_remedy(reason or {}, node.node)
     return Problem(rank, f"on {NODES}, {message}", remedy, (node.node,))
+
+
+def _add_remedy(problem: Problem, remedy: str) -> Problem:
+    steps = [capitalize(step) for step in (problem.remedy, remedy) if step]
+    return problem._replace(remedy=". ".join(steps))
 
 
 def list_failed_units(node: NodeView) -> list[str]:
@@ -368,7 +372,7 @@ def _list_fault_reasons(node: NodeView) -> Iterator[tuple[str, ReasonFields]]:
 def _is_reported_elsewhere(node: NodeView, text: str, reason: ReasonFields) -> bool:
     """Return whether a warning or another kind of problem covers a node's reason."""
     code = reason.get("code")
-    if code in ("drained", "promotion_would_fail"):
+    if code in ("agent_on_trial", "drained", "promotion_would_fail"):
         return True
     if code == "service_failed" and list_failed_units(node):
         return True
@@ -412,8 +416,7 @@ def _find_os_update_problems(nodes: list[NodeView]) -> Iterator[Problem]:
         reason = node.get_reason_fields("updates")
         problem = _quote(Rank.WARNING, node, node.updates, reason)
         if reason.get("code") == "updates_failed" and "active-passive patch" not in node.updates:
-            retry = "Once the cause is fixed, run `active-passive patch`"
-            problem = problem._replace(remedy=f"{problem.remedy}. {retry}".lstrip(". "))
+            problem = _add_remedy(problem, "once the cause is fixed, run `active-passive patch`")
         yield problem
 
 
@@ -423,7 +426,7 @@ def _find_release_problems(nodes: list[NodeView]) -> Iterator[Problem]:
     newest = max((release.current_generation for _, release in releases), default=0)
     for node, release in releases:
         if release.ignored:
-            yield Problem(Rank.WARNING, *split_remedy(release.ignored), (node.node,))
+            yield _quote(Rank.WARNING, node, release.ignored)
         if release.refused:
             text = f"the agent rejected a release: {release.refused}"
             problem = _quote(Rank.WARNING, node, text, node.get_reason_fields("refused"))

@@ -208,6 +208,20 @@ def test_warnings_that_differ_only_in_their_time_appear_once(cluster):
     assert_names(read_status(cluster), "node2 and node3", *times.values())
 
 
+def test_command_in_message_of_warning_comes_before_its_remedy(cluster):
+    message = "the configuration is invalid; run `apache2ctl configtest` for details"
+    warning = {"code": "new", "message": message, "remedy": "correct it"}
+    cluster.set_status("node2", "passive", warnings=[warning])
+    assert read_screen(cluster).endswith("node2 -- apache2ctl configtest\nCorrect it.\n")
+
+
+def test_trial_of_new_agent_is_named_once(cluster):
+    release = {"held": 1, "effective": 1, "waits_for": [], "proven": False}
+    on_trial = stay_passive("an update is in its trial period", code="agent_on_trial")
+    cluster.set_status("node2", "passive", release=release, **on_trial)
+    assert read_status(cluster).count("trial") == 1
+
+
 def test_unknown_reason_is_shown_with_remedy_in_its_message(cluster):
     fields = stay_passive("the moon is full; run `sudo reboot now` on the node", code="new")
     cluster.set_status("node2", "passive", **fields)
