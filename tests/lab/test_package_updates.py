@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from agent.config.timing import compute_max_failover_seconds
 from deploy.lab import packages
 from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
@@ -105,7 +106,7 @@ def test_failover_during_upgrade_keeps_the_shared_database(tmp_path):
         repack(lab, "node2", "slapd", r"\1")
         upgrade = begin_slow_upgrade(lab, pool, "node2", "slapd")
         lab.power_off("node1")
-        time.sleep(2 * lab.failover_seconds)
+        time.sleep(3 * compute_max_failover_seconds(lab.timing))
         assert lab.get_active_nodes() == set()
         assert lab.fetch_status("node2")["codes"]["unfit"]["package"] == "slapd"
         lab.shell("node2", "rm", "/run/unpacking")
@@ -172,7 +173,7 @@ def test_update_leaves_each_server_as_it_was(tmp_path, commit):
             "sed -i '$i systemctl start slapd' DEBIAN/postinst",
         )
         run_on_node("node1", f"{INSTALL} /srv/slapd.deb")
-        time.sleep(lab.failover_seconds)
+        time.sleep(2 * compute_max_failover_seconds(lab.timing))
         assert [read_state(lab, name, "slapd") for name in lab.nodes] == ["inactive"] * 3
         lab.shell("node1", "systemctl", "start", "slapd")
         assert lab.load(lab.wait_until_active("node1")) == {"first"}
