@@ -15,7 +15,7 @@ from tests.lab.support.cluster import CHECKOUT, list_test_suites, run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import copy_service, list_packages, run_slow_command
-from tests.lab.support.upgrades import extract_release_with_lab
+from tests.lab.support.upgrades import extract_release_with_lab, publish_from
 
 pytestmark = pytest.mark.long
 
@@ -148,7 +148,7 @@ def test_update_leaves_each_server_as_it_was(tmp_path, commit):
         extract_release_with_lab(commit, checkout)
     with lab.run(checkout):
         if commit:
-            run_slow_command("publish")
+            publish_from(CHECKOUT)
             hooks = [lab.get_root(name) / "etc/bootstrap/dpkg-path" for name in lab.nodes]
             lab.wait_for("updated", lambda: all(path.exists() for path in hooks), 3 * SLOW_SECONDS)
             lab.fail_back()
