@@ -19,11 +19,10 @@ import pytest
 from agent.config.timing import compute_max_failover_seconds
 from agent.rules import role
 from deploy.cli.check import NODE_CHECK_ARGV
-from deploy.lab.rootfs import get_host_codename
 from deploy.lab.state import require_lab
 from deploy.operations.lab import wait_for_application
 from deploy.operations.lab_advice import fetch_local_data_advice
-from tests.lab.support.cluster import repeat_in_background, run_cli, run_lab
+from tests.lab.support.cluster import list_test_suites, repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import NO_LAB, parametrize_lab
 from tests.lab.support.service_lab import ServiceLab
@@ -55,7 +54,8 @@ class Pair:
 
     def __init__(self, service, directory):
         self.service = service
-        self.lab = ServiceLab(directory, get_host_codename())
+        # The examples name the newest distribution, but only an older one has an init script.
+        self.lab = ServiceLab(directory, list_test_suites()[-1 if service.is_example else 0])
         self.cluster = ClusterSite(self.lab)
         self.twin = TwinSite(self.lab)
         self.cluster_client = Client(self.cluster)
@@ -189,12 +189,14 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
     cluster_seconds = pair.cluster_client.measure_downtime(started_at)
 
     twin_losses = []
+    is_slow = False
     twin_result = "needs help"
     if pair.wait_for_twin(ended_at):
         twin_losses = pair.twin_client.find_new_losses()
         twin_seconds = pair.twin_client.measure_downtime(started_at)
         twin_result = f"{twin_seconds:.0f} s"
-        if cluster_seconds - twin_seconds > compute_max_failover_seconds(pair.lab.timing):
+        is_slow = cluster_seconds - twin_seconds > compute_max_failover_seconds(pair.lab.timing)
+        if is_slow:
             print(f"\n{case}: extra downtime,{cluster_seconds - twin_seconds:.1f}")
     print(
         f"\n{case}: cluster {cluster_seconds:.0f} s on {' '.join(holders)}; twin {twin_result};"
@@ -202,7 +204,7 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
         f" load {os.getloadavg()[0]:.0f}; {'; '.join(problems) or 'ok'}",
         flush=True,
     )
-    if problems:
+    if problems or is_slow:
         print(pair.format_journals(started_at), flush=True)
     pair.lab.assert_never_two()
     assert len(cluster_losses) <= len(twin_losses), f"the cluster has lost {cluster_losses}"
