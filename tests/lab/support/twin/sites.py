@@ -187,6 +187,7 @@ class TwinSite(Site):
         mount_overlay(rootfs.get_cache_path(self.lab.suite), TWIN.directory)
         (TWIN.root / "etc/apt/apt.conf.d/99source").write_text(packages.APT_CONFIG)
         (TWIN.root / "etc/cloud/cloud-init.disabled").touch()
+        (TWIN.root / "etc/hostname").write_text(f"{TWIN.name}\n")
         (TWIN.root / "etc/systemd/system/multi-user.target.wants/apache2.service").unlink()
         images = TWIN.directory / "images"  # Podman cannot store images on an overlay.
         images.mkdir()
