@@ -201,3 +201,21 @@ def test_stop_that_is_queued_at_a_shutdown_is_not_a_running_job(world, target, j
     }
     world.systemd.units = {loader.ACTIVE_TARGET: target}
     assert loader.refresh_service_status(world.paths, (UNIT,)).running_jobs == jobs
+
+
+@pytest.mark.parametrize(("target", "state"), [("inactive", "changing"), ("active", "running")])
+def test_new_active_node_gets_no_clients_while_its_check_is_queued(world, target, state):
+    """The check waits for a slow server beside a running one. A later restart blocks nothing."""
+    world.join_unit(OTHER)
+    world.join_unit(CHECK_UNIT)
+    world.systemd.properties = {OTHER: {loader.STATE_CHANGE: "1"}, CHECK_UNIT: {"Job": "7"}}
+    states = {UNIT: "active", OTHER: "activating", CHECK_UNIT: "inactive"}
+    status = query_status(world, states | {loader.ACTIVE_TARGET: target})
+    assert status.with_start_timeout(0).state == state
+
+
+def test_shared_disk_alone_does_not_bring_clients_to_a_starting_server(world):
+    world.join_unit(loader.DISK_UNIT)
+    world.systemd.properties = {UNIT: {loader.STATE_CHANGE: "1"}}
+    states = {loader.DISK_UNIT: "active", UNIT: "activating", loader.ACTIVE_TARGET: "inactive"}
+    assert query_status(world, states).with_start_timeout(0).state == "changing"
