@@ -39,6 +39,7 @@ TWIN_IDLE_SECONDS = 10
 IS_SYSTEMD_IDLE = """
 test -z "$(systemctl list-jobs --no-legend; systemctl list-units --state=activating --no-legend)"
 """
+PULLED_IN_NOTE = "pulls it in."  # With this, `check` states a fact, and advises nothing.
 LOST_LEASE_REASONS = (
     role.LEASE_EXPIRED_REASON,
     role.PROBE_GONE_REASON,
@@ -119,10 +120,13 @@ class Pair:
 
     def list_advice(self):
         """Return all warnings and tips. Without any, `check` prints one line on each node."""
-        advice = [*list_complaints(fetch_status()), *fetch_local_data_advice(require_lab())]
+        advice = [
+            *map(str, list_complaints(fetch_status())),
+            *fetch_local_data_advice(require_lab()),
+        ]
         for machine in self.cluster.machines:
             advice += run_on(machine, shlex.join(NODE_CHECK_ARGV)).splitlines()[:-1]
-        return advice
+        return [line for line in advice if not line.endswith(PULLED_IN_NOTE)]
 
     def has_lost_lease(self, since):
         """Return whether the host was so busy that a node could not renew its lease."""
