@@ -22,7 +22,7 @@ NODE_PACKAGES = frozenset({"anacron", "apache2", "cron", "logrotate", "systemd"}
 CRON_GUARDS = (ACTIVE_TARGET, "/run/systemd/system")
 """A cron file that tests for one of these runs on the active node only, or yields to a timer."""
 
-MAX_DPKG_LOG_BYTES = 10_000_000
+MAX_INSTALL_LOG_BYTES = 10_000_000
 DPKG_QUERY_TIMEOUT_SECONDS = 30
 DPKG_INSTALL_PATTERN = re.compile(r"^(\S+ \S+) install ([^\s:]+)\S* <none> ", re.MULTILINE)
 
@@ -56,7 +56,7 @@ def list_packages_added_to_node(paths: Paths) -> set[str]:
     for log in Path(paths.root, "var/log").glob("dpkg.log*"):
         open_log = gzip.open if log.suffix == ".gz" else open
         with contextlib.suppress(OSError, EOFError, zlib.error), open_log(log, "rb") as file:
-            text = file.read(MAX_DPKG_LOG_BYTES).decode(errors="replace")
+            text = file.read(MAX_INSTALL_LOG_BYTES).decode(errors="replace")
             packages.update(name for at, name in DPKG_INSTALL_PATTERN.findall(text) if at >= since)
     return packages
 

@@ -155,7 +155,7 @@ def test_history_records_every_role_change_within_one_election_round(world):
     outcome = loader.CycleResult(
         state,
         world.make_context("node1"),
-        loader.CycleView(None),
+        loader.CycleView(loader.Observation(loader.read_raw_clock(), now, probe_exists=False)),
         loader.parse_reason("it is passive"),
     )
     history.record_cycle(

@@ -160,7 +160,7 @@ def test_no_failover_time_is_promised_during_outage_or_without_standby(cluster):
     cluster.set_status("node1", "active", worst_case_failover_seconds=12.8)
     assert names(read_status(cluster), 12.8)
     cluster.set_status("node1", "active", worst_case_failover_seconds=12.8, no_failover="At risk")
-    assert "No other node could take over" in read_headline(cluster)
+    assert "would stop the service" in read_headline(cluster)
     assert "At risk" in read_status(cluster)  # No other problem explains it.
     assert not names(read_status(cluster), 12.8)
     assert cluster.run_status().exit_code == 0
