@@ -12,6 +12,7 @@ import shutil
 import threading
 import time
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -147,11 +148,35 @@ def fail_trial(lab, service):
     assert "+bad" not in output
 
 
+def downgrade_as_printed(lab, service):
+    """Give the updated nodes the version of node1 again, and check that the warning then ends."""
+    package = BAD_UPDATES[service].package
+    offer_update(lab, service, "", is_bad=False)
+    old_version = read_package_version(lab, "node1", package)
+    script = f"apt-get update; apt-get install --yes --allow-downgrades {package}={old_version}"
+    for name in ("node2", "node3"):
+        lab.shell(name, "env", "DEBIAN_FRONTEND=noninteractive", "sh", "-ec", f"{script}; sync")
+        lab.power_off(name)
+        booted_at = time.time()
+        lab.power_on(name)
+        lab.wait_for("votes", partial(lab.has_cycled_since, booted_at + 30, [name]), SLOW_SECONDS)
+    run_slow_command("switchover", "--to", "node2", CLUSTER_OPTION)
+    lab.wait_for(
+        "the end of the warning",
+        lambda: "update_trial_failed" not in list_warning_codes(lab, "node1"),
+        SLOW_SECONDS,
+    )
+    run_slow_command("switchover", "off", CLUSTER_OPTION)
+    lab.fail_back()
+
+
 @pytest.mark.parametrize("service", BAD_UPDATES)
 @with_no_lab
 def test_bad_update_spares_last_node_and_newer_update_reaches_all(tmp_path, service):
     with copy_service(service, tmp_path, SUITE).run() as lab:
         fail_trial(lab, service)
+        if service == "postgresql":  # The other services go straight to the newer update.
+            downgrade_as_printed(lab, service)
         offer_update(lab, service, "+good", is_bad=False)
         with write_continuously(lab, "good"):
             run_slow_command("patch", CLUSTER_OPTION)
