@@ -27,7 +27,13 @@ from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import NO_LAB, parametrize_lab
 from tests.lab.support.service_lab import ServiceLab
 from tests.lab.support.twin.events import EVENTS, list_event_names
-from tests.lab.support.twin.observers import Client, StatusReader, fetch_status, list_complaints
+from tests.lab.support.twin.observers import (
+    Client,
+    Complaint,
+    StatusReader,
+    fetch_status,
+    list_complaints,
+)
 from tests.lab.support.twin.services import SERVICES
 from tests.lab.support.twin.sites import ClusterSite, TwinSite, run_on, try_run_on, wait_until
 
@@ -172,7 +178,9 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
     case = f"{service.name} after {event_name.replace('_', ' ')}"
     pair = get_pair(service)
     pair.repair()
-    earlier_complaints = list_complaints(fetch_status())
+    accepted = list_complaints(fetch_status())
+    if event.may_kill:
+        accepted |= {Complaint("stop_killed", name) for name in pair.lab.nodes}
     started_at = time.time()
     problems = pair.apply(event)
     ended_at = time.time()
@@ -182,8 +190,8 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
         cluster_losses = pair.cluster_client.find_new_losses()
     else:
         problems.append("the cluster does not serve again")
-    if not wait_until(lambda: pair.run_remedies() <= earlier_complaints, CLEAN_SECONDS):
-        problems.append(f"status is not clean: {pair.run_remedies() - earlier_complaints}")
+    if not wait_until(lambda: pair.run_remedies() <= accepted, CLEAN_SECONDS):
+        problems.append(f"status is not clean: {pair.run_remedies() - accepted}")
     problems += pair.status.find_false_claims(started_at)
     if service.is_example and event_name == "nothing":
         problems += [f"a healthy example gets advice: {line}" for line in pair.list_advice()]

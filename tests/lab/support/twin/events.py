@@ -153,6 +153,7 @@ class Event(NamedTuple):
 
     apply: Callable
     may_fail_over: bool = True
+    may_kill: bool = False  # A suspended server cannot stop in time, which `status` then reports.
     is_for_all: bool = True  # If false, the event happens only to the services that name it.
 
 
@@ -172,8 +173,8 @@ EVENTS = {
     "power_cut": Event(cut_power),
     "full_disk": Event(fill_disk),
     "new_password": Event(change_password, may_fail_over=False),
-    "overload": Event(overload),
-    "long_recovery": Event(recover_slowly),
+    "overload": Event(overload, may_kill=True),
+    "long_recovery": Event(recover_slowly, may_kill=True),
 }
 
 
