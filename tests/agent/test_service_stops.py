@@ -184,10 +184,15 @@ def test_unit_that_a_new_version_has_removed_does_not_count_as_failed(world):
     assert query_status(world, {UNIT: "active", "old.service": "inactive"}).failed_units == ()
 
 
-@pytest.mark.parametrize(("ready_at", "codes"), [(9, ["unit_failed_early"]), (3, [])])
-def test_failure_before_another_server_is_ready_points_to_the_order(world, ready_at, codes):
+@pytest.mark.parametrize(
+    ("began_at", "ready_at", "codes"), [(0.5, 9, ["unit_failed_early"]), (0.5, 3, []), (4, 9, [])]
+)
+def test_failure_during_a_parallel_start_points_to_the_order(world, began_at, ready_at, codes):
     world.join_unit(OTHER)
-    start = {loader.INACTIVE_EXIT: "1", loader.ACTIVE_ENTER: format_timestamp(ready_at)}
+    start = {
+        loader.INACTIVE_EXIT: format_timestamp(began_at),
+        loader.ACTIVE_ENTER: format_timestamp(ready_at),
+    }
     world.systemd.properties = {UNIT: {loader.INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
     assert list_codes(query_status(world, {UNIT: "failed", OTHER: "active"})) == codes
 
