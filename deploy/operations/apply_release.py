@@ -71,9 +71,9 @@ EXIT_NOT_APPLIED = 1
 # have. An agent that predates releases needs two more periods until its replacement runs.
 APPLY_TIMEOUT_PERIODS = 4
 APPLY_SLACK_SECONDS = 20.0
+FETCH_PERIODS = 1.25  # A node asks for a new release at least once in each period.
 
 BALANCER_WAIT_SECONDS = 12.0
-FETCH_PERIODS = 1.25  # A node asks for a new release at least once in each period.
 """The load balancer detects a new active node within two health probes."""
 
 MAX_UNREACHABLE_POLLS = 3
