@@ -4,8 +4,8 @@ The wrapper is a shell script, because a release upgrade leaves Python unusable 
 needs no other file of the agent, so it keeps working after the agent has been rolled back.
 """
 
-import contextlib
 import os
+import shutil
 from pathlib import Path
 
 from agent.disk.declarations import STORE_NAME, replace_file
@@ -156,7 +156,6 @@ def remove_dpkg_wrapper() -> None:
     """Delete the wrapper's files, beginning with those that lead to it."""
     if DPKG_LINK_PATH.resolve() == DPKG_WRAPPER_PATH:
         DPKG_LINK_PATH.unlink()
-    for path in (APT_CONFIG_PATH, DPKG_WRAPPER_PATH, ISCHROOT_PATH):
-        path.unlink(missing_ok=True)
-    with contextlib.suppress(FileNotFoundError):
-        ISCHROOT_PATH.parent.rmdir()
+    APT_CONFIG_PATH.unlink(missing_ok=True)
+    DPKG_WRAPPER_PATH.unlink(missing_ok=True)
+    shutil.rmtree(ISCHROOT_PATH.parent, ignore_errors=True)

@@ -4,8 +4,6 @@ Unlike the rules in path_rules.py, this one applies only to a directory that is 
 cluster that has its data in such a directory must go on mounting it.
 """
 
-import grp
-import pwd
 from pathlib import Path
 
 ADMINISTRATOR_GROUPS = ("admin", "sudo")
@@ -25,6 +23,10 @@ LOGIN_PATHS = (
 
 def list_administrator_key_directories() -> list[Path]:
     """Return the directories with the SSH keys of the accounts that may use sudo."""
+    # `deploy` imports this module on systems without these two.
+    import grp  # noqa: PLC0415
+    import pwd  # noqa: PLC0415
+
     groups = [group for group in grp.getgrall() if group.gr_name in ADMINISTRATOR_GROUPS]
     names = {name for group in groups for name in group.gr_mem}
     return [Path(user.pw_dir, ".ssh") for user in pwd.getpwall() if user.pw_name in names]

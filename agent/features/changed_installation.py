@@ -77,7 +77,7 @@ class ChangedInstallationFeature(PeriodicCheck):
         installed_at = read_installation_time(self.paths)
         if not installed_at:
             return
-        repair = f"run `{REPEAT_INSTALLATION_COMMAND}` on the node"
+        repair = f"which makes an active node hand over, run `{REPEAT_INSTALLATION_COMMAND}`"
         seen = self.seen.value
         if seen.installed_at == installed_at and seen.removed:
             yield NodeWarning(

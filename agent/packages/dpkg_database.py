@@ -1,7 +1,6 @@
 """Read the files in which dpkg records the packages of this node. This starts no process."""
 
 import contextlib
-import fcntl
 import os
 import re
 import struct
@@ -99,6 +98,8 @@ def read_last_change_time(paths: Paths) -> float:
 
 def is_dpkg_locked(paths: Paths) -> bool:
     """Return whether apt or dpkg is at work. This only asks, so it never gets in their way."""
+    import fcntl  # noqa: PLC0415 - `deploy` imports this module on systems without fcntl.
+
     query = struct.pack(FLOCK_FORMAT, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
     with contextlib.suppress(OSError), Path(paths.root, DPKG_DIR, "lock-frontend").open() as file:
         lock_type, *_ = struct.unpack(FLOCK_FORMAT, fcntl.fcntl(file, fcntl.F_GETLK, query))

@@ -32,6 +32,7 @@ from deploy.status.port_probe import is_untestable_port
 from deploy.status.problems import Problem, Rank, find_problems, list_failed_units
 
 MAX_SCREEN_LINES = 24
+MIN_WRAP_COLUMNS = 20  # textwrap needs room for the mark of a shortened paragraph.
 MAX_PARAGRAPH_LINES = 5
 MAX_RECENT_CHANGES = 5
 SHOW_ALL = "To see the remaining problems, run `active-passive status --verbose`"
@@ -105,7 +106,7 @@ class Screen:
             if prose.strip():
                 wrapped = textwrap.wrap(
                     prose.strip() + (":" if command else ""),
-                    self.width,
+                    max(self.width, MIN_WRAP_COLUMNS),
                     break_long_words=False,
                     break_on_hyphens=False,
                     max_lines=None if self.is_verbose else MAX_PARAGRAPH_LINES,

@@ -14,6 +14,7 @@ NEEDED_FOR_STATUS_PAGE = (
     "reporting/cycle_reporter.py:CycleReporter.__init__",
     "reporting/cycle_reporter.py:CycleReporter.report_cycle",
     "reporting/cycle_reporter.py:CycleReporter._publish_status",
+    "reporting/legacy_status.py:build_warning_entries",
     "reporting/status_page.py:shorten_json",
     "reporting/status_page.py:write_status_page",
 )
