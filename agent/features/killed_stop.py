@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple
 from agent.reporting.history import record_history_event
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.service.systemd import SERVICE_CHECK_UNIT
 from agent.util.clocks import format_utc
 from agent.util.files import read_optional_text
 from agent.util.node_warning import NodeWarning
@@ -59,12 +60,13 @@ def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledS
         unit, _, limit = line.partition(" ")
         if unit and limit:
             limit_by_unit.setdefault(unit, limit)
-    if not limit_by_unit:
-        return None
     # stop.sh also lists the slice that contains the units. Report the slice only if no unit is
     # listed.
     if len(limit_by_unit) > 1:
         limit_by_unit.pop(SERVICE_SLICE, None)
+    limit_by_unit.pop(SERVICE_CHECK_UNIT, None)  # The check has no data to lose.
+    if not limit_by_unit:
+        return None
     units_by_limit: dict[str, list[str]] = {}
     for unit, limit in limit_by_unit.items():
         units_by_limit.setdefault(limit, []).append(unit)

@@ -83,6 +83,11 @@ def test_warning_names_stop_timeout_that_each_killed_unit_exceeded(text, parts):
     assert_names(loader.parse_killed_stop(text, 0, 10).message, *parts)
 
 
+def test_killed_check_is_no_loss_of_data():
+    text = "service-check.service lease\nactive.slice lease\n"
+    assert loader.parse_killed_stop(text, 0, 10) is None
+
+
 @pytest.mark.parametrize("text", ["", "\n \n", "\0\0"])
 def test_empty_or_corrupt_list_of_killed_units_gives_no_warning(text):
     assert loader.parse_killed_stop(text, 0, 10) is None
