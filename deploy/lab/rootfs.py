@@ -40,6 +40,7 @@ PACKAGES = [
     "openssh-server",
     "locales",
     "needrestart",
+    "e2fsprogs",  # Cloud images have it, but the minimal system of Debian 13 does not.
 ]
 
 APT_SOURCE_FILES = (
