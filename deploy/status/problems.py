@@ -176,6 +176,13 @@ def _find_probe_conflict(nodes: Sequence[NodeView]) -> Iterator[Problem]:
 
 def _find_silent_nodes(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield why the role of each such node is unknown."""
+    is_private = not cluster.is_lab and all(node.public_ip == node.private_ip for node in nodes)
+    if is_private and not any(node.probe_code for node in nodes):
+        # Outside that network, another machine may have the address and refuse the connection.
+        message = "no node responds, and the nodes can be reached only from inside their network"
+        remedy = "run this command there. If you do, check that the VMs and their Apache run"
+        yield Problem(Rank.CONTACT, message, remedy)
+        return
     if not any(node.probe_code or node.is_refusing_connections for node in nodes):
         remedy = (
             "check that the VMs are running, and that `ssh_from` or `http_from` in cluster.toml"
@@ -183,8 +190,6 @@ def _find_silent_nodes(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> 
         )
         if cluster.is_lab:
             remedy = _advise_on_power(cluster, [node.node for node in nodes])
-        elif all(node.public_ip == node.private_ip for node in nodes):
-            remedy = "the nodes have only private addresses, so run `status` inside their network"
         yield Problem(Rank.CONTACT, "no node responds to this computer", remedy)
         return
     down = []

@@ -1,7 +1,5 @@
 """Tests of `publish` to the storage account of a cluster on Azure."""
 
-import re
-
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import create_cluster, list_mutations
 from tests.support.messages import assert_names
@@ -12,8 +10,9 @@ def test_publish_command_uploads_only_changed_files(operator):
     files = operator.azure.web_files
     expected = dict(files)
     files["bootstrap/loader.py"] = b"print('the agent before')\n"
-    first = operator.deploy("publish").expect_success()
-    assert re.findall(r" http\S*/(\w+\.\w+)$", first, re.MULTILINE) == ["loader.py"]
+    operator.deploy("publish").expect_success()
+    (upload,) = list_mutations(operator.azure)
+    assert upload.path.endswith("/bootstrap/loader.py")
     assert files == expected
     again = operator.deploy("publish", "--cluster", str(operator.state))
     assert_names(again.output, 1, NAME)
