@@ -15,16 +15,19 @@ OTHER_INSTALLER = f"""
 import fcntl, os, time
 lock = open("{packages.APT_LOCK_PATH}", "w")
 fcntl.lockf(lock, fcntl.LOCK_EX)
+open("busy", "w").close()
 print(flush=True)
 while not os.path.exists("updated"):
     time.sleep(0.01)
 time.sleep(0.3)
 os.symlink("/nowhere", "{WANTS}/exporter.service")
 open("etc/passwd", "a").write("exporter:x:101:101::/:/bin/false\\n")
+os.unlink("busy")
 """
 APT_GET = f"""#!/bin/sh
 cd "$(dirname "$0")/.."
 [ "$1" = install ] || exec touch updated
+while [ -e busy ]; do sleep 0.01; done # The real apt would wait for the other program's lock.
 echo "$NEEDRESTART_SUSPEND" > needrestart
 ln -s /nowhere {WANTS}/shop.service
 echo shop:x:102:102::/:/bin/false >> etc/passwd
