@@ -61,12 +61,14 @@ class ChangedInstallationFeature(PeriodicCheck):
         super().start_run()
         self.seen = StateFile(self.paths.config_dir / "installer/packages.json", SeenPackages())
 
+    def get_seen_packages(self, installed_at: float) -> SeenPackages:
+        """Return the record of the packages, or an empty one if it is of an older installation."""
+        return self.seen.value if self.seen.value.installed_at == installed_at else SeenPackages()
+
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
         """Record which packages are gone. They may be back by the time of the next check."""
         if installed_at := read_installation_time(self.paths):
-            last = (
-                self.seen.value if self.seen.value.installed_at == installed_at else SeenPackages()
-            )
+            last = self.get_seen_packages(installed_at)
             present = read_service_packages(self.paths).keys() & read_listed_packages(self.paths)
             removed = {*last.removed, *(set(last.present) - present)}
             self.seen.save(SeenPackages(installed_at, (*sorted(present),), (*sorted(removed),)))
@@ -78,11 +80,10 @@ class ChangedInstallationFeature(PeriodicCheck):
         if not installed_at:
             return
         repair = f"which makes an active node hand over, run `{REPEAT_INSTALLATION_COMMAND}`"
-        seen = self.seen.value
-        if seen.installed_at == installed_at and seen.removed:
+        if removed := self.get_seen_packages(installed_at).removed:
             yield NodeWarning(
                 "package_removed",
-                f"{', '.join(seen.removed)} was removed after the service had been installed, so"
+                f"{', '.join(removed)} was removed after the service had been installed, so"
                 " its settings may be gone",
                 f"to install the service again, {repair}",
                 blocks_takeover=True,

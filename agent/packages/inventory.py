@@ -5,13 +5,12 @@ import functools
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping
-from pathlib import Path
 
 from agent.packages.dpkg_database import (
-    DPKG_DIR,
     InstalledPackage,
     find_packages_with_files,
     list_package_files,
+    list_status_files,
     read_installed_packages,
 )
 from agent.service.records import known_units
@@ -45,8 +44,8 @@ def read_listed_packages(paths: Paths) -> tuple[str, ...]:
 def read_database_stamp(paths: Paths) -> tuple[object, ...]:
     """Return a value that changes whenever dpkg records a new state of a package."""
     with contextlib.suppress(FileNotFoundError):
-        status = Path(paths.root, DPKG_DIR, "status").stat()
-        journal = sorted(Path(paths.root, DPKG_DIR).glob("updates/[0-9]*"))
+        status_file, *journal = list_status_files(paths)
+        status = status_file.stat()
         return (status.st_ino, status.st_size, status.st_mtime_ns, *journal)
     return ()
 
