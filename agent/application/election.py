@@ -33,7 +33,7 @@ def mark_application_failed(context: ClusterContext, state: ApplicationState) ->
     error = describe_rollout_reason(state.failure_reason)
     reason = Reason(
         "application_failed",
-        f"the new application version failed: {error}",
+        f"the new version failed: {error}",
         version=state.version,
         unit=state.failed_unit,
     )
@@ -56,9 +56,9 @@ def find_application_avoid_reason(state: ApplicationState, *, is_active: bool) -
     """Return why this node's application version makes it a poor choice to serve, or None."""
     has_passed_elsewhere = state.current_step.state == RolloutState.PROVEN
     if has_passed_elsewhere and state.stage != ApplicationStage.PROVEN:
-        return Reason("older_application", "another node has a newer version of the application")
+        return Reason("older_application", "another node has a newer version of the service")
     has_never_served = state.stage == ApplicationStage.FIRST_VERSION and not is_active
     if has_never_served or state.stage == ApplicationStage.IN_PROGRESS:
-        message = "the node's application version has not served clients yet"
+        message = "the node's version of the service has not served clients yet"
         return Reason("application_untried", message)
     return None

@@ -249,7 +249,7 @@ def find_release_error(release: Release) -> str | None:
             ALLOWED_SIGNERS_PATTERN.fullmatch(release.allowed_signers)
         ),
         "cluster_key is not valid base64": BASE64_PATTERN.fullmatch(release.cluster_key or ""),
-        "the encrypted web hook URL (notify) is not valid base64": (
+        "the encrypted webhook URL (notify) is not valid base64": (
             BASE64_PATTERN.fullmatch(release.encrypted_webhook_url)
         ),
         "the application's version is malformed": (

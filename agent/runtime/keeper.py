@@ -69,7 +69,7 @@ def has_keeper_started(paths: Paths, term: int) -> bool:
         return False
     if not is_process_running(pid):
         demote_node(paths)
-        raise OSError("the watchdog process (keeper) that enforces the lease has died")
+        raise OSError("the fencing process that enforces the lease has died")
     return True
 
 
@@ -102,7 +102,7 @@ def ensure_keeper(paths: Paths, term: int) -> None:
     deadline = time.monotonic() + SYSTEMD_COMMAND_TIMEOUT_SECONDS
     while not has_keeper_started(paths, term):
         if time.monotonic() > deadline:
-            raise OSError("the watchdog process (keeper) that enforces the lease did not start")
+            raise OSError("the fencing process that enforces the lease did not start")
         time.sleep(0.005)
 
 

@@ -30,5 +30,5 @@ def rehearse_lease_expiry(executor: EffectExecutor) -> None:
     deadline = time.monotonic() + timeout_seconds
     while paths.staged_probe.exists():
         if time.monotonic() > deadline:
-            raise OSError("the fencing test failed: the watchdog (keeper) ignored an expired lease")
+            raise OSError("the fencing test failed: the fencing process ignored an expired lease")
         time.sleep(0.05)

@@ -63,7 +63,7 @@ PLACEHOLDER_KEY = "0" * 64
 """Stands in for the cluster key in cloud-init user data that is not sent to a VM as it is."""
 
 CONFIRMATION_HINT = (
-    "The first change to your application's files or settings must be confirmed. Run `azure up`"
+    "The first change to your service's files or settings must be confirmed. Run `azure up`"
     " without --yes, or run `publish --config`."
 )
 

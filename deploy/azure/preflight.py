@@ -187,6 +187,6 @@ def validate_release_is_known(cluster: AzureCluster) -> None:
     if "bootstrap/loader.py" in cluster.served_digests:
         return
     raise CommandError(
-        "The cluster has VMs, but neither this computer nor the web site provides its release."
+        "The cluster has VMs, but neither this computer nor the release web site has its release."
         f" {RECOVER_HINT}"
     )

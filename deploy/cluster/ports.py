@@ -135,7 +135,7 @@ def validate_cluster_port(number: int, forwarded: tuple[Port, ...]) -> None:
         )
     if number != HTTP_PORT and Port("Tcp", number) in forwarded:
         raise CommandError(
-            f"cluster_port = {number} is also listed in the ports setting for your application."
+            f"cluster_port = {number} is also listed in the ports setting for your service."
             " Choose a different cluster_port, because the nodes need their own port to"
             " communicate."
         )

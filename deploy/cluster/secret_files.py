@@ -56,7 +56,7 @@ def read_secret_files(paths: Iterable[str]) -> dict[str, bytes | None]:
             raise CommandError(
                 f"The secrets exceed the total size limit of {MAX_SECRETS_BYTES >> 10} KB when"
                 f" {path} is added. Move files that are not confidential, such as certificates, to"
-                " the `setup` setting."
+                " `files` in [service], or to `setup`."
             )
         secrets[path.name] = content
     return secrets
@@ -102,7 +102,7 @@ def add_secret_names(setup: SetupFiles, secret_paths: Iterable[str]) -> SetupFil
     if not setup:
         raise CommandError(
             "The `secrets` setting requires a [service] table or the `setup` setting, because the"
-            " nodes install secrets together with the application. A setup script with only the"
+            " nodes install secrets together with the service. A setup script with only the"
             " line #!/bin/sh is enough."
         )
     for name, content in setup.items():

@@ -461,7 +461,7 @@ def reencrypt_release(
             unreadable.append(name)
         return result or ciphertext
 
-    url = reencrypt("the web hook", release.encrypted_webhook_url, WEBHOOK_URL_PATTERN)
+    url = reencrypt("the webhook", release.encrypted_webhook_url, WEBHOOK_URL_PATTERN)
     application = release.application
     if application:
         checksums = reencrypt(

@@ -87,7 +87,7 @@ def compare_applications(
     ]
     if old_secrets is None or (old and not old_files):
         lines.append(
-            "warning: this release replaces all published application files and secrets, which"
+            "warning: this release replaces all published files and secrets, which"
             " this computer cannot decrypt."
         )
     keeps_secrets = old_secrets is not None and old_secrets.items() <= new_secrets.items()
