@@ -52,7 +52,7 @@ class PackageInstallationFeature(FitnessCheck):
         # A script may be converting the shared data, so a planned move waits as for a flush.
         with contain(type(self).__name__):
             if find_half_installed_package(self.paths) and is_installation_advancing(self.paths):
-                return context._replace(service=context.service._replace(has_unflushed_data=True))
+                return context._replace(service=context.service._replace(delays_handover=True))
         return context
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:

@@ -64,7 +64,7 @@ class LocalService(NamedTuple):
     job_schedule: JobSchedule = JobSchedule()  # The runs of its jobs that are outstanding or lost.
     start_seconds: float = 60  # How long the service may take to start.
     stop_when_unfit: bool = False  # If unfit, step down even when no other node can take over.
-    has_unflushed_data: bool = False  # Much data has yet to be written to the shared disk.
+    delays_handover: bool = False  # The shared disk is being flushed, or a package upgraded.
     ports: tuple[str, ...] = ()  # The running service listens on these, such as "443/tcp".
 
 

@@ -66,7 +66,7 @@ def load_cluster_context(
 def refresh_local_service(paths: Paths, service: LocalService) -> LocalService:
     """Return `service` updated with the enabled units, and with the shared disk's activity."""
     service = service._replace(
-        has_unflushed_data=paths.disk_flush_flag.exists(), enabled_units=enabled_units(paths)
+        delays_handover=paths.disk_flush_flag.exists(), enabled_units=enabled_units(paths)
     )
     if paths.disk_check_flag.exists():
         # fsck is running, so extend the service's start timeout. A failover would not help, because
@@ -85,7 +85,7 @@ def should_hand_over_for_shutdown(paths: Paths, service: LocalService, stop_seco
         shutdown_began_at = paths.leaving_flag.stat().st_mtime
     except OSError:
         return False  # The flag file exists only during a shutdown.
-    if not service.has_unflushed_data:
+    if not service.delays_handover:
         return True
     max_wait_seconds: float = MAX_STOP_SECONDS - stop_seconds
     return time.time() - shutdown_began_at > max_wait_seconds

@@ -107,7 +107,7 @@ def test_timer_jobs_stay_paused_while_handover_waits_for_disk_flush():
     simulation = start_cluster()
     node = simulation.nodes["node1"]
     context = simulation.contexts["node1"]
-    simulation.contexts["node1"] = with_status(context, has_unflushed_data=True)
+    simulation.contexts["node1"] = with_status(context, delays_handover=True)
     simulation.repeat_job("node1", 20)
     MOVES["drain"](simulation)
     simulation.run_for(10)
