@@ -254,7 +254,7 @@ def test_node_that_avoids_active_role_gets_command_for_its_reason(cluster, cause
 
 
 def test_every_remedy_is_for_a_documented_code_and_uses_its_documented_fields():
-    manual = (CHECKOUT_DIR / "docs/monitoring.md").read_text().partition("## Reason codes")[2]
+    manual = (CHECKOUT_DIR / "docs/codes.md").read_text().partition("## Reason codes")[2]
     rows = dict(re.findall(r"^\| `(\w+)` \|([^|]*)\|", manual, re.MULTILINE))
     for code, remedy in REMEDY_BY_CODE.items():
         assert set(re.findall(r"{(\w+)}", remedy)) <= {"node", *re.findall(r"\w+", rows[code])}

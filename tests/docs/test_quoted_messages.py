@@ -14,10 +14,18 @@ PLACEHOLDER = re.compile(
 )
 """The example values in a quoted message: node names, paths, units, scripts and numbers."""
 
-COMMAND = re.compile(r"(?:sudo|active-passive|systemctl|journalctl|loader\.py|ss) |--|\w+ = ")
+COMMAND = re.compile(
+    r"(?:active-passive|apt-get|apt-mark|dpkg-query|findmnt|\w+\.ext4|lab|python3|ss|switchover"
+    r"|tune2fs) |\S+ --|\w+=|\w+ = "
+)
 MODULES_WITH_OLD_WORDING = ("agent/*/compat_*.py", "deploy/status/compat_0_6.py")
-OPERATING_SYSTEM_MESSAGES = {"Address already in use"}
-MESSAGE_TABLE = re.compile(r"^\| (?:Message|The log contains) \|.*\n((?:\|.*\n)+)", re.MULTILINE)
+FOREIGN_MESSAGES = {
+    "Address already in use",
+    "critical nexus error",
+    "reservation conflict",
+    "Synchronize Cache",
+}
+"""The messages of the operating system."""
 
 
 @cache
@@ -52,22 +60,14 @@ def find_unknown_fragments(message):
     return [fragment for fragment in stripped if fragment not in collect_source_strings()]
 
 
-def assert_messages_exist(messages):
+@pytest.mark.wording
+def test_messages_quoted_for_troubleshooting_appear_in_source():
+    spans = set(INLINE_CODE.findall(read_document("docs/troubleshoot.md")))
+    messages = [
+        span for span in spans - FOREIGN_MESSAGES if " " in span and not COMMAND.match(span)
+    ]
     assert messages
     assert [part for message in messages for part in find_unknown_fragments(message)] == []
-
-
-@pytest.mark.wording
-def test_messages_quoted_in_runbook_appear_in_source():
-    spans = set(INLINE_CODE.findall(read_document("docs/operate.md"))) - OPERATING_SYSTEM_MESSAGES
-    assert_messages_exist([span for span in spans if " " in span and not COMMAND.match(span)])
-
-
-@pytest.mark.wording
-@pytest.mark.parametrize("name", ["docs/disk.md", "docs/releases.md", "docs/secrets.md"])
-def test_messages_in_troubleshooting_tables_appear_in_source(name):
-    rows = "".join(MESSAGE_TABLE.findall(read_document(name))).splitlines()
-    assert_messages_exist([span for row in rows for span in INLINE_CODE.findall(row.split("|")[1])])
 
 
 @pytest.mark.wording

@@ -19,4 +19,4 @@ def test_documented_failover_time_with_service_matches_computed_time():
     time_without_pause = format_failover_time(0)
     assert f"another node starts it within {default_time}." in read_document("README.md")
     comparison = f"starts your service within {time_without_pause}, not {default_time}."
-    assert comparison in read_document("docs/releases.md")
+    assert comparison in read_document("docs/operate.md")

@@ -1,4 +1,4 @@
-"""Check the tables of reason codes and warnings in docs/monitoring.md against the source."""
+"""Check the tables of reason codes and warnings in docs/codes.md against the source."""
 
 import ast
 import re
@@ -35,8 +35,8 @@ def collect_fields_by_code():
 
 
 def read_table(heading):
-    """Return the first two cells of each row in a section of docs/monitoring.md."""
-    section = read_document("docs/monitoring.md").partition(f"\n## {heading}\n")[2]
+    """Return the first two cells of each row in a section of docs/codes.md."""
+    section = read_document("docs/codes.md").partition(f"\n## {heading}\n")[2]
     return TABLE_ROW.findall(section.partition("\n## ")[0])
 
 
@@ -46,7 +46,7 @@ def test_documentation_lists_every_warning_code():
     codes = {call.args[0] for _, call in calls if call.args}
     raised = {code.value for code in codes if isinstance(code, ast.Constant)}
     documented = [code for code, _ in read_table("Warnings")]
-    assert documented == sorted(raised), "update the table of warnings in docs/monitoring.md"
+    assert documented == sorted(raised), "update the table of warnings in docs/codes.md"
 
 
 def test_documentation_lists_every_status_reason_code():

@@ -8,7 +8,13 @@ import click
 import pytest
 
 from deploy.root_command import root_command
-from tests.docs.support.documents import CHECKOUT, DOCUMENT_NAMES, extract_code, read_document
+from tests.docs.support.documents import (
+    CHECKOUT,
+    DOCUMENT_NAMES,
+    extract_code,
+    is_valid_link,
+    read_document,
+)
 
 SOURCE_DIRECTORIES = ("agent", "deploy", "systemd", "tests", "docs")
 TEXT_SUFFIXES = {
@@ -73,20 +79,8 @@ def test_referenced_section_numbers_exist():
 def test_sections_that_messages_quote_exist():
     sources = [*CHECKOUT.glob("agent/**/*.py"), *CHECKOUT.glob("deploy/**/*.py")]
     references = {match for path in sources for match in QUOTED_SECTION.findall(path.read_text())}
-    assert ("A node rejects a release", "docs/operate.md") in references
+    assert ("Take a directory off the disk", "docs/disk.md") in references
     assert [pair for pair in references if f"# {pair[0]}\n" not in read_document(pair[1])] == []
-
-
-def list_anchors(path):
-    """Return the anchors that GitHub generates for the headings of a document."""
-    headings = re.findall("^#+ (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def is_valid_link(link, document):
-    name, _, anchor = link.partition("#")
-    path = document.parent / name if name else document
-    return path.exists() and (not anchor or anchor in list_anchors(path))
 
 
 @for_each_document

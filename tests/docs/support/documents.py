@@ -29,3 +29,18 @@ def extract_code(name):
     text = read_document(name)
     fenced_lines = [line for block in FENCED_BLOCK.findall(text) for line in block.splitlines()]
     return [*INLINE_CODE.findall(text), *fenced_lines, *INDENTED_LINE.findall(text)]
+
+
+def list_anchors(path):
+    """Return a document's explicit anchors, and those that GitHub generates for its headings."""
+    text = path.read_text(encoding="utf-8")
+    headings = re.findall("^#+ (.+)$", text, re.MULTILINE)
+    generated = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return generated.union(re.findall(r'<a id="([\w-]+)">', text))
+
+
+def is_valid_link(link, document):
+    """Return whether a relative link in a document leads to an existing file and anchor."""
+    name, _, anchor = link.partition("#")
+    path = document.parent / name if name else document
+    return path.exists() and (not anchor or anchor in list_anchors(path))
