@@ -11,10 +11,15 @@ import sys
 from agent import ConfigError
 from agent.config.decryption import decrypt_bytes
 from agent.config.keys import read_keys
-from agent.setup.programs import TOOL_TIMEOUT_SECONDS, run_program
 from agent.setup.state import SetupError, SetupPaths, read_checksums, read_version
 from agent.util.files import EXECUTABLE_PREFIXES, hash_file, write_atomic
 from agent.util.http_types import RequestError
+from agent.util.programs import (
+    PROGRAM_TIMEOUT_SECONDS,
+    ProgramError,
+    ProgramTimeoutError,
+    run_program,
+)
 
 
 def list_obsolete_files(paths: SetupPaths) -> set[str]:
@@ -34,7 +39,7 @@ def store_download(paths: SetupPaths, name: str, digest: str) -> None:
     download = paths.download.read_bytes()
     content: bytes | None = download
     if read_version(paths):
-        content = decrypt_bytes(download, read_keys(paths), has_digest, TOOL_TIMEOUT_SECONDS)
+        content = decrypt_bytes(download, read_keys(paths), has_digest, PROGRAM_TIMEOUT_SECONDS)
     if content is None or not has_digest(content):
         raise ValueError(
             f"The downloaded application file {name} does not have the expected SHA-256 checksum."
@@ -52,15 +57,17 @@ def fetch_file(paths: SetupPaths, site_url: str, name: str, digest: str) -> None
     downloader = (sys.executable, str(paths.config_dir / "download.py"))
     arguments = ("file", f"{site_url}/{site_dir}/{name}", str(paths.download))
     try:
-        exit_code = run_program(*downloader, *arguments, timeout_seconds=TOOL_TIMEOUT_SECONDS)
-        if exit_code == 0:
-            store_download(paths, name, digest)
+        run_program(*downloader, *arguments)
+        store_download(paths, name, digest)
+    except ProgramError as error:
+        if isinstance(error, ProgramTimeoutError):  # Otherwise download.py has printed the reason.
+            print(error, flush=True)
+        raise SetupError(f"fetching {name} failed (exit code {error.exit_code})") from None
     except (ValueError, ConfigError, RequestError, OSError) as error:
         print(error, flush=True)
-        exit_code = 1
-    paths.download.unlink(missing_ok=True)
-    if exit_code != 0:
-        raise SetupError(f"fetching {name} failed (exit code {exit_code})")
+        raise SetupError(f"fetching {name} failed (exit code 1)") from None
+    finally:
+        paths.download.unlink(missing_ok=True)
 
 
 def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:

@@ -9,6 +9,7 @@ Usage:
     setup.py after-dpkg
 """
 
+import contextlib
 import os
 import sys
 import time
@@ -23,7 +24,7 @@ from agent.setup.change_tracking import (
 )
 from agent.setup.compat_0_8 import record_links_of_older_agent
 from agent.setup.credentials import install_secrets
-from agent.setup.programs import run_program, run_tool, save_last_output_line
+from agent.setup.last_output import save_last_output_line
 from agent.setup.state import SetupError, SetupPaths, read_checksums
 from agent.setup.unit_links import (
     finish_link_changes,
@@ -32,6 +33,7 @@ from agent.setup.unit_links import (
     set_enabled_links_aside,
 )
 from agent.util.files import try_write_atomic
+from agent.util.programs import ProgramError, run_program
 
 RELEASE_SITE_URL = "@SITE@"  # agent/update/render_files.py fills this in.
 FIRST_RETRY_SECONDS = 5
@@ -44,7 +46,11 @@ def run_setup_script(paths: SetupPaths, script: str) -> None:
     command = ("/bin/sh", "-c", '"./$1"', "sh", script)
     with track_changes(paths) as variables:
         set_enabled_links_aside(paths)
-        exit_code = run_program(*command, cwd=paths.work_dir, variables=variables)
+        exit_code = 0
+        try:
+            run_program(*command, timeout_seconds=None, cwd=paths.work_dir, variables=variables)
+        except ProgramError as error:
+            exit_code = error.exit_code
         record_new_links(paths)
     if exit_code != 0:
         try:
@@ -56,7 +62,7 @@ def run_setup_script(paths: SetupPaths, script: str) -> None:
     finish_link_changes(paths)
     report_changes_of_version(paths)
     if paths.earlier_checksums.exists():
-        run_tool("systemctl", "daemon-reload")
+        run_program("systemctl", "daemon-reload")
         paths.earlier_checksums.unlink()
 
 
@@ -74,13 +80,15 @@ def install_version(paths: SetupPaths, script: str) -> None:
         install_secrets(paths)
         # A reboot during an earlier attempt may have left a package half configured. apt then
         # refuses to install others. Interrupting dpkg would do the same, so it has no timeout.
-        run_program("dpkg", "--configure", "-a", variables={"DEBIAN_FRONTEND": "noninteractive"})
+        with contextlib.suppress(ProgramError):
+            variables = {"DEBIAN_FRONTEND": "noninteractive"}
+            run_program("dpkg", "--configure", "-a", timeout_seconds=None, variables=variables)
         run_setup_script(paths, script)
     finally:
         # However far the attempt got, the record must be as recent as the work directory.
         paths.enabled_links.touch()
     # Everything that the attempt wrote must be on the disk before the flag is.
-    run_tool("sync", "--file-system", str(paths.config_dir))
+    run_program("sync", "--file-system", str(paths.config_dir))
     paths.done_flag.touch()
 
 

@@ -11,10 +11,10 @@ A link is named by its path in the unit directory, as in `active.target.wants/we
 import contextlib
 from pathlib import Path
 
-from agent.setup.programs import run_tool
 from agent.setup.state import SetupPaths, read_lines, write_lines
 from agent.util.files import write_atomic
 from agent.util.paths import DROPPED_DROP_IN
+from agent.util.programs import run_program
 from agent.util.systemctl import run_systemd_command
 
 DROPPED_DROP_IN_TEXT = """\
@@ -139,10 +139,10 @@ def finish_link_changes(paths: SetupPaths) -> None:
     if not drop_ins:
         return
     # generator.sh must guard a unit before its drop-in goes.
-    run_tool("systemctl", "daemon-reload")
+    run_program("systemctl", "daemon-reload")
     enabled_units = {get_linked_unit(link) for link in service_links}
     for drop_in in drop_ins:
         unit = drop_in.parent.stem
         if unit in enabled_units or is_unit_missing(unit):
             remove_file_and_empty_parent(drop_in)
-    run_tool("systemctl", "daemon-reload")
+    run_program("systemctl", "daemon-reload")

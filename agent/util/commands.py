@@ -1,4 +1,4 @@
-"""Run external programs with a timeout."""
+"""Run the commands of the agent, which may hang, leave children or print without end."""
 
 import contextlib
 import os
@@ -7,6 +7,7 @@ import subprocess
 from typing import Any
 
 from agent.util.http_types import RequestError
+from agent.util.programs import run_program
 
 COMMAND_TIMEOUT_SECONDS = 5.0
 LOGGED_COMMAND_TIMEOUT_SECONDS = 60
@@ -60,7 +61,4 @@ def run_command(
 def run_logged_command(*argv: str) -> None:
     """Print a command line and run it with our standard output. Raise `OSError` if it fails."""
     print("+", *argv, flush=True)
-    try:
-        subprocess.run(argv, timeout=LOGGED_COMMAND_TIMEOUT_SECONDS, check=True)
-    except subprocess.SubprocessError as error:
-        raise OSError(str(error)) from error
+    run_program(*argv, timeout_seconds=LOGGED_COMMAND_TIMEOUT_SECONDS)

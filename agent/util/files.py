@@ -83,12 +83,18 @@ def _create_staged_file(path: str, mode: int) -> int:
 
 
 def write_atomic(
-    path: Path, content: str | bytes, *, sync: bool = False, mode: int = 0o644
+    path: Path,
+    content: str | bytes,
+    *,
+    sync: bool = False,
+    mode: int = 0o644,
+    owner: tuple[int, int] | None = None,
 ) -> None:
     """Replace a file atomically, so that readers see either the old or the new content.
 
-    With `sync`, the new file also survives a power failure. Symlinks are not followed, which makes
-    this safe in directories that other users can write to. Raises `OSError`.
+    With `sync`, the new file also survives a power failure. `owner` is a user ID and a group ID.
+    Symlinks are not followed, which makes this safe in directories that other users can write to.
+    Raises `OSError`.
     """
     # The agent writes 15 files in each cycle, and pathlib and file objects would double the cost.
     directory, separator, name = os.fspath(path).rpartition("/")
@@ -97,6 +103,8 @@ def write_atomic(
     try:
         descriptor = _create_staged_file(staged, mode)
         try:
+            if owner:
+                os.fchown(descriptor, *owner)  # This comes first, because it clears setuid bits.
             os.fchmod(descriptor, mode)  # The umask must not restrict the mode.
             while data:
                 data = data[os.write(descriptor, data) :]

@@ -3,7 +3,8 @@
 import contextlib
 import os
 import socket
-import subprocess
+
+from agent.util.programs import ProgramError, ProgramTimeoutError, run_program
 
 # The election cycle is blocked while systemd accepts a command, so this timeout is short.
 SYSTEMD_COMMAND_TIMEOUT_SECONDS = 2.0
@@ -17,18 +18,20 @@ SYSTEMCTL_VARIABLES = {
 def run_systemd_command(*argv: str) -> str:
     """Run a systemd tool and return its output. Raise `OSError` if it fails or times out."""
     timeout = SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in argv else SYSTEMD_COMMAND_TIMEOUT_SECONDS
-    environment = os.environ | SYSTEMCTL_VARIABLES if argv[0] == "systemctl" else None
     try:
-        process = subprocess.run(
-            argv, env=environment, capture_output=True, timeout=timeout, check=False
+        return run_program(
+            *argv,
+            timeout_seconds=timeout,
+            capture_stdout=True,
+            capture_stderr=True,
+            variables=SYSTEMCTL_VARIABLES if argv[0] == "systemctl" else None,
         )
-    except subprocess.TimeoutExpired:
+    except ProgramTimeoutError:
         raise OSError(f"systemd did not respond within {timeout:g} s") from None
-    if process.returncode:
-        # The output may quote private text, so it is left out of the message.
+    except ProgramError as error:
+        # This message is published, and the other arguments may be private or very long.
         command = " ".join(argv[:2])
-        raise OSError(f"the command `{command}` failed with exit code {process.returncode}")
-    return process.stdout.decode(errors="replace")
+        raise OSError(f"the command `{command}` failed with exit code {error.exit_code}") from None
 
 
 def try_systemctl(*arguments: str) -> None:

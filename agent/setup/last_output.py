@@ -1,40 +1,16 @@
-"""Runs other programs during an installation, and keeps the last line of all output."""
+"""Saves the last line that an installation prints, which often says why it has failed."""
 
 import contextlib
 import os
-import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 from agent.util.files import write_atomic
 
-TOOL_TIMEOUT_SECONDS = 300
 MAX_OUTPUT_LINE_BYTES = 1 << 16
 OUTPUT_DESCRIPTORS = (1, 2)
-
-
-def run_program(
-    *argv: str,
-    cwd: Path | None = None,
-    timeout_seconds: float | None = None,
-    variables: Mapping[str, str] | None = None,
-) -> int:
-    """Run a program with our output, and return its exit code as a shell would report it."""
-    env = {**os.environ, **(variables or {})}
-    try:
-        exit_code = subprocess.call(argv, cwd=cwd, env=env, timeout=timeout_seconds)
-    except subprocess.TimeoutExpired:
-        print(f"`{' '.join(argv)}` did not finish within {timeout_seconds} s.", flush=True)
-        return 124  # This is the exit code of timeout(1).
-    return exit_code if exit_code >= 0 else 128 - exit_code
-
-
-def run_tool(*argv: str) -> None:
-    """Run a system tool with a timeout. Raise `OSError` if it fails."""
-    if exit_code := run_program(*argv, timeout_seconds=TOOL_TIMEOUT_SECONDS):
-        raise OSError(f"`{' '.join(argv)}` failed with exit code {exit_code}")
 
 
 def relay_output(source: int, destination: int, last_line_path: Path) -> None:
