@@ -10,7 +10,6 @@ from agent.features.periodic_check import PeriodicCheck
 from agent.rules.effects import CycleResult
 from agent.service.dropped_units import list_dropped_units
 from agent.service.records import enabled_units, has_cluster_drop_in, known_units, linked_units
-from agent.service.show_output import parse_show_output
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, show_units
 from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
 from agent.util.commands import run_command
@@ -19,6 +18,7 @@ from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
+from agent.util.unit_properties import parse_show_output
 
 DOCKER_RESTART_POLICY_PATTERN = re.compile(
     r"\brestart[:= ]+[\"']?(always|unless-stopped|on-failure)"
