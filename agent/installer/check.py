@@ -181,7 +181,7 @@ def watch_service(check: str, silent_intervals: int) -> None:
         started_at = time.monotonic()
         timeout_seconds = compute_check_timeout(remaining_intervals)
         if failure := find_failure(check, timeout_seconds):
-            print(f"The check has failed: {failure}.", flush=True)
+            print(f"The service check has failed: {failure}.", flush=True)
             elapsed_seconds = min(time.monotonic() - started_at, timeout_seconds)
             remaining_intervals -= max(1, round(elapsed_seconds / CHECK_INTERVAL_SECONDS))
         else:

@@ -41,9 +41,7 @@ def store_download(paths: SetupPaths, name: str, digest: str) -> None:
     if read_version(paths):
         content = decrypt_bytes(download, read_keys(paths), has_digest, PROGRAM_TIMEOUT_SECONDS)
     if content is None or not has_digest(content):
-        raise ValueError(
-            f"The downloaded application file {name} does not have the expected SHA-256 checksum."
-        )
+        raise ValueError(f"The downloaded file {name} does not have the expected SHA-256 checksum.")
     # As in the first-boot document, only programs are executable: systemd warns about executable
     # unit files.
     is_program = content.startswith(EXECUTABLE_PREFIXES)

@@ -134,7 +134,7 @@ def install_version_secrets(paths: SetupPaths) -> None:
         if read_lines(paths.secrets_version) == [read_version(paths)]:
             return
         raise SecretsError(
-            f"the release has no secrets for this application version. {PUBLISH_HINT}"
+            f"the release has no secrets for this version of the service. {PUBLISH_HINT}"
         )
     secrets = decrypt_secrets(paths, application["secrets"])
     for name in read_lines(paths.files_dir / SECRET_NAMES_FILE):

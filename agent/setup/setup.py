@@ -118,7 +118,7 @@ def install_until_done(paths: SetupPaths) -> None:
         paths.attempt_flag.unlink(missing_ok=True)
         if paths.done_flag.exists():
             break
-        message = f"The application setup ({script}) failed. Retrying in {delay_seconds} s."
+        message = f"The installation ({script}) failed. Retrying in {delay_seconds} s."
         print(message, flush=True)
         time.sleep(delay_seconds)
         delay_seconds = min(2 * delay_seconds, MAX_RETRY_SECONDS)

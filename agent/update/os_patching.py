@@ -340,7 +340,7 @@ def describe_patch_wait(result: CycleResult) -> str:
     if not blocker:
         return describe_trial_wait(result)
     if blocker == context.node_name:
-        return "OS updates are waiting for the application update on the node to finish"
+        return "OS updates are waiting for the node to install a new version of the service"
     if blocker in markers:
         return f"OS updates are waiting for {blocker} to finish updating"
     missing_peers = [name for name in context.peers if name not in markers]

@@ -142,7 +142,7 @@ def test_secrets_of_another_application_version_are_not_installed(node):
     node.select_version(SECOND)
     node.store_release({"db-password": b"a third password"})
     node.run_setup()
-    assert node.read_failure().startswith("the release has no secrets for this application version")
+    assert node.read_failure().startswith("the release has no secrets for this version")
     assert node.read_secrets() == FIRST
 
 
