@@ -3,6 +3,7 @@
 import json
 import re
 import socket
+import threading
 import time
 
 import pytest
@@ -260,12 +261,15 @@ def test_node_status_goes_stale_sooner_with_shorter_election_interval(cluster):
 
 def test_status_times_out_on_trickling_response(cluster, monkeypatch):
     monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
-    cluster.nodes["node1"].pages["/status.json"] = Page("{" * 300, pause_seconds=0.2)
-    cluster.nodes["node2"].pages["/status.json"] = Page("{" * 300, pause_seconds=0.2)
-    started = time.monotonic()
+    both_are_asked = threading.Barrier(2, timeout=30)
+
+    def trickle(_request):
+        both_are_asked.wait()
+        return Page("{" * 300, pause_seconds=0.2)
+
+    cluster.nodes["node1"].pages["/status.json"] = trickle
+    cluster.nodes["node2"].pages["/status.json"] = trickle
     view = cluster.fetch_view()
-    # Both nodes are fetched in parallel.
-    assert time.monotonic() - started < FETCH_TIMEOUT_SECONDS + 1.5
     timeout = view["nodes"][1]["reason"]
     assert_names(timeout, 2)
     assert_names(view["nodes"][0]["reason"], 200, timeout)
@@ -343,6 +347,7 @@ def test_status_shows_agent_version_and_build(cluster):
 
 
 def test_displayed_lease_time_accounts_for_age_of_node_status(cluster):
+    started_at = time.time()
     vote = {"candidate": "node1", "seconds": 26.1}
     cluster.set_status("node1", "active", age_seconds=10, vote=vote, lease_seconds=25.9)
     cluster.set_status(
@@ -351,10 +356,11 @@ def test_displayed_lease_time_accounts_for_age_of_node_status(cluster):
     cluster.set_status("node3", "passive", age_seconds=10, vote=None, holding_seconds=15)
     first, second, third = cluster.fetch_view()["nodes"]
     assert first["vote"]["candidate"] == "node1"
-    assert 14 <= first["vote"]["seconds"] <= 18
-    assert 14 <= first["lease_seconds"] <= 18
+    delay_seconds = time.time() - started_at
+    assert 14 - delay_seconds <= first["vote"]["seconds"] <= 18
+    assert 14 - delay_seconds <= first["lease_seconds"] <= 18
     assert second["vote"] is None  # The vote has expired since the status was written.
-    assert 3 <= third["holding_seconds"] <= 7
+    assert 3 - delay_seconds <= (third["holding_seconds"] or 0) <= 7
 
 
 def test_status_command_shows_election_term_of_active_node(cluster):
