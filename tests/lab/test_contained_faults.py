@@ -59,10 +59,6 @@ WantedBy=active.target
 """
 
 
-def list_warning_codes(cluster, name):
-    return [warning["code"] for warning in cluster.fetch_status(name).get("warnings", ())]
-
-
 @with_service
 def test_program_on_service_port_keeps_passive_nodes_out_of_planned_moves(cluster):
     for name in ("node3", "node2", "node1"):
@@ -76,7 +72,7 @@ def test_program_on_service_port_keeps_passive_nodes_out_of_planned_moves(cluste
     run_cli("status")
     assert not cluster.fetch_status("node1").get("no_failover")
     for name in ("node2", "node3"):
-        assert list_warning_codes(cluster, name) == []
+        assert cluster.list_warning_codes(name) == []
         cluster.shell(name, "systemd-run", "--unit=stray", *LISTEN.format(8443).split())
     cluster.wait_for(
         "two warnings",

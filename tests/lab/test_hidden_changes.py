@@ -44,17 +44,12 @@ systemctl enable shop.service
 """
 
 
-def list_warnings(cluster):
-    statuses = [cluster.fetch_status(name) for name in cluster.nodes]
-    return [warning for status in statuses for warning in status.get("warnings", ())]
-
-
 @pytest.mark.long
 @with_no_lab
 def test_publish_and_status_name_a_change_that_the_disk_hides(tmp_path):
     with boot_with_setup(tmp_path, SETUP, "--ports=8080") as cluster:
         wait_until_covered(cluster, "/var/lib/shop", "node2", "node3")
-        assert list_warnings(cluster) == []
+        assert cluster.list_warnings() == []
         (tmp_path / "setup.sh").write_text(SETUP.replace("version=1", "version=2"))
         config = tmp_path / "cluster.toml"
         config.write_text(
@@ -64,7 +59,7 @@ def test_publish_and_status_name_a_change_that_the_disk_hides(tmp_path):
         published = subprocess.check_output(command, cwd=CHECKOUT, text=True, timeout=900)
 
         def has_warning():
-            return any(each["code"] == "setup_changes_hidden" for each in list_warnings(cluster))
+            return "setup_changes_hidden" in cluster.list_warning_codes()
 
         cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
         cluster.wait_for("node1 warns", lambda: PAGE in cluster.fetch_status("node1")["warning"])

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from tests.lab.support import applications
+from tests.lab.support.applications import Client
 from tests.lab.support.cluster import list_test_suites, repeat_in_background
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.release_upgrade import NEW_SUITE, OLD_SUITE, offer_new_release
 from tests.lab.support.service_lab import ROLLOUT_SECONDS, ServiceLab, run_slow_command
-from tests.lab.test_applications import Client
-from tests.lab.test_package_updates import list_warning_codes, run_on_node
+from tests.lab.test_package_updates import run_on_node
 
 MANUAL = Path(__file__).parents[2] / "docs/upgrade-os.md"
 UPGRADE_SCRIPT = "apt-get update; apt-get --yes --no-install-recommends dist-upgrade"
@@ -47,7 +47,7 @@ def test_mariadb_example_moves_to_the_next_release_without_losing_a_write(tmp_pa
         drain_node3, drain_node2 = list_commands(2)
         run_slow_command(*drain_node3)
         upgrade_node(lab, "node3")
-        lab.wait_for("a warning", lambda: "os_differs" in list_warning_codes(lab), ROLLOUT_SECONDS)
+        lab.wait_for("a warning", lambda: "os_differs" in lab.list_warning_codes(), ROLLOUT_SECONDS)
 
         lab.power_off("node1")
         assert lab.wait_until_active("node2", "node3") == "node2"
@@ -67,6 +67,6 @@ def test_mariadb_example_moves_to_the_next_release_without_losing_a_write(tmp_pa
             run_slow_command(*command)
         client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
         assert lab.shell("node1", "mariadb", "-Ne", "SELECT version()").startswith("11.")
-        lab.wait_for("no warning", lambda: not list_warning_codes(lab), ROLLOUT_SECONDS)
+        lab.wait_for("no warning", lambda: not lab.list_warning_codes(), ROLLOUT_SECONDS)
         run_slow_command("status")
     print(f"{len(client.confirmed)} writes, longest gap {client.measure_gap_seconds(0):.0f} s")

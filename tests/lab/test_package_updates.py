@@ -64,20 +64,12 @@ def iter_cached_packages(name):
         yield from (packages.LAB_CACHE_DIR / link.name).glob(f"{name}_*.deb")
 
 
-def list_warnings(lab):
-    return [warning for name in lab.nodes for warning in lab.fetch_status(name).get("warnings", ())]
-
-
-def list_warning_codes(lab):
-    return {warning["code"] for warning in list_warnings(lab)}
-
-
 def follow_remedy(lab, node, code):
     """Wait for a warning, run the command in its remedy, and wait until no node has a warning."""
-    lab.wait_for(code, lambda: code in list_warning_codes(lab), SLOW_SECONDS)
-    remedy = next(warning["remedy"] for warning in list_warnings(lab) if warning["code"] == code)
+    lab.wait_for(code, lambda: code in lab.list_warning_codes(), SLOW_SECONDS)
+    remedy = next(warning["remedy"] for warning in lab.list_warnings() if warning["code"] == code)
     run_on_node(node, re.search("`(.*?)`", remedy)[1])
-    lab.wait_for("no warning", lambda: not list_warning_codes(lab), SLOW_SECONDS)
+    lab.wait_for("no warning", lambda: not lab.list_warning_codes(), SLOW_SECONDS)
 
 
 def read_state(lab, node, unit):
@@ -187,10 +179,12 @@ def test_changes_on_one_node_are_reported_and_repaired_as_printed(tmp_path):
         repack(lab, "node2", "redis-server", r"\1+update1", "echo '#' >> etc/redis/redis.conf")
         run_on_node("node2", UNATTENDED_UPGRADE_SCRIPT, "redis-server.deb")
         assert "update1" in lab.shell("node2", "dpkg-query", "--show", "redis-server")
-        assert not list_warning_codes(lab)
+        assert not lab.list_warning_codes()
         for name in lab.nodes:
             run_on_node(name, "touch --date '2 days ago' /var/lib/dpkg/info/redis*.list")
-        lab.wait_for("reported", lambda: "packages_differ" in list_warning_codes(lab), SLOW_SECONDS)
+        lab.wait_for(
+            "reported", lambda: "packages_differ" in lab.list_warning_codes(), SLOW_SECONDS
+        )
         run_on_node("node2", "touch /var/lib/dpkg/info/redis*.list")
 
         run_on_node("node3", "apt-get purge --yes redis-server; sleep 5")

@@ -2,13 +2,12 @@
 
 pytest -m long -s tests/lab/test_patch_services.py    # as root; prints the longest outages
 
-tests/protocol/test_patch_trial.py covers the same rules in a simulation.
+tests/protocol/test_patch_trial.py covers the same rules in a simulation, and test_journey.py
+covers MariaDB.
 """
 
 import itertools
 import os
-import re
-import shutil
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -18,20 +17,20 @@ from typing import NamedTuple
 import pytest
 
 from deploy import CommandError
-from deploy.lab import LAB_STATE_DIR, packages
+from deploy.lab import LAB_STATE_DIR
 from deploy.lab.rootfs import get_host_codename
-from tests.lab.support.cluster import run_and_check, run_cli
+from tests.lab.support.cluster import run_cli
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.os_updates import (
+    DOES_NOT_START,
+    offer_service_update,
     read_package_version,
-    use_package_source,
     wait_for_patch_steps,
 )
 from tests.lab.support.service_lab import (
     POSTGRESQL_BY_SUITE,
     copy_service,
-    list_packages,
     run_slow_command,
 )
 from tests.support.messages import assert_names
@@ -40,7 +39,6 @@ pytestmark = pytest.mark.long
 
 SUITE = get_host_codename()
 CLUSTER_OPTION = f"--cluster={LAB_STATE_DIR}"
-DOES_NOT_START = "ExecStartPre=/bin/false"
 ENDS_SOON = "RuntimeMaxSec=30"
 
 
@@ -53,7 +51,6 @@ class BadUpdate(NamedTuple):
 
 
 BAD_UPDATES = {
-    "mariadb": BadUpdate("mariadb-server", "mariadb", ENDS_SOON),
     "postgresql": BadUpdate(
         f"postgresql-{POSTGRESQL_BY_SUITE.get(SUITE, '18')}", "postgresql@", DOES_NOT_START
     ),
@@ -65,22 +62,8 @@ BAD_UPDATES = {
 def offer_update(lab, service, suffix, *, is_bad):
     """Offer the service's package with a suffix to its version."""
     update = BAD_UPDATES[service]
-    cache = packages.get_cache_path(SUITE, list_packages(service))
-    (original,) = cache.glob(f"{update.package}_*.deb")
-    tree = lab.config.parent.parent / f"tree{suffix}"
-    source = lab.config.parent.parent / f"source{suffix}"
-    source.mkdir()
-    run_and_check(["dpkg-deb", "--raw-extract", str(original), str(tree)])
-    control = tree / "DEBIAN/control"
-    control.write_text(re.sub("(?m)^Version: .*", rf"\g<0>{suffix}", control.read_text()))
-    if is_bad:
-        drop_in = tree / f"usr/lib/systemd/system/{update.unit}.service.d/bad.conf"
-        drop_in.parent.mkdir(parents=True)
-        drop_in.write_text(f"[Service]\n{update.setting}\n")
-    run_and_check(["dpkg-deb", "-Znone", "--build", str(tree), str(source / "update.deb")])
-    shutil.rmtree(tree)
-    (source / "Packages").write_text(packages.build_index_entry(source / "update.deb"))
-    use_package_source(lab, source)
+    settings_by_unit = {update.unit: update.setting} if is_bad else {}
+    offer_service_update(lab, update.package, suffix, settings_by_unit)
 
 
 @contextmanager
@@ -121,10 +104,6 @@ def write_continuously(lab, prefix):
     )
 
 
-def list_warning_codes(lab, name):
-    return [warning["code"] for warning in lab.fetch_status(name).get("warnings", ())]
-
-
 def fail_trial(lab, service):
     """Run `patch` with a bad update, and check that node1 is spared and serves."""
     package = BAD_UPDATES[service].package
@@ -163,7 +142,7 @@ def downgrade_as_printed(lab, service):
     run_slow_command("switchover", "--to", "node2", CLUSTER_OPTION)
     lab.wait_for(
         "the end of the warning",
-        lambda: "update_trial_failed" not in list_warning_codes(lab, "node1"),
+        lambda: "update_trial_failed" not in lab.list_warning_codes("node1"),
         SLOW_SECONDS,
     )
     run_slow_command("switchover", "off", CLUSTER_OPTION)
@@ -184,4 +163,4 @@ def test_bad_update_spares_last_node_and_newer_update_reaches_all(tmp_path, serv
             lab.wait_until_active("node1")
         for name in lab.nodes:
             assert read_package_version(lab, name, BAD_UPDATES[service].package).endswith("+good")
-        assert "update_trial_failed" not in list_warning_codes(lab, "node1")
+        assert "update_trial_failed" not in lab.list_warning_codes("node1")

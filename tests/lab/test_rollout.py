@@ -20,6 +20,7 @@ from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.lab.support.cluster import BootedLab, repeat_in_background, run_cli
 from tests.lab.support.marks import with_no_lab
+from tests.lab.support.upgrades import copy_checkout_with_short_trial
 
 BILLING = CHECKOUT_DIR / "docs/applications/billing"
 TRIAL_SECONDS = 15  # Shortened from 100, because every bad version here fails sooner.
@@ -75,14 +76,8 @@ class Rollout:
 
     def __init__(self, folder):
         self.folder = folder / "billing"
-        self.checkout = folder / "checkout"
+        self.checkout = copy_checkout_with_short_trial(folder / "checkout", TRIAL_SECONDS)
         shutil.copytree(BILLING, self.folder)
-        for name in ("agent", "deploy", "systemd", "docs"):
-            shutil.copytree(CHECKOUT_DIR / name, self.checkout / name)
-        for path in CHECKOUT_DIR.glob("*.*"):
-            if path.is_file():
-                shutil.copy(path, self.checkout)
-        self.edit(self.checkout / "agent/application/trial.py", "100.0", f"{TRIAL_SECONDS}.0")
         unit = self.folder / "billing-answers.service"
         for default, quick in (("--max-time 5", "--max-time 1"), ("sleep 5", "sleep 1")):
             self.edit(unit, default, quick)

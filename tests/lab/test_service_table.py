@@ -10,6 +10,7 @@ from agent.installer.accounts import derive_id
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.rootfs import get_host_codename
 from tests.lab.prepare import DATABASE_SERVERS
+from tests.lab.support.applications import Client
 from tests.lab.support.cluster import CHECKOUT, boot_lock, repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import DISK, SLOW_SECONDS, run_script, succeeds, switch_over
 from tests.lab.support.joining import is_active, join_machines, run_on_node
@@ -22,7 +23,6 @@ from tests.lab.support.service_lab import (
     start_command,
 )
 from tests.lab.support.upgrades import extract_release_with_lab
-from tests.lab.test_applications import Client
 from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.long
@@ -219,10 +219,11 @@ def test_service_that_ignores_its_shared_directory_causes_warning(tmp_path):
     with (tmp_path / "notes.service").open("a") as unit:
         unit.write("StateDirectory=drafts\n")
 
-    def list_codes():
-        return [warning["code"] for warning in lab.fetch_status("node1")["warnings"]]
-
     with lab.run():
-        lab.wait_for("the warning", lambda: "data_not_shared" in list_codes(), SLOW_SECONDS)
+        lab.wait_for(
+            "the warning",
+            lambda: "data_not_shared" in lab.list_warning_codes("node1"),
+            SLOW_SECONDS,
+        )
         run_script(lab, "node1", "touch /var/lib/notes/first")
-        lab.wait_for("no warning", lambda: not list_codes())
+        lab.wait_for("no warning", lambda: not lab.list_warning_codes("node1"))

@@ -18,7 +18,12 @@ from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text
 from tests.lab.support.cluster import run_cli
 from tests.lab.support.marks import with_no_lab
-from tests.lab.support.operators import Computer, start_sshd
+from tests.lab.support.operators import (
+    Computer,
+    read_node_keys,
+    start_sshd,
+    write_killing_ssh_keygen,
+)
 from tests.lab.test_secrets import FAST_LAB, SecretRollout
 from tests.support.messages import assert_names
 
@@ -53,12 +58,6 @@ def add_operator(name, cluster, colleague):
         for file in colleague.folder.glob(pattern):
             shutil.copy(file, computer.folder)
     return computer
-
-
-def read_node_keys(cluster, node):
-    """Return every cluster key in a node's configuration directory."""
-    files = (cluster.get_root(node) / "etc/bootstrap").rglob("cluster.key*")
-    return {line[:64] for file in files for line in file.read_text().splitlines()}
 
 
 def read_passwords(cluster):
@@ -245,13 +244,9 @@ def test_recoveries_survive_interruption_and_node_that_is_down(tmp_path):
         first_key = (alice.state / "cluster.key").read_text().strip()
         started_at = time.time()
         # The command is killed before it has published anything. The nodes then drop the old key.
-        (alice.folder / "ssh-keygen").write_text(
-            '#!/bin/sh\nif [ "$2" = sign ]; then kill -KILL $PPID; exit 1; fi\n'
-            f'exec {shutil.which("ssh-keygen")} "$@"\n'
-        )
-        (alice.folder / "ssh-keygen").chmod(0o755)
+        ssh_keygen = write_killing_ssh_keygen(alice.folder)
         alice.run("keys", "replace", code=-signal.SIGKILL)
-        (alice.folder / "ssh-keygen").unlink()
+        ssh_keygen.unlink()
         next_keys = cluster.get_root("node1") / "etc/bootstrap/cluster.key.next"
         cluster.wait_for("the old key is retired", lambda: first_key not in next_keys.read_text())
         retired_at = time.time()

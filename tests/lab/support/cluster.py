@@ -360,6 +360,14 @@ class BootedLab:
             return json.loads(fetch_url(f"http://{self.nodes[name]}:{self.port}/status.json").body)
         return {}
 
+    def list_warnings(self, *names):
+        """Return the warnings of the given nodes, or else of all nodes."""
+        statuses = map(self.fetch_status, names or self.nodes)
+        return [warning for status in statuses for warning in status.get("warnings", ())]
+
+    def list_warning_codes(self, *names):
+        return [warning["code"] for warning in self.list_warnings(*names)]
+
     def get_active_nodes(self):
         """Return the nodes whose latest probe response was 200."""
         latest = {name: self.sampler.get_latest(name).status for name in self.nodes}
@@ -462,6 +470,12 @@ class BootedLab:
         )
         return [(when, name) for when, name in matches if when >= since]
 
+    def find_expired_leases(self, since):
+        """Return the time and node of each lease that has expired after `since`."""
+        return [
+            line for text in LEASE_EXPIRED_MESSAGES for line in self.find_log_lines(text, since)
+        ]
+
     def count_handovers(self, name):
         """Return how often the node has stepped down because another node was preferred."""
         url = f"http://{self.nodes[name]}:{self.port}/history.jsonl"
@@ -483,9 +497,7 @@ class BootedLab:
 
         If a node lost its lease because the host was busy, allow the time of a failover instead.
         """
-        expired_leases = [
-            line for text in LEASE_EXPIRED_MESSAGES for line in self.find_log_lines(text, since)
-        ]
+        expired_leases = self.find_expired_leases(since)
         gap_seconds = self.measure_gap_seconds(since)
         bound_seconds = self.failover_seconds if expired_leases else self.handover_seconds
         message = f"no active node for {gap_seconds:.1f} s; expired leases: {expired_leases}"

@@ -104,3 +104,21 @@ class Computer:
         print(f"{self.folder.name}$ {' '.join(map(str, args))}\n{output}")
         assert process.returncode == code, output
         return output
+
+
+def read_node_keys(cluster, node):
+    """Return every cluster key in a node's configuration directory."""
+    files = (cluster.get_root(node) / "etc/bootstrap").rglob("cluster.key*")
+    return {line[:64] for file in files for line in file.read_text().splitlines()}
+
+
+def write_killing_ssh_keygen(directory):
+    """Write an `ssh-keygen` that kills the command that wants to sign a release, and return it."""
+    directory.mkdir(exist_ok=True)
+    program = directory / "ssh-keygen"
+    program.write_text(
+        '#!/bin/sh\nif [ "$2" = sign ]; then kill -KILL $PPID; exit 1; fi\n'
+        f'exec {shutil.which("ssh-keygen")} "$@"\n'
+    )
+    program.chmod(0o755)
+    return program

@@ -2,14 +2,19 @@
 
 import re
 import shutil
+import tempfile
 import time
+from pathlib import Path
 
+from deploy.cluster.settings import load_settings
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.node import get_container
+from deploy.lab.packages import build_index_entry, get_cache_path
 from deploy.lab.state import require_lab
 from deploy.release.publish import load_cached_release
-from tests.lab.support.cluster import run_lab
+from tests.lab.support.cluster import run_and_check, run_lab
 
+DOES_NOT_START = "ExecStartPre=/bin/false"
 SOURCE = "srv/updates"
 REPACK_SCRIPT = f"""
 set -e
@@ -46,6 +51,29 @@ def offer_updates(cluster, packages, postinst=""):
     """Give each node a local package source with newer versions of the given packages."""
     cluster.shell("node1", "sh", "-c", REPACK_SCRIPT, "sh", packages, postinst)
     use_package_source(cluster, cluster.get_root("node1") / SOURCE)
+
+
+def offer_service_update(lab, package, suffix, settings_by_unit):
+    """Offer one of the packages of a `ServiceLab` with a suffix to its version.
+
+    For each of the given units, the new version has a drop-in with that setting.
+    """
+    cache = get_cache_path(lab.suite, load_settings(lab.config, {}).service.packages)
+    (original,) = cache.glob(f"{package}_*.deb")
+    with tempfile.TemporaryDirectory() as directory:
+        tree = Path(directory, "tree")
+        run_and_check(["dpkg-deb", "--raw-extract", str(original), str(tree)])
+        control = tree / "DEBIAN/control"
+        control.write_text(re.sub("(?m)^Version: .*", rf"\g<0>{suffix}", control.read_text()))
+        for unit, setting in settings_by_unit.items():
+            drop_in = tree / f"usr/lib/systemd/system/{unit}.service.d/update.conf"
+            drop_in.parent.mkdir(parents=True)
+            drop_in.write_text(f"[Service]\n{setting}\n")
+        source = Path(directory, "source")
+        source.mkdir()
+        run_and_check(["dpkg-deb", "-Znone", "--build", str(tree), str(source / "update.deb")])
+        (source / "Packages").write_text(build_index_entry(source / "update.deb"))
+        use_package_source(lab, source)
 
 
 def use_package_source(cluster, directory):

@@ -3,13 +3,16 @@
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from agent.protocol import rollout
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.variants.old_release import extract_commit
 from deploy.release.edit import build_agent
+from tests.agent.support.agent_source import replace_once
 from tests.lab.support.cluster import (
     CHECKOUT,
     list_test_suites,
@@ -27,12 +30,22 @@ UPGRADE_TIMEOUT_SECONDS = 300
 """Enough time, even on a busy host, for all nodes to upgrade or for one to roll back."""
 
 
+def has_commit(commit):
+    command = ["git", "-C", str(CHECKOUT), "cat-file", "-e", f"{commit}^{{commit}}"]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def skip_without_commit(commit):
+    """Return a decorator that skips a test if the repository lacks a commit."""
+    reason = f"needs the repository's history: {commit}"
+    return pytest.mark.skipif(not has_commit(commit), reason=reason)
+
+
 def with_old_nodes(*origins):
     """Return a decorator that runs a test on nodes created from each (suite, commit) pair."""
     for _, commit in origins:
-        command = ["git", "-C", str(CHECKOUT), "cat-file", "-e", f"{commit}^{{commit}}"]
-        if subprocess.run(command, capture_output=True, check=False).returncode:
-            return pytest.mark.skip(f"needs the repository's history: {commit}")
+        if not has_commit(commit):
+            return skip_without_commit(commit)
     # Only the first lab runs by default, since tests/agent covers the other releases too.
     specs = [make_lab_spec(6, demo=True, suite=suite, commit=commit) for suite, commit in origins]
     labs = [specs[0], *(pytest.param(spec, marks=pytest.mark.long) for spec in specs[1:])]
@@ -44,6 +57,19 @@ def extract_release_with_lab(commit, directory):
     directory.mkdir()
     extract_commit(commit, directory)
     shutil.copy(CHECKOUT / "deploy/lab/rootfs.py", directory / "deploy/lab")
+
+
+def copy_checkout_with_short_trial(directory, seconds):
+    """Return a copy of this checkout, in which new versions and OS updates have a shorter trial."""
+    for name in ("agent", "deploy", "systemd", "docs"):
+        shutil.copytree(CHECKOUT / name, directory / name)
+    for path in filter(Path.is_file, CHECKOUT.glob("*.*")):
+        shutil.copy(path, directory)
+    source = directory / Path(rollout.__file__).relative_to(CHECKOUT)
+    definition = "APPLICATION_TRIAL_SECONDS = {:.1f}".format
+    original = definition(rollout.APPLICATION_TRIAL_SECONDS)
+    source.write_text(replace_once(source.read_text(), original, definition(seconds)))
+    return directory
 
 
 def publish_from(checkout):
