@@ -4,6 +4,7 @@ The node then differs from its peers, which only a failover would show.
 """
 
 import contextlib
+import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -18,7 +19,10 @@ from agent.util.paths import Paths
 from agent.util.state_file import StateFile
 
 MAX_EDITED_FILES = 3
-REPEAT_INSTALLATION_COMMAND = "rm /etc/bootstrap/setup.done; systemctl start setup"
+REPEAT_INSTALLATION = (
+    "which makes an active node hand over, run"
+    " `rm /etc/bootstrap/setup.done; systemctl start setup`"
+)
 
 
 class SeenPackages(NamedTuple):
@@ -53,6 +57,17 @@ def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
     return sorted(edited)
 
 
+def describe_undo(paths: Paths, edited_file: str) -> str:
+    """Return how to restore an edited file, if possible without moving the service."""
+    service = read_json(paths.config_dir / "setup/service.json", Mapping[str, Any]) or {}
+    source = service.get("files", {}).get(edited_file)
+    # A copy keeps the mode only of an existing file, and lacks any change by the setup script.
+    if not source or service.get("script") or not Path(paths.root, edited_file[1:]).exists():
+        return f"To undo it, {REPEAT_INSTALLATION}"
+    command = shlex.join(["cp", f"/etc/bootstrap/setup/{source}", edited_file])
+    return f"To undo it, run `{command}`, and reload the program that reads the file"
+
+
 class ChangedInstallationFeature(PeriodicCheck):
     """Looks for edited `files` and for removed `packages`."""
 
@@ -79,13 +94,12 @@ class ChangedInstallationFeature(PeriodicCheck):
         installed_at = read_installation_time(self.paths)
         if not installed_at:
             return
-        repair = f"which makes an active node hand over, run `{REPEAT_INSTALLATION_COMMAND}`"
         if removed := self.get_seen_packages(installed_at).removed:
             yield NodeWarning(
                 "package_removed",
                 f"{', '.join(removed)} was removed after the service had been installed, so"
                 " its settings may be gone",
-                f"to install the service again, {repair}",
+                f"to install the service again, {REPEAT_INSTALLATION}",
                 blocks_takeover=True,
             )
         if edited := list_edited_files(self.paths, installed_at):
@@ -95,6 +109,6 @@ class ChangedInstallationFeature(PeriodicCheck):
             yield NodeWarning(
                 "file_edited",
                 f"{names} was edited or deleted on the node, which now differs from its peers",
-                "to keep the edit, make it in your own copy and publish that. To undo it,"
-                f" {repair}",
+                "to keep the edit, make it in your own copy and publish that."
+                f" {describe_undo(self.paths, edited[0])}",
             )

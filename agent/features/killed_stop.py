@@ -40,7 +40,7 @@ class KilledStop(NamedTuple):
 def describe_exceeded_limit(limit: str, stop_seconds: float) -> str:
     """Return why a unit was killed and what to do about it, given the limit that stop.sh names."""
     if limit == "lease":
-        return "the node's lease expired, so the stop could not be given the full `stop_seconds`"
+        return "the node was cut off or stalled, and had to make way for another node at once"
     if limit == "TimeoutStopSec":
         return (
             "the stop took longer than the unit's own TimeoutStopSec=. Raise that setting, and"
@@ -111,7 +111,10 @@ class KilledStopFeature(Feature):
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
         """Yield a warning for a while after a killed stop."""
         if reason := self.find_recent_report(KILLED_STOP_WARNING_SECONDS):
-            remedy = "check the service's data. This warning ends an hour after the kill"
+            remedy = (
+                "this is like a power cut, and the warning ends after an hour. To see whether the"
+                " service has recovered its data, run `active-passive logs`"
+            )
             yield NodeWarning("stop_killed", reason.message, remedy)
 
     def collect_report(self) -> None:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from agent.features.changed_installation import list_edited_files
+from agent.features.changed_installation import describe_undo, list_edited_files
 from agent.features.differing_nodes import compare_fingerprints
 from agent.packages.fingerprints import read_fingerprints
 from agent.packages.inventory import read_service_packages
@@ -156,6 +156,19 @@ def test_file_counts_as_edited_only_if_it_has_changed_after_the_installation(tmp
     ):
         write_files(tmp_path, {"etc/same": "ours", "etc/edited": "theirs"})
     assert list_edited_files(Paths(str(tmp_path)), installed_at) == ["/etc/deleted", "/etc/edited"]
+
+
+@pytest.mark.parametrize(
+    ("name", "script", "is_copied"),
+    [("edited", "", True), ("edited", "setup.sh", False), ("deleted", "", False)],
+)
+def test_edit_is_undone_by_a_copy_if_that_restores_the_file(tmp_path, name, script, is_copied):
+    service = {"files": {"/etc/edited": "a.conf", "/etc/deleted": "a.conf"}, "script": script}
+    files = {"etc/bootstrap/setup/service.json": json.dumps(service), "etc/edited": "theirs"}
+    write_files(tmp_path, files)
+    remedy = describe_undo(Paths(str(tmp_path)), f"/etc/{name}")
+    assert ("`cp /etc/bootstrap/setup/a.conf /etc/edited`" in remedy) == is_copied
+    assert ("systemctl start setup" in remedy) != is_copied
 
 
 def test_purged_package_is_reported_until_the_installation_is_repeated(world):
