@@ -26,7 +26,7 @@ from deploy.util.environment import get_program_command
 CLUSTER_ENV_VAR = "ACTIVE_PASSIVE_CLUSTER"
 CLUSTER_OPTION_HELP = (
     "Name or state directory of the cluster. By default, the command uses the first of these that"
-    f" exists: the environment variable {CLUSTER_ENV_VAR}, a local test cluster started with"
+    f" exists: the environment variable {CLUSTER_ENV_VAR}, a lab started with"
     f" `lab up`, the cluster named in {SETTINGS_FILE}, or the only cluster that this computer"
     " manages."
 )
@@ -128,7 +128,7 @@ def format_cluster_choices(clusters: Mapping[str, Path]) -> str:
     """Return an error message that lists the clusters to choose from, or says that none exists."""
     if not clusters:
         return (
-            "No cluster is known on this computer. To create a local test cluster, run"
+            "No cluster is known on this computer. To start a lab, run"
             f" `{get_program_command()} lab up`. {RECOVER_HINT}"
         )
     return (

@@ -34,7 +34,7 @@ REMOVAL_NOTICE = (
 )
 REPLACEMENT_NOTICE = """\
 Whoever had the old key may still have other access. Change these yourself:
-  - Every secret and the web hook's URL, because the old key decrypts earlier releases. Change
+  - Every secret and the webhook's URL, because the old key decrypts earlier releases. Change
     each one where it was issued, and then run `active-passive publish --config cluster.toml`.
   - SSH logins on the nodes, and roles in Azure. Anyone with root on a node can read the new key.
 The other operators get the new key with `active-passive recover ADDRESS`."""
@@ -110,8 +110,8 @@ def keys_replace_command(session: ClusterSession) -> None:
     """Replace a cluster key that someone else may have.
 
     Use `keys replace` after the cluster key has leaked, a computer was lost, or an operator has
-    left. It adds a new key to the nodes over SSH, encrypts the web hook, the secrets and the
-    application's files with that key, and then removes the old keys from the nodes.
+    left. It adds a new key to the nodes over SSH, encrypts the webhook, the secrets and the
+    service's files with that key, and then removes the old keys from the nodes.
 
     The cluster keeps serving. If the command is interrupted, run it again. It refuses to work
     unless it can reach a majority of the nodes. Any other node drops out of the cluster until you

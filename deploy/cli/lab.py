@@ -138,7 +138,7 @@ def up_command(**options: Any) -> None:
     """Start the lab, or repair the running one.
 
     `lab up` creates a test cluster on this machine, and waits until every node has booted and
-    installed your application. The exit code is 1 if the application fails or is unreachable.
+    installed your service. The exit code is 1 if the service fails or is unreachable.
 
     If the lab is already running, `lab up` restarts any stopped lab services and powers on every
     node. It does not undo `lab cut` or `lab hang`. Use `lab heal` and `lab thaw` for that.
@@ -187,7 +187,7 @@ def _print_suggested_commands(lab: Lab) -> None:
         curl = f"curl -i {url}/"
         if lab.plan.settings.frontend == "internal":
             # An internal load balancer is reachable only from the nodes' network.
-            curl = f"{program} lab shell {lab.plan.nodes[-1].name} {curl}"
+            curl = f"{program} shell {lab.plan.nodes[-1].name} -- {curl}"
         console.print(f"  {curl}")
     for command in ("status", "watch", "lab off node1", "lab down"):
         console.print(f"  {program} {command}")
@@ -260,7 +260,7 @@ def hang_command(name: str) -> None:
     """Simulate a hung agent on a lab node.
 
     `lab hang` suspends only the cluster agent on NODE. The node's web server keeps running, and so
-    does the watchdog process that demotes an active node when its lease expires. Use `lab thaw` to
+    does the fencing process that demotes an active node when its lease expires. Use `lab thaw` to
     resume the agent.
     """
     with lock_running_lab() as lab:

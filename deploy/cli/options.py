@@ -109,5 +109,5 @@ key_option = click.option(
     default="",
     help="Your SSH key file. Every change to the cluster is signed with this key, so that the nodes"
     " can verify who made it. Default: the signing_key setting in cluster.toml, or else your"
-    " default key in ~/.ssh. A local test cluster (`lab up`) has its own key.",
+    " default key in ~/.ssh. A lab has its own key.",
 )

@@ -24,7 +24,7 @@ from deploy.state_dir import StateDir
     "directory",
     type=PATH_TYPE,
     help="Write the release to this directory, which your own web server serves, and do not wait"
-    " for the nodes. By default, the release is uploaded to the cluster's web site.",
+    " for the nodes. By default, the release is uploaded to the release web site.",
 )
 @click.option(
     "--cluster",
@@ -42,14 +42,14 @@ from deploy.state_dir import StateDir
 @click.option(
     "--config",
     type=PATH_TYPE,
-    help="Settings file to apply to the running cluster, including the application files listed in"
-    f" its `setup` setting. Without this option, {SETTINGS_FILE} is applied in only two cases:"
+    help="Settings file to apply to the running cluster, including the service that it describes."
+    f" Without this option, {SETTINGS_FILE} is applied in only two cases:"
     " when you publish a cluster's first release, or when you use --to.",
 )
 @click.option(
     "--installed",
     is_flag=True,
-    help="Tell the nodes that your application is already installed, so that they do not run its"
+    help="Tell the nodes that your service is already installed, so that they do not run its"
     " setup script. Use this with --config if you have installed the new version yourself.",
 )
 @key_option
@@ -64,27 +64,27 @@ def publish_command(
     key: str,
     as_json: bool,
 ) -> None:
-    """Roll out a new agent, new settings or a new application.
+    """Roll out a new agent, new settings or a new version of your service.
 
     `publish` creates a signed release that contains the cluster agent from your checkout of this
     project, and waits until the nodes have received the release. The nodes then install that agent
     one at a time, and `status` shows their progress. To downgrade the agent, run `publish` from an
     older checkout.
 
-    To change settings or to roll out a new version of your application, run `publish --config
-    cluster.toml`. The nodes install a new application version one at a time, and `publish` waits
+    To change settings or to roll out a new version of your service, run `publish --config
+    cluster.toml`. The nodes install the new version one at a time, and `publish` waits
     until all of them have finished. If you press Ctrl-C, the rollout continues on the nodes.
 
     Publishing does not undo earlier commands such as `order` or `drain`. After you have replaced a
     node's VM, publish its new addresses with --nodes-info.
 
     `publish` exits with code 0 if every reachable node has applied the release. It exits with 1 if
-    a node did not apply the release in time or the application rollout failed, and with 2 on any
+    a node did not apply the release in time or the new version failed, and with 2 on any
     other error.
     """
     if installed and (directory or not config):
         raise CommandError(
-            "--installed requires --config with a file that lists your application in `setup`, and"
+            "--installed requires --config with a file that lists your setup script in `setup`, and"
             " cannot be combined with --to."
         )
     if directory:

@@ -201,7 +201,7 @@ def describe_switchover_obstacles(view: ClusterView, release: Release) -> Iterat
     reason_codes = collect_reason_codes(target.get_reason_fields("reason"))
     if "application_failed" in unfit_codes:
         yield (
-            f"{target.node} will retry the application version that failed on it. The earlier"
+            f"{target.node} will retry the version that failed on it. The earlier"
             f" failure was: {target.unfit}."
         )
     elif target.unfit or "unit_not_enabled" in reason_codes:

@@ -227,7 +227,7 @@ def _list_node_details(node: NodeView) -> Iterator[str]:
     yield f"updated {node.age_seconds:.0f} s ago"
     yield f"agent {' '.join(get_version_and_build(node))}"
     if node.application:
-        yield f"application {node.application}"
+        yield f"version {node.application}"
     if node.term and node.role == "active":
         yield f"term {node.term}"
     if node.vote_holdoff_seconds:

@@ -76,6 +76,8 @@ FETCH_PERIODS = 1.25  # A node asks for a new release at least once in each peri
 BALANCER_WAIT_SECONDS = 12.0
 """The load balancer detects a new active node within two health probes."""
 
+UNSERVED_NOTICE = "Clients are not served at the moment. To follow the recovery, run `watch`."
+
 MAX_UNREACHABLE_POLLS = 3
 """From this poll on, stop waiting if no node is reachable."""
 
@@ -175,6 +177,8 @@ class ChangeRequest:
     extra_timeout_seconds: float = 0.0  # This is added to the usual timeout for a release.
     # Whether further waiting is pointless.
     should_stop_waiting: Callable[[ClusterView, Release], bool] = lambda _view, _release: False
+    # The cause of a failure, if it is known. The nodes' other reports are only its consequences.
+    explain_failure: Callable[[ClusterView, Release], str | None] = lambda _view, _release: None
     moves_role: bool = False  # Whether a job on the active node can delay the effect.
 
 
@@ -209,7 +213,7 @@ def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
         upload_changed_files(site, encrypted_files)
         if not files:
             session.echo(
-                "warning: your application's files on the release web site could not be encrypted"
+                "warning: your service's files on the release web site could not be encrypted"
                 " with the new cluster key. Upload them again with `publish --config"
                 f" {SETTINGS_FILE}`."
             )
@@ -343,9 +347,9 @@ def wait_and_report(
             " continue to apply it. Run `status` to follow their progress."
         )
         raise
+    is_complete = is_request_complete(view, release, request)  # This may still print progress.
     for line in describe_result(view, release, request):
         session.echo(line)
-    is_complete = is_request_complete(view, release, request)
     if session.as_json:
         result = build_json_result(publication, view, done=is_complete)
         previous = publication.before.release if publication.before else None
@@ -475,6 +479,11 @@ def has_refused_release(node: NodeView, release: Release) -> bool:
 def describe_result(view: ClusterView, release: Release, request: ChangeRequest) -> Iterator[str]:
     """Yield the lines that tell the operator how the nodes have handled a published release."""
     lagging_nodes = find_lagging_nodes(view, release.generation)
+    if not lagging_nodes and (failure := request.explain_failure(view, release)):
+        is_served = view.verdict == Verdict.SERVED
+        yield view.summary if is_served else UNSERVED_NOTICE
+        yield failure
+        return
     for node in view.nodes:
         if not node.is_reachable:
             yield (

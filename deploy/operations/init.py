@@ -45,7 +45,7 @@ http_from = ["192.0.2.0/24"]    # Replace this with your own and your clients' a
 cluster_port = 8001             # The nodes use this port among themselves. It cannot be changed.
 disk_gib = 4                    # The size of the shared disk.
 patch_window = "Sun 02:00"      # The nodes install updates one at a time from then on (UTC).
-#notify = "https://hooks.example.com/cluster"   # This web hook is told about outages.
+#notify = "https://hooks.example.com/cluster"   # This webhook is told about outages.
 
 [service]
 # The Debian or Ubuntu packages to install on every node, such as "mariadb-server".

@@ -46,7 +46,7 @@ MANUAL_SERVICE_MESSAGE = (
     "Then put your existing service under the cluster's control: see docs/running-machines.md."
 )
 PUBLISH_SERVICE_MESSAGE = """\
-Your application is not installed yet. When all machines have joined, stop any copy of the service
+Your service is not installed yet. When all machines have joined, stop any copy of the service
 that they already run, and then run `active-passive publish --config {config} --cluster {name}`."""
 
 DNS_STEP_MESSAGE = """\

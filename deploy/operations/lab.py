@@ -214,7 +214,7 @@ def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
     """Return the application files to install: the demo's, or those that the settings name."""
     if (settings.has_application or settings.secrets) and with_demo:
         raise CommandError(
-            "--demo installs its own application, so it cannot be combined with --setup or"
+            "--demo installs its own service, so it cannot be combined with --setup or"
             " --secrets, or with [service]."
         )
     return demo.build_setup_files() if with_demo else build_application_files(settings)
@@ -434,20 +434,20 @@ def wait_for_application(lab: Lab) -> bool:
     def echo(line: str) -> None:
         console.print(line, markup=False)
 
-    echo(f"Waiting for all nodes to install version {version} of your application.")
+    echo(f"Waiting for all nodes to install version {version} of your service.")
     started_at = time.monotonic()
     views = poll_cluster_views(load_cluster_endpoints(LAB_STATE_DIR), MAX_WAIT_SECONDS)
     with create_progress_display(console) as progress:
-        progress.add_task("Installing your application", total=None)
+        progress.add_task("Installing your service", total=None)
         view = follow_rollout(views, version, echo)
     if not is_rollout_complete(view, version):
         for line in describe_rollout_failure(view, version):
             echo(line)
         return False
     elapsed_seconds = time.monotonic() - started_at
-    echo(f"Your application was installed on all nodes in {elapsed_seconds:.1f} s.")
+    echo(f"Your service was installed on all nodes in {elapsed_seconds:.1f} s.")
     echo(view.summary)
-    echo(f"Clients can reach your application at {_format_client_addresses(lab.plan)}.")
+    echo(f"Clients can reach your service at {_format_client_addresses(lab.plan)}.")
     return True
 
 

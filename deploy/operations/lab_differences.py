@@ -33,7 +33,7 @@ def describe_lab_differences(settings: Settings, suite: str) -> Iterator[str]:
         yield "The lab ignores patch_window. To try a round of updates, run `active-passive patch`."
     if settings.notify and not is_reachable_from_lab(settings.notify):
         yield (
-            "The lab's nodes have no internet access, so they cannot reach the web hook in"
+            "The lab's nodes have no internet access, so they cannot reach the webhook in"
             f" `notify`. They can reach one on this computer, such as http://{OPERATOR_IP}:9000/."
         )
 

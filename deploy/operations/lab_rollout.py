@@ -1,6 +1,5 @@
 """Follow the installation of an application version in the lab, and report it for `lab up`."""
 
-import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 
@@ -16,7 +15,6 @@ from deploy.status.hints import (
     collect_reason_codes,
     format_hint,
     format_name_list,
-    walk_causes,
 )
 from deploy.status.node_view import NodeView
 from deploy.util.environment import get_program_command
@@ -91,7 +89,7 @@ def describe_node_progress(node: NodeView, version: str | None) -> str:
         return ""  # Every node repeats this failure, and the final report has it once.
     setup = node.get_reason_fields("setup")
     if setup.get("code") == "setup_unfinished":
-        return "the application is being installed"
+        return "the service is being installed"
     if node.setup:
         return f"{node.setup}{format_hint(setup, node.node)}"
     return node.application_due or ""
@@ -124,18 +122,6 @@ def follow_rollout(
     return view
 
 
-def format_journal_command(view: ClusterView, name: str) -> str:
-    """Return a command that shows the named node's log of the setup and of any failed unit."""
-    units = ["setup.service"]
-    for node in view.nodes:
-        if node.node == name:
-            causes = walk_causes(node.get_reason_fields("unfit"))
-            units += [cause["unit"] for cause in causes if cause.get("unit")]
-    options = [f"--unit={unit}" for unit in units]
-    arguments = shlex.join(["lab", "shell", name, "journalctl", "--lines=50", *options])
-    return f"{get_program_command()} {arguments}"
-
-
 def describe_node_failure(node: NodeView, version: str | None) -> str | None:
     """Return why a node does not run `version`, as far as it says."""
     # A node whose first setup has failed would otherwise only say that it waits for its turn.
@@ -155,11 +141,8 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
         if message := describe_node_failure(node, version):
             nodes_by_message.setdefault(message, []).append(node.node)
     yield view.summary
-    yield f"The rollout of application version {version} failed."
+    yield f"The rollout of version {version} failed."
     for message, names in nodes_by_message.items():
         yield f"Reported by {format_name_list(names)}: {message}."
-    yield f"To see the logs, run: {format_journal_command(view, failed_node)}"
-    yield (
-        "Fix your application files or restore the previous ones, then repeat this `lab up`"
-        " command."
-    )
+    yield f"To see the logs, run: {get_program_command()} logs {failed_node}"
+    yield "Correct your files or restore the previous ones, and run `publish --config` with them."

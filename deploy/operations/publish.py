@@ -70,8 +70,8 @@ from deploy.util.environment import get_program_command
 from deploy.util.files import write_json
 
 MISSING_CLUSTER_KEY_WARNING = (
-    "warning: the application in `setup` was not published, because encrypting it requires the"
-    " cluster key. The nodes keep their current version. To publish the application, select the"
+    "warning: the new version was not published, because encrypting it requires the"
+    " cluster key. The nodes keep their current version. To publish the new version, select the"
     f" cluster's state directory with --cluster. {RECOVER_HINT}"
 )
 NEW_AGENT_NOTICE = (
@@ -276,7 +276,7 @@ def prepare_config_change(
     has_setup = files or (deferred and settings.has_application)
     if installed and not has_setup:
         raise CommandError(
-            f"--installed skips the application's setup script, but {config} names no such script."
+            f"--installed skips the setup script, but {config} names no such script."
             " Add the script to the `setup` setting, or omit --installed."
         )
     application = release.application

@@ -149,7 +149,7 @@ def reencrypt_everything(
         setup = download_application_files(site, application, key_files)
         files = encrypt_application_files(setup, application, new_key_file)
         if not files:
-            unreadable.append("the application's files")
+            unreadable.append("the service's files")
     if unreadable:
         session.echo(
             f"warning: could not encrypt {' and '.join(unreadable)} with the new key, because no"

@@ -8,12 +8,14 @@ from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
-from deploy.status.hints import SHELL_COMMAND
+from deploy.status.hints import SHELL_COMMAND, format_hint
 from deploy.status.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
 MAX_OUTAGE_SECONDS = 60.0
 """Once all nodes have the new version, a longer outage than this means that the rollout failed."""
+PLANNED_MOVE_SECONDS = 30.0
+"""A rollout moves the service on purpose, so a shorter outage than this needs no explanation."""
 ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
 
 
@@ -49,11 +51,12 @@ class RolloutMonitor:
         return ChangeRequest(
             is_fulfilled=self.is_complete,
             unfulfilled_message=(
-                "The new application version is not installed on all nodes, or clients are not"
+                "The new version is not installed on all nodes, or clients are not"
                 " being served. Run `status` to see why."
             ),
             extra_timeout_seconds=ROLLOUT_TIMEOUT_SECONDS,
             should_stop_waiting=self.has_failed,
+            explain_failure=explain_failed_version,
         )
 
     def is_complete(self, view: ClusterView, release: Release) -> bool:
@@ -63,16 +66,13 @@ class RolloutMonitor:
         """
         version = release.application.version if release.application else ""
         is_served = view.verdict == Verdict.SERVED
-        if is_served:
-            self.last_served_at = time.monotonic()
-        elif self.last_served_at is not None:
-            self.progress.report("clients", view.summary.rstrip("."))
+        self.report_clients(view)
         self.is_on_all_nodes = True
         for node in view.nodes:
             if not node.is_reachable:
                 continue
             if node.application == version:
-                self.progress.report(node.node, f"application version {version} is installed")
+                self.progress.report(node.node, f"version {version} is installed")
                 self.print_hidden_changes(node)
                 continue
             self.progress.report(node.node, node.application_due or "")
@@ -80,6 +80,21 @@ class RolloutMonitor:
                 self.is_on_all_nodes = False
         self.progress.report("action needed", describe_missing_directories(view))
         return self.is_on_all_nodes and (is_served or self.last_served_at is None)
+
+    def report_clients(self, view: ClusterView) -> None:
+        """Print when an outage begins and ends, and its cause if it outlasts a planned move."""
+        if view.verdict == Verdict.SERVED:
+            self.last_served_at = time.monotonic()
+            if "clients" in self.progress.last_messages:
+                self.progress.report("clients", f"served by {view.active}")
+        elif self.measure_outage_seconds() > PLANNED_MOVE_SECONDS:
+            self.progress.report("clients", view.summary.rstrip("."))
+        elif self.last_served_at is not None:
+            self.progress.report("clients", "not served while the service moves or restarts")
+
+    def measure_outage_seconds(self) -> float:
+        """Return how long ago clients were last seen to be served, or 0 if they never were."""
+        return 0 if self.last_served_at is None else time.monotonic() - self.last_served_at
 
     def print_hidden_changes(self, node: NodeView) -> None:
         """Print once that the shared disk hides changes of the version that a node has."""
@@ -89,17 +104,15 @@ class RolloutMonitor:
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether a node rejected the new version or agent, or a long outage followed it."""
-        if self.is_on_all_nodes and self.last_served_at is not None:
-            outage_seconds = time.monotonic() - self.last_served_at
-            if outage_seconds > MAX_OUTAGE_SECONDS:
-                return True
+        if self.is_on_all_nodes and self.measure_outage_seconds() > MAX_OUTAGE_SECONDS:
+            return True
         lagging_nodes = find_lagging_nodes(view, release.generation)
         for node in view.nodes:
             if has_refused_release(node, release):
                 refusal = node.release.refused if node.release else ""
                 self.progress.report(
                     node.node,
-                    "the application cannot be updated because the node rejected the release or"
+                    "the service cannot be updated because the node rejected the release or"
                     f" its agent ({refusal})",
                 )
                 return True
@@ -107,6 +120,16 @@ class RolloutMonitor:
                 self.progress.report(node.node, node.application_due or "")
                 return True
         return False
+
+
+def explain_failed_version(view: ClusterView, release: Release) -> str | None:
+    """Return where and why the release's version has failed and what to do, or None."""
+    for node in view.nodes:
+        if has_version_failed(node, release.application):
+            reason = node.get_reason_fields("application_due")
+            hint = format_hint(reason, reason.get("node", node.node))
+            return f"The rollout has stopped, because {node.application_due}{hint}."
+    return None
 
 
 def describe_hidden_changes(node: NodeView) -> str | None:

@@ -17,7 +17,7 @@ REMEDY_BY_DELIVERY = {
 LAB_REMEDY = "To apply the setting, run `lab down` and `lab up`."
 KEPT_APPLICATION_WARNING = (
     "warning: the settings file has neither [service] nor `setup`, so the nodes keep running the"
-    " application that they have."
+    " service that they have."
 )
 
 

@@ -331,7 +331,7 @@ def _describe_node_changes(old: NodeView | None, new: NodeView) -> Iterator[str]
     if new.role != old.role:
         yield f"{new.node}: {old.role} -> {new.role}: {new.reason}"
     if new.application and new.application != old.application:
-        yield f"{new.node}: now has application version {new.application}"
+        yield f"{new.node}: now has version {new.application}"
     if new.release is None:
         return
     generation = new.release.effective_generation

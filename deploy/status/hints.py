@@ -1,13 +1,16 @@
 """Read the reason codes that nodes report, and word remedies for the operator's computer.
 
 A remedy has its commands in backticks. A command that begins with `active-passive` runs on the
-operator's computer, and any other runs as root on the node. docs/monitoring.md lists the codes.
+operator's computer, and any other runs as root on the node. docs/codes.md lists the codes.
 """
 
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+
+from agent.fitness.package_installation import PACKAGE_REPAIR_REMEDY
+from agent.util.node_warning import NodeWarning
 
 ReasonFields = Mapping[str, Any]
 """A machine-readable reason: a "code", its string fields, and optionally a nested "cause"."""
@@ -35,12 +38,15 @@ NODE_COMMAND_PATTERN = re.compile(
 READ_LOGS = "to see why, run `active-passive logs {node}`"
 FOLLOW_START = "to see what the service is doing, run `active-passive logs {node}`"
 RUN_CHECK = "to see why, run `active-passive check {node}`"
+OPEN_SHELL = "to work on the node, run `active-passive shell {node}`"
+WATCH = "run `active-passive watch`"
 MAKE_ACTIVE = "run `active-passive switchover --to {node}`"
 RESET_FAILURE = (
     f"{READ_LOGS}. When the cause is fixed, clear the failure with `systemctl reset-failed`"
 )
 PUBLISH = "`active-passive publish --config cluster.toml`"
 PUBLISH_CORRECTION = f"{READ_LOGS}. Correct or restore your files, and run {PUBLISH}"
+PUBLISH_CHANGE = f"to apply the change from your own files, run {PUBLISH}"
 
 REMEDY_BY_CODE = {
     "application_failed": PUBLISH_CORRECTION,
@@ -48,6 +54,7 @@ REMEDY_BY_CODE = {
         "check that {node} is not overloaded and has the same cluster key as this computer,"
         f" and run {PUBLISH}"
     ),
+    "azure_event": f"the node takes part again after the event. To follow that, {WATCH}",
     "drained": "to let it be active again, run `active-passive undrain {node}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
     "health_check_failed": "to see the check's output, run `cat /run/bootstrap/health.said`",
@@ -61,6 +68,7 @@ REMEDY_BY_CODE = {
     "leaving": "if the node is not shutting down, run `systemctl start loader.timer`",
     "not_set_up": READ_LOGS,
     "older_release": RUN_CHECK,
+    "package_half_installed": PACKAGE_REPAIR_REMEDY,
     "pages_unserved": RUN_CHECK,
     "resting": f"to end the backoff now and make the node active, {MAKE_ACTIVE}",
     "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",
@@ -78,8 +86,23 @@ REMEDY_BY_CODE = {
         "if it belongs to your service, run `systemctl add-wants active.target {unit}`"
     ),
     "unit_unguarded": RUN_CHECK,
+    "updates_called_off": "to start the updates again, run `active-passive patch`",
 }
 """The remedy for each reason whose message has none. `{node}` is the node that has the problem."""
+
+NEXT_STEP_BY_WARNING = {
+    "container_restarts": PUBLISH_CHANGE,
+    "disk_copy_unfinished": f"to follow the copy, {WATCH}",
+    "lease_ignored": RUN_CHECK,
+    "port_loopback_only": PUBLISH_CHANGE,
+    "task_failed": "to read that log, run `tail -n 50 /var/log/bootstrap/logfile.log`",
+    "timer_never_due": PUBLISH_CHANGE,
+    "unit_failed_early": PUBLISH_CHANGE,
+    "unit_runs_on_passive": READ_LOGS,
+    "unit_shared": PUBLISH_CHANGE,
+    "unit_unsupervised": PUBLISH_CHANGE,
+}
+"""The command for a warning that has none of its own. Any other such warning gets `OPEN_SHELL`."""
 
 
 def walk_causes(reason: ReasonFields) -> Iterator[ReasonFields]:
@@ -114,6 +137,13 @@ def find_remedy(reason: ReasonFields, node_name: str) -> str:
         if remedy := REMEDY_BY_CODE.get(cause["code"]):
             return remedy.format(node=node_name, unit=shlex.quote(cause.get("unit", "UNIT")))
     return ""
+
+
+def find_next_step(warning: NodeWarning, node_name: str) -> str:
+    """Return a command to go with a warning of the named node, or "" if it has one already."""
+    if COMMAND_PATTERN.search(str(warning)):
+        return ""
+    return NEXT_STEP_BY_WARNING.get(warning.code, OPEN_SHELL).format(node=node_name)
 
 
 def split_remedy(text: str) -> tuple[str, str]:

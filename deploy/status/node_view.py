@@ -137,7 +137,7 @@ class NodeView(NamedTuple):
     cause: Annotated[str | None, "cause", OMIT_IF_DEFAULT] = None
     units: Annotated[tuple[str, ...], "units", OMIT_IF_DEFAULT] = ()
     failed_units: Annotated[tuple[str, ...], "failed_units", OMIT_IF_DEFAULT] = ()
-    # The reason code and fields of each message above, by JSON key. See docs/monitoring.md.
+    # The reason code and fields of each message above, by JSON key. See docs/codes.md.
     codes: Annotated[Mapping[str, Any], "codes"] = {}
 
     def get_reason_fields(self, key: str) -> ReasonFields:

@@ -5,10 +5,9 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import capitalize, convert_node_commands, find_remedy
+from deploy.status.hints import WATCH, capitalize, convert_node_commands, find_remedy
 from deploy.status.node_view import NodeView
 from deploy.status.problems import (
-    WATCH,
     Problem,
     Rank,
     describe_check_unit,

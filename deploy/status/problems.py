@@ -7,6 +7,7 @@ import math
 import re
 import statistics
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from enum import IntEnum
 from http import HTTPStatus
 from typing import NamedTuple
@@ -17,14 +18,18 @@ from deploy.cluster.ports import HTTP_PORT
 from deploy.status.compat_0_10 import list_all_warnings
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
 from deploy.status.hints import (
+    OPEN_SHELL,
+    PUBLISH_CHANGE,
     READ_LOGS,
     REMEDY_BY_CODE,
     RESET_FAILURE,
     RUN_CHECK,
+    WATCH,
     ReasonFields,
     capitalize,
     collect_reason_codes,
     convert_node_commands,
+    find_next_step,
     find_remedy,
     format_name_list,
     split_remedy,
@@ -32,14 +37,17 @@ from deploy.status.hints import (
 from deploy.status.latency import describe_high_latency
 from deploy.status.node_view import PEER_RESPONDS, NodeView
 
-WATCH = "run `active-passive watch`"
 FREE_SPACE = (
     "enlarge the disk (docs/disk.md), or list the largest files with"
     " `active-passive shell active -- sh -c 'du -axh /srv/active | sort -h | tail'` and delete one"
     " that the service does not need with `active-passive shell active -- rm FILE`"
 )
 """A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
-REJECTED_RELEASE_REMEDY = 'see "A node rejects a release" in docs/operate.md'
+REJECTED_RELEASE_REMEDY = (
+    "to upload the release again, run `active-passive publish`. If that does not help, see"
+    ' "A node rejects a release" in docs/troubleshoot.md'
+)
+FOLLOW_PROGRESS = f"to follow the progress, {WATCH}"
 ALLOW_SILENCE = "If the service is only busy, set `silence_seconds = 60` in [service]"
 
 UTC_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
@@ -66,6 +74,7 @@ ROUTINE_CODES = {
     "application_set_up",
     "application_untried",
     "application_waits",
+    "azure_event",
     "failback_waits",
     "health_unknown",
     "new_agent",
@@ -128,6 +137,8 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
     for problem in found:
         groups.setdefault(UTC_TIME_PATTERN.sub("", problem.message), []).append(problem)
     problems = [_merge_problems(group, len(nodes)) for group in groups.values()]
+    now = max((node.clock_seconds or 0 for node in nodes), default=0)
+    problems = [item._replace(message=_add_ages(item.message, now)) for item in problems]
     return sorted(problems, key=lambda problem: problem.rank)
 
 
@@ -150,12 +161,35 @@ def _merge_problems(group: list[Problem], node_count: int) -> Problem:
     return Problem(first.rank, capitalize(message), capitalize(remedy), nodes)
 
 
+def _add_ages(message: str, now: float) -> str:
+    """Follow each UTC time in a message with its age, so that an old event does not look new."""
+
+    def add_age(time: re.Match[str]) -> str:
+        try:
+            seconds = now - datetime.strptime(time[0], "%Y-%m-%dT%H:%M:%S%z").timestamp()
+        except ValueError:
+            return time[0]
+        if seconds < 0:
+            return time[0]
+        return f"{time[0]} ({format_age(seconds)} ago)"
+
+    return UTC_TIME_PATTERN.sub(add_age, message)
+
+
+def format_age(seconds: float) -> str:
+    """Return a duration in the largest unit of which it has at least two, such as "90 min"."""
+    for unit, unit_seconds in (("days", 86_400), ("hours", 3600), ("min", 60)):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds // unit_seconds:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
 def describe_check_unit(message: str) -> str:
     """Leave the unit that runs `check` out of a list of units, or else call it the check."""
     unit = re.escape(CHECK_UNIT)
     message = re.sub(rf", {unit}|{unit}, ", "", message)
-    message = message.replace(f"the service failed: {CHECK_UNIT}", "the check failed")
-    return message.replace(CHECK_UNIT, "the check")
+    message = message.replace(f"the service failed: {CHECK_UNIT}", "the service check failed")
+    return message.replace(CHECK_UNIT, "the service check")
 
 
 def list_candidates(nodes: Sequence[NodeView]) -> list[NodeView]:
@@ -168,7 +202,7 @@ def _find_probe_conflict(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     if len(passing) > 1:
         message = f"MORE THAN ONE NODE PASSES THE HEALTH PROBE: {', '.join(passing)}"
         remedy = (
-            "make sure that neither your application nor a cache serves /probe.html, and run"
+            "make sure that neither your service nor a cache serves /probe.html, and run"
             " `active-passive check`"
         )
         yield Problem(Rank.CLUSTER, message, remedy, passing)
@@ -184,13 +218,15 @@ def _find_silent_nodes(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> 
         yield Problem(Rank.CONTACT, message, remedy)
         return
     if not any(node.probe_code or node.is_refusing_connections for node in nodes):
+        message = "all nodes are down, or this computer cannot reach any of them"
         remedy = (
-            "check that the VMs are running, and that `ssh_from` or `http_from` in cluster.toml"
-            " allows this computer's address"
+            "if the Azure portal shows the VMs as stopped, start them. Otherwise, add this"
+            " computer's address to `ssh_from` or `http_from` in cluster.toml, and run"
+            " `active-passive azure up`"
         )
         if cluster.is_lab:
             remedy = _advise_on_power(cluster, [node.node for node in nodes])
-        yield Problem(Rank.CONTACT, "no node responds to this computer", remedy)
+        yield Problem(Rank.CONTACT, message, remedy)
         return
     down = []
     for node in nodes:
@@ -234,7 +270,12 @@ def _explain_unknown_role(cluster: ClusterEndpoints, node: NodeView) -> tuple[st
             f" `active-passive check {node.node}`",
         )
     if not node.is_stale:
-        return f"on {NODES}, {node.reason.partition('; ')[0]}", RUN_CHECK.format(node=node.node)
+        # The probe changes at once when the role moves, and the status only with the next cycle.
+        return (
+            f"on {NODES}, {node.reason.partition('; ')[0]}",
+            "this is normal for a few seconds while the service moves. If it lasts, run"
+            f" `active-passive check {node.node}`",
+        )
     for warning in node.warnings:
         if warning.code in SYSTEM_DISK_CODES:
             message = f"the agent on {NODES} has stopped, and last reported that {warning.message}"
@@ -276,23 +317,33 @@ def _find_warnings(nodes: list[NodeView]) -> Iterator[Problem]:
                 yield Problem(rank, warning.message, FREE_SPACE)
             elif not (warning.code == "stopped_by_hand" and is_moving_data):
                 is_cause = warning.blocks_takeover or warning.code in CAUSE_CODES
-                problem = _quote(Rank.CAUSE if is_cause else Rank.WARNING, node, warning.message)
-                yield _add_remedy(problem, warning.remedy)
+                message, advice = split_remedy(warning.message)
+                remedy = _join_steps(advice, warning.remedy, find_next_step(warning, node.node))
+                rank = Rank.CAUSE if is_cause else Rank.WARNING
+                yield Problem(rank, f"on {NODES}, {message}", remedy, (node.node,))
 
 
-def _quote(rank: Rank, node: NodeView, text: str, reason: ReasonFields | None = None) -> Problem:
+def _quote(
+    rank: Rank,
+    node: NodeView,
+    text: str,
+    reason: ReasonFields | None = None,
+    default_remedy: str = READ_LOGS,
+) -> Problem:
     """Return a problem in a node's own words, with the remedy in the text or else for the code."""
     message, remedy = split_remedy(text)
     codes = collect_reason_codes(reason or {})
     if codes & ROUTINE_CODES and "setup_failed" not in codes:
         rank = Rank.NOTE
-    remedy = remedy or find_remedy(reason or {}, node.node)
+    if rank == Rank.NOTE:
+        default_remedy = FOLLOW_PROGRESS
+    remedy = remedy or find_remedy(reason or {}, node.node) or default_remedy.format(node=node.node)
     return Problem(rank, f"on {NODES}, {message}", remedy, (node.node,))
 
 
-def _add_remedy(problem: Problem, remedy: str) -> Problem:
-    steps = [capitalize(step) for step in (problem.remedy, remedy) if step]
-    return problem._replace(remedy=". ".join(steps))
+def _join_steps(*steps: str) -> str:
+    """Return one remedy that has a sentence for each step that is not empty."""
+    return ". ".join(capitalize(step) for step in steps if step)
 
 
 def list_failed_units(node: NodeView) -> list[str]:
@@ -365,7 +416,7 @@ def _find_check_of_service(nodes: list[NodeView]) -> Iterator[Problem]:
 def _list_fault_reasons(node: NodeView) -> Iterator[tuple[str, ReasonFields]]:
     """Yield why a node is unfit, or else why it avoids the active role or does not serve."""
     if node.setup:
-        yield f"the application is not set up: {node.setup}", node.get_reason_fields("setup")
+        yield f"the service is not installed: {node.setup}", node.get_reason_fields("setup")
     elif node.unfit:
         yield node.unfit, node.get_reason_fields("unfit")
     elif node.reason_code in ("active", "leaves_role") and not node.failed_units:
@@ -394,7 +445,7 @@ def _find_unexplained_risks(nodes: list[NodeView]) -> Iterator[Problem]:
         if node.reason_code == "no_majority":
             yield Problem(Rank.CONTACT, node.reason, RUN_CHECK.format(node=node.node), (node.node,))
         elif node.no_failover:
-            yield Problem(Rank.WARNING, node.no_failover)
+            yield Problem(Rank.WARNING, node.no_failover, "to see why, run `active-passive check`")
 
 
 def _find_rollout_problems(nodes: list[NodeView]) -> Iterator[Problem]:
@@ -421,7 +472,8 @@ def _find_os_update_problems(nodes: list[NodeView]) -> Iterator[Problem]:
         reason = node.get_reason_fields("updates")
         problem = _quote(Rank.WARNING, node, node.updates, reason)
         if reason.get("code") == "updates_failed" and "active-passive patch" not in node.updates:
-            problem = _add_remedy(problem, "once the cause is fixed, run `active-passive patch`")
+            retry = "once the cause is fixed, run `active-passive patch`"
+            problem = problem._replace(remedy=_join_steps(problem.remedy, retry))
         yield problem
 
 
@@ -431,11 +483,11 @@ def _find_release_problems(nodes: list[NodeView]) -> Iterator[Problem]:
     newest = max((release.current_generation for _, release in releases), default=0)
     for node, release in releases:
         if release.ignored:
-            yield _quote(Rank.WARNING, node, release.ignored)
+            yield _quote(Rank.WARNING, node, release.ignored, default_remedy=OPEN_SHELL)
         if release.refused:
             text = f"the agent rejected a release: {release.refused}"
-            problem = _quote(Rank.WARNING, node, text, node.get_reason_fields("refused"))
-            yield problem._replace(remedy=problem.remedy or REJECTED_RELEASE_REMEDY)
+            reason = node.get_reason_fields("refused")
+            yield _quote(Rank.WARNING, node, text, reason, REJECTED_RELEASE_REMEDY)
         elif release.effective_generation < newest:
             yield _quote(Rank.NOTE, node, "the newest release is not in effect yet")
         if not release.proven and not node.updates:
@@ -446,7 +498,8 @@ def _find_release_problems(nodes: list[NodeView]) -> Iterator[Problem]:
 def _find_timing_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield a link that is too slow, and each clock that is far from the median of all nodes."""
     if latency := describe_high_latency(nodes):
-        yield Problem(Rank.WARNING, *latency)
+        message, remedy = latency
+        yield Problem(Rank.WARNING, message, _join_steps(remedy, PUBLISH_CHANGE))
     clocks = {node.node: node.clock_seconds for node in nodes if node.clock_seconds}
     for name, clock in clocks.items():
         skew_seconds = clock - statistics.median_low(clocks.values())

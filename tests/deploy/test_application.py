@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import signal
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +17,7 @@ from deploy.operations import rollout_progress
 from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
+from deploy.status.cluster_view import ClusterView, Verdict
 from tests.deploy.support import fake_cluster
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
@@ -216,9 +218,9 @@ def test_publish_command_shows_rollout_progress_per_node(app):
         "node3 has applied release 2",
         "node3: sets it up",
         "node3: tries it for 99 s",
-        f"node3: application version {version} is installed",
+        f"node3: version {version} is installed",
     ]
-    assert f" s  node1: application version {version} is installed\n" in output
+    assert f" s  node1: version {version} is installed\n" in output
 
 
 def test_publish_and_status_name_the_files_that_the_shared_disk_hides(app):
@@ -231,6 +233,27 @@ def test_publish_and_status_name_the_files_that_the_shared_disk_hides(app):
     status = " ".join(app.cluster.run_checked("status").split())
     assert warning.message in status
     assert warning.remedy.lower() in status.lower()
+
+
+def test_failed_publish_ends_with_failure_of_version_and_not_with_its_consequences(app):
+    app.failure = "failed on node2: shop.service failed"
+    last_line = app.publish(code=1).splitlines()[-1]
+    assert_names(last_line, app.failure, "publish --config cluster.toml")
+
+
+def test_short_outage_during_rollout_is_not_reported_as_fault(monkeypatch):
+    lines = []
+    monitor = rollout_progress.RolloutMonitor(SimpleNamespace(echo=lines.append))
+    served = ClusterView(Verdict.SERVED, "", "node1", (), None, "", ())
+    moving = served._replace(verdict=Verdict.NO_ACTIVE_NODE, summary="the probe fails: 403")
+    for view in (served, moving, moving, served._replace(active="node2")):
+        monitor.report_clients(view)
+    assert len(lines) == 2
+    assert "403" not in lines[0]
+    assert "node2" in lines[1]
+    monkeypatch.setattr(rollout_progress, "PLANNED_MOVE_SECONDS", -1)
+    monitor.report_clients(moving)
+    assert "403" in lines[-1]
 
 
 def test_failed_rollout_can_be_retried_by_publishing_again(app):

@@ -72,9 +72,8 @@ def test_rollout_failure_is_reported_with_troubleshooting_hint():
     view = follow_rollout(repeat(make_failed_view("v2"), 100), "v2", lines.append)
     lines += describe_rollout_failure(view, "v2")
     assert "\n".join(lines).count("shop.service failed") == 1
-    assert "lab shell node2 journalctl" in lines[-2]
-    assert lines[-2].endswith("--unit=shop.service")
-    assert_names(lines[-1], "`lab up`")
+    assert lines[-2].endswith(" logs node2")
+    assert_names(lines[-1], "publish --config")
 
 
 def test_earlier_failed_version_does_not_abort_wait_for_current_rollout():

@@ -381,7 +381,7 @@ def test_switchover_command_takes_health_of_target_node_into_account(cluster, fi
 @pytest.mark.usefixtures("short_timeout")
 @pytest.mark.parametrize(
     ("unfit", "words"),
-    [(UNFIT, "node2 cannot become active"), (FAILED, "node2 will retry the application version")],
+    [(UNFIT, "node2 cannot become active"), (FAILED, "node2 will retry the version")],
 )
 def test_switchover_says_whether_unfit_target_will_try(cluster, unfit, words):
     cluster.extra_status = lambda name: {"unfit": unfit} if name == "node2" else {}

@@ -1,18 +1,23 @@
 """Test that the first screen of `status` names the cause of each incident, and one next step."""
 
 import re
+import time
 
 import pytest
 from click.testing import CliRunner
 
 from agent.installer.description import CHECK_UNIT
 from agent.service.diagnostics import describe_manual_stop
+from agent.util.clocks import format_utc
 from agent.util.json_codec import to_json
+from agent.util.node_warning import NodeWarning
 from deploy.cli.status import status_command
 from deploy.operations import node_access
 from deploy.status import cluster_view
-from deploy.status.fetch import FetchResult, fetch_url
-from deploy.status.hints import REMEDY_BY_CODE, convert_node_commands
+from deploy.status.fetch import FetchResult, fetch_url, load_cluster_endpoints
+from deploy.status.hints import NEXT_STEP_BY_WARNING, REMEDY_BY_CODE, convert_node_commands
+from deploy.status.node_view import NodeView
+from deploy.status.problems import find_problems
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES, serve_in_turn
@@ -253,6 +258,41 @@ def test_node_that_avoids_active_role_gets_command_for_its_reason(cluster, cause
     assert command in list_commands(cluster)
 
 
+def list_documented_codes(heading):
+    manual = (CHECKOUT_DIR / "docs/codes.md").read_text()
+    section = manual.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)
+
+
+def find_remedies(cluster, **fields):
+    """Return the remedies for a passive node with the given fields, without fetching anything."""
+    endpoints = load_cluster_endpoints(cluster.state)
+    node = NodeView("node2", "2", "-", "-", "passive", "", probe_code=404, age_seconds=0, **fields)
+    return " ".join(problem.remedy for problem in find_problems(endpoints, [node]))
+
+
+def test_every_warning_gets_a_command_even_if_its_remedy_has_none(cluster):
+    codes = list_documented_codes("Warnings")
+    assert set(NEXT_STEP_BY_WARNING) < set(codes)
+    for code in codes:
+        warning = NodeWarning(code, "something is wrong", "repair it")
+        assert "`active-passive " in find_remedies(cluster, warnings=(warning,)), code
+
+
+def test_every_reason_of_unfit_node_gets_a_command(cluster):
+    reported_otherwise = {"agent_on_trial", "drained", "promotion_would_fail"}
+    for code in {*list_documented_codes("Reason codes"), "new"} - reported_otherwise:
+        remedies = find_remedies(cluster, unfit="it is unfit", codes={"unfit": {"code": code}})
+        assert "`active-passive " in remedies, code
+
+
+def test_time_in_message_is_followed_by_its_age(cluster):
+    at = format_utc(time.time() - 630)
+    warning = {"code": "stop_killed", "message": f"a unit was killed at {at}", "remedy": "look"}
+    cluster.set_status("node2", "passive", warnings=[warning])
+    assert f"killed at {at} (10 min ago)." in read_status(cluster)
+
+
 def test_every_remedy_is_for_a_documented_code_and_uses_its_documented_fields():
     manual = (CHECKOUT_DIR / "docs/codes.md").read_text().partition("## Reason codes")[2]
     rows = dict(re.findall(r"^\| `(\w+)` \|([^|]*)\|", manual, re.MULTILINE))
@@ -384,7 +424,7 @@ def test_failed_version_is_reported_once_and_after_its_cause(cluster):
     output = read_status(cluster)
     assert output.count("failed on node2") == 1
     assert output.index("the disk hides /a") < output.index("v2 failed")
-    assert list_commands(cluster) == ["logs node2", "publish --config cluster.toml"]
+    assert list_commands(cluster) == ["shell node3", "logs node2", "publish --config cluster.toml"]
 
 
 def test_failed_updates_get_command_to_repeat_them(cluster):
