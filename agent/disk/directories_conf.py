@@ -23,7 +23,7 @@ class DirectoriesConf(NamedTuple):
     """The units that the service depends on. They start only after the directories are mounted."""
 
 
-def read_directories_conf(root: str = "/") -> DirectoriesConf:
+def read_directories_conf(root: str | Path = "/") -> DirectoriesConf:
     """Return which directories this node mounts from the shared disk. A missing file lists none."""
     try:
         text = Path(root, DIRECTORIES_CONF_PATH.relative_to("/")).read_text(encoding="utf-8")

@@ -105,7 +105,8 @@ On any node:
   check                    List problems that could keep the service from using the shared disk.
   print PATH               Print a file from the shared disk. PATH is relative to /srv/active.
 Used by the agent and its systemd units:
-  take | mount-directories | watch | leave | refresh | link-unit | cover | uncover"""
+  take | mount-directories | watch | leave
+  refresh | list-findings | link-unit | cover | uncover"""
 EXIT_REFUSED = 2
 
 # While this file exists, the agent delays a planned handover.
@@ -399,6 +400,8 @@ def run_disk_subcommand(arguments: list[str]) -> None:
             mount_directories()
         case ["mount-directories"]:
             mount_directories()
+        case ["list-findings"]:  # This is `check`, with JSON as its output.
+            print(format_disk_findings(list_disk_findings()), end="")
         case ["watch"]:
             supervise_disk()
         case ["leave"]:

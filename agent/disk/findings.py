@@ -40,11 +40,9 @@ def format_disk_findings(findings: Iterable[DiskFinding]) -> str:
     return json.dumps(records) + "\n"
 
 
-def read_disk_findings(path: Path) -> tuple[DiskFinding, ...]:
-    """Return the findings that disk.py has saved, or none if the file is missing or damaged."""
+def parse_disk_findings(text: str | bytes) -> tuple[DiskFinding, ...]:
+    """Parse a JSON list of problems with the shared disk. Raise `ValueError` if it is malformed."""
     try:
-        with path.open("rb") as file:
-            records = json.loads(file.read(MAX_FINDINGS_BYTES))
         return tuple(
             DiskFinding(
                 code=str(record["code"]),
@@ -52,7 +50,16 @@ def read_disk_findings(path: Path) -> tuple[DiskFinding, ...]:
                 remedy=str(record["remedy"]),
                 failure=PromotionFailure(record["failure"]),
             )
-            for record in records
+            for record in json.loads(text)
         )
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except (LookupError, TypeError, RecursionError) as error:
+        raise ValueError("the text is not a list of findings") from error
+
+
+def read_disk_findings(path: Path) -> tuple[DiskFinding, ...]:
+    """Return the findings that disk.py has saved, or none if the file is missing or damaged."""
+    try:
+        with path.open("rb") as file:
+            return parse_disk_findings(file.read(MAX_FINDINGS_BYTES))
+    except (OSError, ValueError):
         return ()
