@@ -37,9 +37,7 @@ def test_tutorial_commands_print_shown_output_on_azure(newcomer):
     write_program(home / "bin/active-passive", WRAPPER.format(url=azure.url, program=program))
     del newcomer.environment["XDG_STATE_HOME"]
     del newcomer.environment["COLUMNS"]
-    # Tests cannot reach PyPI. tests/docs/test_references.py checks the pip command instead.
-    install, sign_in, *steps, delete = list_steps(AZURE_HEADING)
-    assert "pip install" in install.commands
+    sign_in, *steps, delete = list_steps(AZURE_HEADING)
     sign_in = replace(sign_in, output=OMISSION)  # The page does not show the Azure CLI's output.
 
     with open_shell(home, newcomer.environment, home / "steps") as shell:

@@ -1,4 +1,4 @@
-"""Run the units, scripts and SQL statements of docs/service.md and docs/setup-scripts.md."""
+"""Run the units, scripts and SQL statements that the pages about services show or link to."""
 
 import os
 import re

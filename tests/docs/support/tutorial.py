@@ -29,7 +29,7 @@ STEP_TIMEOUT_SECONDS = 900
 
 VOLATILE_PARTS = {
     r"\S*/active-passive ": "PROGRAM ",
-    r"\d{4}-\d\d-\d\dT[\d:]+Z": "TIME",
+    r"\d{4}-\d\d-\d\dT[\d:.]+Z": "TIME",
     r"\b\d+(\.\d+)? s\b": "DURATION",
     r"\b(cluster)?[0-9a-f]{8,}\b": "ID",  # A hash, an election term or a storage account.
     r"\b(127\.\d+|192\.0)\.\d+\.\d+\b": "AZURE_ADDRESS",
