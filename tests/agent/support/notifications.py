@@ -27,5 +27,5 @@ def run_periods(world, times=1):
     for _ in range(times):
         world.advance_to_phase(0)
         result = world.run()
-        assert result.code == 0
-        assert result.seconds < world.period
+        assert result.code == 0, result
+        assert result.seconds < world.period, result
