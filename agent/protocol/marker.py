@@ -95,6 +95,8 @@ class Marker(NamedTuple):
     outage_key: Annotated[str, "outage_key", OMIT_IF_DEFAULT] = ""
     # How often systemd has restarted the running service's units. Agents up to 0.10.0 send None.
     restart_count: Annotated[int | None, "restarts", OMIT_IF_DEFAULT] = None
+    # The sender serves, but its start succeeded only after the start timeout had grown.
+    needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
 
     # Patching, units and recurring tasks. local_status.py describes these fields.
     patch_level: Annotated[int, "patched"] = 0

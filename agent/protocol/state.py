@@ -76,6 +76,8 @@ class Backoff(NamedTuple):
     late_starts: Annotated[int, "late_starts"] = 0
     # The release in which being preferred last ended this node's backoff.
     reset_generation: Annotated[int, "forgiven"] = 0
+    # This node serves, but its start succeeded only after the start timeout had grown.
+    needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
 
 
 class JobWait(NamedTuple):

@@ -94,6 +94,7 @@ def build_outgoing_markers(
     )
     extra_fields["at"] = format_utc(observation.wall_seconds)
     template = build_local_marker(context, state, observation.now_seconds)
+    template = template._replace(needed_longer_start=state.backoff.needed_longer_start)
     if observation.service.state == ServiceState.RUNNING:
         template = template._replace(restart_count=observation.service.restart_count)
     if state.node_outage:

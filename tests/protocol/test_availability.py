@@ -158,6 +158,16 @@ def test_start_timeout_grows_until_slow_service_starts(start_seconds):
     assert measure_recovery(simulation, 5 * start_seconds) < 5 * start_seconds
 
 
+def test_no_node_is_blamed_for_recovery_that_was_slow_everywhere():
+    slow = replace(SERVICE, service_starts_seconds=(200, 200))
+    simulation = Simulation(slow, 1, AGENT)
+    simulation.compute_allowed_outage_seconds = lambda: float("inf")
+    measure_recovery(simulation, 1000)
+    states = [node.state for node in simulation.nodes.values()]
+    assert [state.backoff.failures for state in states] == [1, 1, 1]
+    assert [state.node_outage for state in states] == [None, None, None]
+
+
 def test_health_probe_failing_on_all_nodes_causes_few_failovers():
     simulation = start_cluster(DEFAULT_PACE)
     simulation.refuse_probe(simulation.order)
