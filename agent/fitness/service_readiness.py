@@ -42,7 +42,7 @@ class ServiceReadinessFeature(FitnessCheck):
         if self.unguarded_reason:
             self.unguarded_reason = find_unguarded_unit(self.paths, service_units)
         if problem := find_setup_problem(self.paths):
-            return Reason("not_set_up", f"the application is not set up: {problem}", cause=problem)
+            return Reason("not_set_up", f"the service is not installed: {problem}", cause=problem)
         # The agent loads `service_units` once per main loop pass. If it found none, it cannot start
         # a unit that was enabled since then until the next pass.
         new_units = () if service_units else known_units(self.paths)
