@@ -11,11 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent.config.settings import Delivery
 from deploy import PROJECT_NAME, CommandError
 from deploy.cluster.compat_0_6 import DEFAULT_REGION_UNTIL_0_6
 from deploy.cluster.nodes_info import NodesInfo
-from deploy.cluster.settings import Settings, list_settings
+from deploy.cluster.settings import UNPUBLISHED_DELIVERIES, Settings, list_settings
 from deploy.release.publish import CACHED_RELEASE_FILE, PENDING_PUBLICATION_FILE, SITE_DIR_NAME
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers
 from deploy.util.files import (
@@ -191,7 +190,7 @@ class StateDir:
 
     def write_settings(self, settings: Settings) -> None:
         """Save the settings that no release carries, so that `publish` can notice changes."""
-        names = list_settings(Delivery.AZURE, Delivery.FIRST_BOOT)
+        names = list_settings(*UNPUBLISHED_DELIVERIES)
         values = {name: getattr(settings, name) for name in names}
         write_json(self.settings_file, values, directory_mode=0o700)
 

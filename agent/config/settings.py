@@ -25,9 +25,10 @@ class Delivery(StringEnum):
 
     AT_ONCE = "at once"  # A node uses the value as soon as it has the release.
     ROLLOUT = "by a rollout"  # One node at a time writes the value to `loader.conf`, on trial.
-    FIRST_BOOT = "at first boot"  # A running node keeps the value that it was installed with.
-    AZURE = "by `azure up`"  # The setting describes Azure resources.
-    NONE = "never"  # The cluster does not need the value.
+    AZURE = "by `azure up`"  # The setting describes Azure resources that can be changed.
+    FIRST_BOOT = "to new VMs"  # A VM keeps the value that it was created with.
+    CREATION = "to a new cluster"  # The value is fixed when the cluster is created.
+    NONE = "on your computer"  # The cluster does not need the value.
 
 
 def define_setting(
@@ -75,9 +76,10 @@ class SharedSettings:
     )
     cluster_port: int = define_setting(
         80,
-        "Port where the nodes serve the health probe and their status.",
+        "Port where the nodes serve the probe, their heartbeats and their status. A new cluster"
+        " cannot use 22, 65535, or a port that Azure does not probe.",
         range(1, 65_536),
-        delivery=Delivery.FIRST_BOOT,
+        delivery=Delivery.CREATION,
     )
     start_seconds: int = define_setting(
         60, "How long your service may take to start.", range(1, 3601), delivery=Delivery.ROLLOUT

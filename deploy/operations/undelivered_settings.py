@@ -6,13 +6,14 @@ from typing import Any
 from agent.config.release import Release
 from agent.config.settings import Delivery, format_setting_value
 from deploy.cluster.ports import Port, parse_port_range
-from deploy.cluster.settings import SETTING_FIELDS, Settings, list_settings
+from deploy.cluster.settings import SETTING_FIELDS, UNPUBLISHED_DELIVERIES, Settings, list_settings
 from deploy.lab import LAB_CLUSTER_NAME
 from deploy.state_dir import StateDir
 
 REMEDY_BY_DELIVERY = {
     Delivery.AZURE: "The setting describes Azure resources, so run `azure up`.",
-    Delivery.FIRST_BOOT: "A node keeps the value that it was created with.",
+    Delivery.FIRST_BOOT: "Only a VM that `azure up` creates gets the new value.",
+    Delivery.CREATION: "Only a new cluster can have another value.",
 }
 LAB_REMEDY = "To apply the setting, run `lab down` and `lab up`."
 KEPT_APPLICATION_WARNING = (
@@ -33,7 +34,7 @@ def describe_undelivered_settings(
         yield KEPT_APPLICATION_WARNING
     deployed = read_deployed_settings(release, state)
     is_lab = release.cluster == LAB_CLUSTER_NAME
-    for name in list_settings(*REMEDY_BY_DELIVERY):
+    for name in list_settings(*UNPUBLISHED_DELIVERIES):
         is_unused = is_lab and name not in deployed  # The lab has no VM size, for example.
         if name not in settings.explicit_names or is_unused:
             continue

@@ -13,7 +13,8 @@ from agent.runtime.effective_settings import load_effective_settings
 from agent.update.install import find_outdated_files
 from agent.util.paths import Paths
 from deploy.cloud_init import render_loader_conf
-from deploy.cluster.settings import SETTING_FIELDS, Settings, list_settings
+from deploy.cluster.settings import SETTING_FIELDS, UNPUBLISHED_DELIVERIES, Settings, list_settings
+from deploy.display.production import PERMANENT_SETTINGS
 from deploy.operations.undelivered_settings import describe_undelivered_settings
 from deploy.release.edit import build_next_release, describe_release_changes, serialize_release
 from deploy.state_dir import StateDir
@@ -80,7 +81,7 @@ def test_health_script_uses_declared_defaults():
 
 
 @pytest.mark.parametrize("is_saved", [True, False])
-@pytest.mark.parametrize("name", list_settings(Delivery.AZURE, Delivery.FIRST_BOOT))
+@pytest.mark.parametrize("name", list_settings(*UNPUBLISHED_DELIVERIES))
 def test_setting_that_no_release_carries_is_named_until_deployed(name, is_saved, tmp_path):
     state = StateDir(tmp_path / "state")
     if is_saved:
@@ -93,6 +94,14 @@ def test_setting_that_no_release_carries_is_named_until_deployed(name, is_saved,
     state.write_settings(changed)
     changed = replace(changed, nodes=len(SHOP_RELEASE.nodes))
     assert list(describe_undelivered_settings(changed, SHOP_RELEASE, state)) == []
+
+
+@pytest.mark.parametrize("name", sorted({*PERMANENT_SETTINGS} - {"name", "web_site"}))
+def test_publish_does_not_recommend_azure_up_for_setting_that_it_refuses(name, tmp_path):
+    """`name` selects the cluster, and `azure up` can make a public storage account private."""
+    changed = load_settings_text(tmp_path, make_non_default_line(name))
+    (warning,) = describe_undelivered_settings(changed, SHOP_RELEASE, StateDir(tmp_path / "state"))
+    assert "azure up" not in warning
 
 
 @pytest.mark.slow

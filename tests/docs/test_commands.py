@@ -5,6 +5,7 @@ import re
 import click
 import pytest
 
+from deploy.cli.options import setting_options
 from deploy.root_command import COMMANDS_BY_TASK, root_command
 from tests.docs.commands import REFERENCE, render_reference
 
@@ -84,3 +85,22 @@ def test_command_reference_lists_nested_commands_and_omits_hidden_ones():
     assert "- `--count INTEGER`: Ping &lt;node> this often. Default: 3." in reference
     assert "--secret" not in reference
     assert "internal" not in reference
+
+
+def test_command_reference_describes_shared_option_once_and_names_it_for_each_command():
+    shared = click.Option(["--wait"], help="How long to wait.")
+    different = click.Option(["--wait"], help="How long to sleep.")
+    commands = [click.Command(name, params=[shared]) for name in "abc"]
+    commands.append(click.Command("d", params=[different]))
+    body, _, appendix = render_reference(click.Group("root", commands)).partition("## Shared")
+    assert body.count("(#shared-options): `--wait`") == 3
+    assert "How long to wait." not in body
+    assert appendix.count("How long to wait.") == 1
+    assert "How long to sleep." in body
+
+
+def test_command_reference_leaves_settings_to_their_own_page():
+    command = setting_options("region", "size")(click.Command("create"))
+    reference = render_reference(click.Group("root", [command]))
+    assert "- [Settings](settings.md): `size`, `region`\n" in reference
+    assert "Azure region" not in reference
