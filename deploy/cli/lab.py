@@ -353,7 +353,8 @@ def _format_utc(timestamp: float) -> str:
     return datetime.fromtimestamp(timestamp, timezone.utc).isoformat(timespec="milliseconds")
 
 
-@lab_command.command("shell", context_settings={"allow_interspersed_args": False})
+# The top-level `shell` and `logs` work in the lab too, so these two are kept only for scripts.
+@lab_command.command("shell", hidden=True, context_settings={"allow_interspersed_args": False})
 @click.argument("name", metavar="NODE")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 def shell_command(name: str, command: tuple[str, ...]) -> None:
@@ -376,7 +377,7 @@ def shell_command(name: str, command: tuple[str, ...]) -> None:
     os.execvp(argv[0], argv)  # noqa: S606 - No shell on the host interprets the arguments.
 
 
-@lab_command.command("logs")
+@lab_command.command("logs", hidden=True)
 @click.argument("name", metavar="NODE")
 @click.option(
     "-f", "--follow", is_flag=True, help="Keep running and print new log lines as they are written."

@@ -64,7 +64,7 @@ def publish_command(
     key: str,
     as_json: bool,
 ) -> None:
-    """Roll out a new agent, new settings or a new version of your service.
+    """Roll out a new agent, new settings or a service version.
 
     `publish` creates a signed release that contains the cluster agent from your checkout of this
     project, and waits until the nodes have received the release. The nodes then install that agent

@@ -123,7 +123,7 @@ def validate_off_argument(_: click.Context, __: click.Parameter, value: str | No
     metavar="NODE",
     help="Node to make active. Default: the most preferred healthy passive node.",
 )
-@duration_option("1h", "How long the node stays active, for example 90s, 30m, 1h or 2d.")
+@duration_option("1h", "How long the node stays active, such as 90s, 30m or 1h, up to 7d.")
 @release_options
 def switchover_command(
     session: ClusterSession, off: str | None, name: str | None, seconds: int
@@ -229,13 +229,14 @@ def maintenance_command() -> None:
 
 
 @maintenance_command.command("on")
-@duration_option("30m", "How long maintenance mode lasts, for example 90s, 30m, 1h or 2d.")
+@duration_option("30m", "How long maintenance mode lasts, such as 90s, 30m or 1h, up to 7d.")
 @release_options
 def maintenance_on_command(session: ClusterSession, seconds: int) -> None:
     """Suspend failback, switchovers and updates.
 
-    In maintenance mode, the active node keeps the active role. Another node takes over only if the
-    active node is lost or drained, or if Azure announces a scheduled event for its VM.
+    Maintenance mode does not suspend failovers. Another node still takes over if the active node,
+    a unit, the service check or a health check fails. It also does so if you drain the active
+    node, or if Azure announces a scheduled event for its VM.
     """
     request = ChangeRequest(
         lambda release: release._replace(maintenance_until=session.compute_expiry(seconds))

@@ -167,13 +167,18 @@ def format_title(context: click.Context) -> str:
     return context.command_path.removeprefix(f"{COMMAND_NAME} ")
 
 
+def format_link(context: click.Context, subcommand: click.Command) -> str:
+    """Return a link to the section of a group's subcommand."""
+    title = format_title(click.Context(subcommand, parent=context, info_name=subcommand.name))
+    return f"[`{title}`](#{title.replace(' ', '-')})"
+
+
 def render_subcommands(context: click.Context, commands: Iterable[click.Command], task: str) -> str:
     """Return a table with links to some subcommands of a group, headed by their task."""
     rows = [f"| {task} | Purpose |", "|---|---|"]
     for command in commands:
-        title = format_title(click.Context(command, parent=context, info_name=command.name))
         summary = command.get_short_help_str(limit=1000)
-        rows.append(f"| [`{title}`](#{title.replace(' ', '-')}) | {summary} |")
+        rows.append(f"| {format_link(context, command)} | {summary} |")
     return "\n".join(rows)
 
 
@@ -191,7 +196,8 @@ def render_command(context: click.Context, shared_items: Collection[str]) -> Ite
         for task, commands in COMMANDS_BY_TASK.items():
             yield render_subcommands(context, commands, task)
     elif isinstance(command, click.Group):
-        yield render_subcommands(context, list_subcommands(command), "Command")
+        links = (format_link(context, subcommand) for subcommand in list_subcommands(command))
+        yield ",\n".join(links)
     yield from render_help_text(command.epilog)
 
 

@@ -79,7 +79,7 @@ def test_command_reference_lists_nested_commands_and_omits_hidden_ones():
     ping = click.Command("ping", params=options, help="Ping a node.\n\n\b\nline 1\nline 2")
     network = click.Group("network", [ping, click.Command("internal", hidden=True)])
     reference = render_reference(click.Group("root", [network]))
-    assert "| [`network ping`](#network-ping) | Ping a node. |" in reference
+    assert "[`network ping`](#network-ping)" in reference
     assert "### network ping\n\n    active-passive network ping [OPTIONS]\n" in reference
     assert "```text\nline 1\nline 2\n```" in reference
     assert "- `--count INTEGER`: Ping &lt;node> this often. Default: 3." in reference
