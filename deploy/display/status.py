@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timezone
+from itertools import zip_longest
 
 import click
 from rich.console import Console, Group, RenderableType
@@ -29,7 +30,9 @@ from deploy.status.hints import capitalize, collect_reason_codes
 from deploy.status.node_view import NodeView
 from deploy.status.outage import explain_outage
 from deploy.status.port_probe import is_untestable_port
-from deploy.status.problems import Problem, Rank, find_problems, list_failed_units
+from deploy.status.problem import Priority, Problem
+from deploy.status.problems import find_problems
+from deploy.status.reported_problems import list_failed_units
 
 MAX_SCREEN_LINES = 24
 MIN_WRAP_COLUMNS = 20  # textwrap needs room for the mark of a shortened paragraph.
@@ -73,7 +76,7 @@ class Screen:
         lines += [Text(), *_render_table(view)]
         if remedy:
             lines += [Text(), *self._wrap(f"{remedy}.")]
-        if facts := list(_list_facts(view)):
+        if facts := list(_describe_running_service(view)):
             lines += [Text(), *self._wrap_sentences(facts)]
         for problem in problems:
             paragraph = [Text(), *self._render_problem(problem)]
@@ -89,8 +92,12 @@ class Screen:
         return Text("\n").join(lines)
 
     def _render_problem(self, problem: Problem) -> list[Text]:
-        lines = self._wrap(f"{problem.message}.", "" if problem.rank == Rank.NOTE else "yellow")
-        return lines + self._wrap(f"{problem.remedy}.") if problem.remedy else lines
+        """Return the lines of a problem's message, followed by those of its remedy."""
+        style = "" if problem.priority == Priority.NOTE else "yellow"
+        lines = self._wrap(f"{problem.message}.", style)
+        if problem.remedy:
+            lines += self._wrap(f"{problem.remedy}.")
+        return lines
 
     def _wrap_sentences(self, sentences: list[str], style: str = "") -> list[Text]:
         """Put sentences on one line if they fit, or else begin a line for each."""
@@ -101,8 +108,8 @@ class Screen:
     def _wrap(self, text: str, style: str = "") -> list[Text]:
         """Wrap a text, and put each command on a line of its own, so that it can be copied."""
         lines = []
-        parts = OPERATOR_COMMAND_PATTERN.split(text)
-        for prose, command in zip(parts[::2], [*parts[1::2], ""], strict=True):
+        parts = OPERATOR_COMMAND_PATTERN.split(text)  # Prose and commands alternate.
+        for prose, command in zip_longest(parts[::2], parts[1::2]):
             if prose.strip():
                 wrapped = textwrap.wrap(
                     prose.strip() + (":" if command else ""),
@@ -113,17 +120,18 @@ class Screen:
                 )
                 lines += [Text(line, style) for line in wrapped]
             if command:
-                lines.append(Text(f"  {self._adapt_command(command)}", "bold"))
+                lines.append(Text(f"  {self._add_cluster_option(command)}", "bold"))
         return lines
 
-    def _adapt_command(self, command: str) -> str:
-        """Return a command in the form that acts on this cluster."""
+    def _add_cluster_option(self, command: str) -> str:
+        """Insert `--cluster` into a command that takes it, before any arguments for a node."""
         own_part, separator, node_part = command.partition(" -- ")
         if self.cluster_option and command.split()[1] not in ("azure", "lab"):
             own_part += f" {self.cluster_option}"
         return own_part + separator + node_part
 
     def _count_rows(self, lines: list[Text]) -> int:
+        """Return how many rows of the terminal the lines take. A long command takes several."""
         return sum(math.ceil(len(line) / self.width) or 1 for line in lines)
 
 
@@ -136,7 +144,7 @@ def _describe_redundancy(view: ClusterView) -> str:
 
 
 def _render_table(view: ClusterView) -> Iterator[Text]:
-    """Yield the table of nodes, which has a column for the version if there is an application."""
+    """Yield the table of nodes, which has a column for the version if a service is installed."""
     versions = {node.application for node in view.nodes if node.is_current and node.application}
     rows = [["node", "zone", "role", "service", "version" if versions else ""]]
     for node in view.nodes:
@@ -165,7 +173,7 @@ def _describe_service(node: NodeView) -> str:
     return "not ready" if node.unfit or node.setup else "ready"
 
 
-def _list_facts(view: ClusterView) -> Iterator[str]:
+def _describe_running_service(view: ClusterView) -> Iterator[str]:
     """Yield what runs on the active node, and how full its shared disk is."""
     if view.verdict != Verdict.SERVED:
         return
@@ -219,6 +227,7 @@ def _list_details(view: ClusterView) -> Iterator[str]:
 
 
 def _list_node_details(node: NodeView) -> Iterator[str]:
+    """Yield the phrases about a node's addresses, agent and election state for `--verbose`."""
     yield f"addresses {node.public_ip} and {node.private_ip}"
     if node.health_check:
         yield f"load balancer probe {node.health_check}"

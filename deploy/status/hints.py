@@ -27,11 +27,11 @@ LONG_TERM_PASSIVE_CODES = {
 """The codes with which a node stays passive for a long time, or until it is repaired."""
 
 SHELL_COMMAND = "active-passive shell {} --"
-COMMAND_PATTERN = re.compile(r"`([a-z/][\w/-]* [^=`][^`]*)`")
+COMMAND_PATTERN = re.compile(r"`(?P<command>[a-z/][\w/-]* [^=`][^`]*)`")
 """A command has arguments. This tells it from the name of a setting and from `key = value`."""
 NODE_COMMAND_PATTERN = re.compile(
-    rf"(?: this on the (?P<before>active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
-    r"(?: on (?:it\b|the (?P<after>active )?node\b))?(?: for details)?"
+    rf"(?: this on the (?P<active_before>active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
+    r"(?: on (?:it\b|the (?P<active_after>active )?node\b))?(?: for details)?"
 )
 """A command, with the words that say on which node to type it."""
 
@@ -158,17 +158,19 @@ def split_remedy(text: str) -> tuple[str, str]:
 def convert_node_commands(remedy: str, selectors: Sequence[str]) -> str:
     """Return a remedy in which each command for a node has become a `shell` command.
 
-    `selectors` names the nodes that have the problem, in the way that `shell` takes them.
+    For example, "run `df -h` on the node" becomes "run `active-passive shell node2 -- df -h`".
+    `selectors` has the names of the nodes with the problem, or "all".
     """
 
     def convert(match: re.Match[str]) -> str:
-        command = match[3].removeprefix("sudo ")
+        command = match["command"].removeprefix("sudo ")
         if command.startswith("active-passive "):
             return match[0]
         if re.search(r"[;|&<>$*]", re.sub(r"'[^']*'", "", command)):
             # The operator's own shell must not interpret these characters.
             command = shlex.join(["sh", "-c", command])
-        targets = ["active"] if match["before"] or match["after"] else selectors
+        is_for_active_node = match["active_before"] or match["active_after"]
+        targets = ["active"] if is_for_active_node else selectors
         commands = [f"`{SHELL_COMMAND.format(target)} {command}`" for target in targets]
         return f"{match['colon'] or ''} {' '.join(commands)}"
 
@@ -180,6 +182,11 @@ def capitalize(text: str) -> str:
     if re.match(r"(?!systemd|apt)[a-z]+[ ,]", text):
         return text[0].upper() + text[1:]
     return text
+
+
+def join_steps(*steps: str) -> str:
+    """Return one remedy that has a sentence for each step that is not empty."""
+    return ". ".join(capitalize(step) for step in steps if step)
 
 
 def format_hint(reason: ReasonFields, node_name: str = "NODE") -> str:

@@ -188,7 +188,10 @@ def extract_outages(log: Iterable[HistoryEntry]) -> Iterator[RecordedOutage]:
 
 
 def blame_failed_rollout(change: RoleChange, failures: Iterable[HistoryEntry]) -> RoleChange:
-    """Return the role change, with a rollout's failure as its reason if that made a node yield."""
+    """Return the role change, with a failed rollout as its reason if one failed at that time.
+
+    A node on which a new version fails hands over, and logs only that another node ranks higher.
+    """
     if not is_planned_handover(change.codes.get("why", {})):
         return change
     earliest = change.at - (change.no_active_seconds or 0) - ROLLOUT_FAILURE_TOLERANCE_SECONDS

@@ -151,6 +151,11 @@ class NodeView(NamedTuple):
         return str(self.get_reason_fields("reason").get("code", ""))
 
     @property
+    def can_take_over(self) -> bool:
+        """Whether the node is passive, and knows nothing that keeps it from becoming active."""
+        return self.role == "passive" and not self.unfit and not self.drained
+
+    @property
     def is_declining_role(self) -> bool:
         """Whether the node is passive for a lasting reason, such as a failed service."""
         if self.role != "passive":

@@ -7,13 +7,8 @@ from typing import NamedTuple
 from deploy.status.fetch import ClusterEndpoints
 from deploy.status.hints import WATCH, capitalize, convert_node_commands, find_remedy
 from deploy.status.node_view import NodeView
-from deploy.status.problems import (
-    Problem,
-    Rank,
-    describe_check_unit,
-    find_problems,
-    list_candidates,
-)
+from deploy.status.problem import Priority, Problem
+from deploy.status.problems import find_problems, hide_check_unit
 
 AZURE_PROBE_SOURCE_IP = "168.63.129.16"
 """The source of Azure's health probes. A firewall that drops it does not affect our requests."""
@@ -30,55 +25,72 @@ class Outage(NamedTuple):
 def explain_outage(
     cluster: ClusterEndpoints, nodes: Sequence[NodeView], frontend_error: str
 ) -> Outage:
-    """Return the most likely cause of an outage, followed by what the cluster is doing about it."""
+    """Return the most likely cause of an outage, followed by what the cluster is doing about it.
+
+    `frontend_error` says why clients do not reach a healthy active node, or is empty.
+    """
     problems = find_problems(cluster, nodes)
     active = next((node for node in nodes if node.role == "active"), None)
     if active and frontend_error:
-        message = f"{active.node} is active, but {frontend_error}"
-        causes = [Problem(Rank.CLUSTER, message, _advise_on_frontend(cluster, active.node))]
-    else:
-        causes = _select_causes(problems, nodes)
-    sentences = [cause.message for cause in causes]
+        summary = (
+            f"Clients are NOT served. {active.node} is active, but {frontend_error.rstrip('.')}."
+        )
+        return Outage(summary, _describe_frontend_remedy(cluster, active.node), problems)
+
+    causes = _select_causes(problems, nodes)
+    is_certain = not _may_be_served(nodes)
+    sentences = [
+        "Clients are NOT served" if is_certain else "It is unknown whether clients are served"
+    ]
+    sentences += [cause.message for cause in causes]
     remedy = causes[0].remedy if causes else _find_reported_remedy(nodes)
-    if _may_be_served(nodes):
-        verdict = "It is unknown whether clients are served"
-    else:
-        verdict = "Clients are NOT served"
-        if not active and (progress := _describe_election(nodes, has_cause=bool(causes))):
-            sentences.append(progress)
-            remedy = remedy or f"To follow the failover, {WATCH}"
-        elif active and not causes:
-            sentences.append(describe_check_unit(active.outage or active.reason))
-    summary = " ".join(f"{sentence.rstrip('.')}." for sentence in [verdict, *sentences])
+    if is_certain and active and not causes:
+        sentences.append(hide_check_unit(active.outage or active.reason))
+    if (
+        is_certain
+        and not active
+        and (election := _describe_election(nodes, has_cause=bool(causes)))
+    ):
+        sentences.append(election)
+        remedy = remedy or f"To follow the failover, {WATCH}"
+
     others = [problem for problem in problems if problem not in causes]
-    if causes and causes[0].rank == Rank.CLUSTER and not frontend_error:
-        others = [problem for problem in others if problem.rank != Rank.FAULT]
+    if causes and causes[0].priority == Priority.CLUSTER_FAULT:
+        # The nodes' faults are then only consequences, and their remedies would not help.
+        others = [problem for problem in others if problem.priority != Priority.NODE_FAULT]
+    summary = " ".join(f"{sentence.rstrip('.')}." for sentence in sentences)
     return Outage(summary, remedy, others)
 
 
 def _select_causes(problems: list[Problem], nodes: Sequence[NodeView]) -> list[Problem]:
-    """Return the problem that best explains an outage, with its consequence if that is certain."""
-    suspects = [problem for problem in problems if problem.rank <= Rank.FAULT]
-    active = {node.node for node in nodes if node.role == "active"}
-    if not active and not _has_quorum(nodes):
-        return [problem for problem in suspects if problem.rank == Rank.CONTACT][:1]
-    if active:
-        suspects = [
-            problem
-            for problem in suspects
-            if problem.rank == Rank.CLUSTER
-            or (problem.rank != Rank.CONTACT and active.intersection(problem.nodes))
-        ]
-    elif not list_candidates(nodes) and not _may_be_served(nodes):
-        # The remaining nodes would serve if they could, so a lost node is not the cause.
-        suspects.sort(key=lambda problem: problem.rank == Rank.CONTACT)
-    if suspects and suspects[0].rank == Rank.CLUSTER:
-        return [suspects[0], *[problem for problem in suspects if problem.rank == Rank.FAULT][:1]]
+    """Return the problem that best explains an outage, if any. `problems` are in order of priority.
+
+    A fault of the whole cluster, such as a full disk, is followed by the failure that it caused.
+    """
+    suspects = [problem for problem in problems if problem.can_cause_outage]
+    active_names = {node.node for node in nodes if node.role == "active"}
+    if active_names:
+        suspects = [problem for problem in suspects if _can_stop_active_node(problem, active_names)]
+    elif not _has_quorum(nodes):
+        suspects = [problem for problem in suspects if problem.priority == Priority.LOST_CONTACT]
+    elif not any(node.can_take_over for node in nodes) and not _may_be_served(nodes):
+        # The remaining nodes would serve if they could, so a lost node is the least likely cause.
+        suspects.sort(key=lambda problem: problem.priority == Priority.LOST_CONTACT)
+    if suspects and suspects[0].priority == Priority.CLUSTER_FAULT:
+        failures = [problem for problem in suspects if problem.priority == Priority.NODE_FAULT]
+        return [suspects[0], *failures[:1]]
     return suspects[:1]
 
 
+def _can_stop_active_node(problem: Problem, active_names: set[str]) -> bool:
+    """Return whether a problem can explain why a node that is active does not serve clients."""
+    if problem.priority == Priority.LOST_CONTACT:
+        return False  # An active node has a quorum.
+    return problem.priority == Priority.CLUSTER_FAULT or not active_names.isdisjoint(problem.nodes)
+
+
 def _find_reported_remedy(nodes: Sequence[NodeView]) -> str:
-    """Return the remedy for an outage that only the nodes' own summaries describe, or ""."""
+    """Return the remedy for the reason code in the `outage` field of any node's status, or ""."""
     for node in nodes:
         outage = node.get_reason_fields("outage")
         name = outage.get("node", node.node)
@@ -88,19 +100,22 @@ def _find_reported_remedy(nodes: Sequence[NodeView]) -> str:
 
 
 def _has_quorum(nodes: Sequence[NodeView]) -> bool:
-    """Return whether a majority of the nodes reports, and any of them is in contact with one."""
+    """Return whether a majority of the nodes has a valid status, and any of them has a quorum."""
     reporting = [node for node in nodes if node.role != "unknown"]
     is_connected = any(node.reason_code != "no_majority" for node in reporting)
     return len(reporting) > len(nodes) // 2 and is_connected
 
 
 def _may_be_served(nodes: Sequence[NodeView]) -> bool:
-    """Return whether a node that this computer cannot vouch for may be serving clients."""
+    """Return whether a node without a valid status may be active and serving clients."""
     passing = [node for node in nodes if node.probe_code == HTTPStatus.OK]
     if passing:
         return len(passing) > 1 or passing[0].role == "unknown"
     silent = {node.node for node in nodes if node.probe_code is None}
-    return len(silent) == len(nodes) or any(
+    if len(silent) == len(nodes):
+        return True
+    # A node that this computer cannot reach may still be reached and elected by its peers.
+    return any(
         node.vote.candidate in silent and node.vote.candidate not in node.unreachable_peers
         for node in nodes
         if node.vote
@@ -108,24 +123,28 @@ def _may_be_served(nodes: Sequence[NodeView]) -> bool:
 
 
 def _describe_election(nodes: Sequence[NodeView], *, has_cause: bool) -> str:
-    """Say why no node has been elected or how far it has got, or return "" if a cause says it."""
+    """Return how far the election has got while no node is active, or "" if no node can win it.
+
+    `has_cause` means that the operator has already been told why the outage began.
+    """
     if not _has_quorum(nodes):
         return f"A quorum needs {len(nodes) // 2 + 1} of {len(nodes)} nodes in contact"
-    candidates = list_candidates(nodes)
-    if has_cause and not candidates:
+    if has_cause and not any(node.can_take_over for node in nodes):
         return ""
     for code in ("starting", "stopping", "just_booted"):
         for node in nodes:
             if node.reason_code == code:
-                return describe_check_unit(node.reason)
+                return hide_check_unit(node.reason)
     if has_cause:
         return "A failover is in progress"
     reporting = [node for node in nodes if node.role != "unknown"]
-    reporter = min(reporting, key=lambda node: node.reason_code != "waits_for_votes")
-    return describe_check_unit(reporter.outage or reporter.reason)
+    # A candidate knows best what the election is waiting for.
+    candidates = [node for node in reporting if node.reason_code == "waits_for_votes"]
+    reporter = (candidates or reporting)[0]
+    return hide_check_unit(reporter.outage or reporter.reason)
 
 
-def _advise_on_frontend(cluster: ClusterEndpoints, active: str) -> str:
+def _describe_frontend_remedy(cluster: ClusterEndpoints, active: str) -> str:
     """Return what to do if the active node is healthy, but clients do not reach it."""
     remedy = f"This is normal for {cluster.frontend_delay_seconds} s after a failover."
     if cluster.is_internal:

@@ -1,4 +1,4 @@
-"""Merge the nodes' records of long outages, which are the outages that the web hook is told of."""
+"""Merge the nodes' records of long outages, which are the outages that the webhook is told of."""
 
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, NamedTuple
@@ -17,11 +17,12 @@ class RecordedOutage(NamedTuple):
     @property
     def known_end(self) -> float:
         """The Unix time until which the outage is known to have lasted."""
+        # The nodes record only long outages, so one without an end has lasted at least that long.
         return self.at + (self.seconds or LONG_OUTAGE_SECONDS)
 
 
 def merge_outages(outages: Iterable[RecordedOutage]) -> tuple[RecordedOutage, ...]:
-    """Return each outage once, oldest first, by joining the records that overlap."""
+    """Return each outage once, oldest first. Overlapping records are of the same outage."""
     merged: list[RecordedOutage] = []
     for outage in sorted(outages, key=lambda outage: outage.at):
         if not merged or outage.at > merged[-1].known_end:

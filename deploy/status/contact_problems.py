@@ -1,0 +1,173 @@
+"""Find the problems that no node reports itself: silent nodes, broken links and wrong clocks."""
+
+import math
+import statistics
+from collections.abc import Iterator, Sequence
+from http import HTTPStatus
+
+from deploy.cluster.ports import HTTP_PORT
+from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
+from deploy.status.hints import (
+    PUBLISH_CHANGE,
+    READ_LOGS,
+    WATCH,
+    format_name_list,
+    join_steps,
+    split_remedy,
+)
+from deploy.status.latency import describe_high_latency
+from deploy.status.node_view import PEER_RESPONDS, NodeView
+from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+
+SYSTEM_DISK_CODES = {"system_disk_full", "system_disk_nearly_full"}
+
+
+def find_contact_problems(
+    cluster: ClusterEndpoints, nodes: Sequence[NodeView]
+) -> Iterator[Problem]:
+    """Yield the problems that show in whether, when and how the nodes respond."""
+    yield from _find_probe_conflict(nodes)
+    if any(node.probe_code for node in nodes):
+        yield from _find_nodes_with_unknown_role(cluster, nodes)
+    elif not cluster.is_lab and all(node.public_ip == node.private_ip for node in nodes):
+        # Outside that network, another machine may have the address and refuse the connection.
+        message = "no node responds, and the nodes can be reached only from inside their network"
+        remedy = "run this command there. If you do, check that the VMs and their Apache run"
+        yield Problem(Priority.LOST_CONTACT, message, remedy)
+    elif any(node.is_refusing_connections for node in nodes):
+        yield from _find_nodes_with_unknown_role(cluster, nodes)
+    else:
+        yield _explain_silent_cluster(cluster)
+    yield from _find_broken_links(cluster, nodes)
+    yield from _find_wrong_clocks(nodes)
+    if latency := describe_high_latency(nodes):
+        message, remedy = latency
+        yield Problem(Priority.WARNING, message, join_steps(remedy, PUBLISH_CHANGE))
+
+
+def _find_probe_conflict(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a problem if the load balancer would send clients to more than one node."""
+    passing = tuple(node.node for node in nodes if node.probe_code == HTTPStatus.OK)
+    if len(passing) > 1:
+        message = f"MORE THAN ONE NODE PASSES THE HEALTH PROBE: {', '.join(passing)}"
+        remedy = (
+            "make sure that neither your service nor a cache serves /probe.html, and run"
+            " `active-passive check`"
+        )
+        yield Problem(Priority.CLUSTER_FAULT, message, remedy, passing)
+
+
+def _explain_silent_cluster(cluster: ClusterEndpoints) -> Problem:
+    """Return the problem to show if every request to every node has timed out."""
+    message = "all nodes are down, or this computer cannot reach any of them"
+    remedy = (
+        "if the Azure portal shows the VMs as stopped, start them. Otherwise, add this computer's"
+        " address to `ssh_from` or `http_from` in cluster.toml, and run `active-passive azure up`"
+    )
+    if cluster.is_lab:
+        remedy = _describe_how_to_start(cluster, [node.name for node in cluster.nodes])
+    return Problem(Priority.LOST_CONTACT, message, remedy)
+
+
+def _find_nodes_with_unknown_role(
+    cluster: ClusterEndpoints, nodes: Sequence[NodeView]
+) -> Iterator[Problem]:
+    """Yield a problem for each node without a valid status, and one for all that are down."""
+    down = []
+    for node in nodes:
+        if node.role != "unknown":
+            continue
+        if node.probe_code or node.is_refusing_connections:
+            message, remedy = _explain_missing_status(cluster, node)
+            yield Problem(Priority.LOST_CONTACT, message, remedy, (node.node,))
+        elif any(peer.peer_responses.get(node.node) == PEER_RESPONDS for peer in nodes):
+            # The peers may have written their status before the node crashed.
+            message = (
+                f"this computer gets no response from {NODE_NAMES_PLACEHOLDER}, which the other"
+                " nodes reached a moment ago"
+            )
+            remedy = (
+                "either that node has just failed, or the network or a firewall blocks only this"
+                f" computer. To see which, {WATCH}"
+            )
+            yield Problem(Priority.LOST_CONTACT, message, remedy, (node.node,))
+        else:
+            down.append(node.node)
+    if down:
+        verb = "is" if len(down) == 1 else "are"
+        message = f"{NODE_NAMES_PLACEHOLDER} {verb} down or cut off from the network"
+        remedy = _describe_how_to_start(cluster, down)
+        yield Problem(Priority.LOST_CONTACT, message, remedy, tuple(down))
+
+
+def _describe_how_to_start(cluster: ClusterEndpoints, node_names: list[str]) -> str:
+    """Return the remedy for nodes that may be powered off."""
+    if cluster.is_lab:
+        commands = " ".join(f"`active-passive lab on {name}`" for name in node_names)
+        return f"if the power is off, run {commands}"
+    return f"start or restart {format_name_list(node_names)}, for example in the Azure portal"
+
+
+def _explain_missing_status(cluster: ClusterEndpoints, node: NodeView) -> tuple[str, str]:
+    """Return a message and a remedy for a node that is up, but has no valid and current status."""
+    read_logs = READ_LOGS.format(node=node.node)
+    run_check = f"run `active-passive check {node.node}`"
+    if node.is_refusing_connections:
+        unit = "apache2" if cluster.cluster_port == HTTP_PORT else "apache2@bootstrap"
+        return (
+            f"connections to {NODE_NAMES_PLACEHOLDER} are refused, so the cluster's Apache is not"
+            " running there",
+            f"unless the node is rebooting, run `systemctl restart {unit}`. If that fails,"
+            f" {run_check}",
+        )
+    if not node.is_stale:
+        # When the role moves, the load balancer's probe changes before the status does.
+        own_reason, _, _reports_of_peers = node.reason.partition("; ")
+        return (
+            f"on {NODE_NAMES_PLACEHOLDER}, {own_reason}",
+            f"this is normal for a few seconds while the service moves. If it lasts, {run_check}",
+        )
+    agent = f"the agent on {NODE_NAMES_PLACEHOLDER}"
+    for warning in node.warnings:
+        if warning.code in SYSTEM_DISK_CODES:
+            return f"{agent} has stopped, and last reported that {warning.message}", warning.remedy
+    if node.get_reason_fields("unfit").get("code") == "run_failed":
+        error, _ = split_remedy(node.unfit or "")
+        return f"{agent} cannot run: {error}", read_logs
+    return (
+        f"{agent} has stopped or hangs",
+        f"if it was stopped, run `systemctl start loader.timer`. Otherwise, {read_logs}",
+    )
+
+
+def _find_broken_links(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield one problem for all pairs of running nodes in which one cannot reach the other."""
+    running = {node.node: node for node in nodes if node.is_current}
+    links = {
+        tuple(sorted((name, peer)))
+        for name, node in running.items()
+        for peer in running.keys() & node.unreachable_peers
+    }
+    if not links:
+        return
+    pairs = ", and between ".join(" and ".join(link) for link in sorted(links))
+    if len(links) == math.comb(len(cluster.nodes), 2):
+        pairs = "all nodes"
+    remedy = "check the firewalls and routes. To see the errors, run `active-passive check`"
+    if cluster.is_lab:
+        remedy = "to restore the lab's network, run `active-passive lab heal`"
+    yield Problem(Priority.LOST_CONTACT, f"the network is down between {pairs}", remedy)
+
+
+def _find_wrong_clocks(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a problem for each node whose clock is far from the median of all nodes."""
+    clocks = {node.node: node.clock_seconds for node in nodes if node.clock_seconds}
+    for name, clock in clocks.items():
+        skew_seconds = clock - statistics.median_low(clocks.values())
+        if abs(skew_seconds) > CLOCK_SKEW_WARNING_SECONDS:
+            direction = "ahead of" if skew_seconds > 0 else "behind"
+            message = (
+                f"the clock of {name} is {abs(skew_seconds):.0f} s {direction} the other nodes"
+            )
+            remedy = "to check its time synchronization, run `timedatectl status`"
+            yield Problem(Priority.WARNING, message, remedy, (name,))

@@ -1,0 +1,316 @@
+"""Turn the warnings and reasons in the nodes' status into problems with a remedy.
+
+They are shown as the nodes word them, so a new warning or reason needs no code here.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from agent.installer.description import CHECK_UNIT
+from agent.service.systemd import DISK_UNIT
+from deploy.status.compat_0_10 import list_all_warnings
+from deploy.status.hints import (
+    OPEN_SHELL,
+    READ_LOGS,
+    REMEDY_BY_CODE,
+    RESET_FAILURE,
+    RUN_CHECK,
+    WATCH,
+    ReasonFields,
+    collect_reason_codes,
+    find_next_step,
+    find_remedy,
+    format_name_list,
+    join_steps,
+    split_remedy,
+)
+from deploy.status.node_view import NodeView
+from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem, build_node_problem
+
+FREE_SPACE_REMEDY = (
+    "enlarge the disk (docs/disk.md), or list the largest files with"
+    " `active-passive shell active -- sh -c 'du -axh /srv/active | sort -h | tail'` and delete one"
+    " that the service does not need with `active-passive shell active -- rm FILE`"
+)
+"""A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
+REJECTED_RELEASE_REMEDY = (
+    "to upload the release again, run `active-passive publish`. If that does not help, see"
+    ' "A node rejects a release" in docs/troubleshoot.md'
+)
+BUSY_SERVICE_REMEDY = "If the service is only busy, set `silence_seconds = 60` in [service]"
+
+OUTAGE_WARNING_CODES = {
+    "disk_copy_unfinished",
+    "disk_owner_differs",
+    "disk_owner_missing",
+    "file_missing",
+    "port_in_use",
+    "port_loopback_only",
+    "setup_changes_hidden",
+    "stopped_by_hand",
+    "system_disk_full",
+    "update_trial_failed",
+}
+"""The warnings that may explain an outage, besides those that block a takeover."""
+TEMPORARY_REASON_CODES = {
+    "application_heard_of",
+    "application_on_trial",
+    "application_set_up",
+    "application_untried",
+    "application_waits",
+    "azure_event",
+    "failback_waits",
+    "health_unknown",
+    "new_agent",
+    "new_settings",
+    "new_updates",
+    "older_application",
+    "resting",
+    "setup_unfinished",
+    "unit_is_new",
+    "units_unknown",
+    "updates_wait",
+    "updating",
+}
+"""The reasons that end by themselves."""
+
+
+def find_reported_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield the problems in the status of the given nodes, which must be current."""
+    for node in nodes:
+        yield from _convert_warnings(node)
+    yield from _find_failed_units(nodes)
+    yield from _find_drained_nodes(nodes)
+    yield from _find_other_node_faults(nodes)
+    yield from _find_health_check_that_needs_service(nodes)
+    yield from _find_rollout_problems(nodes)
+    for node in nodes:
+        yield from _find_os_update_problems(node)
+    yield from _find_release_problems(nodes)
+    for node in nodes:
+        yield from _list_operator_overrides(node)
+
+
+def find_quorum_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a problem for each node that has no quorum, or no peer that could take over."""
+    for node in nodes:
+        if node.reason_code == "no_majority":
+            remedy = RUN_CHECK.format(node=node.node)
+            yield Problem(Priority.LOST_CONTACT, node.reason, remedy, (node.node,))
+        elif node.no_failover:
+            remedy = "to see why, run `active-passive check`"
+            yield Problem(Priority.WARNING, node.no_failover, remedy)
+
+
+def _convert_warnings(node: NodeView) -> Iterator[Problem]:
+    """Yield a problem for each of a node's warnings."""
+    warnings = list(list_all_warnings(node))
+    if any(warning.code == "disk_copy_unfinished" for warning in warnings):
+        # disk.py stops the service during a copy, which looks like an operator's stop.
+        warnings = [warning for warning in warnings if warning.code != "stopped_by_hand"]
+    for warning in warnings:
+        if warning.code == "disk_full":
+            yield Problem(Priority.CLUSTER_FAULT, warning.message, FREE_SPACE_REMEDY)
+        elif warning.code == "disk_nearly_full":
+            yield Problem(Priority.WARNING, warning.message, FREE_SPACE_REMEDY)
+        else:
+            may_cause_outage = warning.blocks_takeover or warning.code in OUTAGE_WARNING_CODES
+            priority = Priority.POSSIBLE_CAUSE if may_cause_outage else Priority.WARNING
+            message, advice = split_remedy(warning.message)
+            remedy = join_steps(advice, warning.remedy, find_next_step(warning, node.node))
+            yield build_node_problem(priority, node.node, message, remedy)
+
+
+def _convert_reason(
+    priority: Priority,
+    node: NodeView,
+    text: str,
+    reason: ReasonFields,
+    default_remedy: str = READ_LOGS,
+) -> Problem:
+    """Return a problem for a message in a node's status. `reason` has that message's code.
+
+    The remedy is the one in the message, or else the one for the code, or else the default.
+    """
+    codes = collect_reason_codes(reason)
+    if codes & TEMPORARY_REASON_CODES and "setup_failed" not in codes:
+        priority = Priority.NOTE
+    if priority == Priority.NOTE:
+        default_remedy = f"to follow the progress, {WATCH}"
+    message, remedy = split_remedy(text)
+    remedy = remedy or find_remedy(reason, node.node) or default_remedy.format(node=node.node)
+    return build_node_problem(priority, node.node, message, remedy)
+
+
+def list_failed_units(node: NodeView) -> list[str]:
+    """Return a node's failed units. The service check counts only if no other unit has failed."""
+    units = list(node.failed_units)
+    unfit = node.get_reason_fields("unfit")
+    if not units and unfit.get("code") == "service_failed" and "unit" in unfit:
+        units = [unfit["unit"]]  # Agents up to 0.10.0 name only the first.
+    return [unit for unit in units if unit != CHECK_UNIT] or units
+
+
+def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield one problem each for failures of the shared disk, the service and the service check."""
+    units_by_node = {
+        node.node: list_failed_units(node)
+        for node in nodes
+        if list_failed_units(node) and not _has_rollout_failed_on(node)
+    }
+    disk_nodes = [name for name, units in units_by_node.items() if DISK_UNIT in units]
+    check_nodes = [name for name, units in units_by_node.items() if units == [CHECK_UNIT]]
+    service_nodes = [name for name in units_by_node if name not in disk_nodes + check_nodes]
+    service_units = sorted({unit for name in service_nodes for unit in units_by_node[name]})
+
+    def build_problem(failure: str, names: list[str], advice: str = "") -> Problem:
+        message = f"{failure} on {NODE_NAMES_PLACEHOLDER}"
+        remedy = join_steps(RESET_FAILURE.format(node=names[0]), advice)
+        return Problem(Priority.NODE_FAULT, message, remedy, tuple(names))
+
+    if disk_nodes:
+        yield build_problem("the shared disk could not be mounted or stopped working", disk_nodes)
+    if service_nodes:
+        yield build_problem(f"{format_name_list(service_units)} failed", service_nodes)
+    if check_nodes:
+        advice = BUSY_SERVICE_REMEDY if len(check_nodes) > 1 else ""
+        yield build_problem("the service stopped answering its check", check_nodes, advice)
+
+
+def _has_rollout_failed_on(node: NodeView) -> bool:
+    """Return whether a new version of the service has failed on this very node."""
+    reason = node.get_reason_fields("application_due")
+    return reason.get("code") == "application_failed" and reason.get("node") == node.node
+
+
+def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a note for each drained node, or a fault if no other node is left to serve."""
+    can_serve = any(node.role == "active" or node.can_take_over for node in nodes)
+    priority = Priority.NOTE if can_serve else Priority.NODE_FAULT
+    for node in nodes:
+        if node.drained:
+            message = f"an operator has drained {NODE_NAMES_PLACEHOLDER}"
+            remedy = REMEDY_BY_CODE["drained"].format(node=node.node)
+            yield Problem(priority, message, remedy, (node.node,))
+
+
+def _find_other_node_faults(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield why each node does not serve or avoids the active role, unless that is said already."""
+    has_failed_units = any(map(list_failed_units, nodes))
+    for node in nodes:
+        fault = _get_fault_reason(node)
+        if fault is None or _has_rollout_failed_on(node):
+            continue
+        text, reason = fault
+        # A start also times out while a unit fails or the disk refuses, here or on another node.
+        is_consequence = reason.get("code") == "late_start" and has_failed_units
+        if not is_consequence and not _has_own_problem(node, text, reason):
+            yield _convert_reason(Priority.NODE_FAULT, node, text, reason)
+
+
+def _get_fault_reason(node: NodeView) -> tuple[str, ReasonFields] | None:
+    """Return the message and the code of why a node cannot serve or avoids the active role."""
+    if node.setup:
+        return f"the service is not installed: {node.setup}", node.get_reason_fields("setup")
+    if node.unfit:
+        return node.unfit, node.get_reason_fields("unfit")
+    cause = node.get_reason_fields("reason").get("cause")
+    if cause and node.reason_code in ("active", "leaves_role") and not node.failed_units:
+        return node.cause or node.reason, cause
+    return None
+
+
+def _has_own_problem(node: NodeView, text: str, reason: ReasonFields) -> bool:
+    """Return whether a node's fault is already listed, as a warning or by another function here."""
+    code = reason.get("code")
+    if code in ("agent_on_trial", "drained", "promotion_would_fail"):
+        return True
+    if code == "service_failed" and list_failed_units(node):
+        return True
+    # The progress of a rollout explains each temporary reason except the backoff after a failure.
+    temporary_codes = collect_reason_codes(reason) & TEMPORARY_REASON_CODES
+    if node.application_due and temporary_codes - {"resting"}:
+        return True
+    if code in ("service_ended", "stopped_by_hand") and node.role == "active":
+        return any(warning.code == "stopped_by_hand" for warning in node.warnings)
+    return any(warning.message in text for warning in node.warnings)
+
+
+def _find_health_check_that_needs_service(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a problem if one health check fails on all passive nodes, and only on them."""
+    if not any(node.role == "active" and not node.unfit for node in nodes):
+        return
+    passive_nodes = [node for node in nodes if node.role != "active"]
+    failing_checks = {node.get_reason_fields("unfit").get("check") for node in passive_nodes}
+    if len(failing_checks) == 1 and (check := failing_checks.pop()):
+        message = f"the health check {check} fails on all passive nodes"
+        remedy = "a health check must not query your service, because passive nodes do not run it"
+        yield Problem(Priority.WARNING, message, remedy)
+
+
+def _find_rollout_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield how far each node is with a new version of the service, or where that has failed."""
+    failure_by_node: dict[str, Problem] = {}
+    for node in nodes:
+        reason = node.get_reason_fields("application_due")
+        if node.application_due and reason.get("code") == "application_failed":
+            # Every node reports the failure, and agents of different versions word it differently.
+            name = reason.get("node", node.node)
+            message = f"the rollout has stopped, because {node.application_due}"
+            problem = Problem(Priority.NODE_FAULT, message, find_remedy(reason, name), (name,))
+            failure_by_node.setdefault(name, problem)
+        elif node.application_due:
+            yield _convert_reason(Priority.WARNING, node, node.application_due, reason)
+    yield from failure_by_node.values()
+
+
+def _find_os_update_problems(node: NodeView) -> Iterator[Problem]:
+    """Yield the progress or failure of a node's operating system updates, unless a warning does."""
+    if not node.updates or any(warning.code == "update_trial_failed" for warning in node.warnings):
+        return
+    reason = node.get_reason_fields("updates")
+    problem = _convert_reason(Priority.WARNING, node, node.updates, reason)
+    if reason.get("code") == "updates_failed" and "active-passive patch" not in node.updates:
+        retry = "once the cause is fixed, run `active-passive patch`"
+        problem = problem._replace(remedy=join_steps(problem.remedy, retry))
+    yield problem
+
+
+def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield which nodes reject or lack the newest release, or are trying its agent."""
+    releases = [(node, node.release) for node in nodes if node.release]
+    newest_generation = max((release.current_generation for _, release in releases), default=0)
+    for node, release in releases:
+        if release.ignored:  # This is about a change by hand that has had no effect.
+            yield _convert_reason(Priority.WARNING, node, release.ignored, {}, OPEN_SHELL)
+        if release.refused:
+            text = f"the agent rejected a release: {release.refused}"
+            reason = node.get_reason_fields("refused")
+            yield _convert_reason(Priority.WARNING, node, text, reason, REJECTED_RELEASE_REMEDY)
+        elif release.effective_generation < newest_generation:
+            text = "the newest release is not in effect yet"
+            yield _convert_reason(Priority.NOTE, node, text, {})
+        if not release.proven and not node.updates:
+            text = "there is a new agent version, which is still in its trial period"
+            yield _convert_reason(Priority.NOTE, node, text, {})
+
+
+def _list_operator_overrides(node: NodeView) -> Iterator[Problem]:
+    """Yield a note for each order, setting or job that overrides which node would be active."""
+    if node.prefer:
+        remedy = "to end it, run `active-passive switchover off`"
+        yield Problem(Priority.NOTE, f"a switchover to {node.prefer} is in effect", remedy)
+    if node.role_pin_reason:
+        commands = []
+        if node.maintenance_until:
+            commands.append("`active-passive maintenance off`")
+        if node.failback == "never":
+            commands.append("`active-passive failback auto`")
+        message = f"a healthy active node stays active: {node.role_pin_reason}"
+        remedy = f"to end this, run {' '.join(commands)}" if commands else ""
+        yield Problem(Priority.NOTE, message, remedy)
+    if node.failback not in ("auto", "never", None):
+        yield Problem(Priority.NOTE, f"a recovered preferred node becomes active {node.failback}")
+    # A healthy active node says after a semicolon which job it waits for before it hands over.
+    _, _, awaited_job = node.reason.partition("; ")
+    if awaited_job and node.reason_code == "active" and not node.outage:
+        yield Problem(Priority.NOTE, awaited_job)
