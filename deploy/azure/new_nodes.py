@@ -6,42 +6,49 @@ from deploy.azure.node_systems import compare_node_systems, describe_other_syste
 
 
 def plan_drained_nodes(cluster: AzureCluster) -> None:
-    """Record in `cluster` the new nodes that must not serve yet, and the messages that say why.
+    """Record in `cluster` which new nodes start drained, with messages that tell the operator why.
 
-    Raise `CommandError` if no other node would be left to serve.
+    A drained node votes, but never becomes active. A new node is drained if it is a witness, or if
+    its operating system differs from that of the nodes that use the data on the shared disk. Raise
+    `CommandError` if no node would be left to serve.
     """
     image = cluster.settings.image
     names = [node.name for node in cluster.plan.nodes]
-    keys = {name: f"virtual machine {name}" for name in names}
-    vms = {name: cluster.existing[key] for name, key in keys.items() if key in cluster.existing}
-    new_nodes = [name for name in names if name not in vms]
+    existing_vms = {
+        name: cluster.existing[f"virtual machine {name}"]
+        for name in names
+        if f"virtual machine {name}" in cluster.existing
+    }
+    new_nodes = [name for name in names if name not in existing_vms]
     drained = set(cluster.latest_release.release.drained if cluster.latest_release else ())
-    comparison = compare_node_systems(image, vms, cluster.state_dir)
+    comparison = compare_node_systems(image, existing_vms, cluster.state_dir)
 
-    reasons = {}
+    reason_by_node = {}
     if comparison.other_systems:
         cluster.node_messages.append(describe_other_systems(image, comparison.other_systems))
     # Drained nodes do not touch the data, so they count only if there are no others.
-    serving_nodes = vms.keys() - drained or vms.keys()
+    serving_nodes = existing_vms.keys() - drained or existing_vms.keys()
     if not serving_nodes.isdisjoint(comparison.other_systems):
-        reasons = dict.fromkeys(new_nodes, "its operating system differs from that of the others")
+        reason = "its operating system differs from that of the others"
+        reason_by_node = dict.fromkeys(new_nodes, reason)
     elif new_nodes and comparison.is_unverified:
         cluster.node_messages.append(
             "warning: no node could be asked for its operating system. If you have upgraded the"
             " nodes, check that the `image` setting names their new release."
         )
-    if cluster.settings.witness_size and names[-1] in new_nodes:
-        reasons[names[-1]] = "it is a witness (witness_size), which only votes"
+    last_node = names[-1]
+    if cluster.settings.witness_size and last_node in new_nodes:
+        reason_by_node[last_node] = "it is a witness (witness_size), which only votes"
 
-    if drained.union(reasons).issuperset(names):
-        name, reason = next(iter(reasons.items()))
+    if drained.union(reason_by_node).issuperset(names):
+        name, reason = next(iter(reason_by_node.items()))
         raise CommandError(
             f"{name} would have to start drained, because {reason}, but all other nodes are"
             " drained. Run `undrain` for a node that may serve, and then run `$ azure up` again."
         )
-    cluster.nodes_to_drain = tuple(reasons)
+    cluster.nodes_to_drain = tuple(reason_by_node)
     cluster.node_messages += [
         f"{name} starts drained, because {reason}. To let it serve, run `active-passive undrain"
         f" {name} --cluster {cluster.settings.name}`."
-        for name, reason in reasons.items()
+        for name, reason in reason_by_node.items()
     ]

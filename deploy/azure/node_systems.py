@@ -23,17 +23,21 @@ class SystemComparison(NamedTuple):
 
 
 def compare_node_systems(image: str, vms: Mapping[str, Body], state: StateDir) -> SystemComparison:
-    """Compare an image with the release that each node reports, or else with its VM's image."""
+    """Find the existing nodes whose operating system is not the one in a VM image.
+
+    `vms` has Azure's description of each VM, by node name. A node may have been upgraded in place,
+    so its own report counts. Without one, the image from which its VM was created counts.
+    """
     # What a custom image contains is unknown, so it can only be compared with other images.
-    is_known = find_image_system(image) is not None
-    reported = fetch_reported_systems(state) if vms and is_known else {}
+    should_ask_nodes = bool(vms) and find_image_system(image) is not None
+    reported = fetch_reported_systems(state) if should_ask_nodes else {}
     other_systems = {}
     for name, vm in vms.items():
         system = reported.get(name) or identify_image(get_vm_image(vm))
         if system != identify_image(image):
             verb = "runs" if reported.get(name) else "was created with"
             other_systems[name] = f"{verb} {system}"
-    return SystemComparison(other_systems, is_unverified=bool(vms) and is_known and not reported)
+    return SystemComparison(other_systems, is_unverified=should_ask_nodes and not reported)
 
 
 def get_vm_image(vm: Body) -> str:
@@ -45,11 +49,12 @@ def get_vm_image(vm: Body) -> str:
 
 
 def identify_image(image: str) -> str:
-    """Return the name of an image's release, or else the image's own name without its version."""
+    """Return "Debian 13" or the like for a VM image, or else its name without its version."""
     if system := find_image_system(image):
         return str(system)
-    if image.startswith("/"):
+    if image.startswith("/"):  # This is the resource ID of a custom image.
         return image.lower().partition("/versions/")[0]
+    # A marketplace image is written as PUBLISHER:OFFER:SKU:VERSION.
     return image.lower().rpartition(":")[0].strip(":") or "an unknown image"
 
 

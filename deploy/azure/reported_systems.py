@@ -16,7 +16,10 @@ from deploy.status.fetch import (
 
 
 def fetch_reported_systems(state: StateDir) -> dict[str, str | None]:
-    """Return a name such as "Debian 13" for each node that responds, or None if it does not say."""
+    """Return the operating system of each node that responds, such as "Debian 13", by node name.
+
+    The value is None for a node that does not report its operating system.
+    """
     key = state.read_key()
     if key is None:
         return {}
@@ -32,10 +35,15 @@ def fetch_reported_systems(state: StateDir) -> dict[str, str | None]:
 
 
 def parse_reported_system(status: bytes, key: bytes) -> str | None:
-    """Return the release in a status.json, or None if it has none that this cluster key reveals."""
+    """Return the operating system that a node's status.json names, or None if it names none.
+
+    The page is public, so it has only an HMAC of the name under the cluster key. That is compared
+    with the HMAC of each known system.
+    """
     fingerprints = None
     with suppress(*PARSE_ERRORS):  # Agents up to 0.10.0 report no fingerprints.
         fingerprints = from_json(Fingerprints, parse_json_object(status)["fingerprints"])
+    # The HMAC of the empty text shows whether the node has used the same cluster key.
     if fingerprints is None or fingerprints.key != compute_fingerprint(key, ""):
         return None
     for system in OPERATING_SYSTEMS:

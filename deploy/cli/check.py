@@ -4,7 +4,6 @@ import subprocess
 import tempfile
 import textwrap
 from pathlib import Path
-from typing import IO
 
 import click
 
@@ -16,6 +15,7 @@ from deploy.operations.node_access import (
     NodeAccessError,
     find_active_node,
     open_node_access,
+    read_output,
     select_nodes,
 )
 from deploy.status.hints import format_name_list
@@ -23,7 +23,6 @@ from deploy.status.hints import format_name_list
 NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
 CHECK_TIMEOUT_SECONDS = 1500  # One round of health checks may take up to 1200 seconds.
 EXIT_CHECK_FAILED = 2
-MAX_OUTPUT_BYTES = 1 << 20
 
 
 @click.command("check")
@@ -84,9 +83,3 @@ def run_node_check(access: NodeAccess, name: str) -> tuple[bool, list[CheckFindi
         problems = parse_findings(read_output(errors), are_problems=True)
     silent_failure = CheckFinding(f"The check ended with exit code {exit_code}.", is_problem=True)
     return False, [*(problems or [silent_failure]), *findings]
-
-
-def read_output(file: IO[bytes]) -> str:
-    """Return what a command has written to a file."""
-    file.seek(0)
-    return file.read(MAX_OUTPUT_BYTES).decode(errors="replace")

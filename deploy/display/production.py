@@ -33,13 +33,16 @@ def describe_permanent_settings(settings: Settings) -> str:
 
 
 def describe_production_gaps(plan: Plan, release: Release | None = None) -> list[str]:
-    """Return a heading and a line for each gap, or nothing. `release` is the one to publish."""
+    """Return the lines that list what a cluster's settings lack for production, if anything.
+
+    `release` is the next release of a running cluster, or None for a new cluster.
+    """
     gaps = [*find_operational_gaps(plan, release), *find_network_gaps(plan, is_new=release is None)]
     return ["Still missing for production:", *(f"- {gap}" for gap in gaps)] if gaps else []
 
 
 def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
-    """Yield what is missing to notice a failure, and to avoid one."""
+    """Yield a sentence for each missing setting that would report or prevent an outage."""
     settings = plan.settings
     has_notify = bool(settings.notify)
     has_patch_window = bool(settings.patch_window)
@@ -63,7 +66,7 @@ def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
 
 
 def find_network_gaps(plan: Plan, *, is_new: bool) -> Iterator[str]:
-    """Yield the problems with who can reach which port."""
+    """Yield a sentence for each port that is open to everybody or nobody, or shared unsafely."""
     settings = plan.settings
     ports = format_ports(plan.ports)
     if any(source in EVERYBODY for source in settings.http_from):

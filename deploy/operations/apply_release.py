@@ -433,8 +433,9 @@ def find_site_wait(view: ClusterView, release: Release, elapsed_seconds: float) 
     if not names:
         return None
     return (
-        f"Release {release.generation} has not reached {format_name_list(names)}. The release web"
-        " site may be unreachable from there. The change takes effect as soon as the site answers."
+        f"Release {release.generation} has not reached {format_name_list(names)} yet. The release"
+        " web site may be unreachable from there, or the self-check of a new agent may be slow."
+        " The change takes effect as soon as the release arrives."
     )
 
 

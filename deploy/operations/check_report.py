@@ -24,7 +24,11 @@ class CheckFinding(NamedTuple):
 
 
 def parse_findings(output: str, *, are_problems: bool) -> list[CheckFinding]:
-    """Return the findings in one of a node's output streams, made safe for a terminal."""
+    """Split the output of `loader.py check` into findings, without control characters.
+
+    An indented line continues the finding above it. The program prints problems to stderr, and
+    warnings and advice to stdout, so `are_problems` says which stream `output` is.
+    """
     texts: list[str] = []
     for line in output.splitlines():
         text = sanitize_text(line).removeprefix(PROBLEM_PREFIX)
@@ -38,7 +42,10 @@ def parse_findings(output: str, *, are_problems: bool) -> list[CheckFinding]:
 def group_findings(
     findings_by_node: Mapping[str, list[CheckFinding]],
 ) -> Iterator[tuple[list[str], list[CheckFinding]]]:
-    """Yield each set of nodes with the findings that they alone share, the largest set first."""
+    """Yield pairs of node names and the findings that exactly those nodes have reported.
+
+    Each finding thus appears once. The pair with the most nodes comes first.
+    """
     nodes_by_finding: dict[CheckFinding, list[str]] = {}
     for name, findings in findings_by_node.items():
         for finding in dict.fromkeys(findings):

@@ -10,7 +10,10 @@ from deploy.lab import OPERATOR_IP, rootfs
 
 
 def choose_suite(image: str) -> str:
-    """Return the code name of the release in a VM image, or else that of this computer."""
+    """Return the code name, such as `trixie`, of the operating system for the lab's nodes.
+
+    That is the system in the VM image if this computer can build it, or else this computer's own.
+    """
     system = find_image_system(image)
     if system and rootfs.can_build(system.codename):
         return system.codename
@@ -18,7 +21,7 @@ def choose_suite(image: str) -> str:
 
 
 def omit_patch_window(settings: Settings) -> Settings:
-    """Return the settings without a weekly patch round, which would reboot nodes during a trial."""
+    """Return the settings without weekly updates, which would reboot lab nodes unexpectedly."""
     if not settings.patch_window:
         return settings
     names = settings.explicit_names - {"patch_window"}
@@ -39,7 +42,7 @@ def describe_lab_differences(settings: Settings, suite: str) -> Iterator[str]:
 
 
 def describe_other_system(image: str, suite: str) -> Iterator[str]:
-    """Yield a warning if the lab's nodes do not run the release that `image` contains."""
+    """Yield a warning if the lab's nodes run another operating system than the VM image."""
     wanted = find_image_system(image)
     if wanted is None:
         reason = f"because it cannot tell which release the image {image} contains"

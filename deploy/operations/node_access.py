@@ -206,10 +206,15 @@ def encode_call(function: Callable[..., Any], *arguments: object) -> bytes:
     return json.dumps([program, function.__name__, arguments]).encode()
 
 
+def read_output(file: IO[bytes]) -> str:
+    """Return what a process has written to a file."""
+    file.seek(0)
+    return file.read(MAX_OUTPUT_BYTES).decode(errors="replace")
+
+
 def read_last_line(file: IO[bytes]) -> str:
     """Return the last line that a process has written to a file."""
-    file.seek(0)
-    return file.read(MAX_OUTPUT_BYTES).decode(errors="replace").strip().rpartition("\n")[2]
+    return read_output(file).strip().rpartition("\n")[2]
 
 
 def find_disk_holder(view: ClusterView) -> str | None:

@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -43,6 +44,14 @@ POLL_SECONDS = 2.0
 REPEAT_HINT = "run `active-passive keys replace` again"
 
 
+class NodeMilestone(str, Enum):
+    """What a majority of the nodes must have achieved before the replacement may go on."""
+
+    REACHED = "can be reached"
+    HAS_KEY = "have received the new key"
+    USES_KEY = "use the new key"
+
+
 class KeyReplacement(NamedTuple):
     """The result of replacing the cluster key."""
 
@@ -64,14 +73,16 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
         validate_may_sign(previous.release, signing_key)
         answers = call_nodes(session.echo, access, access.nodes, node_program.read_configuration)
         keys_by_node = {name: answer["keys"] for name, answer in answers.items()}
-        validate_nodes_can_serve(previous.release, keys_by_node, "can be reached")
+        require_working_quorum(previous.release, keys_by_node, NodeMilestone.REACHED)
 
         old_keys = [key for keys in keys_by_node.values() for key in keys]
         old_keys.extend(filter(None, [state.read_key(), state.read_key(state.pending_key_file)]))
         new_key = generate_pending_key(state, previous.release)
         with write_temporary_keys([new_key, *old_keys]) as key_files:
             release = drop_expired_directives(previous.release, session.now())
-            release, files = reencrypt_everything(session, site, release, key_files)
+            release, files = reencrypt_release_and_files(
+                session, site, release, key_files[0], key_files
+            )
         release = release._replace(key_fingerprint=compute_key_fingerprint(new_key))
 
         # Every key makes the heartbeats larger, so only those that a node may depend on are kept.
@@ -79,7 +90,7 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
         names = call_nodes(
             session.echo, access, answers, node_program.install_key, new_key, keys_in_use
         )
-        validate_nodes_can_serve(release, names, "have received the new key")
+        require_working_quorum(release, names, NodeMilestone.HAS_KEY)
         session.echo(f"Added the new cluster key to {', '.join(names)}.")
         publication = announce_and_publish(
             session, site, previous, release, key=signing_key, folder=state.path, files=files
@@ -91,22 +102,28 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
 
     progress = wait_for_new_key(session, access, names, release, new_key)
     signing_nodes = [name for name, answer in progress.items() if answer["signs"]]
-    validate_nodes_can_serve(release, signing_nodes, "use the new key")
+    require_working_quorum(release, signing_nodes, NodeMilestone.USES_KEY)
     finished = call_nodes(session.echo, access, progress, node_program.install_key, new_key, [])
     state.pending_key_file.unlink()
     session.echo(f"Removed the old cluster keys from {', '.join(finished)}.")
     return KeyReplacement(release, list_problems(release, finished, progress))
 
 
-def validate_nodes_can_serve(release: Release, names: Iterable[str], condition: str) -> None:
-    """Raise `CommandError` unless the nodes that meet `condition` can elect one of them."""
-    available = set(names)
+def require_working_quorum(
+    release: Release, node_names: Iterable[str], milestone: NodeMilestone
+) -> None:
+    """Raise `CommandError` unless the nodes that have reached a milestone could serve on their own.
+
+    The other nodes drop out of the cluster when the old key is deleted. So the named nodes must be
+    a majority, and at least one of them must not be drained.
+    """
+    names = set(node_names)
     outcome = "The old cluster key is still valid"
-    validate_majority(release, available, outcome=outcome, condition=condition)
-    if available <= set(release.drained):
+    validate_majority(release, names, outcome=outcome, condition=milestone.value)
+    if names.issubset(release.drained):
         raise CommandError(
-            f"{outcome}, because all nodes that {condition} are drained. Undrain one of them, and"
-            f" {REPEAT_HINT}."
+            f"{outcome}, because all nodes that {milestone.value} are drained. Undrain one of them,"
+            f" and {REPEAT_HINT}."
         )
 
 
@@ -135,20 +152,27 @@ def write_temporary_keys(keys: list[str]) -> Iterator[list[Path]]:
         yield files
 
 
-def reencrypt_everything(
-    session: ClusterSession, site: ReleaseSite, release: Release, key_files: list[Path]
+def reencrypt_release_and_files(
+    session: ClusterSession,
+    site: ReleaseSite,
+    release: Release,
+    new_key_file: Path,
+    known_key_files: list[Path],
 ) -> tuple[Release, dict[str, bytes]]:
-    """Return the release and the application's files, encrypted with the first of the keys."""
-    new_key_file = key_files[0]
-    release, unreadable = reencrypt_release(release, key_files, new_key_file)
-    files = {}
+    """Encrypt the release's secret fields and the service's files with a new cluster key.
+
+    Return the changed release, and the files to upload by their paths on the release web site.
+    Whatever none of the known keys can decrypt is left as it is, with a warning to the operator.
+    """
+    release, unreadable = reencrypt_release(release, known_key_files, new_key_file)
+    encrypted_files = {}
     if release.application:
         # With the old salt, a holder of the old key could test guesses against later versions.
         application = renew_salt(release.application, new_key_file)
         release = release._replace(application=application)
-        setup = download_application_files(site, application, key_files)
-        files = encrypt_application_files(setup, application, new_key_file)
-        if not files:
+        plain_files = download_application_files(site, application, known_key_files)
+        encrypted_files = encrypt_application_files(plain_files, application, new_key_file)
+        if not encrypted_files:
             unreadable.append("the service's files")
     if unreadable:
         session.echo(
@@ -156,13 +180,16 @@ def reencrypt_everything(
             " known key decrypts the published copy. Afterwards, run `active-passive publish"
             " --config cluster.toml`."
         )
-    return release, files
+    return release, encrypted_files
 
 
 def wait_for_new_key(
     session: ClusterSession, access: NodeAccess, names: Iterable[str], release: Release, key: str
 ) -> dict[str, Any]:
-    """Wait until the nodes sign with a key and have the release, and return their progress."""
+    """Wait until the named nodes sign their heartbeats with a new key and have a release.
+
+    Return each responding node's last answer to `node_program.read_progress`, even after a timeout.
+    """
     session.echo(f"Waiting for the nodes to use the new key and release {release.generation}.")
     timeout_seconds = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
     deadline = time.monotonic() + timeout_seconds
@@ -182,7 +209,10 @@ def wait_for_new_key(
 def list_problems(
     release: Release, finished: Iterable[str], progress: dict[str, Any]
 ) -> dict[str, str]:
-    """Return what is left to do for each node on which the replacement is incomplete."""
+    """Return what is left to do for each node on which the replacement is incomplete, by name.
+
+    The `finished` nodes have deleted the old keys. `progress` is the result of `wait_for_new_key`.
+    """
     problems = {}
     for name in release.nodes:
         if name not in finished:

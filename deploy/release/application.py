@@ -49,7 +49,10 @@ def list_given_ports(settings: Settings) -> list[list[Port]]:
 
 
 def choose_check(service: Service, settings: Settings) -> str:
-    """Return the service's check. Without one, its first own TCP port must be listening."""
+    """Return the `check` of [service], or a default that tests whether a port is listening.
+
+    The default uses the first single TCP port in `ports`, other than the cluster's own port.
+    """
     if service.check or not service.units:
         return service.check
     for first, *others in list_given_ports(settings):
@@ -78,7 +81,11 @@ def uses_apache(service: Service) -> bool:
 
 
 def needs_port_80(service: Service, settings: Settings) -> bool:
-    """Return whether a server of the service, and not the node's Apache, listens on port 80."""
+    """Return whether a server of the service, such as nginx, is meant to listen on port 80.
+
+    Every node has Apache on that port by default, which the installer must then disable. No
+    setting says this directly, so it is inferred from `check`, `ports` and `units`.
+    """
     if uses_apache(service):
         return False
     if find_url_port(service.check) == HTTP_PORT:
@@ -118,7 +125,10 @@ def validate_service_settings(service: Service, settings: Settings) -> None:
 
 
 def read_service_setup_files(settings: Settings) -> tuple[dict[str, bytes], str]:
-    """Return the `setup` files that accompany a service, and the name of the script or ""."""
+    """Return the files of the `setup` setting by name, and the name of the setup script or "".
+
+    The script is the first file in that setting, not counting a file named VERSION.
+    """
     paths = sorted(
         settings.setup, key=lambda path: expand_user_path(path).name == VERSION_FILE_NAME
     )
@@ -133,7 +143,11 @@ def read_service_setup_files(settings: Settings) -> tuple[dict[str, bytes], str]
 
 
 def build_service_files(service: Service, settings: Settings) -> SetupFiles:
-    """Return the installer, followed by all files that it needs to install the service."""
+    """Return the files from which a node installs [service], by name.
+
+    These are the installer, which comes first because a node runs the first file, the program
+    for the service check, the [service] table as JSON, and the operator's own files.
+    """
     validate_service_settings(service, settings)
     setup, script = read_service_setup_files(settings)
     secrets = {name: text for name, text in read_secret_files(settings.secrets).items() if text}

@@ -15,7 +15,7 @@ from deploy.cluster.settings import Settings
 from deploy.operations import node_program
 from deploy.operations.logs import format_entry, parse_entry
 from deploy.operations.node_access import NodeAccess
-from deploy.operations.replace_key import validate_nodes_can_serve
+from deploy.operations.replace_key import NodeMilestone, require_working_quorum
 from deploy.release.application_files import build_application, renew_salt
 from deploy.release.edit import build_next_release, rotate_cluster_key
 from deploy.release.signing import compute_key_fingerprint, write_key_file
@@ -82,9 +82,9 @@ def test_agent_reads_the_keys_that_the_operator_installs(tmp_path, monkeypatch):
 )
 def test_key_is_not_replaced_if_no_node_could_be_active(reached, is_minority):
     release = FIRST_RELEASE._replace(drained=["node2", "node3"])
-    validate_nodes_can_serve(release, ["node1", "node2"], "can be reached")
+    require_working_quorum(release, ["node1", "node2"], NodeMilestone.REACHED)
     with raises_naming(CommandError, "can be reached") as raised:
-        validate_nodes_can_serve(release, reached, "can be reached")
+        require_working_quorum(release, reached, NodeMilestone.REACHED)
     assert names(str(raised.value), 3) == is_minority  # Only that refusal counts the nodes.
 
 
