@@ -8,7 +8,7 @@ from agent.util.string_enum import StringEnum
 class PeerCondition(StringEnum):
     """How an active peer serves, according to its heartbeat."""
 
-    CHANGING = "changing"  # Its service is starting or stopping.
+    STARTING_OR_STOPPING = "changing"
     HEALTHY = "healthy"
     STOPPED = "stopped"  # An operator has stopped its service.
     IMPAIRED = "impaired"  # It has an outage or a failing check, or it wants to hand over.
@@ -23,12 +23,12 @@ class ActivePeer(NamedTuple):
     since: Annotated[float, "since_seconds"]  # This is on the observer's raw monotonic clock.
     patch_level: Annotated[int, "patched"]
     restart_count: Annotated[int | None, "restarts"]
-    has_lasted: Annotated[bool, "lasted"] = False  # The condition has held for the trial period.
+    has_lasted_trial_period: Annotated[bool, "lasted"] = False
 
     @property
     def has_passed_trial(self) -> bool:
         """Whether the peer has shown that the service works with the packages that it has."""
-        return self.has_lasted and self.condition == PeerCondition.HEALTHY
+        return self.has_lasted_trial_period and self.condition == PeerCondition.HEALTHY
 
 
 class PatchTrialFailure(NamedTuple):
@@ -47,8 +47,8 @@ class PatchTrial(NamedTuple):
 
     due_at: Annotated[int, "round"] = 0
     # The updated peers that have been without a fault, so that a later fault is known to be new.
-    fit_peers: Annotated[tuple[str, ...], "fit"] = ()
-    lost_terms: Annotated[int, "lost_terms"] = 0  # How often an updated peer has lost the role.
+    tested_peers: Annotated[tuple[str, ...], "fit"] = ()
+    role_losses: Annotated[int, "lost_terms"] = 0  # How often an updated peer has lost the role.
     failure: Annotated[PatchTrialFailure | None, "failure"] = None
     # A round that was requested during an outage, if this node's last time as active ended it.
     ended_outage_at: Annotated[int, "ended_outage"] = 0

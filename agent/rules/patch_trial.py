@@ -15,14 +15,14 @@ from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import find_rollout_node, is_peer_manually_stopped
 
-MAX_LOST_TERMS = 2
+MAX_ROLE_LOSSES = 2
 """A node may lose the role for an unrelated reason, so the updates get a second attempt."""
 
 
 def classify_active_peer(marker: Marker) -> PeerCondition:
     """Return how the sender of a heartbeat serves, given that it is active."""
     if not marker.is_serving:
-        return PeerCondition.CHANGING
+        return PeerCondition.STARTING_OR_STOPPING
     if is_peer_manually_stopped(marker):
         return PeerCondition.STOPPED
     # A failing health check shows only in the rank.
@@ -39,14 +39,18 @@ def has_crashed_since(peer: ActivePeer, marker: Marker) -> bool:
 
 
 def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> ActivePeer | None:
-    """Return the active peer after an election cycle, or None if no peer is active."""
+    """Return which peer is active and for how long it has been in its condition, or None.
+
+    `previous` is the result for the previous election cycle. The time starts again when another
+    peer is elected, when the peer's condition changes, and when its service crashes.
+    """
     markers = result.view.markers
     now = result.view.observation.now_seconds
     marker = next((marker for marker in markers.values() if marker.is_active), None)
     if marker is None:
         # One lost heartbeat does not mean that the peer has stopped serving.
         if previous and previous.name not in markers and not result.state.has_role:
-            return previous._replace(has_lasted=False)
+            return previous._replace(has_lasted_trial_period=False)
         return None
     peer = ActivePeer(
         name=marker.sender,
@@ -63,21 +67,28 @@ def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> Activ
         peer = peer._replace(restart_count=previous.restart_count)
     if previous.condition != peer.condition or has_crashed_since(previous, marker):
         return peer
-    has_lasted = now - previous.since >= APPLICATION_TRIAL_SECONDS
-    return peer._replace(since=previous.since, has_lasted=has_lasted)
+    has_lasted_trial_period = now - previous.since >= APPLICATION_TRIAL_SECONDS
+    return peer._replace(since=previous.since, has_lasted_trial_period=has_lasted_trial_period)
 
 
 def has_good_peer(context: ClusterContext, peer: ActivePeer | None, trial: PatchTrial) -> bool:
-    """Return whether the active peer would remain as a good node if this node installed updates."""
+    """Return whether this node may install OS updates, because the active `peer` can go on serving.
+
+    An updated peer must have served in good health for the whole trial period.
+    """
     pending = context.software.pending_update
-    if not pending or not peer or not peer.has_lasted or peer.name in context.drained:
+    if not pending or not peer or not peer.has_lasted_trial_period or peer.name in context.drained:
         return False
     if peer.has_passed_trial:
         return True
     # A manual stop or a fault on a node that has yet to be updated is not due to the updates. After
     # a failed trial, however, such a node still has the updates of the earlier round.
     is_updated = peer.patch_level >= int(pending.target)
-    return not is_updated and not trial.failure and peer.condition != PeerCondition.CHANGING
+    return (
+        not is_updated
+        and not trial.failure
+        and peer.condition != PeerCondition.STARTING_OR_STOPPING
+    )
 
 
 def has_service_fault(marker: Marker) -> bool:
@@ -89,38 +100,44 @@ def has_service_fault(marker: Marker) -> bool:
     return bool(marker.node_outage) and code in ("", *APPLICATION_FAULT_CODES)
 
 
-def has_lost_term(previous: ActivePeer, peer: ActivePeer | None, markers: Markers) -> bool:
+def has_lost_active_role(previous: ActivePeer, peer: ActivePeer | None, markers: Markers) -> bool:
     """Return whether a peer has just lost the active role other than by a planned handover."""
     if peer and peer.name == previous.name:
         return peer.term != previous.term
     marker = markers.get(previous.name)
+    # A node that has crashed sends no heartbeat, and one that has failed ranks itself last.
     return marker is None or marker.rank.tier in (Tier.LAST_RESORT_ACTIVE, Tier.LAST_RESORT)
 
 
 def find_trial_fault(
     trial: PatchTrial, previous: ActivePeer | None, peer: ActivePeer | None, markers: Markers
 ) -> str | None:
-    """Return how an updated peer has failed the trial, or None if none has."""
-    for name in trial.fit_peers:
+    """Return a message if the service has failed on a peer that has the new OS updates, or None.
+
+    `previous` and `peer` are the active peer before and after this election cycle. `markers` are
+    the peers' heartbeats.
+    """
+    for name in trial.tested_peers:
         marker = markers.get(name)
         if marker and has_service_fault(marker):
             return f"on {name}, {marker.node_outage}"
-    if previous is None or previous.name not in trial.fit_peers:
+    if previous is None or previous.name not in trial.tested_peers:
         return None
     name = previous.name
-    if trial.lost_terms >= MAX_LOST_TERMS:
+    if trial.role_losses >= MAX_ROLE_LOSSES:
         return f"{name} lost the active role before it had served for long enough"
     if name in markers and has_crashed_since(previous, markers[name]):
         return f"on {name}, the service crashed and was restarted"
-    if peer and peer.has_lasted and peer.condition == PeerCondition.IMPAIRED:
+    if peer and peer.has_lasted_trial_period and peer.condition == PeerCondition.IMPAIRED:
         return f"on {name}, {markers[name].node_outage or 'the service did not become healthy'}"
     return None
 
 
 def track_outage(trial: PatchTrial, result: CycleResult, requested_at: int) -> PatchTrial:
-    """Record whether this node has ended the outage during which updates were requested.
+    """Record whether this node serves clients after a `patch` that was typed during an outage.
 
-    Such a node is a good one, so it does not skip the trial.
+    Such a request, made at `requested_at`, normally lets all nodes install their updates untested.
+    A node that has meanwhile ended the outage has working packages, so it must wait for the trial.
     """
     state = result.state
     if state.has_role and state.node_outage:
@@ -133,7 +150,11 @@ def track_outage(trial: PatchTrial, result: CycleResult, requested_at: int) -> P
 def judge_patch_trial(
     trial: PatchTrial, previous: ActivePeer | None, peer: ActivePeer | None, result: CycleResult
 ) -> PatchTrial:
-    """Return the trial after an election cycle, in which the active peer went from `previous`."""
+    """Update the record of whether the service works on the peers that have new OS updates.
+
+    The last node with the old packages keeps them if the result has a `failure`. `previous` and
+    `peer` are the active peer before and after this election cycle.
+    """
     context = result.context
     markers = result.view.markers
     if peer and peer.has_passed_trial and peer.name not in context.drained:
@@ -141,24 +162,25 @@ def judge_patch_trial(
     pending = context.software.pending_update
     if not pending or pending.kind != UpdateKind.OS_PATCH:
         return trial
-    due_at = int(pending.target)
+    due_at = int(pending.target)  # This time identifies the round of updates.
     # The failure of a new application version says nothing about the OS updates.
     if find_rollout_node(context):
-        return trial._replace(fit_peers=(), lost_terms=0)
+        return trial._replace(tested_peers=(), role_losses=0)
     if trial.due_at != due_at:
-        trial = trial._replace(due_at=due_at, fit_peers=(), lost_terms=0)
+        trial = trial._replace(due_at=due_at, tested_peers=(), role_losses=0)
     eligible = {name: marker for name, marker in markers.items() if name not in context.drained}
     if any(marker.patch_level < due_at for marker in eligible.values()):
-        return trial  # This is not the last node.
+        return trial  # Another node also has the old packages, so this one is not the last.
 
-    fit_peers = {name for name, marker in eligible.items() if not has_service_fault(marker)}
-    fit_peers |= set(trial.fit_peers) - set(context.drained)
-    trial = trial._replace(fit_peers=tuple(sorted(fit_peers)))
+    # Only a peer that has been free of faults can show that a later fault is due to the updates.
+    tested_peers = {name for name, marker in eligible.items() if not has_service_fault(marker)}
+    tested_peers |= set(trial.tested_peers) - set(context.drained)
+    trial = trial._replace(tested_peers=tuple(sorted(tested_peers)))
     if not context.software.awaits_trial:
         return trial
-    if previous and previous.name in fit_peers and has_lost_term(previous, peer, markers):
-        trial = trial._replace(lost_terms=trial.lost_terms + 1)
+    if previous and previous.name in tested_peers and has_lost_active_role(previous, peer, markers):
+        trial = trial._replace(role_losses=trial.role_losses + 1)
     if cause := find_trial_fault(trial, previous, peer, markers):
-        updated_nodes = tuple(sorted(fit_peers.union(eligible)))
+        updated_nodes = tuple(sorted(tested_peers.union(eligible)))
         return trial._replace(failure=PatchTrialFailure(due_at, cause, updated_nodes))
     return trial

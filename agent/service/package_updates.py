@@ -36,9 +36,10 @@ def convert_dpkg_time(text: str) -> float:
 
 
 def iter_logged_updates(log: str) -> Iterator[tuple[str, str, str | None]]:
-    """Yield each package that was half installed, since when, and until when or None.
+    """Yield the package, start time and end time of each update in dpkg's log.
 
-    dpkg logs such a state before it runs a package's first script, and ends it after the last.
+    dpkg logs a half-installed state before it runs a package's first script, and another state
+    after the last. The end time is None if the update has not finished.
     """
     began_at: dict[str, str] = {}
     for logged_at, state, name in DPKG_STATUS_PATTERN.findall(log):
