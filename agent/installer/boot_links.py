@@ -9,10 +9,14 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.installer.tools import create_records_dir, load_record, save_record
+from agent.installer.state_files import (
+    create_state_dir,
+    load_state_file,
+    save_state_file,
+)
 from agent.util.files import sync_directory, write_atomic
 
-BOOT_LINKS_RECORD = "boot_links.json"
+BOOT_LINKS_STATE_FILE = "boot_links.json"
 DISABLED_SERVERS_DIR = "disabled"  # It has an empty file for each unit. dpkg_hook.sh reads it.
 BOOT_LINK_PATTERNS = (
     "etc/systemd/system/default.target.wants/*.service",
@@ -37,33 +41,44 @@ def get_started_unit(link: Path) -> str:
 
 
 def remove_boot_link(link: Path) -> None:
-    """Do what `systemctl disable` does, but keep the aliases, which `units` may use."""
+    """Keep a systemd unit or a SysV init script from starting at boot, given its enabling symlink.
+
+    `systemctl disable` would also remove the unit's aliases, which the operator's settings may use.
+    """
     if link.parent.suffix == ".wants":
         link.unlink()
         print(f"{link.name} will not start at boot. It runs if `units` lists it or depends on it.")
     else:
-        link.rename(link.with_name(f"K{link.name[1:]}"))  # This disables an init script.
+        link.rename(link.with_name(f"K{link.name[1:]}"))  # S01name starts, and K01name stops.
     sync_directory(link.parent)
 
 
 def disable_new_servers(root: Path) -> None:
-    """Disable and record the servers that have been enabled since an installation began."""
-    before = load_record(root, BOOT_LINKS_RECORD).get("before")
-    if before is None:
+    """Disable the servers that Debian has enabled when it installed their packages.
+
+    A server is new if the symlink that enables it is missing from the list that was saved before
+    apt ran. Without such a list, no installation is unfinished, and there is nothing to do.
+    """
+    links_before_apt = load_state_file(root, BOOT_LINKS_STATE_FILE).get("before")
+    if links_before_apt is None:
         return
-    for name in sorted(list_boot_links(root).difference(before)):
-        directory = create_records_dir(root) / DISABLED_SERVERS_DIR
+    for name in sorted(list_boot_links(root).difference(links_before_apt)):
+        link = root / name
+        # An empty file tells our dpkg hook that a package update must not start this unit either.
+        directory = create_state_dir(root) / DISABLED_SERVERS_DIR
         directory.mkdir(exist_ok=True)
-        write_atomic(directory / get_started_unit(root / name), "", sync=True)
-        remove_boot_link(root / name)
-    save_record(root, BOOT_LINKS_RECORD, {})
+        write_atomic(directory / get_started_unit(link), "", sync=True)
+        remove_boot_link(link)
+    save_state_file(root, BOOT_LINKS_STATE_FILE, {})
 
 
 @contextlib.contextmanager
 def keep_new_servers_disabled(root: Path) -> Iterator[None]:
-    """Disable the servers that the block enables, or that an interrupted earlier block has."""
-    before = load_record(root, BOOT_LINKS_RECORD).get("before", sorted(list_boot_links(root)))
-    save_record(root, BOOT_LINKS_RECORD, {"before": before})
+    """Disable each server that a package enables to start at boot during the block."""
+    state = load_state_file(root, BOOT_LINKS_STATE_FILE)
+    # If a power cut has interrupted an earlier block, its list of symlinks still applies.
+    links_before_apt = state.get("before", sorted(list_boot_links(root)))
+    save_state_file(root, BOOT_LINKS_STATE_FILE, {"before": links_before_apt})
     try:
         yield
     finally:

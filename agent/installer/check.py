@@ -49,14 +49,16 @@ def list_children() -> list[int]:
 
 
 def kill_descendants() -> None:
-    """Kill whatever a check has left running, even in another session.
+    """Kill all processes that a check command has left running, even in another session.
 
-    SIGTERM would not do: `mariadb-admin`, for one, ignores it while it waits for the server.
+    This process is a subreaper (see prctl(2)), so the orphans of each killed child become its
+    children in turn. SIGTERM would not do, because `mariadb-admin`, for one, ignores it.
     """
     deadline = time.monotonic() + KILL_SECONDS  # A process that waits for a disk cannot be killed.
     with contextlib.suppress(ChildProcessError):  # No child is left.
         while time.monotonic() < deadline:
-            if os.waitpid(-1, os.WNOHANG)[0]:
+            reaped_pid, _ = os.waitpid(-1, os.WNOHANG)
+            if reaped_pid:
                 continue
             for child in list_children():
                 os.kill(child, signal.SIGKILL)
@@ -128,6 +130,7 @@ def require_listener(port: int) -> None:
     A connection would tell no more, and many servers log or ban clients that send nothing.
     """
     problem = f"nothing listens on port {port}"
+    # Each line of these tables is a socket, with its local address as hexadecimal ADDRESS:PORT.
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError), Path("/proc/net", table).open("rb") as file:
             for line in file:
@@ -144,7 +147,10 @@ def require_listener(port: int) -> None:
 
 
 def find_failure(check: str, timeout_seconds: float) -> str | None:
-    """Run the check once, and return why it has failed, or None."""
+    """Test once whether the service answers, and return why it does not, or None if it does.
+
+    `check` is "listen:PORT", a URL or a shell command.
+    """
     try:
         if check.startswith(LISTEN_PREFIX):
             require_listener(int(check.removeprefix(LISTEN_PREFIX)))
@@ -158,23 +164,30 @@ def find_failure(check: str, timeout_seconds: float) -> str | None:
 
 
 def compute_check_timeout(remaining_intervals: int) -> float:
-    """Return how many seconds a check may take, because a busy service answers late."""
+    """Return the timeout for one check: the time until a failover, less that for two more checks.
+
+    A busy service answers late, so a check gets as much time as can be spared.
+    """
     return max(1, remaining_intervals - LAST_CHECKS) * CHECK_INTERVAL_SECONDS
 
 
-def wait_for_success(check: str, silent_intervals: int) -> None:
-    """Repeat the check until it succeeds."""
+def wait_for_success(check: str, max_silent_intervals: int) -> None:
+    """Repeat the service check until it succeeds, and log each new reason for a failure."""
     last_failure = None
-    while failure := find_failure(check, compute_check_timeout(silent_intervals)):
+    while failure := find_failure(check, compute_check_timeout(max_silent_intervals)):
         if failure != last_failure:
             print(f"The service is not ready yet: {failure}.", flush=True)
         last_failure = failure
         time.sleep(WAIT_INTERVAL_SECONDS)
 
 
-def watch_service(check: str, silent_intervals: int) -> None:
-    """Repeat the check in each interval, and return when too many in a row had no success."""
-    remaining_intervals = silent_intervals
+def watch_service(check: str, max_silent_intervals: int) -> None:
+    """Check the service at regular intervals, and return once it has not answered for too long.
+
+    Each failed check uses up the intervals that it has taken, and at least one. A successful check
+    resets the count to `max_silent_intervals`.
+    """
+    remaining_intervals = max_silent_intervals
     started_at = time.monotonic()
     while remaining_intervals > 0:
         time.sleep(max(0, started_at + CHECK_INTERVAL_SECONDS - time.monotonic()))
@@ -185,7 +198,7 @@ def watch_service(check: str, silent_intervals: int) -> None:
             elapsed_seconds = min(time.monotonic() - started_at, timeout_seconds)
             remaining_intervals -= max(1, round(elapsed_seconds / CHECK_INTERVAL_SECONDS))
         else:
-            remaining_intervals = silent_intervals
+            remaining_intervals = max_silent_intervals
 
 
 def read_check_arguments(path: str, silence_seconds: str) -> tuple[str, int]:
@@ -195,7 +208,8 @@ def read_check_arguments(path: str, silence_seconds: str) -> tuple[str, int]:
 
 
 def main() -> None:
-    """Run the mode that the command line names."""
+    """Wait until the service answers, or watch it and exit with an error when it no longer does."""
+    # Adopt the orphans of check commands, so that they can be killed.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     match sys.argv[1:]:
         case ["wait", path, seconds]:

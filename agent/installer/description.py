@@ -18,7 +18,7 @@ PROBLEM_FILE_NAME = "setup.problem"
 
 
 class NodeService(NamedTuple):
-    """The content of service.json. All names of sources are names of application files."""
+    """The content of service.json. Sources and archives are files in the same directory."""
 
     packages: list[str]
     units: list[str]
@@ -37,7 +37,3 @@ class NodeService(NamedTuple):
     """Whether the node's Apache has to make way for the service."""
     silence_seconds: int = DEFAULT_SILENCE_SECONDS
     """How long the check of a running service may go without a success."""
-
-
-class InstallError(Exception):
-    """The installation has failed. The message is published, so it never quotes a program."""

@@ -2,23 +2,21 @@
 
 import contextlib
 import re
-import subprocess
 from collections.abc import Collection
 from difflib import get_close_matches
 from pathlib import Path
 
-from agent.installer.description import InstallError
+from agent.disk.directories_conf import read_directories_conf
 from agent.installer.renumber import GROUP, USER
-from agent.installer.tools import COMMAND_TIMEOUT_SECONDS, call_tool
 from agent.installer.units import UNIT_DIR, ServiceUnits, UnitProperties
-from agent.util.files import read_optional_text
+from agent.util.programs import ProgramError, run_program
+from agent.util.refusal import RefusalError, parse_refusal
 
 DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
 DISK_EXIT_REFUSED = 2
-DISK_DROP_IN_PATH = Path(UNIT_DIR, "active-disk.service.d/directories.conf")
 OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/disk/owners.py writes these.
 TYPO_SIMILARITY = 0.8
-STATE_ROOT = Path("/var/lib")
+VAR_LIB = Path("/var/lib")
 
 
 def has_shared_disk() -> bool:
@@ -26,36 +24,52 @@ def has_shared_disk() -> bool:
     return Path(UNIT_DIR, "active.target.wants/active-disk.service").is_symlink()
 
 
-def read_disk_ids() -> dict[str, dict[str, int]]:
-    """Return the IDs of the users and groups that own files on the shared disk, by kind."""
-    disk_ids = {}
-    for kind, file_name in OWNER_LISTS.items():
-        text = call_tool(*DISK_PROGRAM, "print", file_name) if has_shared_disk() else ""
-        entries = re.findall(r"^(\d+) (\S+)$", text, re.MULTILINE)
-        disk_ids[kind] = {name: int(number) for number, name in entries}
-    return disk_ids
+def read_ids_on_shared_disk() -> dict[str, dict[str, int]]:
+    """Return the UID and GID, by name, of each user and group that owns files on the shared disk.
+
+    The disk has a list of each kind, with lines such as "104 mysql". disk.py can print a file from
+    the disk even while another node has mounted it.
+    """
+    ids: dict[str, dict[str, int]] = {USER: {}, GROUP: {}}
+    if has_shared_disk():
+        for kind, file_name in OWNER_LISTS.items():
+            text = run_program(*DISK_PROGRAM, "print", file_name, capture_stdout=True)
+            entries = re.findall(r"^(\d+) (\S+)$", text, re.MULTILINE)
+            ids[kind] = {name: int(number) for number, name in entries}
+    return ids
 
 
-def list_unshared_directories(parent: Path, shared: Collection[str]) -> list[Path]:
-    """Return the directories in `parent` that belong to a service's user, and are not shared."""
+def list_unshared_data_directories(parent: Path, shared_directories: Collection[str]) -> list[Path]:
+    """Return the subdirectories of `parent` that look like a server's data, but are not shared.
+
+    A server's data, such as /var/lib/mysql, belongs to a user other than root. A directory counts
+    as shared if it, or a directory inside it, is to be kept on the shared disk.
+    """
     return [
         path
         for path in sorted(parent.glob("*"))
         if path.is_dir()
         and path.lstat().st_uid != 0
-        and not any(Path(name).is_relative_to(path) for name in shared)
+        and not any(Path(name).is_relative_to(path) for name in shared_directories)
     ]
 
 
-def find_intended_directory(missing: Path, shared: Collection[str]) -> Path | None:
-    """Return a service's unshared directory whose name is nearly that of a missing one, or None."""
-    names = [path.name for path in list_unshared_directories(missing.parent, shared)]
+def find_similarly_named_directory(
+    missing: Path, shared_directories: Collection[str]
+) -> Path | None:
+    """Return the data directory that a missing path is probably a misspelling of, or None."""
+    names = [
+        path.name for path in list_unshared_data_directories(missing.parent, shared_directories)
+    ]
     matches = get_close_matches(missing.name.lower(), names, n=1, cutoff=TYPO_SIMILARITY)
     return missing.with_name(matches[0]) if matches else None
 
 
 def list_server_units(units: ServiceUnits) -> list[UnitProperties]:
-    """Return the servers in the order of `units`, where a socket stands for its service."""
+    """Return the long-running systemd services among the units, in the operator's order.
+
+    A socket unit is replaced with the service that it activates.
+    """
     by_name = {unit["Id"]: unit for unit in units.all}
     names = []
     for unit in units.all:
@@ -72,122 +86,153 @@ def is_packaged_unit(unit: UnitProperties) -> bool:
 
 
 def is_named_after_unit(directory: Path, unit: UnitProperties) -> bool:
-    """Return whether a path has the name of a unit or its user, as /var/lib/mysql does."""
-    stem = re.split(r"[@.]", unit["Id"])[0]
-    return not {stem, stem.partition("-")[0], unit.get("User")}.isdisjoint(directory.parts)
+    """Return whether a part of a path is the name of a systemd unit, or of the unit's user.
+
+    For example, /var/lib/redis is named after redis-server.service, and /var/lib/mysql after
+    mariadb.service, which has `User=mysql`.
+    """
+    unit_name = re.split(r"[@.]", unit["Id"])[0]
+    first_word = unit_name.partition("-")[0]
+    return any(part in (unit_name, first_word, unit.get("User")) for part in directory.parts)
 
 
-def find_unshared_state_directory(
-    state_root: Path, units: ServiceUnits, shared: Collection[str]
+def find_forgotten_data_directory(
+    var_lib: Path, units: ServiceUnits, shared_directories: Collection[str]
 ) -> Path | None:
-    """Return the directory that a package has made for one of its servers, unless it is shared."""
+    """Return a server's data directory in /var/lib that the operator has not shared, or None.
+
+    Only servers from Debian packages count. Their directories are recognized by name, such as
+    /var/lib/mysql for a unit with `User=mysql`.
+    """
+    existing = [path for path in map(Path, shared_directories) if path.exists()]
     for unit in filter(is_packaged_unit, list_server_units(units)):
-        # The server's data may be in another place, such as /var/spool/postfix.
-        if any(is_named_after_unit(path, unit) and path.exists() for path in map(Path, shared)):
+        # The server's data may be shared in another place, such as /var/spool/postfix.
+        if any(is_named_after_unit(path, unit) for path in existing):
             continue
-        for path in list_unshared_directories(state_root, shared):
-            if is_named_after_unit(Path(path.name), unit):
+        for path in list_unshared_data_directories(var_lib, shared_directories):
+            if is_named_after_unit(path.relative_to(var_lib), unit):
                 return path
     return None
 
 
-def is_directory_of_application(directory: Path, units: ServiceUnits) -> bool:
-    """Return whether a directory is named after the operator's own server, and no packaged one."""
-    namesakes = [unit for unit in list_server_units(units) if is_named_after_unit(directory, unit)]
-    return bool(namesakes) and not any(map(is_packaged_unit, namesakes))
+def is_named_after_own_server(directory: Path, units: ServiceUnits) -> bool:
+    """Return whether a directory is named after the operator's own unit, and no package's unit."""
+    matching = [unit for unit in list_server_units(units) if is_named_after_unit(directory, unit)]
+    return bool(matching) and not any(map(is_packaged_unit, matching))
 
 
-def validate_new_directory(directory: Path, units: ServiceUnits, shared: Collection[str]) -> None:
-    """Raise `InstallError` if a missing directory seems to be a mistake for an existing one.
+def refuse_mistyped_directory(
+    directory: Path, units: ServiceUnits, shared_directories: Collection[str]
+) -> None:
+    """Raise `RefusalError` if a directory to share is missing, and another one was probably meant.
 
-    An empty directory would then be shared, and a failover would lose the data.
+    For example, the operator lists /var/lib/mariadb, but the data is in /var/lib/mysql. An empty
+    directory would then be on the shared disk, and a failover would lose the data.
     """
-    intended = find_intended_directory(directory, shared)
-    if not intended and not is_directory_of_application(directory, units):
-        intended = find_unshared_state_directory(STATE_ROOT, units, shared)
+    intended = find_similarly_named_directory(directory, shared_directories)
+    # No package creates a directory for the operator's own program, so that one may be missing.
+    if not intended and not is_named_after_own_server(directory, units):
+        intended = find_forgotten_data_directory(VAR_LIB, units, shared_directories)
     if intended:
-        raise InstallError(
+        raise RefusalError(
+            "directory_mistyped",
             f"{directory} does not exist, but {intended} does; correct `directories`, or list"
-            f" both. If {intended} is to stay local, create {directory} in a setup script"
+            f" both. If {intended} is to stay local, create {directory} in a setup script",
         )
 
 
-def find_owning_unit(directory: Path, units: ServiceUnits) -> UnitProperties | None:
-    """Return the unit that a directory is named after, or else the first, among those with a user.
+def guess_unit_for_directory(directory: Path, units: ServiceUnits) -> UnitProperties | None:
+    """Return the systemd unit whose `User=` should own a new directory, or None for root.
 
-    A job does not count beside a server, because a backup often runs as another user.
+    This is the unit that the directory is named after, or else the first one that has a user.
     """
-    candidates = [unit for unit in list_server_units(units) or units.all if unit.get("User")]
-    if is_directory_of_application(directory, units):
+    # Scheduled jobs count only if there is no server, because a backup often runs as another user.
+    servers_or_jobs = list_server_units(units) or units.all
+    candidates = [unit for unit in servers_or_jobs if unit.get("User")]
+    # The directory of the operator's own program must not go to the user of a packaged server.
+    if is_named_after_own_server(directory, units):
         candidates = [unit for unit in candidates if not is_packaged_unit(unit)]
-    namesakes = [unit for unit in candidates if is_named_after_unit(directory, unit)]
-    return next(iter(namesakes or candidates), None)
+    for unit in candidates:
+        if is_named_after_unit(directory, unit):
+            return unit
+    return candidates[0] if candidates else None
 
 
 def create_directory(directory: Path, unit: UnitProperties | None) -> None:
-    """Create a directory for a unit's user, or else for root. Raises `InstallError`."""
+    """Create a directory that belongs to a systemd unit's user, or to root if `unit` is None."""
     options = []
     if unit:
         if unit["DynamicUser"] == "yes":
-            raise InstallError(
+            raise RefusalError(
+                "dynamic_user",
                 f"{unit['Id']} has DynamicUser=yes, so it cannot own {directory}; remove that line,"
-                " or create the directory in a setup script"
+                " or create the directory in a setup script",
             )
-        group = unit["Group"] or call_tool("id", "--group", unit["User"]).strip()
+        group = unit["Group"]
+        if not group:
+            group = run_program("id", "--group", unit["User"], capture_stdout=True).strip()
         options = [f"--owner={unit['User']}", f"--group={group}", "--mode=750"]
     print(f"Creating {directory} for the user {unit['User'] if unit else 'root'}.")
-    # A power cut must not leave a directory that belongs to root.
+    # The directory gets its name last, so that a power cut cannot leave it with the wrong owner.
     staged = directory.with_name(f".{directory.name}.tmp")
-    call_tool("install", "--directory", *options, str(staged))
+    run_program("install", "--directory", *options, str(staged))
     staged.rename(directory)
 
 
 def create_missing_directories(
-    shared: Collection[str], units: ServiceUnits, *, is_final: bool
+    shared_directories: Collection[str], units: ServiceUnits, *, before_setup_script: bool
 ) -> None:
-    """Create the shared directories that no package has made.
+    """Create each directory for the shared disk that no package has created.
 
-    Unless `is_final`, the operator's script has yet to run, and a doubtful directory is left to it.
+    Raises `RefusalError` if a path seems mistyped, or its owner cannot be set. But if the
+    operator's setup script has yet to run, the directory is left to that script.
     """
-    for directory in map(Path, shared):
+    for directory in map(Path, shared_directories):
         if directory.exists():
             continue
         try:
-            validate_new_directory(directory, units, shared)
-            create_directory(directory, find_owning_unit(directory, units))
-        except InstallError as error:
-            if is_final:
+            refuse_mistyped_directory(directory, units, shared_directories)
+            create_directory(directory, guess_unit_for_directory(directory, units))
+        except (RefusalError, ProgramError) as error:
+            if not before_setup_script:
                 raise
             print(f"Leaving {directory} to the setup script: {error}.")
 
 
-def bind_directory(directory: str) -> None:
-    """Make this node mount a directory from the shared disk whenever it is active."""
-    command = [*DISK_PROGRAM, "bind", directory]
-    result = subprocess.run(
-        command, stderr=subprocess.PIPE, text=True, timeout=COMMAND_TIMEOUT_SECONDS, check=False
-    )
-    print(result.stderr, end="")
-    if result.returncode == DISK_EXIT_REFUSED:  # disk.py words its refusals itself.
-        raise InstallError(result.stderr.strip().rpartition("\n")[2].removesuffix("."))
-    if result.returncode:
-        raise InstallError(f"`disk.py bind {directory}` failed")
+def share_directory(directory: str) -> None:
+    """Make this node mount a directory from the shared disk whenever it is active.
 
-
-def bind_directories(directories: Collection[str]) -> None:
-    """Bind all of the directories, or none of those that are new. Raises `InstallError`.
-
-    A directory that is bound but not on the disk would keep the previous version from starting.
+    If disk.py refuses the directory, its reason is raised as a `RefusalError`.
     """
-    drop_in_lines = (read_optional_text(DISK_DROP_IN_PATH) or "").splitlines()
+    try:
+        run_program(*DISK_PROGRAM, "bind", directory, capture_stderr=True)
+    except ProgramError as error:
+        print(error.stderr, end="")
+        if error.exit_code != DISK_EXIT_REFUSED:
+            raise
+        if refusal := parse_refusal(error.stderr):
+            raise refusal from None
+        # disk.py up to 0.10.0 prints the reason on its last line, without a code.
+        reason = error.stderr.strip().rpartition("\n")[2].removesuffix(".")
+        raise RefusalError("directory_refused", reason) from None
+
+
+def share_directories(directories: Collection[str]) -> None:
+    """Make this node mount the directories from the shared disk, or undo the additions on an error.
+
+    After a failed installation, the previous version of the service runs again. It could not start
+    if the node expected a directory that was never put on the shared disk.
+    """
+    already_shared = read_directories_conf().directories
     added = []
     try:
         for directory in directories:
-            bind_directory(directory)
-            if f"X-Directory={directory}" not in drop_in_lines:
+            share_directory(directory)
+            if Path(directory) not in already_shared:
                 added.append(directory)
-    except InstallError:
+    except (RefusalError, ProgramError):
         for directory in added:
-            with contextlib.suppress(InstallError):  # disk.py keeps one that is on the disk.
-                call_tool(*DISK_PROGRAM, "unbind", directory)
+            # disk.py refuses this for a directory whose data is already on the disk.
+            with contextlib.suppress(ProgramError):
+                run_program(*DISK_PROGRAM, "unbind", directory)
         raise

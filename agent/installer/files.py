@@ -1,7 +1,7 @@
-"""Puts files on the node, and takes back those that a later version no longer has.
+"""Installs files on the node, and uninstalls those that a later version no longer has.
 
-The record lists each installed path with the digests that count as unchanged. Whatever a file has
-replaced is kept in the directory `originals`.
+The state file lists each installed path with the SHA-256 checksums that the installer has given it,
+so that an edit by the operator can be recognized. The file that a path had before is backed up.
 """
 
 import contextlib
@@ -13,149 +13,168 @@ import stat
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from agent.installer.description import InstallError
-from agent.installer.tools import (
-    RECORDS_DIR,
-    call_tool,
-    create_records_dir,
-    load_record,
-    save_record,
+from agent.installer.state_files import (
+    STATE_DIR,
+    create_state_dir,
+    load_state_file,
+    save_state_file,
 )
-from agent.util.files import EXECUTABLE_PREFIXES, hash_file, sync_directory
+from agent.util.files import EXECUTABLE_PREFIXES, hash_file, sync_directory, write_atomic
+from agent.util.programs import run_program
+from agent.util.refusal import RefusalError
 
-FILES_RECORD = "files.json"
+FILES_STATE_FILE = "files.json"
 VERSION_NUMBER_PATTERN = re.compile(r"\d+(\.\d+)*")
 
 
-def get_original_path(root: Path, target: str) -> Path:
-    """Return where the file is kept that a path had before the installer first wrote it."""
-    return root / RECORDS_DIR / "originals" / target.lstrip("/")
+def get_backup_path(root: Path, destination: str) -> Path:
+    """Return the path of the backup of a file that the installer has overwritten."""
+    return root / STATE_DIR / "originals" / destination.lstrip("/")
 
 
-def discard_original(root: Path, target: str) -> None:
-    """Delete what earlier versions have left among the originals at a path, or in its way."""
-    for part in (*reversed(Path(target).parents), Path(target)):
-        original = get_original_path(root, str(part))
-        if original.is_symlink() or original.is_file():
-            original.unlink()
-    shutil.rmtree(get_original_path(root, target), ignore_errors=True)
+def delete_stale_backup(root: Path, destination: str) -> None:
+    """Make room for a new backup of a file, by deleting what earlier installations have left.
+
+    The backups mirror the node's directory tree. A path may have changed between file and directory
+    since, so an old backup can be a file at any parent path, or a directory at the path itself.
+    """
+    for path in (*reversed(Path(destination).parents), Path(destination)):
+        backup = get_backup_path(root, str(path))
+        if backup.is_symlink() or backup.is_file():
+            backup.unlink()
+    shutil.rmtree(get_backup_path(root, destination), ignore_errors=True)
 
 
-def validate_target(root: Path, target: str) -> None:
-    """Raise `InstallError` if the node has a directory at a file's path, or a file above it."""
-    if (root / target.lstrip("/")).is_dir():
-        raise InstallError(
-            f"{target} is a directory; add a file name to that path in `files`, or delete the"
-            " directory on each node"
+def validate_destination(root: Path, destination: str) -> None:
+    """Raise `RefusalError` if a file's destination is a directory, or has a file as a parent."""
+    if (root / destination.lstrip("/")).is_dir():
+        raise RefusalError(
+            "destination_is_directory",
+            f"{destination} is a directory; add a file name to that path in `files`, or delete the"
+            " directory on each node",
         )
-    for parent in Path(target).parents:
+    for parent in Path(destination).parents:
         if (root / parent.relative_to("/")).is_file():
-            raise InstallError(
-                f"{parent} is a file; correct {target} in `files`, or delete the file on each node"
+            raise RefusalError(
+                "parent_is_file",
+                f"{parent} is a file; correct {destination} in `files`, or delete the file on each"
+                " node",
             )
 
 
-def copy_entry(source: Path, destination: Path) -> None:
-    """Replace a path with a copy of a file or link, with its owner and mode, and flush it."""
+def copy_atomically(source: Path, destination: Path) -> None:
+    """Copy a file or symlink with its owner and mode, so that a power cut leaves no half copy."""
     destination.parent.mkdir(parents=True, exist_ok=True)
     staged = destination.with_name(f".{destination.name}.tmp")
-    call_tool("cp", "--archive", "--remove-destination", "-T", str(source), str(staged))
-    call_tool("sync", "--file-system", str(staged.parent))
+    run_program("cp", "--archive", "--remove-destination", "-T", str(source), str(staged))
+    run_program("sync", "--file-system", str(staged.parent))
     staged.replace(destination)
     sync_directory(destination.parent)
 
 
-def write_like_original(path: Path, content: bytes) -> None:
+def write_keeping_permissions(path: Path, content: bytes) -> None:
     """Replace a file atomically. It keeps its owner and mode, and a program becomes executable."""
+    mode = 0o644
+    owner = None
+    if path.is_file():
+        status = path.stat()
+        mode = stat.S_IMODE(status.st_mode)
+        owner = (status.st_uid, status.st_gid)
+    if content.startswith(EXECUTABLE_PREFIXES):
+        mode |= (mode & 0o444) >> 2  # Whoever may read the program may run it.
     path.parent.mkdir(parents=True, exist_ok=True)
-    staged = path.with_name(f".{path.name}.tmp")
-    staged.unlink(missing_ok=True)
-    with staged.open("xb") as file:
-        mode = 0o644
-        if path.is_file():
-            status = path.stat()
-            os.fchown(file.fileno(), status.st_uid, status.st_gid)
-            mode = stat.S_IMODE(status.st_mode)
-        if content.startswith(EXECUTABLE_PREFIXES):
-            mode |= (mode & 0o444) >> 2  # Whoever may read the program may run it.
-        os.fchmod(file.fileno(), mode)
-        file.write(content)
-    staged.replace(path)
+    write_atomic(path, content, mode=mode, owner=owner)
 
 
 def install_files(root: Path, contents: Mapping[str, bytes]) -> None:
-    """Write files by their absolute paths, and record them. Raises `InstallError` or `OSError`."""
-    record = load_record(root, FILES_RECORD)
-    create_records_dir(root)  # It keeps the originals private.
-    digests = {target: hashlib.sha256(content).hexdigest() for target, content in contents.items()}
-    for target, digest in digests.items():
-        path = root / target.lstrip("/")
-        validate_target(root, target)
-        if target not in record:
-            discard_original(root, target)
+    """Write files to their absolute paths, in a way that `uninstall_files` can undo.
+
+    A file that the installer overwrites for the first time is backed up. The checksums of the new
+    contents are saved before any file is written. Raises `RefusalError` or `OSError`.
+    """
+    known_checksums = load_state_file(root, FILES_STATE_FILE)
+    create_state_dir(root)  # Its mode keeps the backups private.
+    new_checksums = {name: hashlib.sha256(data).hexdigest() for name, data in contents.items()}
+    for destination, new_checksum in new_checksums.items():
+        path = root / destination.lstrip("/")
+        validate_destination(root, destination)
+        if destination not in known_checksums:
+            delete_stale_backup(root, destination)
             if os.path.lexists(path):
-                copy_entry(path, get_original_path(root, target))
-        # After a power cut, the file may have its previous content.
-        previous = {hash_file(path)}.intersection(record.get(target, ()))
-        record[target] = sorted({*previous, digest})
-    save_record(root, FILES_RECORD, record)
-    for target, content in contents.items():
-        path = root / target.lstrip("/")
-        if hash_file(path) != digests[target]:
-            write_like_original(path, content)
+                copy_atomically(path, get_backup_path(root, destination))
+        checksums = {new_checksum}
+        # A power cut may leave the content that we wrote last time, which is no edit either.
+        if (old_checksum := hash_file(path)) in known_checksums.get(destination, ()):
+            checksums.add(old_checksum)
+        known_checksums[destination] = sorted(checksums)
+    save_state_file(root, FILES_STATE_FILE, known_checksums)
+    for destination, content in contents.items():
+        path = root / destination.lstrip("/")
+        if hash_file(path) != new_checksums[destination]:
+            write_keeping_permissions(path, content)
 
 
-def withdraw_files(root: Path, targets: Iterable[str]) -> None:
-    """Restore or delete those targets that the installer has written, unless they were edited."""
-    record = load_record(root, FILES_RECORD)
-    for target in sorted(record.keys() & set(targets)):
-        path = root / target.lstrip("/")
-        original = get_original_path(root, target)
-        if hash_file(path) not in record.pop(target):
-            print(f"{target} is no longer installed by the cluster, and is left as it is.")
-        elif os.path.lexists(original):
-            copy_entry(original, path)
+def uninstall_files(root: Path, destinations: Iterable[str]) -> None:
+    """Delete files that the installer has written, or restore the files that they had replaced.
+
+    A file that somebody has edited since is left as it is.
+    """
+    known_checksums = load_state_file(root, FILES_STATE_FILE)
+    for destination in sorted(known_checksums.keys() & set(destinations)):
+        path = root / destination.lstrip("/")
+        backup = get_backup_path(root, destination)
+        was_edited = hash_file(path) not in known_checksums.pop(destination)
+        if was_edited:
+            print(f"{destination} is no longer installed by the cluster, and is left as it is.")
+        elif os.path.lexists(backup):
+            copy_atomically(backup, path)
         else:
             path.unlink()
             if path.parent.suffix == ".d" and path.is_relative_to(root / "etc/systemd/system"):
                 with contextlib.suppress(OSError):  # The unit may have other drop-ins.
                     path.parent.rmdir()
-    save_record(root, FILES_RECORD, record)
+    save_state_file(root, FILES_STATE_FILE, known_checksums)
 
 
-def withdraw_other_files(root: Path, targets: Collection[str]) -> None:
-    """Withdraw the recorded files that are not in `targets`.
+def uninstall_all_files_except(root: Path, wanted_files: Collection[str]) -> None:
+    """Uninstall the files that earlier runs of the installer wrote, and that are no longer wanted.
 
-    If a target is a directory that held nothing but such files, it is deleted too.
+    A wanted file may replace a directory of such files, as when /etc/shop/a.conf gives way to the
+    file /etc/shop. That directory is deleted too, if it is now empty.
     """
-    others = load_record(root, FILES_RECORD).keys() - targets
-    parents = {str(parent) for other in others for parent in Path(other).parents}
-    withdraw_files(root, others)
-    for target in parents.intersection(targets):
-        for directory, _, _ in os.walk(root / target.lstrip("/"), topdown=False):
+    obsolete = load_state_file(root, FILES_STATE_FILE).keys() - wanted_files
+    uninstall_files(root, obsolete)
+    old_directories = {str(parent) for name in obsolete for parent in Path(name).parents}
+    for name in old_directories.intersection(wanted_files):
+        for directory, _, _ in os.walk(root / name.lstrip("/"), topdown=False):
             with contextlib.suppress(OSError):  # It has other files, which `install_files` reports.
                 Path(directory).rmdir()
 
 
-def validate_versioned_paths(root: Path, targets: Collection[str]) -> None:
-    """Raise `InstallError` if a file is for another version of a program than the node has.
+def validate_versioned_paths(root: Path, destinations: Collection[str]) -> None:
+    """Raise `RefusalError` if a configuration file is for a version that the node does not have.
 
-    Debian keeps the settings of PostgreSQL and PHP in directories such as /etc/postgresql/17.
+    Debian keeps the settings of PostgreSQL and PHP in directories such as /etc/postgresql/17. A
+    file that the operator puts into /etc/postgresql/16 would be ignored without any error.
     """
-    paths = {root / target.lstrip("/") for target in targets if target.startswith("/etc/")}
-    parents = {parent for path in paths for parent in path.parents if root in parent.parents}
+    our_files = {root / name.lstrip("/") for name in destinations if name.startswith("/etc/")}
+    our_directories = {
+        parent for path in our_files for parent in path.parents if root in parent.parents
+    }
 
-    def is_installed_version(directory: Path) -> bool:
-        other_files = (path for path in directory.rglob("*") if path not in paths)
-        return is_version_directory(directory) and any(map(Path.is_file, other_files))
+    def has_files_of_package(directory: Path) -> bool:
+        return any(path.is_file() and path not in our_files for path in directory.rglob("*"))
 
-    for directory in sorted(filter(is_version_directory, parents)):
-        installed = set(filter(is_installed_version, directory.parent.iterdir()))
-        if installed and installed.isdisjoint(parents):
-            raise InstallError(
+    for directory in sorted(filter(is_version_directory, our_directories)):
+        versions = filter(is_version_directory, directory.parent.iterdir())
+        installed_versions = set(filter(has_files_of_package, versions))
+        # The operator may provide files for several versions, if one of them is installed.
+        if installed_versions and installed_versions.isdisjoint(our_directories):
+            raise RefusalError(
+                "wrong_package_version",
                 f"`files` has a path in /{directory.relative_to(root)}, but this node has"
-                f" /{max(installed).relative_to(root)}; correct the path, or list the file for both"
-                " versions"
+                f" /{max(installed_versions).relative_to(root)}; correct the path, or list the file"
+                " for both versions",
             )
 
 

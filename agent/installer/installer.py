@@ -1,56 +1,59 @@
 """Installs the service that `[service]` in cluster.toml describes.
 
-The cluster runs this program as the application's setup script, in the directory with the
-application's files, and repeats it until it succeeds. So every step may be repeated.
+The cluster runs this program in place of a setup script, in the directory with the files of the
+version, and repeats it until it succeeds. So every step may be repeated.
 """
 
 import json
 import re
 import shlex
-import subprocess
 import sys
 import zipfile
 from pathlib import Path
 
-from agent.installer.accounts import align_account_ids, record_new_accounts, update_created_accounts
+from agent.installer.accounts import (
+    align_account_ids,
+    record_accounts_since_snapshot,
+    record_new_accounts,
+)
 from agent.installer.apache import free_port_80, restart_apache, restore_apache_on_failure
 from agent.installer.description import (
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
     EXIT_EXPLAINED,
     PROBLEM_FILE_NAME,
-    InstallError,
     NodeService,
 )
 from agent.installer.directories import (
-    bind_directories,
     create_missing_directories,
     has_shared_disk,
-    read_disk_ids,
+    read_ids_on_shared_disk,
+    share_directories,
 )
 from agent.installer.files import (
     install_files,
+    uninstall_all_files_except,
+    uninstall_files,
     validate_versioned_paths,
-    withdraw_files,
-    withdraw_other_files,
 )
 from agent.installer.packages import install_packages
-from agent.installer.renumber import finish_renumbering
-from agent.installer.tools import call_tool
+from agent.installer.renumber import apply_pending_id_changes
 from agent.installer.units import (
     CHECK_PATHS,
-    GUARD_DROP_IN,
+    START_GUARD_DROP_IN,
     UNIT_DIR,
     ServiceUnits,
     create_unit_accounts,
     enable_units,
-    find_unit_problem,
+    find_unit_load_error,
     get_drop_in_path,
     load_service_units,
     render_unit_files,
     show_unit_properties,
 )
 from agent.util.files import read_optional_text, write_atomic
+from agent.util.programs import ProgramError, run_program
+from agent.util.refusal import RefusalError, format_refusal
 
 ROOT = Path("/")
 PROBLEM_PATH = Path("/etc/bootstrap", PROBLEM_FILE_NAME)
@@ -60,26 +63,35 @@ START_SECONDS_PATTERN = re.compile(r"^start_seconds *= *(\d+)", re.MULTILINE)
 
 
 def validate_node(service: NodeService) -> None:
-    """Raise `InstallError` if the cluster lacks something that only its creation can provide."""
+    """Raise `RefusalError` if the service needs a shared disk or port 80, and cannot have it."""
     if service.directories and not has_shared_disk():
-        raise InstallError("`directories` needs a shared disk; add one as docs/disk.md describes")
-    if service.needs_port_80 and not Path("/etc/apache2-bootstrap").is_dir():
-        raise InstallError("the cluster was created without `cluster_port`, and needs port 80")
+        message = "`directories` needs a shared disk; add one as docs/disk.md describes"
+        raise RefusalError("no_shared_disk", message)
+    # With `cluster_port`, the heartbeats have an Apache of their own on another port.
+    has_cluster_port = Path("/etc/apache2-bootstrap").is_dir()
+    if service.needs_port_80 and not has_cluster_port:
+        message = "the cluster was created without `cluster_port`, and needs port 80"
+        raise RefusalError("port_80_taken", message)
 
 
 def refuse_units_of_cluster(service: NodeService) -> None:
-    """Raise `InstallError` if `units` lists one that every node must run, such as Apache."""
-    # `units` may have an alias, such as chronyd.
-    needed = [
+    """Raise `RefusalError` if the service lists a unit that must run on all nodes, such as chrony.
+
+    The units of the service run only on the active node. The agent marks the units that the cluster
+    itself needs with the drop-in bootstrap.conf.
+    """
+    # The service may list an alias, such as chronyd, so systemd is asked for the real name.
+    cluster_units = [
         name
         for name, unit in zip(service.units, show_unit_properties(service.units), strict=True)
         if Path(UNIT_DIR, f"{unit['Id']}.d/bootstrap.conf").exists()
     ]
-    if needed:
-        # The installer of version 0.10.0 has left a start guard on each unit that it refused.
-        withdraw_files(ROOT, map(get_drop_in_path, needed))
-        call_tool("systemctl", "daemon-reload")
-        raise InstallError(f"the cluster needs {needed[0]} on all nodes; remove it from `units`")
+    if cluster_units:
+        # Installer 0.10.0 left a drop-in that keeps such a unit from starting on a passive node.
+        uninstall_files(ROOT, map(get_drop_in_path, cluster_units))
+        run_program("systemctl", "daemon-reload")
+        message = f"the cluster needs {cluster_units[0]} on all nodes; remove it from `units`"
+        raise RefusalError("unit_of_cluster", message)
 
 
 def read_operator_files(service: NodeService) -> dict[str, bytes]:
@@ -91,80 +103,114 @@ def read_operator_files(service: NodeService) -> dict[str, bytes]:
     return contents | {path: Path(name).read_bytes() for path, name in service.files.items()}
 
 
-def prepare_accounts_and_directories(service: NodeService, *, is_final: bool) -> ServiceUnits:
-    """Create what the units need, give its owners their IDs, and return the units."""
+def prepare_accounts_and_directories(
+    service: NodeService, *, before_setup_script: bool
+) -> ServiceUnits:
+    """Create the Unix accounts and data directories of the service, and return its systemd units.
+
+    The accounts get the same UIDs and GIDs on all nodes. If the operator has a setup script, this
+    is called before it and again after it, because the script may use the accounts or add units.
+    """
     units = load_service_units(service.units)
     with record_new_accounts(ROOT):
         create_unit_accounts(units)
-    # The service's user is unknown as long as the operator's script may yet install a unit.
-    if not find_unit_problem(units) and (service.units or is_final):
-        create_missing_directories(service.directories, units, is_final=is_final)
-    align_account_ids(ROOT, service.directories, read_disk_ids())
+    # A new directory belongs to the user of a unit, so it has to wait until the units exist.
+    may_script_add_units = before_setup_script and not service.units
+    if not find_unit_load_error(units) and not may_script_add_units:
+        create_missing_directories(
+            service.directories, units, before_setup_script=before_setup_script
+        )
+    align_account_ids(ROOT, service.directories, read_ids_on_shared_disk())
     return units
 
 
 def run_operator_script(name: str) -> None:
-    """Run the first file of the `setup` setting. Like any setup script, it has no time limit."""
-    with record_new_accounts(ROOT):
-        exit_code = subprocess.call(["/bin/sh", "-c", '"./$1"', "sh", name])
-    if exit_code:
-        raise InstallError(f"{name} failed (exit code {exit_code})")
+    """Run the operator's setup script without a time limit, and record the users that it adds."""
+    try:
+        with record_new_accounts(ROOT):
+            # The shell explains why a script cannot be started, and gives that the usual exit code.
+            run_program("/bin/sh", "-c", '"./$1"', "sh", name, timeout_seconds=None)
+    except ProgramError as error:
+        message = f"{name} failed (exit code {error.exit_code})"
+        raise RefusalError("setup_script_failed", message) from None
 
 
 def validate_check_command(check: str) -> None:
-    """Raise `InstallError` if the check begins with the name of a program that the node lacks."""
+    """Raise `RefusalError` if a shell command begins with a program that the node does not have.
+
+    A check that is a URL, or that begins with shell syntax, does not match the pattern and passes.
+    """
     if match := re.match(r"[\w./+-]+(?=\s|$)", check):
+        program = match[0]
+        lookup = f"command -v {shlex.quote(program)}"
         try:
-            call_tool("/bin/sh", "-c", f"cd / && command -v {shlex.quote(match[0])}")
-        except InstallError:
-            raise InstallError(
-                f"the program {match[0]} does not exist; correct `check`, or add its package"
-            ) from None
+            run_program("/bin/sh", "-c", lookup, cwd=ROOT, capture_stdout=True)
+        except ProgramError:
+            message = f"the program {program} does not exist; correct `check`, or add its package"
+            raise RefusalError("check_program_missing", message) from None
+
+
+def configure_service(service: NodeService, operator_files: dict[str, bytes]) -> ServiceUnits:
+    """Install the operator's files, run the setup script, and set up the shared directories.
+
+    Returns the systemd units of the service. Raises `RefusalError` if the result shows a mistake in
+    cluster.toml, such as a unit that does not exist.
+    """
+    # Obsolete files go first, because a new file or the script may need one of their paths.
+    drop_ins = map(get_drop_in_path, service.units)
+    uninstall_all_files_except(ROOT, {*operator_files, *drop_ins, *CHECK_PATHS})
+    install_files(ROOT, operator_files)
+    if service.script:
+        prepare_accounts_and_directories(service, before_setup_script=True)
+        run_operator_script(service.script)
+    validate_versioned_paths(ROOT, operator_files)
+    units = prepare_accounts_and_directories(service, before_setup_script=False)
+    if error := find_unit_load_error(units):
+        raise error
+    validate_check_command(service.check)
+    restart_apache(service)
+    share_directories(service.directories)
+    return units
 
 
 def install_service(service: NodeService) -> None:
-    """Install the service. Raises `InstallError`, `OSError` or `subprocess.TimeoutExpired`."""
-    finish_renumbering(ROOT)
-    # After a power cut, the record would otherwise take in whatever accounts appear from now on.
-    update_created_accounts(ROOT, keep_watching=False)
+    """Install the service's packages and files, and make its units run only on the active node.
+
+    Every step can be repeated after a failure or a power cut. Raises `RefusalError` or `OSError`.
+    """
+    # First finish any work on Unix users and groups that a power cut has interrupted.
+    apply_pending_id_changes(ROOT)
+    record_accounts_since_snapshot(ROOT)
     validate_node(service)
     refuse_units_of_cluster(service)
-    guards = {get_drop_in_path(unit): GUARD_DROP_IN.encode() for unit in service.units}
-    install_files(ROOT, guards)
-    call_tool("systemctl", "daemon-reload")
+
+    # These drop-ins keep the units from starting on a passive node during the installation.
+    start_guards = {get_drop_in_path(unit): START_GUARD_DROP_IN.encode() for unit in service.units}
+    install_files(ROOT, start_guards)
+    run_program("systemctl", "daemon-reload")
+
     operator_files = read_operator_files(service)
     install_packages(ROOT, service.packages)
     with restore_apache_on_failure(ROOT, operator_files):
-        # A new file, or the script, may need a path that an earlier version had in `files`.
-        withdraw_other_files(ROOT, {*operator_files, *guards, *CHECK_PATHS})
-        install_files(ROOT, operator_files)
-        if service.script:
-            prepare_accounts_and_directories(service, is_final=False)
-            run_operator_script(service.script)
-        validate_versioned_paths(ROOT, operator_files)
-        units = prepare_accounts_and_directories(service, is_final=True)
-        if problem := find_unit_problem(units):
-            raise InstallError(problem)
-        validate_check_command(service.check)
-        restart_apache(service)
-        bind_directories(service.directories)
-    # Nothing is refused from here on.
+        units = configure_service(service, operator_files)
     if service.needs_port_80:
         free_port_80()
+
+    # Our systemd generator adds the same condition, but only to enabled units. So the permanent
+    # drop-ins replace the temporary ones only after the units are enabled.
     unit_files = render_unit_files(units, service, Path(CHECK_PROGRAM_NAME).read_bytes())
-    # The guards stay in the drop-ins until the units are enabled, and generator.sh takes over.
-    install_files(ROOT, unit_files | guards)
+    install_files(ROOT, unit_files | start_guards)
     enable_units(units, has_check=bool(service.check))
     install_files(ROOT, unit_files)
-    withdraw_other_files(ROOT, {*operator_files, *unit_files})
-    call_tool("systemctl", "daemon-reload")
+    uninstall_all_files_except(ROOT, {*operator_files, *unit_files})
+    run_program("systemctl", "daemon-reload")
 
 
 def read_service_description() -> NodeService:
-    """Return the content of service.json, with the `start_seconds` that applies to the check.
+    """Return the content of service.json, with the longest start timeout that may apply.
 
-    A cluster keeps that setting if a later cluster.toml leaves it out. And a node may get a new
-    value only after this installation. So the larger of the two values counts.
+    The agent's configuration has a `start_seconds` too. That one is kept if a later cluster.toml
+    omits the setting, and may be updated only after this installation. So the larger value counts.
     """
     service = NodeService(**json.loads(Path(DESCRIPTION_NAME).read_bytes()))
     match = START_SECONDS_PATTERN.search(read_optional_text(LOADER_CONF_PATH) or "")
@@ -178,8 +224,11 @@ def main() -> None:
     service = read_service_description()
     try:
         install_service(service)
-    except (InstallError, OSError, subprocess.TimeoutExpired) as error:
-        print(f"The installation has failed: {error}.")
+    except (RefusalError, OSError) as error:
+        if isinstance(error, RefusalError):
+            print(format_refusal(error))
+        else:
+            print(f"The installation has failed: {error}.")
         write_atomic(PROBLEM_PATH, f"{error}\n")
         sys.exit(EXIT_EXPLAINED)
     PROBLEM_PATH.unlink(missing_ok=True)

@@ -3,16 +3,15 @@
 import contextlib
 import fcntl
 import os
-import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from agent.installer.accounts import record_new_accounts
 from agent.installer.boot_links import disable_new_servers, keep_new_servers_disabled
-from agent.installer.description import InstallError
-from agent.installer.tools import COMMAND_TIMEOUT_SECONDS, call_tool
 from agent.util.files import read_optional_text, write_atomic
+from agent.util.programs import ProgramError, run_program
+from agent.util.refusal import RefusalError
 
 # Packages ask this program whether they may start a service (invoke-rc.d(8)). It refuses only the
 # installer's own packages, so it does no harm if a power cut leaves it behind.
@@ -44,7 +43,7 @@ APT_INSTALL_COMMAND = (
 
 @contextlib.contextmanager
 def hold_apt_lock(root: Path) -> Iterator[None]:
-    """Keep other programs from installing packages during the block. Raises `InstallError`."""
+    """Hold dpkg's frontend lock during the block. Raise `RefusalError` if it stays taken."""
     deadline = time.monotonic() + APT_LOCK_TIMEOUT_SECONDS
     with (root / APT_LOCK_PATH).open("ab") as file:
         while True:
@@ -52,16 +51,21 @@ def hold_apt_lock(root: Path) -> Iterator[None]:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             if time.monotonic() > deadline:
-                raise InstallError("another program is installing packages; let it finish")
+                message = "another program is installing packages; let it finish"
+                raise RefusalError("apt_locked", message)
             time.sleep(1)
         yield
 
 
 @contextlib.contextmanager
 def forbid_service_starts(root: Path) -> Iterator[None]:
-    """Keep packages from starting services during the block, and then restore the node's policy."""
+    """Keep Debian packages from starting their services during the block, through policy-rc.d.
+
+    If the node has a policy-rc.d of its own, that is renamed and restored afterwards.
+    """
     policy = root / START_POLICY_PATH
     original = policy.with_name(f"{policy.name}.before-cluster")
+    # After a power cut, the existing policy may be our own.
     if os.path.lexists(policy) and read_optional_text(policy) != START_POLICY:
         policy.replace(original)
     write_atomic(policy, START_POLICY, sync=True, mode=0o755)
@@ -76,48 +80,61 @@ def forbid_service_starts(root: Path) -> Iterator[None]:
 
 def list_installed_packages() -> set[str]:
     """Return the names of the packages that are completely installed."""
-    output = call_tool("dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\n")
+    query = ("dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\n")
+    output = run_program(*query, capture_stdout=True)
     return {line.split()[0] for line in output.splitlines() if line.endswith(" installed")}
 
 
-def explain_apt_failure(names: Sequence[str], *, has_lists: bool) -> str:
-    """Return why apt could not install packages, as far as that is known without its output."""
-    if not has_lists:
-        return "`apt-get update` failed; check the node's network and package sources"
+def explain_apt_failure(names: Sequence[str], *, has_update_succeeded: bool) -> RefusalError:
+    """Return an error that says why `apt-get install` has failed for these packages.
+
+    The message is published, so it cannot quote apt's output. Instead, a dry run for each package
+    shows whether one of them is to blame.
+    """
+    if not has_update_succeeded:
+        message = "`apt-get update` failed; check the node's network and package sources"
+        return RefusalError("apt_update_failed", message)
     for name in names:
         try:
-            call_tool(*APT_INSTALL_COMMAND, "--simulate", name)
-        except InstallError:
-            return f"apt has no installable package {name}; correct `packages` in cluster.toml"
-    return f"apt could not install {', '.join(names)}"
+            run_program(*APT_INSTALL_COMMAND, "--simulate", name, capture_stdout=True)
+        except ProgramError:
+            message = f"apt has no installable package {name}; correct `packages` in cluster.toml"
+            return RefusalError("package_unavailable", message)
+    return RefusalError("apt_install_failed", f"apt could not install {', '.join(names)}")
 
 
 def try_update_package_lists() -> bool:
-    """Fetch the package lists, and return whether all have arrived."""
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        command = ("apt-get", "update", "--error-on=any")
-        return subprocess.call(command, timeout=COMMAND_TIMEOUT_SECONDS) == 0
-    return False
+    """Run `apt-get update`, and return whether it has reached all package sources."""
+    try:
+        run_program("apt-get", "update", "--error-on=any")
+    except ProgramError:
+        return False
+    return True
 
 
 def install_packages(root: Path, names: Sequence[str]) -> None:
-    """Install the missing packages, and disable their servers. Raises `InstallError`."""
+    """Install the missing Debian packages, without starting or enabling their servers.
+
+    The servers may run only on the active node, where the cluster starts them. Raises
+    `RefusalError` if apt fails.
+    """
     installed = list_installed_packages()
     missing = [name for name in names if name not in installed]
     if not missing:
         disable_new_servers(root)  # A power cut may have interrupted the last attempt.
         return
-    has_lists = try_update_package_lists()  # A broken source need not be one that matters.
-    # The lock comes first, because the accounts and servers of another installation are not ours.
-    with (
-        hold_apt_lock(root),
-        record_new_accounts(root),
-        keep_new_servers_disabled(root),
-        forbid_service_starts(root),
-    ):
-        # Interrupting dpkg would leave broken packages, so it has no timeout.
-        exit_code = subprocess.call(
-            [*APT_INSTALL_COMMAND, *missing], env=os.environ | APT_VARIABLES
-        )
-    if exit_code != 0:
-        raise InstallError(explain_apt_failure(missing, has_lists=has_lists))
+    # An unreachable source is no error yet, because the packages may come from another one.
+    has_update_succeeded = try_update_package_lists()
+    try:
+        # The lock comes first, or the users and servers of another apt run would count as ours.
+        with (
+            hold_apt_lock(root),
+            record_new_accounts(root),
+            keep_new_servers_disabled(root),
+            forbid_service_starts(root),
+        ):
+            # Interrupting dpkg would leave broken packages, so it has no timeout.
+            command = (*APT_INSTALL_COMMAND, *missing)
+            run_program(*command, timeout_seconds=None, variables=APT_VARIABLES)
+    except ProgramError:
+        raise explain_apt_failure(missing, has_update_succeeded=has_update_succeeded) from None

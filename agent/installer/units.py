@@ -5,7 +5,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.installer.description import CHECK_UNIT, NodeService
-from agent.installer.tools import call_tool
+from agent.util.programs import run_program
+from agent.util.refusal import RefusalError
+from agent.util.unit_properties import parse_show_output
 
 UNIT_DIR = "/etc/systemd/system"
 CHECK_PROGRAM_PATH = "/usr/local/lib/active-passive/service-check.py"
@@ -19,15 +21,15 @@ UNIT_PROPERTIES = (
     "Wants,ConsistsOf,Triggers"
 )
 
-TIE_DROP_IN = """\
+PART_OF_DROP_IN = """\
 # The cluster has written this file, because `units` in cluster.toml lists the unit.
 [Unit]
 PartOf=active.target
 """
 # generator.sh guards only enabled units, but a reboot during the installation would start any.
-GUARD_DROP_IN = TIE_DROP_IN + "ConditionPathExists=/run/bootstrap/starts\n"
+START_GUARD_DROP_IN = PART_OF_DROP_IN + "ConditionPathExists=/run/bootstrap/starts\n"
 # By default, systemd would not notice that the daemon of an init script has ended.
-INIT_SCRIPT_DROP_IN = TIE_DROP_IN + "[Service]\nRemainAfterExit=no\n"
+INIT_SCRIPT_DROP_IN = PART_OF_DROP_IN + "[Service]\nRemainAfterExit=no\n"
 
 # The check is part of the servers, so it stops and starts with them. The agent also takes the
 # failure of such a unit as a sign that they hang (agent/service/evaluate.py).
@@ -48,6 +50,7 @@ Environment=HOME=/root
 CHECK_DROP_IN = "[Unit]\nStartLimitIntervalSec=0\n"
 
 UnitProperties = dict[str, str]
+"""The properties of a unit, as `systemctl show` prints them."""
 
 
 class ServiceUnits(NamedTuple):
@@ -56,7 +59,7 @@ class ServiceUnits(NamedTuple):
     enabled: list[UnitProperties]
     """The units that start when the node becomes active."""
     wrapped: list[UnitProperties]
-    """The servers behind a wrapper, such as postgresql@15-main.service."""
+    """The servers that a oneshot unit starts, as postgresql.service starts postgresql@15-main."""
     triggered: list[UnitProperties]
     """The services that a timer, path or socket starts."""
 
@@ -84,56 +87,70 @@ def show_unit_properties(names: Iterable[str]) -> list[UnitProperties]:
     """Return the properties of each unit. An alias gives those of the unit that it stands for."""
     units = []
     for name in names:
-        output = call_tool("systemctl", "show", f"--property={UNIT_PROPERTIES}", "--", name)
-        units.append(dict(line.split("=", 1) for line in output.splitlines() if "=" in line))
+        query = ("systemctl", "show", f"--property={UNIT_PROPERTIES}", "--", name)
+        output = run_program(*query, capture_stdout=True)
+        units.append(parse_show_output(output)[0])
     return units
 
 
 def load_service_units(names: Collection[str]) -> ServiceUnits:
-    """Make systemd read the unit files, and return the named units with those that they start."""
-    call_tool("systemctl", "daemon-reload")
+    """Reload systemd, and return the properties of the named units and of those that they start."""
+    run_program("systemctl", "daemon-reload")
     listed = show_unit_properties(names)
     wrapped: set[str] = set()
     triggered: set[str] = set()
-    jobs: set[str] = set()
+    scheduled_jobs: set[str] = set()
     for unit in listed:
-        triggered.update(unit.get("Triggers", "").split())
+        # A timer, path or socket unit names the service that it starts in `Triggers`.
+        triggers = unit.get("Triggers", "").split()
+        triggered.update(triggers)
         if unit["Id"].endswith((".timer", ".path")):
-            jobs.update(unit.get("Triggers", "").split())
+            scheduled_jobs.update(triggers)
+        # Debian's postgresql.service is only a wrapper. It wants the real servers, such as
+        # postgresql@15-main.service, which are `PartOf=` it and so appear in `ConsistsOf`.
         if unit.get("Type") == "oneshot":
             wrapped |= set(unit["Wants"].split()) & set(unit["ConsistsOf"].split())
+    wrapped.discard(CHECK_UNIT)  # Our own unit has the same relations, but is no server.
     return ServiceUnits(
         # A job that is listed next to its timer would otherwise also run at every failover.
-        enabled=[unit for unit in listed if unit["Id"] not in jobs],
-        wrapped=show_unit_properties(sorted(wrapped - {CHECK_UNIT})),
+        enabled=[unit for unit in listed if unit["Id"] not in scheduled_jobs],
+        wrapped=show_unit_properties(sorted(wrapped)),
         triggered=show_unit_properties(sorted(triggered)),
     )
 
 
-def find_unit_problem(units: ServiceUnits) -> str | None:
-    """Return why one of the units cannot run, or None."""
+def find_unit_load_error(units: ServiceUnits) -> RefusalError | None:
+    """Return an error for the first unit that systemd could not load, or None if all are loaded."""
     for unit in units.all:
         name = unit["Id"]
         if unit["LoadState"] == "not-found":
-            return (
+            return RefusalError(
+                "unit_missing",
                 f"the unit {name} does not exist; correct `units` or `packages`, or put a file of"
-                " that name next to cluster.toml"
+                " that name next to cluster.toml",
             )
         if unit["LoadState"] == "masked":
-            return f"the unit {name} is masked; unmask it, or remove it from `units`"
+            message = f"the unit {name} is masked; unmask it, or remove it from `units`"
+            return RefusalError("unit_masked", message)
         if unit["LoadState"] != "loaded":
-            return f"the unit {name} has an invalid setting; see `systemctl status {name}`"
+            message = f"the unit {name} has an invalid setting; see `systemctl status {name}`"
+            return RefusalError("unit_invalid", message)
     return None
 
 
 def render_unit_files(
     units: ServiceUnits, service: NodeService, check_program: bytes
 ) -> dict[str, bytes]:
-    """Return the drop-ins of the units and the files of the check, by path."""
+    """Return the content of the systemd files that the installer adds for the service, by path.
+
+    Each unit gets a drop-in that stops it when the node becomes passive. If the operator has
+    configured a check that the service answers, a unit and a program to run it are added too.
+    """
     texts = {}
     for unit in units.enabled:
         is_init_script = unit["SourcePath"].startswith("/etc/init.d/")
-        texts[get_drop_in_path(unit["Id"])] = INIT_SCRIPT_DROP_IN if is_init_script else TIE_DROP_IN
+        drop_in = INIT_SCRIPT_DROP_IN if is_init_script else PART_OF_DROP_IN
+        texts[get_drop_in_path(unit["Id"])] = drop_in
     files = {}
     if service.check:
         files[CHECK_PROGRAM_PATH] = check_program
@@ -167,11 +184,15 @@ def enable_units(units: ServiceUnits, *, has_check: bool) -> None:
 
 
 def create_unit_accounts(units: ServiceUnits) -> None:
-    """Create the users and groups that the operator's own unit files name, if they are missing."""
+    """Create the missing users and groups that `User=` and `Group=` name in the operator's units.
+
+    A package creates the accounts of its own units, and systemd does so for `DynamicUser=`.
+    """
     for unit in units.all:
         if not unit["FragmentPath"].startswith(UNIT_DIR) or unit.get("DynamicUser") == "yes":
             continue
+        # In sysusers.d(5), "u NAME -" creates a user with any free ID, and "g NAME -" a group.
         for entry_type, key in (("u", "User"), ("g", "Group")):
             name = unit.get(key, "")
             if name and not name.isdecimal():
-                call_tool("systemd-sysusers", "--inline", f"{entry_type} {name} -")
+                run_program("systemd-sysusers", "--inline", f"{entry_type} {name} -")

@@ -5,6 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from agent.util.refusal import RefusalError
+
 
 def list_reason_codes(document, key):
     """Return the code of an entry in a status or a history line, and then those of its causes."""
@@ -37,3 +39,12 @@ def raises_naming(error_type, *facts):
     with pytest.raises(error_type) as raised:
         yield raised
     assert_names(raised.value, *facts)
+
+
+@contextmanager
+def raises_refusal(code, *facts):
+    """Expect the block to refuse a request with this code, and to name these facts."""
+    __tracebackhide__ = True
+    with raises_naming(RefusalError, *facts) as raised:
+        yield
+    assert raised.value.code == code

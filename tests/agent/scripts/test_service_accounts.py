@@ -13,13 +13,13 @@ from agent.installer.accounts import (
     Accounts,
     align_account_ids,
     derive_id,
-    plan_next_moves,
-    read_local_ids,
+    plan_id_changes,
+    read_account_ids,
     record_new_accounts,
 )
-from agent.installer.description import InstallError
-from agent.installer.renumber import ACL_ENTRY, GROUP, USER, finish_renumbering
+from agent.installer.renumber import ACL_ENTRY, GROUP, USER, apply_pending_id_changes
 from deploy.util.checkout import CHECKOUT_DIR
+from tests.support.messages import raises_refusal
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to change the owners of files")
 
@@ -42,18 +42,18 @@ align_account_ids(pathlib.Path(sys.argv[1]), [{DATA!r}], {NO_DISK_IDS!r})
 
 
 def settle_ids(local_ids, disk_ids=None, *, created=None, owners=("shop",), busy_ids=()):
-    """Apply the planned moves until none is left, and return the resulting IDs."""
+    """Apply the planned changes until none is left, and return the resulting IDs."""
     local_ids = dict(local_ids)
     created = set(local_ids) if created is None else created
     for _ in range(10):
-        moves = plan_next_moves(
+        changes = plan_id_changes(
             Accounts(USER, local_ids, disk_ids or {}, created, owners, busy_ids)
         )
-        if not moves:
+        if not changes:
             return local_ids
-        assert not {move.new_id for move in moves} & set(local_ids.values())
-        local_ids |= {move.name: move.new_id for move in moves}
-    pytest.fail("the moves do not end")
+        assert not {change.new_id for change in changes} & set(local_ids.values())
+        local_ids |= {change.name: change.new_id for change in changes}
+    pytest.fail("the changes do not end")
 
 
 def test_nodes_agree_on_ids_whatever_their_packages_have_chosen():
@@ -80,19 +80,19 @@ def test_ids_on_the_disk_win_even_if_accounts_must_swap_theirs(local_ids):
 
 
 def test_id_of_another_account_fails_the_setup_and_names_both():
-    with pytest.raises(InstallError, match=r"shop .* 544 .* backup"):
+    with raises_refusal("account_id_taken", "shop", 544, "backup"):
         settle_ids({"shop": 104, "backup": 544}, {"shop": 544}, created={"shop"})
 
 
 def test_account_that_existed_before_is_never_changed():
     assert settle_ids({"shop": 104}, created=()) == {"shop": 104}
-    with pytest.raises(InstallError, match=r"shop .* 544 .* 104"):
+    with raises_refusal("foreign_account", "shop", 544, 104):
         settle_ids({"shop": 104}, {"shop": 544}, created=())
 
 
 def test_running_account_is_left_alone_unless_it_owns_data():
     assert settle_ids({"shop": 104, "bus": 105}, busy_ids={105})["bus"] == 105
-    with pytest.raises(InstallError, match="shop"):
+    with raises_refusal("account_in_use", "shop"):
         settle_ids({"shop": 104}, busy_ids={104})
 
 
@@ -127,7 +127,11 @@ def install_package(root):
 
 def assert_renumbered(root):
     number = derive_id("shop", ())
-    assert read_local_ids(root, USER) == read_local_ids(root, GROUP) == {"old": 103, "shop": number}
+    assert (
+        read_account_ids(root, USER)
+        == read_account_ids(root, GROUP)
+        == {"old": 103, "shop": number}
+    )
     assert f"shop:x:{number}:{number}:" in (root / "etc/passwd").read_text()
     for name in ("usr/bin/shop", DATA[1:]):
         status = (root / name).stat()
@@ -147,7 +151,7 @@ def test_renumbering_keeps_privileges_wherever_it_is_interrupted(tmp_path):
         command = [sys.executable, "-c", KILL_AT_STEP_SCRIPT, str(root), str(step)]
         exit_code = subprocess.call(command, cwd=CHECKOUT_DIR)
         assert exit_code in (0, 9)
-        finish_renumbering(root)
+        apply_pending_id_changes(root)
         align_account_ids(root, [DATA], NO_DISK_IDS)
         assert_renumbered(root)
         if exit_code == 0:
@@ -160,6 +164,6 @@ def test_ids_do_not_change_on_the_active_node(tmp_path):
     install_package(tmp_path)
     (tmp_path / "run/bootstrap").mkdir(parents=True)
     (tmp_path / "run/bootstrap/starts").touch()
-    with pytest.raises(InstallError):
+    with raises_refusal("node_is_active"):
         align_account_ids(tmp_path, [DATA], NO_DISK_IDS)
     assert (tmp_path / DATA[1:]).stat().st_uid == 104

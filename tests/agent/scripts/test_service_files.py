@@ -5,10 +5,14 @@ import subprocess
 
 import pytest
 
-from agent.installer.description import InstallError
-from agent.installer.directories import find_intended_directory
-from agent.installer.files import install_files, validate_versioned_paths, withdraw_other_files
+from agent.installer.directories import find_similarly_named_directory
+from agent.installer.files import (
+    install_files,
+    uninstall_all_files_except,
+    validate_versioned_paths,
+)
 from agent.installer.packages import APT_VARIABLES, START_POLICY_PATH, forbid_service_starts
+from tests.support.messages import raises_refusal
 
 CONFIG = "/etc/shop/shop.conf"
 
@@ -24,7 +28,7 @@ def test_dropped_file_is_removed_and_others_stay(tmp_path, config):
     install_files(tmp_path, {CONFIG: b"one", "/opt/shop/run": b"#!/bin/sh\n"})
     install_files(tmp_path, {CONFIG: b"two"})
     assert config.read_bytes() == b"two"
-    withdraw_other_files(tmp_path, {"/opt/shop/run"})
+    uninstall_all_files_except(tmp_path, {"/opt/shop/run"})
     assert not config.exists()
     assert (tmp_path / "opt/shop/run").stat().st_mode & 0o777 == 0o755
 
@@ -35,7 +39,7 @@ def test_replaced_file_keeps_its_mode_and_comes_back_when_dropped(tmp_path, conf
     for version in (b"one", b"two"):
         install_files(tmp_path, {CONFIG: version})
         assert config.stat().st_mode & 0o777 == 0o640
-    withdraw_other_files(tmp_path, ())
+    uninstall_all_files_except(tmp_path, ())
     assert config.read_text() == "from the package"
     assert config.stat().st_mode & 0o777 == 0o640
 
@@ -45,7 +49,7 @@ def test_replaced_link_comes_back_and_its_target_is_untouched(tmp_path, config):
     config.symlink_to("default")
     install_files(tmp_path, {CONFIG: b"one"})
     assert config.with_name("default").read_text() == "from the package"
-    withdraw_other_files(tmp_path, ())
+    uninstall_all_files_except(tmp_path, ())
     assert config.readlink().name == "default"
 
 
@@ -53,23 +57,23 @@ def test_dropped_file_stays_if_somebody_has_edited_it(tmp_path, config):
     config.write_text("from the package")
     install_files(tmp_path, {CONFIG: b"one"})
     config.write_text("edited")
-    withdraw_other_files(tmp_path, ())
+    uninstall_all_files_except(tmp_path, ())
     assert config.read_text() == "edited"
 
 
 def test_original_of_an_earlier_round_does_not_come_back(tmp_path, config):
     config.write_text("from a package that was then purged")
     install_files(tmp_path, {CONFIG: b"one"})
-    withdraw_other_files(tmp_path, ())
+    uninstall_all_files_except(tmp_path, ())
     config.unlink()
     install_files(tmp_path, {CONFIG: b"two"})
-    withdraw_other_files(tmp_path, ())
+    uninstall_all_files_except(tmp_path, ())
     assert not config.exists()
 
 
 def test_directory_is_not_replaced_by_file(tmp_path, config):
     config.mkdir()
-    with pytest.raises(InstallError, match=CONFIG):
+    with raises_refusal("destination_is_directory", CONFIG):
         install_files(tmp_path, {CONFIG: b"one"})
 
 
@@ -77,8 +81,8 @@ def test_file_of_a_package_gives_way_to_a_directory_once_it_is_deleted(tmp_path,
     config.write_text("from the package")
     install_files(tmp_path, {CONFIG: b"one"})
     contents = {f"{CONFIG}/a": b"two"}
-    withdraw_other_files(tmp_path, contents)
-    with pytest.raises(InstallError, match=CONFIG):
+    uninstall_all_files_except(tmp_path, contents)
+    with raises_refusal("parent_is_file", CONFIG):
         install_files(tmp_path, contents)
     config.unlink()
     install_files(tmp_path, contents)
@@ -87,11 +91,11 @@ def test_file_of_a_package_gives_way_to_a_directory_once_it_is_deleted(tmp_path,
 
 def test_numbered_directories_of_the_application_are_not_taken_for_versions_of_a_package(tmp_path):
     for target in ("/etc/shop/1/shop.conf", "/etc/shop/2/shop.conf"):
-        withdraw_other_files(tmp_path, {target})
+        uninstall_all_files_except(tmp_path, {target})
         install_files(tmp_path, {target: b""})
         validate_versioned_paths(tmp_path, {target})
     (tmp_path / "etc/shop/1/packaged.conf").touch()
-    with pytest.raises(InstallError, match="/etc/shop/2"):
+    with raises_refusal("wrong_package_version", "/etc/shop/2"):
         validate_versioned_paths(tmp_path, {target})
 
 
@@ -102,8 +106,8 @@ def test_mistyped_data_directory_is_recognized_unless_both_are_shared(tmp_path, 
     data = tmp_path / "postgresql"
     data.mkdir()
     os.chown(data, os.getuid() or 104, -1)
-    assert find_intended_directory(tmp_path / name, ()) == (data if is_typo else None)
-    assert find_intended_directory(tmp_path / name, [str(data)]) is None
+    assert find_similarly_named_directory(tmp_path / name, ()) == (data if is_typo else None)
+    assert find_similarly_named_directory(tmp_path / name, [str(data)]) is None
 
 
 @pytest.mark.parametrize("own_exit_code", [None, 104])

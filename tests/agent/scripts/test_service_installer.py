@@ -5,10 +5,10 @@ import os
 
 import pytest
 
-from agent.installer.accounts import ACCOUNTS_RECORD, update_created_accounts
+from agent.installer.accounts import ACCOUNTS_STATE_FILE, snapshot_accounts
 from agent.installer.files import install_files
-from agent.installer.tools import load_record
-from agent.installer.units import GUARD_DROP_IN, get_drop_in_path
+from agent.installer.state_files import load_state_file
+from agent.installer.units import START_GUARD_DROP_IN, get_drop_in_path
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
 from tests.support.messages import assert_names
@@ -57,23 +57,25 @@ def test_missing_directory_is_created_for_the_application(node, units, directory
 @pytest.mark.parametrize("directory", ["/var/lib/mariadb", "/srv/data"])
 def test_wrong_data_directory_is_refused_beside_an_application_too(node, directory):
     problem = node.refuse(make_table(["shop", "mariadb"], [directory]), SHOP_UNIT)
+    assert problem.code == "directory_mistyped"
     assert_names(problem, directory, "/var/lib/mysql", "setup script")
     assert not node.get_path(directory).exists()
 
 
 def test_setup_script_can_overrule_the_refusal_of_a_directory(node):
     table = make_table(["shop", "redis-server"], ["/srv/uploads"])
-    node.refuse(table, SHOP_UNIT | {"setup.sh": "#!/bin/sh\n"}, SCRIPT_SETTING)
+    problem = node.refuse(table, SHOP_UNIT | {"setup.sh": "#!/bin/sh\n"}, SCRIPT_SETTING)
+    assert problem.code == "directory_mistyped"
     node.install(table, {"setup.sh": "#!/bin/sh\nmkdir /srv/uploads\n"}, SCRIPT_SETTING)
     assert "/srv/uploads" in node.read(DECLARATIONS)
 
 
 def test_account_that_another_program_creates_meanwhile_is_not_claimed(node):
-    update_created_accounts(node.root, keep_watching=True)  # A power cut has left this.
+    snapshot_accounts(node.root)  # A power cut has left this.
     node.fake_program("systemctl", f"echo other$$:x:2000:0::/: >> /etc/passwd{FAKE_SYSTEMCTL}")
     script = "#!/bin/sh\necho own:x:2001:0::/: >> /etc/passwd\n"
     node.install('units = ["mariadb"]', {"setup.sh": script}, SCRIPT_SETTING)
-    assert load_record(node.root, ACCOUNTS_RECORD)["user"]["created"] == ["own"]
+    assert load_state_file(node.root, ACCOUNTS_STATE_FILE)["user"]["created"] == ["own"]
 
 
 def test_path_changes_between_file_and_directory(node):
@@ -86,13 +88,14 @@ def test_path_changes_between_file_and_directory(node):
 def test_refused_unit_of_the_cluster_gets_no_start_guard(node, unit):
     node.shell("ln -s /run/packaged-units/chrony.service /etc/systemd/system/chronyd.service")
     problem = node.refuse(f'units = ["{unit}"]', settings="cluster_port = 8001")
+    assert problem.code == "unit_of_cluster"
     assert_names(problem, f"{unit}.service", "`units`")
     assert not node.get_path(get_drop_in_path(f"{unit}.service")).exists()
 
 
 def test_refusal_removes_the_start_guard_that_an_earlier_refusal_has_left(node):
     guard = get_drop_in_path("apache2.service")
-    install_files(node.root, {guard: GUARD_DROP_IN.encode()})
+    install_files(node.root, {guard: START_GUARD_DROP_IN.encode()})
     node.refuse('units = ["apache2"]', settings="cluster_port = 8001")
     assert not node.get_path(guard).exists()
     assert node.read("/run/systemctl-calls").endswith("daemon-reload\n")
@@ -100,10 +103,10 @@ def test_refusal_removes_the_start_guard_that_an_earlier_refusal_has_left(node):
 
 def test_apache_can_still_restart_after_its_configuration_was_refused(node):
     table = make_files_table(SITE)
-    node.refuse(table, {"source": "Misspelled"})
+    assert_names(node.fail(table, {"source": "Misspelled"}), "apache2ctl configtest")
     node.shell("apache2ctl configtest")
     node.install(table, {"source": "first"})
-    node.refuse(table, {"source": "Misspelled"})
+    assert_names(node.fail(table, {"source": "Misspelled"}), "apache2ctl configtest")
     assert node.read(SITE) == "first"
 
 
@@ -122,5 +125,18 @@ def test_file_for_another_version_of_a_package_is_refused_each_time(node):
     right, wrong = (f"/etc/postgresql/{version}/main/conf.d/a.conf" for version in (15, 16))
     for _ in range(2):
         problem = node.refuse(make_files_table(wrong), {"source": ""})
+        assert problem.code == "wrong_package_version"
         assert_names(problem, "/etc/postgresql/16", "/etc/postgresql/15")
     node.install(make_files_table(right, wrong))
+
+
+@pytest.mark.parametrize(
+    ("first_line", "code"),
+    [("Refused (overlap):", "overlap"), ("a warning", "directory_refused")],
+    ids=["current", "up to 0.10.0"],
+)
+def test_refusal_of_the_disk_program_is_passed_on(node, first_line, code):
+    program = f"import sys\nprint('{first_line}\\nIt overlaps.', file=sys.stderr)\n"
+    node.write("/etc/bootstrap/disk.py", program + "sys.exit(2 if 'bind' in sys.argv else 0)")
+    problem = node.refuse(make_table(["mariadb"], ["/var/lib/mysql"]))
+    assert (problem.code, str(problem)) == (code, "It overlaps")

@@ -7,8 +7,8 @@ import pytest
 
 from agent.installer import packages
 from agent.installer.boot_links import list_boot_links
-from agent.installer.description import InstallError
-from agent.installer.tools import load_record
+from agent.installer.state_files import load_state_file
+from tests.support.messages import raises_refusal
 
 WANTS = "etc/systemd/system/multi-user.target.wants"
 OTHER_INSTALLER = f"""
@@ -57,7 +57,7 @@ def test_servers_and_accounts_of_another_installation_are_left_alone(root):
     with start_other_installer(root):
         packages.install_packages(root, ["shop-server"])
     assert list_boot_links(root) == {f"{WANTS}/exporter.service"}
-    assert load_record(root, "accounts.json")["user"]["created"] == ["shop"]
+    assert load_state_file(root, "accounts.json")["user"]["created"] == ["shop"]
     disabled = [path.name for path in (root / "etc/bootstrap/installer/disabled").iterdir()]
     assert disabled == ["shop.service"]
 
@@ -71,7 +71,7 @@ def test_wait_for_another_installation_is_bounded(root, monkeypatch):
     monkeypatch.setattr(packages, "APT_LOCK_TIMEOUT_SECONDS", 0)
     with start_other_installer(root) as process:
         try:
-            with pytest.raises(InstallError), packages.hold_apt_lock(root):
+            with raises_refusal("apt_locked"), packages.hold_apt_lock(root):
                 pass
         finally:
             process.kill()

@@ -8,7 +8,7 @@ import pytest
 from agent.installer import installer
 from agent.installer.boot_links import keep_new_servers_disabled, list_boot_links
 from agent.installer.description import DESCRIPTION_NAME, NodeService
-from agent.installer.directories import find_unshared_state_directory
+from agent.installer.directories import find_forgotten_data_directory
 from agent.installer.units import ServiceUnits
 
 WANTS = "etc/systemd/system/multi-user.target.wants"
@@ -68,7 +68,7 @@ def test_data_directory_of_packaged_server_is_recognized(tmp_path, unit, user, s
     properties = {"Id": unit.rpartition("/")[2], "FragmentPath": unit, "Type": "simple"}
     units = ServiceUnits([properties | {"User": user}], [], [])
     directories = [str(tmp_path / name) for name in shared]
-    found = find_unshared_state_directory(tmp_path / "lib", units, directories)
+    found = find_forgotten_data_directory(tmp_path / "lib", units, directories)
     assert found == (forgotten and tmp_path / "lib" / forgotten)
 
 

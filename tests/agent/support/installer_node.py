@@ -6,11 +6,13 @@ Files, mounts and disk.py are real. systemd, Apache and the package manager are 
 from pathlib import Path
 
 from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
+from agent.util.refusal import parse_refusal
 from deploy.cluster.settings import load_settings
 from deploy.release.application import build_application_files
 
 USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
-# `show` prints the properties of a unit file, or of the file that an alias links to.
+# `show` prints the properties of a unit file, or of the file that an alias links to. As with
+# systemd, each property appears once.
 FAKE_SYSTEMCTL = r"""
 echo "$@" >> /run/systemctl-calls
 [ "$1" = show ] || exit 0
@@ -18,6 +20,7 @@ for name; do :; done
 for file in "/etc/systemd/system/$name" "/run/packaged-units/$name"; do
     [ -e "$file" ] && break
 done
+{
 printf '%s=\n' SourcePath User Group Wants ConsistsOf Triggers
 printf '%s=no\n' RemainAfterExit DynamicUser
 case $name in
@@ -31,6 +34,7 @@ if [ -e "$file" ]; then
 else
     printf 'Id=%s\nFragmentPath=\nLoadState=not-found\n' "$name"
 fi
+} | awk -F= 'NF > 1 { lines[$1] = $0 } END { for (key in lines) print lines[key] }'
 """
 FAKE_APACHECTL = "! grep -rs Misspelled /etc/apache2"
 
@@ -86,6 +90,12 @@ class InstallerNode:
         return self.shell(f"cd /etc/bootstrap/setup; python3 {INSTALLER_NAME}", code)
 
     def refuse(self, table, files=None, settings=""):
-        """Expect the installation to be refused, and return the reason that `status` would show."""
+        """Expect the installation to be refused, and return the refusal that `status` shows."""
+        refusal = parse_refusal(self.install(table, files, settings, code=EXIT_EXPLAINED))
+        assert self.read("/etc/bootstrap/setup.problem") == f"{refusal}\n"
+        return refusal
+
+    def fail(self, table, files=None, settings=""):
+        """Expect the installation to fail, and return the reason that `status` would show."""
         self.install(table, files, settings, code=EXIT_EXPLAINED)
         return self.read("/etc/bootstrap/setup.problem")
