@@ -5,8 +5,7 @@ import subprocess
 import time
 from collections.abc import Callable
 
-from agent.util.commands import CommandTimeoutError
-from agent.util.http_types import RequestError
+from agent.util.http_types import CommandTimeoutError, RequestError
 
 DECRYPT_COMMAND = ("openssl", "enc", "-d", "-aes-256-cbc", "-pbkdf2", "-iter", "100000")
 

@@ -2,10 +2,11 @@
 
 import contextlib
 import re
+from pathlib import Path
 
-from agent.setup.application_files import list_obsolete_files
-from agent.setup.state import SetupPaths, read_checksums, read_lines, write_lines
-from agent.setup.unit_links import get_linked_unit, list_service_links
+from agent.setup.downloads import list_obsolete_files
+from agent.setup.enabled_units import list_service_symlinks, read_symlink_list, write_symlink_list
+from agent.setup.state import SetupPaths, read_checksums
 
 MAX_SCRIPT_BYTES = 16 << 20
 ENABLING_COMMAND_PATTERN = re.compile(
@@ -16,7 +17,10 @@ ENABLING_COMMAND_PATTERN = re.compile(
 
 
 def list_enabling_commands(paths: SetupPaths) -> list[str]:
-    """Return the lines in the files of the last attempt that may have enabled a unit."""
+    """Return the lines of the previous setup script and its files that may have enabled a unit.
+
+    Binary files are skipped, continued lines are joined, and shell comments are removed.
+    """
     lines = []
     for path in paths.work_dir.rglob("*"):
         if path.is_symlink() or not path.is_file():
@@ -29,27 +33,36 @@ def list_enabling_commands(paths: SetupPaths) -> list[str]:
     return [command for command in commands if ENABLING_COMMAND_PATTERN.search(command)]
 
 
-def guess_enabled_links(paths: SetupPaths) -> set[str]:
-    """Return the links whose unit the last script named in a command, or no longer ships."""
+def guess_symlinks_of_previous_script(paths: SetupPaths) -> set[Path]:
+    """Guess which of the service's `.wants` symlinks the previous setup script has created.
+
+    A symlink counts if its unit is named in a command of that script, such as `systemctl enable`,
+    or if the unit's file came with the previous version and is missing from the new one.
+    """
     commands = "\n".join(list_enabling_commands(paths))
-    names = set(re.findall(r"[A-Za-z0-9_.@:\\-]+", commands)) | list_obsolete_files(paths)
+    candidates = set(re.findall(r"[A-Za-z0-9_.@:\\-]+", commands)) | list_obsolete_files(paths)
     # A command with a wildcard or a variable may have enabled any unit among the script's files.
     if re.search(r"systemctl.*[*$]", commands):
-        names |= read_checksums(paths.earlier_checksums).keys()
-    links = set()
-    for link in list_service_links(paths):
-        unit = get_linked_unit(link)
-        unit_file = (paths.unit_dir / link).readlink().name  # An instance links to its template.
-        if names & {unit, unit.removesuffix(".service"), unit_file}:
-            links.add(link)
-    return links
+        candidates |= read_checksums(paths.earlier_checksums).keys()
+    symlinks = set()
+    for symlink in list_service_symlinks(paths):
+        unit = symlink.name
+        unit_file = (paths.unit_dir / symlink).readlink().name  # An instance links to its template.
+        if candidates & {unit, unit.removesuffix(".service"), unit_file}:
+            symlinks.add(symlink)
+    return symlinks
 
 
-def record_links_of_older_agent(paths: SetupPaths) -> None:
-    """Complete the record of enabled links if it is missing, or older than the last attempt."""
-    if paths.enabled_links.exists():
-        recorded_ns = paths.enabled_links.stat().st_mtime_ns
-        if not paths.work_dir.exists() or paths.work_dir.stat().st_mtime_ns <= recorded_ns:
+def record_units_enabled_under_0_8(paths: SetupPaths) -> None:
+    """Add a guess to the list of units that setup scripts have enabled, if the list is outdated.
+
+    Agents up to 0.8.0 ran setup scripts without keeping that list. Such a run has happened if the
+    list is missing, or is older than the working directory of the last script.
+    """
+    list_file = paths.symlinks_of_scripts
+    if list_file.exists():
+        listed_at_ns = list_file.stat().st_mtime_ns
+        if not paths.work_dir.exists() or paths.work_dir.stat().st_mtime_ns <= listed_at_ns:
             return
-    links = [*read_lines(paths.enabled_links), *guess_enabled_links(paths)]
-    write_lines(paths.enabled_links, links)
+    guessed = guess_symlinks_of_previous_script(paths)
+    write_symlink_list(list_file, read_symlink_list(list_file) | guessed)

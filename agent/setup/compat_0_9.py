@@ -3,6 +3,6 @@
 from agent.setup.state import SetupPaths
 
 
-def remove_staged_secret_of_0_9(paths: SetupPaths, name: str) -> None:
+def remove_temporary_file_of_agent_0_9(paths: SetupPaths, name: str) -> None:
     """Delete the copy of a secret that an interrupted write of that program has left."""
     (paths.credential_dir / f".{name}.cluster-tmp").unlink(missing_ok=True)

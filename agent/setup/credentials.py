@@ -1,4 +1,4 @@
-"""Installs the application's secrets in /etc/credstore, before the operator's script runs.
+"""Installs the service's secrets in /etc/credstore, before the operator's script runs.
 
 The secrets come from a release that the agent has stored. The agent has verified that release's
 signature, which authenticates the ciphertext.
@@ -19,7 +19,7 @@ from agent import ConfigError
 from agent.config.decryption import decrypt_bytes
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from agent.config.keys import read_keys
-from agent.setup.compat_0_9 import remove_staged_secret_of_0_9
+from agent.setup.compat_0_9 import remove_temporary_file_of_agent_0_9
 from agent.setup.state import (
     SetupError,
     SetupPaths,
@@ -30,6 +30,7 @@ from agent.setup.state import (
 )
 from agent.util.files import sync_directory, write_atomic
 from agent.util.http_types import RequestError
+from agent.util.refusal import RefusalError, format_refusal
 
 VERSION_HASH_CHARS = 8
 FIRST_RELEASE_WAIT_SECONDS = 90  # A new node's agent starts within 60 s.
@@ -38,19 +39,18 @@ SECRETS_PATTERN = re.compile(rb'\{"[ -~]+"\}\n')
 PUBLISH_HINT = "Run `active-passive publish --config FILE` on a computer that has the secret files"
 
 
-class SecretsError(Exception):
-    """The secrets cannot be installed. The message says why, and what to do."""
+def read_released_versions(paths: SetupPaths) -> list[dict[str, Any]]:
+    """Return the service's entry in each release.json that the agent has downloaded, newest first.
 
-
-def load_applications(paths: SetupPaths) -> list[dict[str, Any]]:
-    """Return the `application` object from each release.json on this node, newest first.
-
-    On a new node, wait until the agent has stored its first release.
+    An entry has the name of a version of the service, and its encrypted secrets. On a new node,
+    this waits for the first download, and raises `RefusalError` if that takes too long.
     """
     deadline = time.monotonic() + FIRST_RELEASE_WAIT_SECONDS
     while not (release_files := list(paths.releases_dir.glob("*/release.json"))):
         if time.monotonic() > deadline:
-            raise SecretsError(f"the node has not received a release yet. {PUBLISH_HINT}")
+            raise RefusalError(
+                "no_release", f"the node has not received a release yet. {PUBLISH_HINT}"
+            )
         time.sleep(0.5)
     releases = []
     for path in release_files:
@@ -60,36 +60,40 @@ def load_applications(paths: SetupPaths) -> list[dict[str, Any]]:
     return [release["application"] for release in releases if release.get("application")]
 
 
-def find_application(paths: SetupPaths) -> dict[str, Any] | None:
-    """Return the release entry with the secrets for the version being set up, or None.
+def find_released_version(paths: SetupPaths) -> dict[str, Any] | None:
+    """Return the part of a release that has the secrets for the version being installed, or None.
 
-    The files of a first-boot document have no version, so they go with the newest secrets.
+    The files with which a cluster is created have no version, so they go with the newest secrets.
     """
     wanted_version = read_version(paths)
-    for application in load_applications(paths):
+    for application in read_released_versions(paths):
         if application.get("secrets") and application["version"].endswith(wanted_version):
             return application
     return None
 
 
 def decrypt_secrets(paths: SetupPaths, ciphertext: str) -> dict[str, bytes]:
-    """Decrypt a release's secrets with any of the cluster's keys, and return them by name."""
+    """Decrypt the service's secrets with one of the node's keys, and return them by name.
+
+    The ciphertext is in base64. The plaintext is a JSON object with the base64 of each secret.
+    """
     plaintext = None
-    with contextlib.suppress(ConfigError):  # A node whose key file is damaged lacks the key.
+    with contextlib.suppress(ConfigError):  # A damaged key file counts as a missing key.
         plaintext = decrypt_bytes(
             base64.b64decode(ciphertext),
-            read_keys(paths),
-            SECRETS_PATTERN.fullmatch,
-            DECRYPTION_TIMEOUT_SECONDS,
+            keys=read_keys(paths),
+            is_expected=SECRETS_PATTERN.fullmatch,  # A wrong key may yield garbage.
+            timeout_seconds=DECRYPTION_TIMEOUT_SECONDS,
         )
     if plaintext is None:
-        raise SecretsError(
-            f"the node lacks the cluster key that the secrets are encrypted with. {PUBLISH_HINT}"
+        raise RefusalError(
+            "key_missing",
+            f"the node lacks the cluster key that the secrets are encrypted with. {PUBLISH_HINT}",
         )
     return {name: base64.b64decode(text) for name, text in json.loads(plaintext).items()}
 
 
-def is_foreign_file(path: Path, content: bytes) -> bool:
+def has_other_content(path: Path, content: bytes) -> bool:
     """Return whether something other than a regular file with this content exists at a path."""
     if not os.path.lexists(path):
         return False
@@ -98,69 +102,85 @@ def is_foreign_file(path: Path, content: bytes) -> bool:
     return path.stat().st_size != len(content) or path.read_bytes() != content
 
 
-def store_secrets(paths: SetupPaths, secrets: dict[str, bytes]) -> None:
-    """Make the cluster's files in /etc/credstore equal to `secrets`, and touch no other file.
+def write_credential_files(paths: SetupPaths, secrets: dict[str, bytes]) -> None:
+    """Write each secret to a file in /etc/credstore, and delete the files of earlier secrets.
 
-    A name is recorded before its file is written, so an interrupted call can be repeated.
+    Files that the cluster did not write are never touched. A secret's name is recorded before its
+    file is written, so an interrupted call can be repeated.
     """
-    owned_names = set(read_lines(paths.secret_names))
-    for name in sorted(secrets.keys() - owned_names):
+    installed_names = set(read_lines(paths.secret_names))
+    for name in sorted(secrets.keys() - installed_names):
         # A copy that the operator made by hand becomes the cluster's if it has the same content.
-        if is_foreign_file(paths.credential_dir / name, secrets[name]):
-            raise SecretsError(
+        if has_other_content(paths.credential_dir / name, secrets[name]):
+            raise RefusalError(
+                "foreign_credential",
                 f"/etc/credstore/{name} exists and was not installed by the cluster. Move the file"
-                " away, or rename the secret"
+                " away, or rename the secret",
             )
+    # This file tells the agent that all secrets of a version are in place, so it goes first.
     paths.secrets_version.unlink(missing_ok=True)
-    write_lines(paths.secret_names, owned_names | secrets.keys())
+    write_lines(paths.secret_names, installed_names | secrets.keys())
     paths.credential_dir.mkdir(mode=0o700, exist_ok=True)
     for name, content in secrets.items():
         write_atomic(paths.credential_dir / name, content, sync=True, mode=0o600)
-    for name in owned_names:
+    for name in installed_names:
         if name not in secrets:
             (paths.credential_dir / name).unlink(missing_ok=True)
-        # An interrupted write leaves a copy.
+        # An interrupted write leaves the secret in a temporary file.
         (paths.credential_dir / f".{name}.tmp").unlink(missing_ok=True)
-        remove_staged_secret_of_0_9(paths, name)
+        remove_temporary_file_of_agent_0_9(paths, name)
     sync_directory(paths.credential_dir)
     write_lines(paths.secret_names, secrets)
 
 
-def install_version_secrets(paths: SetupPaths) -> None:
-    """Install the secrets of a version that has some."""
-    application = find_application(paths)
-    if application is None:
-        # The node no longer has that release. That is fine if the secrets are already installed.
-        if read_lines(paths.secrets_version) == [read_version(paths)]:
+def install_secrets_from_release(paths: SetupPaths) -> None:
+    """Decrypt the secrets of the version being installed, and write them to /etc/credstore.
+
+    The encrypted secrets are in a signed release.json that the agent has downloaded. Raises
+    `RefusalError` if that file is missing, or lacks one of the secrets that the version needs.
+    """
+    released = find_released_version(paths)
+    if released is None:
+        # The agent deletes old releases. That is fine if the secrets are already installed.
+        is_installed = read_lines(paths.secrets_version) == [read_version(paths)]
+        if is_installed:
             return
-        raise SecretsError(
-            f"the release has no secrets for this version of the service. {PUBLISH_HINT}"
+        raise RefusalError(
+            "release_missing",
+            f"the release has no secrets for this version of the service. {PUBLISH_HINT}",
         )
-    secrets = decrypt_secrets(paths, application["secrets"])
-    for name in read_lines(paths.files_dir / SECRET_NAMES_FILE):
+    secrets = decrypt_secrets(paths, released["secrets"])
+    required_names = read_lines(paths.files_dir / SECRET_NAMES_FILE)
+    for name in required_names:
         if name not in secrets:
-            raise SecretsError(f"the release does not contain the secret {name}. {PUBLISH_HINT}")
-    store_secrets(paths, secrets)
-    write_lines(paths.secrets_version, [application["version"][-VERSION_HASH_CHARS:]])
+            raise RefusalError(
+                "secret_missing", f"the release does not contain the secret {name}. {PUBLISH_HINT}"
+            )
+    write_credential_files(paths, secrets)
+    # The name of a version ends with its hash, as in "1.2 38a37baa".
+    version_hash = released["version"][-VERSION_HASH_CHARS:]
+    write_lines(paths.secrets_version, [version_hash])
 
 
 def install_secrets(paths: SetupPaths) -> None:
-    """Install the secrets of the version being set up, and delete those of earlier versions.
+    """Install the secrets of the version being installed, and delete those of earlier versions.
 
-    Raises `SetupError`.
+    Raises `SetupError` with a message that is safe to publish.
     """
     try:
-        if SECRET_NAMES_FILE in read_checksums(paths.setup_checksums):
-            install_version_secrets(paths)
-        elif paths.secret_names.exists():
-            store_secrets(paths, {})
+        version_has_secrets = SECRET_NAMES_FILE in read_checksums(paths.setup_checksums)
+        if version_has_secrets:
+            install_secrets_from_release(paths)
+        elif paths.secret_names.exists():  # An earlier version had secrets.
+            write_credential_files(paths, {})
             paths.secret_names.unlink()
-    except (SecretsError, RequestError) as error:
-        message = f"{SECRETS_FAILURE_PREFIX}{error}"
+    except RefusalError as refusal:
+        print(format_refusal(refusal), flush=True)
+        raise SetupError(f"{SECRETS_FAILURE_PREFIX}{refusal}") from None
+    except RequestError as error:  # openssl could not be run.
+        print(error, flush=True)
+        raise SetupError(f"{SECRETS_FAILURE_PREFIX}{error}") from None
     except OSError as error:
-        remedy = "Check /etc/credstore and the free disk space on the node"
-        message = f"{SECRETS_FAILURE_PREFIX}{error.strerror}. {remedy}"
-    else:
-        return
-    print(message, flush=True)
-    raise SetupError(message)
+        problem = f"{error.strerror}. Check /etc/credstore and the free disk space on the node"
+        print(problem, flush=True)
+        raise SetupError(f"{SECRETS_FAILURE_PREFIX}{problem}") from None

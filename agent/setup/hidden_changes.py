@@ -19,7 +19,7 @@ from agent.util.paths import Paths
 
 HIDDEN_CHANGES_FILE = "setup.hidden"
 MAX_HIDDEN_CHANGES = 1000  # The active node checks all of them in every pass.
-MAX_HASHED_BYTES = 16 << 20  # No file of an application is larger.
+MAX_HASHED_BYTES = 16 << 20  # No file that a version ships is larger.
 FILE_PROPERTIES = ("content", "owner", "mode")
 
 FileState = dict[str, str]
@@ -33,7 +33,7 @@ class HiddenChange(NamedTuple):
     file_property: str
     original: str
     wanted: str
-    version: str  # The last version of the application whose script has touched the file.
+    version: str  # The last version of the service whose script has touched the file.
 
 
 def list_stored_directories(paths: Paths) -> list[Path]:
@@ -45,7 +45,7 @@ def list_stored_directories(paths: Paths) -> list[Path]:
 
 
 def describe_content(path: Path, status: os.stat_result) -> str:
-    """Return a short text that differs if two files have different types or contents."""
+    """Return a short text by which to compare files: a checksum, a link's target or a file type."""
     if stat.S_ISLNK(status.st_mode):
         return f"link to {path.readlink()}"
     if not stat.S_ISREG(status.st_mode):
@@ -55,7 +55,7 @@ def describe_content(path: Path, status: os.stat_result) -> str:
 
 
 def read_file_state(path: Path, *, with_content: bool = True) -> FileState:
-    """Return the state of a file, a link or a directory. It is empty if there is none to read."""
+    """Return the checksum, owner, mode and ctime of a path, or {} if it cannot be read."""
     try:
         status = path.lstat()
         return {

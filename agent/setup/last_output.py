@@ -14,7 +14,7 @@ OUTPUT_DESCRIPTORS = (1, 2)
 
 
 def relay_output(source: int, destination: int, last_line_path: Path) -> None:
-    """Copy a pipe to a descriptor until all writers have closed it, and then save its last line."""
+    """Copy lines from a pipe to a file descriptor, and save the last line when the pipe closes."""
     last_line = b""
     with os.fdopen(source, "rb") as pipe:
         while line := pipe.readline(MAX_OUTPUT_LINE_BYTES):
@@ -27,17 +27,18 @@ def relay_output(source: int, destination: int, last_line_path: Path) -> None:
 
 @contextlib.contextmanager
 def save_last_output_line(path: Path) -> Iterator[None]:
-    """Save the last line that this process or its children print during the block.
+    """Save the last line that this process or its children print during the `with` block.
 
-    The block ends only when the processes that a child has left running have closed their output.
+    stdout and stderr are redirected into a pipe, from which a thread copies each line to the
+    original stdout. The block ends only when all processes with that pipe have closed it.
     """
     originals = {descriptor: os.dup(descriptor) for descriptor in OUTPUT_DESCRIPTORS}
-    source, pipe = os.pipe()
-    relay = threading.Thread(target=relay_output, args=(source, originals[1], path))
+    read_end, write_end = os.pipe()
+    relay = threading.Thread(target=relay_output, args=(read_end, originals[1], path))
     relay.start()
     for descriptor in OUTPUT_DESCRIPTORS:
-        os.dup2(pipe, descriptor)
-    os.close(pipe)
+        os.dup2(write_end, descriptor)
+    os.close(write_end)
     try:
         yield
     finally:

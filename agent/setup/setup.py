@@ -1,4 +1,4 @@
-"""Installs the operator's application: runs its setup script until that succeeds.
+"""Installs a version of the operator's service: runs its setup script until that succeeds.
 
 setup.service runs this program as root. To see its output, run `journalctl -u setup.service`.
 
@@ -15,23 +15,24 @@ import sys
 import time
 from collections.abc import Callable
 
-from agent.setup.application_files import prepare_work_dir
-from agent.setup.change_tracking import (
-    begin_tracking,
-    end_tracking,
-    report_changes_of_version,
-    track_changes,
-)
-from agent.setup.compat_0_8 import record_links_of_older_agent
+from agent.setup.compat_0_8 import record_units_enabled_under_0_8
 from agent.setup.credentials import install_secrets
-from agent.setup.last_output import save_last_output_line
-from agent.setup.state import SetupError, SetupPaths, read_checksums
-from agent.setup.unit_links import (
-    finish_link_changes,
-    record_new_links,
-    restore_enabled_links,
-    set_enabled_links_aside,
+from agent.setup.downloads import prepare_work_dir
+from agent.setup.enabled_units import (
+    disable_units_of_earlier_scripts,
+    forget_disabled_units,
+    record_units_enabled_by_script,
+    reenable_units_of_earlier_scripts,
+    remove_unneeded_start_conditions,
 )
+from agent.setup.last_output import save_last_output_line
+from agent.setup.snapshots import (
+    record_changes_since_snapshots,
+    report_hidden_changes,
+    save_snapshots,
+    write_apt_hooks,
+)
+from agent.setup.state import SetupError, SetupPaths, read_checksums
 from agent.util.files import try_write_atomic
 from agent.util.programs import ProgramError, run_program
 
@@ -40,60 +41,87 @@ FIRST_RETRY_SECONDS = 5
 MAX_RETRY_SECONDS = 600
 
 
-def run_setup_script(paths: SetupPaths, script: str) -> None:
-    """Run the setup script, and keep only the units that it enables."""
+def run_setup_script(paths: SetupPaths, script: str) -> int:
+    """Run the operator's setup script without a time limit, and return its exit code."""
     # The shell explains why a script cannot be started, and gives that the usual exit code.
     command = ("/bin/sh", "-c", '"./$1"', "sh", script)
-    with track_changes(paths) as variables:
-        set_enabled_links_aside(paths)
-        exit_code = 0
-        try:
-            run_program(*command, timeout_seconds=None, cwd=paths.work_dir, variables=variables)
-        except ProgramError as error:
-            exit_code = error.exit_code
-        record_new_links(paths)
+    variables = write_apt_hooks(paths)
+    try:
+        run_program(*command, timeout_seconds=None, cwd=paths.work_dir, variables=variables)
+    except ProgramError as error:
+        return error.exit_code
+    return 0
+
+
+def apply_setup_script(paths: SetupPaths, script: str) -> None:
+    """Run the operator's setup script, and leave only the systemd units enabled that it enables.
+
+    If the script fails, the units of earlier scripts stay enabled too, and `SetupError` is raised.
+    Snapshots of the shared directories show whether the script has changed files in them, which the
+    shared disk would hide from the service.
+    """
+    save_snapshots(paths)
+    disable_units_of_earlier_scripts(paths)
+    exit_code = run_setup_script(paths, script)
+    record_units_enabled_by_script(paths)
+    record_changes_since_snapshots(paths)
     if exit_code != 0:
         try:
-            restore_enabled_links(paths)
-            finish_link_changes(paths)
-        except OSError as error:
+            reenable_units_of_earlier_scripts(paths)
+            forget_disabled_units(paths)
+            remove_unneeded_start_conditions(paths)
+        except OSError as error:  # The failure of the script is the one to report.
             print(error, flush=True)
         raise SetupError(f"{script} failed (exit code {exit_code})")
-    finish_link_changes(paths)
-    report_changes_of_version(paths)
-    if paths.earlier_checksums.exists():
-        run_program("systemctl", "daemon-reload")
-        paths.earlier_checksums.unlink()
+    forget_disabled_units(paths)
+    remove_unneeded_start_conditions(paths)
+    report_hidden_changes(paths)
+
+
+def finish_interrupted_dpkg() -> None:
+    """Configure the packages that a reboot has left half installed, or apt refuses to work."""
+    # Killing dpkg would leave the same damage, so it has no timeout.
+    with contextlib.suppress(ProgramError):
+        variables = {"DEBIAN_FRONTEND": "noninteractive"}
+        run_program("dpkg", "--configure", "-a", timeout_seconds=None, variables=variables)
 
 
 def install_version(paths: SetupPaths, script: str) -> None:
-    """Fetch the missing files, run the setup script once, and record a success.
+    """Make one attempt to install a version of the service: its files, secrets and setup script.
 
+    On success, this creates the flag file that tells the agent that the version is installed.
     Raises `SetupError` or `OSError`.
     """
-    if paths.other_links.exists():  # The previous attempt was interrupted.
-        record_new_links(paths)
+    # A file lists the symlinks that setup scripts have created with `systemctl enable`, so that a
+    # new version can disable them. After a power cut or an old agent, that list may be incomplete.
+    was_last_script_interrupted = paths.symlinks_before_script.exists()
+    if was_last_script_interrupted:
+        record_units_enabled_by_script(paths)
     else:
-        record_links_of_older_agent(paths)
+        record_units_enabled_under_0_8(paths)
     try:
         prepare_work_dir(paths, RELEASE_SITE_URL)
         install_secrets(paths)
-        # A reboot during an earlier attempt may have left a package half configured. apt then
-        # refuses to install others. Interrupting dpkg would do the same, so it has no timeout.
-        with contextlib.suppress(ProgramError):
-            variables = {"DEBIAN_FRONTEND": "noninteractive"}
-            run_program("dpkg", "--configure", "-a", timeout_seconds=None, variables=variables)
-        run_setup_script(paths, script)
+        finish_interrupted_dpkg()
+        apply_setup_script(paths, script)
+        is_upgrade = paths.earlier_checksums.exists()
+        if is_upgrade:
+            run_program("systemctl", "daemon-reload")  # The script may have replaced unit files.
+            paths.earlier_checksums.unlink()
     finally:
-        # However far the attempt got, the record must be as recent as the work directory.
-        paths.enabled_links.touch()
+        # A list that is older than the working directory is taken as the sign of an old agent.
+        paths.symlinks_of_scripts.touch()
     # Everything that the attempt wrote must be on the disk before the flag is.
     run_program("sync", "--file-system", str(paths.config_dir))
     paths.done_flag.touch()
 
 
 def try_setup_step(paths: SetupPaths, step: Callable[[], None]) -> bool:
-    """Run a step and return whether it succeeded. If it did not, report why."""
+    """Run a step of the installation, and return whether it has succeeded.
+
+    The message of a `SetupError` goes into the file that the agent publishes. Other errors are only
+    logged, because they might contain private details.
+    """
     try:
         step()
     except SetupError as error:
@@ -106,28 +134,31 @@ def try_setup_step(paths: SetupPaths, step: Callable[[], None]) -> bool:
 
 
 def install_until_done(paths: SetupPaths) -> None:
-    """Try to install the application, with growing delays, until an attempt succeeds."""
-    script = next(iter(read_checksums(paths.setup_checksums)), None)
-    if script is None:
+    """Try to install the service, with exponential backoff, until an attempt succeeds."""
+    file_names = list(read_checksums(paths.setup_checksums))
+    if not file_names:
         sys.exit(f"There is nothing to install, because {paths.setup_checksums} lists no files.")
+    script = file_names[0]  # The setup script is always listed first.
     delay_seconds = FIRST_RETRY_SECONDS
     while not paths.done_flag.exists():
-        try_write_atomic(paths.attempt_flag, "")
+        # While this flag exists, the agent does not switch to another version.
+        try_write_atomic(paths.attempt_running_flag, "")
         with save_last_output_line(paths.last_output):
             try_setup_step(paths, lambda: install_version(paths, script))
-        paths.attempt_flag.unlink(missing_ok=True)
-        if paths.done_flag.exists():
+        paths.attempt_running_flag.unlink(missing_ok=True)
+        if paths.done_flag.exists():  # A successful attempt creates this flag.
             break
         message = f"The installation ({script}) failed. Retrying in {delay_seconds} s."
         print(message, flush=True)
         time.sleep(delay_seconds)
         delay_seconds = min(2 * delay_seconds, MAX_RETRY_SECONDS)
+    # The reports of failed attempts no longer apply.
     paths.failure.unlink(missing_ok=True)
     paths.last_output.unlink(missing_ok=True)
 
 
 def main() -> None:
-    """Run the step that the command line names."""
+    """Install the service, or only its secrets, or act as the hook that apt runs around dpkg."""
     os.umask(0o022)
     paths = SetupPaths()
     match sys.argv[1:]:
@@ -135,10 +166,11 @@ def main() -> None:
             install_until_done(paths)
         case ["secrets"]:
             sys.exit(0 if try_setup_step(paths, lambda: install_secrets(paths)) else 1)
+        # The files that a package changes must not count as changes by the setup script.
         case ["before-dpkg"]:
-            end_tracking(paths)
+            record_changes_since_snapshots(paths)
         case ["after-dpkg"]:
-            begin_tracking(paths)
+            save_snapshots(paths)
         case _:
             print(__doc__, file=sys.stderr)
             sys.exit(2)

@@ -19,7 +19,7 @@ class SetupError(Exception):
 
 
 class SetupPaths(Paths):
-    """The paths of the agent, and those that the installation of the application uses."""
+    """The paths of the agent, and those that the installation of the service uses."""
 
     def __init__(self, root: str = "/") -> None:
         super().__init__(root)
@@ -30,27 +30,27 @@ class SetupPaths(Paths):
 
         self.files_dir = self.config_dir / "setup"
         self.download = self.config_dir / "setup.secret"
-        # The setup script runs in this copy of the application's files.
+        # The setup script runs in this copy of the downloaded files.
         self.work_dir = self.config_dir / "setup.run"
 
         # While this flag exists, the agent does not switch to another version.
-        self.attempt_flag = self.config_dir / "setup.tries"
+        self.attempt_running_flag = self.config_dir / "setup.tries"
         self.done_flag = self.config_dir / "setup.done"
         # The agent publishes why the last attempt failed.
         self.failure = self.config_dir / "setup.failed"
         # Only root can read the last line of output, because it might contain a password.
         self.last_output = self.config_dir / "setup.said"
 
-        # The links by which a setup script has enabled units, as in active.target.wants/a.service.
-        self.enabled_links = self.config_dir / "setup.enabled"
-        # This file exists during an attempt, and lists all links from before the script ran.
-        self.other_links = self.config_dir / "setup.others"
+        # This file lists the symlinks that setup scripts have created with `systemctl enable`.
+        self.symlinks_of_scripts = self.config_dir / "setup.enabled"
+        # This file exists during an attempt, and lists all symlinks from before the script ran.
+        self.symlinks_before_script = self.config_dir / "setup.others"
         self.unit_dir = self.agent_unit.parent
-        # A package enables its units only when it is first installed. Debian records the links.
-        self.package_links_dir = Path(root, "var/lib/systemd/deb-systemd-helper-enabled")
+        # A package enables its units only when it is first installed. Debian records the symlinks.
+        self.package_symlinks_dir = Path(root, "var/lib/systemd/deb-systemd-helper-enabled")
 
         # The state of the shared directories before the script ran, and apt's hooks that renew it.
-        self.directory_scans = self.config_dir / "setup.scans"
+        self.snapshots = self.config_dir / "setup.scans"
         self.apt_hooks = self.config_dir / "setup.apt"
 
         # systemd's `LoadCredential=` looks for secrets in this directory.
@@ -82,5 +82,5 @@ def read_checksums(path: Path) -> dict[str, str]:
 
 
 def read_version(paths: SetupPaths) -> str:
-    """Return the hash of the version to install, or "" for the files of a first-boot document."""
+    """Return the hash of the version to install, or "" if the files came in the custom data."""
     return "".join(read_lines(paths.version))

@@ -1,13 +1,13 @@
 """Removes the agent from a machine that was added with deploy/cluster/join.sh."""
 
 import contextlib
-import re
 import shutil
 from pathlib import Path
 
 from agent import ConfigError
 from agent.config.release import SIGNATURE_NAMESPACE
 from agent.config.settings import AgentSettings
+from agent.disk.directories_conf import DIRECTORIES_CONF_PATH, read_directories_conf
 from agent.protocol.marker import remove_markers
 from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status
@@ -22,8 +22,7 @@ from agent.util.paths import DROPPED_DROP_IN, Paths
 REMOVE_PORT_GUARD_COMMAND = "ip rule delete table 70080; ip route flush table 70080; true"
 """This removes the routing rule and table that guard.sh creates."""
 
-# `disk.py` creates these two files for the bound directories (agent/disk/declarations.py).
-BOUND_DIRECTORIES_DROP_IN = f"{DISK_UNIT}.d/directories.conf"
+# disk.py keeps this copy of itself while the node has shared directories.
 DISK_PROGRAM_COPY_NAME = "disk-directories.py"
 
 APACHE_MASKED_NOTICE = """\
@@ -47,8 +46,7 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
             "uninstall works only on a machine that was added with `active-passive join`."
             " This machine was created for the cluster, so delete the machine instead"
         )
-    bound_directories_drop_in = paths.agent_unit.parent / BOUND_DIRECTORIES_DROP_IN
-    require_no_bound_directories(bound_directories_drop_in)
+    require_no_shared_directories(paths)
     # systemd is queried directly, because the records of a stopped agent may be stale.
     managed = refresh_service_status(paths, (ACTIVE_TARGET,)).managed_units or ()
     # Refuse while any unit is still tied to `active.target`. Units that the application no longer
@@ -75,7 +73,8 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     delete_pages(paths)
     delete_paths(paths, list(paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}")))
     delete_paths(paths, [*files, paths.agent_unit.parent / f"{ACTIVE_TARGET}.wants/{DISK_UNIT}"])
-    delete_paths(paths, [bound_directories_drop_in, paths.config_dir / DISK_PROGRAM_COPY_NAME])
+    directories_conf = Path(paths.root, DIRECTORIES_CONF_PATH.relative_to("/"))
+    delete_paths(paths, [directories_conf, paths.config_dir / DISK_PROGRAM_COPY_NAME])
     run_logged_command("systemctl", "daemon-reload")
     # Remove the routing rule that keeps ordinary users from connecting to the nodes' cluster port.
     run_logged_command("sh", "-c", REMOVE_PORT_GUARD_COMMAND)
@@ -96,20 +95,19 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     print_leftovers(paths, packages.split())
 
 
-def require_no_bound_directories(drop_in_path: Path) -> None:
-    """Raise `ConfigError` if the drop-in lists directories to mount from the shared disk.
+def require_no_shared_directories(paths: Paths) -> None:
+    """Raise `ConfigError` if the node mounts directories from the shared disk.
 
     Without the agent, nothing mounts them, so the service would start with stale local data.
     """
-    drop_in = read_optional_text(drop_in_path) or ""
-    directories = ", ".join(re.findall(r"^X-Directory=(.+)$", drop_in, re.MULTILINE))
+    directories = ", ".join(map(str, sorted(read_directories_conf(paths.root).directories)))
     if directories:
         raise ConfigError(
             f"cannot uninstall the agent, because it mounts {directories} from the shared disk."
             " After an uninstall, the service would start with stale local data."
             ' First follow "Take a directory off the disk" in docs/disk.md.'
             " If this machine will never run the service again, run `systemctl stop loader.timer`,"
-            f" delete {drop_in_path}, and try again"
+            f" delete {DIRECTORIES_CONF_PATH}, and try again"
         )
 
 

@@ -6,16 +6,12 @@ import signal
 import subprocess
 from typing import Any
 
-from agent.util.http_types import RequestError
+from agent.util.http_types import CommandTimeoutError, RequestError
 from agent.util.programs import run_program
 
 COMMAND_TIMEOUT_SECONDS = 5.0
 LOGGED_COMMAND_TIMEOUT_SECONDS = 60
 MAX_COMMAND_OUTPUT_BYTES = 64 * 1024  # This is the capacity of a pipe on Linux.
-
-
-class CommandTimeoutError(RequestError):
-    """A program was killed because it did not finish in time."""
 
 
 def run_command(

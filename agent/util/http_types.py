@@ -8,6 +8,10 @@ class RequestError(Exception):
     """An HTTP request or an external program gave no usable response. The message says why."""
 
 
+class CommandTimeoutError(RequestError):
+    """A program was killed because it did not finish in time."""
+
+
 class ConnectionClosedError(RequestError):
     """The server closed the connection without responding, as it may do with an idle one."""
 

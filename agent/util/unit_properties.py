@@ -21,7 +21,8 @@ unescaped, so a command extends to the fields that systemctl appends after the a
 def parse_show_output(output: str) -> list[dict[str, str]]:
     """Return the properties of each unit in the output of `systemctl show`.
 
-    A property that occurs several times, such as `ExecStart`, has its values joined by line breaks.
+    The output has a `KEY=VALUE` line for each property, and an empty line between two units. A
+    property that occurs several times, such as `ExecStart`, has its values joined by line breaks.
     Lines that are not properties are ignored.
     """
     blocks: list[dict[str, str]] = [{}]

@@ -10,7 +10,7 @@ from agent.application import manifest
 from agent.config.decryption import decrypt_bytes
 from agent.config.release import Application
 from agent.util.background import BackgroundTasks
-from agent.util.commands import CommandTimeoutError
+from agent.util.http_types import CommandTimeoutError
 from agent.util.paths import Paths
 from deploy.release.signing import encrypt_text
 

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from agent.features.hidden_files import find_hidden_files
-from agent.setup import change_tracking
+from agent.setup import snapshots
 from agent.setup.hidden_changes import HIDDEN_CHANGES_FILE, HiddenChange, save_hidden_changes
 from agent.setup.state import SetupPaths
 from tests.agent.scripts.test_setup import Node
@@ -40,9 +40,10 @@ class SharedDirectory:
 
     def install(self, script):
         self.paths.version.write_text(f"{hash(script):x}\n")
-        with change_tracking.track_changes(self.paths):
-            subprocess.run(["sh", "-ec", script], cwd=self.local, check=True)
-        change_tracking.report_changes_of_version(self.paths)
+        snapshots.save_snapshots(self.paths)
+        subprocess.run(["sh", "-ec", script], cwd=self.local, check=True)
+        snapshots.record_changes_since_snapshots(self.paths)
+        snapshots.report_hidden_changes(self.paths)
 
     def list_reported_files(self):
         """Return the files that the node would name if it were active."""
@@ -82,7 +83,7 @@ def test_only_a_real_change_is_reported(shared, script, expected):
 def test_new_owner_is_a_change():
     before = {"/file": {"content": "same", "owner": "0:0", "mode": "644"}}
     after = {"/file": before["/file"] | {"owner": "544:0"}}
-    (change,) = change_tracking.update_changes([], before, after, "v2")
+    (change,) = snapshots.add_snapshot_differences([], before, after, "v2")
     assert (change.file_property, change.wanted) == ("owner", "544:0")
 
 
@@ -124,7 +125,7 @@ def test_change_of_an_interrupted_attempt_is_found_by_the_next_one(shared):
 
 
 def test_directory_that_takes_too_long_to_scan_is_skipped(shared, monkeypatch, capsys):
-    monkeypatch.setattr(change_tracking, "MAX_SCAN_SECONDS", -1)
+    monkeypatch.setattr(snapshots, "MAX_SNAPSHOT_SECONDS", -1)
     shared.install(SECOND_VERSION)
     assert shared.list_reported_files() == []
     assert str(shared.local) in capsys.readouterr().out

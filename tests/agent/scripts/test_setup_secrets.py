@@ -8,9 +8,11 @@ import pytest
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.util.json_codec import to_json
+from agent.util.refusal import parse_refusal
 from deploy.release.application_files import build_application
 from tests.agent.scripts.test_setup import Node
 from tests.support.http_server import open_web_servers
+from tests.support.messages import assert_names
 from tests.support.secret_search import find_leaks, read_tree
 
 pytestmark = pytest.mark.slow
@@ -56,9 +58,13 @@ class SecretsNode(Node):
     def read_secrets(self):
         return {path.name: path.read_bytes() for path in self.credstore.iterdir()}
 
-    def read_failure(self):
+    def assert_refused(self, result, code, *facts):
+        """Assert that a run has published a refusal with this code, which names these facts."""
         assert not self.is_done
-        return (self.etc / "setup.failed").read_text().removeprefix(FAILURE)
+        refusal = parse_refusal(result.output)
+        assert refusal.code == code
+        assert (self.etc / "setup.failed").read_text() == f"{FAILURE}{refusal}\n"
+        assert_names(refusal, *facts)
 
 
 @pytest.fixture
@@ -106,7 +112,6 @@ def test_application_without_secrets_does_not_create_credstore(node):
     assert not [*node.etc.glob("secrets.*")]
 
 
-@pytest.mark.wording
 @pytest.mark.parametrize("kind", ["file", "dangling link", "directory"])
 def test_installing_secrets_does_not_overwrite_unrelated_file(node, kind):
     node.credstore.mkdir()
@@ -118,8 +123,7 @@ def test_installing_secrets_does_not_overwrite_unrelated_file(node, kind):
     else:
         foreign.symlink_to("nowhere")
     before = foreign.lstat()
-    node.boot(FIRST)
-    assert node.read_failure().startswith("/etc/credstore/tls.key exists and was not installed")
+    node.assert_refused(node.boot(FIRST), "foreign_credential", "/etc/credstore/tls.key")
     assert [*node.credstore.iterdir()] == [foreign]
     assert (foreign.lstat().st_ino, foreign.lstat().st_size) == (before.st_ino, before.st_size)
     assert not (node.etc / "seen").exists()
@@ -136,13 +140,11 @@ def test_existing_secret_file_with_same_content_is_made_private(node):
     assert (node.credstore / "tls.key").stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.wording
 def test_secrets_of_another_application_version_are_not_installed(node):
     node.boot(FIRST)
     node.select_version(SECOND)
     node.store_release({"db-password": b"a third password"})
-    node.run_setup()
-    assert node.read_failure().startswith("the release has no secrets for this version")
+    node.assert_refused(node.run_setup(), "release_missing")
     assert node.read_secrets() == FIRST
 
 
@@ -156,22 +158,17 @@ def test_reinstalling_application_keeps_its_installed_secrets(node):
     assert node.read_secrets() == FIRST
 
 
-@pytest.mark.wording
 def test_installer_explains_fix_if_decryption_key_is_missing(node):
     new_key = os.urandom(32).hex()
     node.operator_key.write_text(f"{new_key}\n")
-    node.boot(FIRST)
-    assert node.read_failure().startswith("the node lacks the cluster key")
-    assert "Run `active-passive publish --config FILE`" in node.read_failure()
+    node.assert_refused(node.boot(FIRST), "key_missing", "`active-passive publish --config FILE`")
     (node.etc / "cluster.key.next").write_text(f"{'1f' * 32} 1\n{new_key} 1\n")
     node.run_setup()
     assert node.read_secrets() == FIRST
 
 
-@pytest.mark.wording
 def test_first_boot_error_names_missing_secret(node):
     setup, _ = node.store_release(FIRST)
     node.store_release(SECOND)
     node.write_first_boot_files(setup)
-    node.run_setup()
-    assert node.read_failure().startswith("the release does not contain the secret tls.key. Run")
+    node.assert_refused(node.run_setup(), "secret_missing", "tls.key")
