@@ -60,7 +60,8 @@ def restore_apache_on_failure(root: Path, new_paths: Iterable[str]) -> Iterator[
 def restart_apache(service: NodeService) -> None:
     """Restart the node's Apache if it serves the service's pages, so that it loads their settings.
 
-    If `units` lists Apache, it runs only on the active node, and must not be started here.
+    If Apache is one of the service's own units, it runs only on the active node, and must not be
+    started here.
     """
     if not service.uses_apache or APACHE_UNIT in service.units:
         return

@@ -38,12 +38,13 @@ class CheckError(Exception):
 
 
 def list_children() -> list[int]:
-    """Return the IDs of this process's children."""
+    """Return the PIDs of this process's children."""
     children = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # The process may have ended.
             # The state and the parent follow the program's name, which is in parentheses.
-            if int(path.read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+            _state, parent_pid, *_ = path.read_bytes().rpartition(b")")[2].split()
+            if int(parent_pid) == os.getpid():
                 children.append(int(path.parent.name))
     return children
 
@@ -76,7 +77,7 @@ def run_check_command(command: str, timeout_seconds: float) -> None:
         raise CheckError(f"the command did not end within {timeout_seconds:g} s") from None
     finally:
         kill_descendants()
-        process.poll()
+        process.poll()  # This tells `Popen` that its child is gone.
     if exit_code:
         raise CheckError(f"the command ended with exit code {exit_code}")
 
@@ -127,7 +128,8 @@ def is_loopback_address(hex_address: str) -> bool:
 def require_listener(port: int) -> None:
     """Raise `CheckError` unless a process listens on a TCP port, where clients can reach it.
 
-    A connection would tell no more, and many servers log or ban clients that send nothing.
+    This reads /proc/net instead of connecting, because many servers log or ban a client that
+    connects and sends nothing.
     """
     problem = f"nothing listens on port {port}"
     # Each line of these tables is a socket, with its local address as hexadecimal ADDRESS:PORT.
@@ -173,8 +175,10 @@ def compute_check_timeout(remaining_intervals: int) -> float:
 
 def wait_for_success(check: str, max_silent_intervals: int) -> None:
     """Repeat the service check until it succeeds, and log each new reason for a failure."""
+    # One check may take as long here as it may while the running service is watched.
+    timeout_seconds = compute_check_timeout(max_silent_intervals)
     last_failure = None
-    while failure := find_failure(check, compute_check_timeout(max_silent_intervals)):
+    while failure := find_failure(check, timeout_seconds):
         if failure != last_failure:
             print(f"The service is not ready yet: {failure}.", flush=True)
         last_failure = failure
@@ -182,10 +186,10 @@ def wait_for_success(check: str, max_silent_intervals: int) -> None:
 
 
 def watch_service(check: str, max_silent_intervals: int) -> None:
-    """Check the service at regular intervals, and return once it has not answered for too long.
+    """Check the service every few seconds, and return once it has not answered for too long.
 
-    Each failed check uses up the intervals that it has taken, and at least one. A successful check
-    resets the count to `max_silent_intervals`.
+    Time is counted in check intervals. The service may go `max_silent_intervals` of them without a
+    successful check. A slow check that fails counts for as many intervals as it has taken.
     """
     remaining_intervals = max_silent_intervals
     started_at = time.monotonic()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agent.disk.directories_conf import read_directories_conf
 from agent.installer.renumber import GROUP, USER
-from agent.installer.units import UNIT_DIR, ServiceUnits, UnitProperties
+from agent.installer.units import UNIT_DIR, ServiceUnits, UnitProperties, is_packaged_unit
 from agent.util.programs import ProgramError, run_program
 from agent.util.refusal import RefusalError, parse_refusal
 
@@ -80,11 +80,6 @@ def list_server_units(units: ServiceUnits) -> list[UnitProperties]:
     return [by_name[name] for name in names if name in by_name]
 
 
-def is_packaged_unit(unit: UnitProperties) -> bool:
-    """Return whether a unit comes from a package, and not from the operator."""
-    return not unit["FragmentPath"].startswith(UNIT_DIR)
-
-
 def is_named_after_unit(directory: Path, unit: UnitProperties) -> bool:
     """Return whether a part of a path is the name of a systemd unit, or of the unit's user.
 
@@ -130,7 +125,7 @@ def refuse_mistyped_directory(
     directory would then be on the shared disk, and a failover would lose the data.
     """
     intended = find_similarly_named_directory(directory, shared_directories)
-    # No package creates a directory for the operator's own program, so that one may be missing.
+    # It is normal for the directory of the operator's own program not to exist yet.
     if not intended and not is_named_after_own_server(directory, units):
         intended = find_forgotten_data_directory(VAR_LIB, units, shared_directories)
     if intended:

@@ -230,7 +230,7 @@ def main() -> None:
         else:
             print(f"The installation has failed: {error}.")
         write_atomic(PROBLEM_PATH, f"{error}\n")
-        sys.exit(EXIT_EXPLAINED)
+        sys.exit(EXIT_EXPLAINED)  # This exit code tells the agent to read that file.
     PROBLEM_PATH.unlink(missing_ok=True)
 
 

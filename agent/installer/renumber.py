@@ -117,10 +117,11 @@ def renumber_acls(path: str, new_ids: NewIds) -> None:
     for name in ACL_ATTRIBUTES:
         acl = read_xattr(path, name)
         entries = list(ACL_ENTRY.iter_unpack(acl[ACL_HEADER_BYTES:]))
-        new_entries = [
-            (tag, permissions, new_ids.get((ACL_KIND_BY_TAG.get(tag), number), number))
-            for tag, permissions, number in entries
-        ]
+        new_entries = []
+        for tag, permissions, old_id in entries:
+            user_or_group = ACL_KIND_BY_TAG.get(tag)
+            new_id = new_ids.get((user_or_group, old_id), old_id)
+            new_entries.append((tag, permissions, new_id))
         if new_entries != entries:
             packed = b"".join(ACL_ENTRY.pack(*entry) for entry in new_entries)
             os.setxattr(path, name, acl[:ACL_HEADER_BYTES] + packed, follow_symlinks=False)

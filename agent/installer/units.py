@@ -78,6 +78,11 @@ class ServiceUnits(NamedTuple):
         ]
 
 
+def is_packaged_unit(unit: UnitProperties) -> bool:
+    """Return whether a unit comes from a package, and not from the operator."""
+    return not unit["FragmentPath"].startswith(UNIT_DIR)
+
+
 def get_drop_in_path(unit: str) -> str:
     """Return the path of the installer's drop-in for a unit."""
     return f"{UNIT_DIR}/{unit}.d/{DROP_IN_NAME}"
@@ -148,6 +153,7 @@ def render_unit_files(
     """
     texts = {}
     for unit in units.enabled:
+        # For a SysV init script, the drop-in also makes systemd notice when the daemon exits.
         is_init_script = unit["SourcePath"].startswith("/etc/init.d/")
         drop_in = INIT_SCRIPT_DROP_IN if is_init_script else PART_OF_DROP_IN
         texts[get_drop_in_path(unit["Id"])] = drop_in
@@ -189,7 +195,7 @@ def create_unit_accounts(units: ServiceUnits) -> None:
     A package creates the accounts of its own units, and systemd does so for `DynamicUser=`.
     """
     for unit in units.all:
-        if not unit["FragmentPath"].startswith(UNIT_DIR) or unit.get("DynamicUser") == "yes":
+        if is_packaged_unit(unit) or unit.get("DynamicUser") == "yes":
             continue
         # In sysusers.d(5), "u NAME -" creates a user with any free ID, and "g NAME -" a group.
         for entry_type, key in (("u", "User"), ("g", "Group")):

@@ -82,7 +82,7 @@ def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:
     paths.files_dir.mkdir(exist_ok=True)
     paths.work_dir.mkdir()
     for name in list_obsolete_files(paths):
-        if not (paths.files_dir / name).is_dir():  # The service may have made a directory.
+        if not (paths.files_dir / name).is_dir():  # A directory is not one of our downloads.
             (paths.files_dir / name).unlink(missing_ok=True)
     for name, sha256 in read_checksums(paths.setup_checksums).items():
         if hash_file(paths.files_dir / name) != sha256:
