@@ -44,6 +44,16 @@ def test_replaced_file_keeps_its_mode_and_comes_back_when_dropped(tmp_path, conf
     assert config.stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to change the owners of files")
+def test_replaced_file_keeps_its_owner_and_setuid_bit(tmp_path, config):
+    config.write_text("from the package")
+    os.chown(config, 104, 105)
+    config.chmod(0o4750)
+    install_files(tmp_path, {CONFIG: b"one"})
+    status = config.stat()
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (104, 105, 0o4750)
+
+
 def test_replaced_link_comes_back_and_its_target_is_untouched(tmp_path, config):
     config.with_name("default").write_text("from the package")
     config.symlink_to("default")
