@@ -18,7 +18,7 @@ LAB_DISK_DIR = "/var/lib/lab-disk"
 DISK_RUNTIME_DIR = Path("/run/bootstrap")
 IDENTITY_PATH = DISK_RUNTIME_DIR / "identity.json"  # The agent stores Azure's metadata here.
 # This file exists from the start of `leave` until nothing on this node uses the disk any more.
-RELEASING_PATH = DISK_RUNTIME_DIR / "releases_disk"
+UNMOUNTING_FLAG_PATH = DISK_RUNTIME_DIR / "releases_disk"
 # The first path is for SCSI disks, and the second for NVMe disks.
 DEVICE_PATH_TEMPLATES = ("/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}")
 DEVICE_WAIT_SECONDS = 30  # The disk may take this long to appear after a boot.
@@ -41,9 +41,9 @@ def is_lab_container() -> bool:
     return os.path.ismount(LAB_DISK_DIR)
 
 
-def is_disk_taken() -> bool:
-    """Return whether this node has the shared disk, and not just a busy mount from a past term."""
-    return os.path.ismount(MOUNT_POINT) and not RELEASING_PATH.exists()
+def is_active_with_disk() -> bool:
+    """Return whether this node has mounted the shared disk, and has not begun to unmount it."""
+    return os.path.ismount(MOUNT_POINT) and not UNMOUNTING_FLAG_PATH.exists()
 
 
 def read_identity_value(key: str) -> str:
@@ -54,7 +54,10 @@ def read_identity_value(key: str) -> str:
 
 
 def wait_for_device() -> str:
-    """Wait for the shared disk and return its device path. Raise `DiskError` on timeout."""
+    """Wait for udev's link to the shared disk, and return the disk's device path.
+
+    The LUN comes from Azure's instance metadata. Raise `DiskError` on timeout.
+    """
     lun = ""
     for _ in range(DEVICE_WAIT_SECONDS * DEVICE_POLLS_PER_SECOND):
         lun = read_identity_value("disk_lun")
@@ -89,9 +92,9 @@ def check_disk_readable(device: str, timeout_seconds: float) -> None:
         raise DiskError(f"Could not read from the shared disk {device}")
 
 
-def find_readable_root() -> Path | None:
-    """Return where the shared disk's current content is mounted, or None if it is not."""
-    if is_disk_taken():
+def find_mounted_disk_root() -> Path | None:
+    """Return where the shared disk's current content is mounted, or None on a passive node."""
+    if is_active_with_disk():
         return Path(MOUNT_POINT)
     return Path(LAB_DISK_DIR) if is_lab_container() else None
 
@@ -115,15 +118,18 @@ def query_debugfs(request: str) -> str:
 
 def print_disk_file(path: str) -> None:
     """Print a file from the shared disk, even if it is not mounted. A missing file is ignored."""
-    if find_readable_root():
+    if find_mounted_disk_root():
         print(read_disk_file(path), end="")
     else:
         run_debugfs(f"cat {path}")
 
 
 def read_disk_file(path: str) -> str:
-    """Return a file from the shared disk, even if it is not mounted, or "" if it is missing."""
-    root = find_readable_root()
+    """Return the text of a file on the shared disk, or "" if the file is missing.
+
+    `path` is relative to the disk's root. A node that has not mounted the disk reads with debugfs.
+    """
+    root = find_mounted_disk_root()
     if root is None:
         return query_debugfs(f"cat {path}")
     try:
@@ -141,8 +147,11 @@ def query_debugfs_names(path: str) -> set[str]:
 
 
 def list_disk_directory(path: str) -> set[str]:
-    """List a directory of the shared disk, mounted or not. A missing directory counts as empty."""
-    root = find_readable_root()
+    """Return the names in a directory of the shared disk. A missing directory counts as empty.
+
+    `path` is relative to the disk's root. A node that has not mounted the disk reads with debugfs.
+    """
+    root = find_mounted_disk_root()
     if root is None:
         return query_debugfs_names(path) - {".", ".."}
     try:
@@ -153,7 +162,7 @@ def list_disk_directory(path: str) -> set[str]:
 
 def is_disk_directory(path: str) -> bool:
     """Return whether a path leads to a directory on the shared disk, mounted or not."""
-    root = find_readable_root()
+    root = find_mounted_disk_root()
     if root is None:
         return bool(query_debugfs_names(path))
     return (root / path).is_dir() and (root / path).resolve().is_relative_to(root)

@@ -1,8 +1,8 @@
 """Keep directories such as /var/lib/mysql on the shared disk, by bind mounts on the active node.
 
-Every directory in the disk's store is mounted on whichever node is active. A node also declares the
-directories that it needs, and does not start the service while one of them is missing from the
-disk. From the bottom up, such a directory has the local copy, a cover, and the shared copy.
+Every shared copy is mounted on whichever node is active. A node also lists the directories that it
+needs in directories.conf, and does not start the service while one of them is missing from the
+disk. From the bottom up, a shared directory has the local copy, an empty tmpfs and the shared copy.
 """
 
 import contextlib
@@ -12,82 +12,79 @@ import signal
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from agent.disk.covers import apply_covers
-from agent.disk.declarations import (
-    PROGRAM_PATH,
-    RefusalError,
-    lock_directory,
-    read_declarations,
-    update_declarations,
-)
-from agent.disk.device import is_disk_taken
-from agent.disk.filesystem import DISK_CHECK_FLAG_PATH, run_disk_command
-from agent.disk.holders import (
-    Holder,
-    describe_holders,
-    find_directory_users,
-    find_hidden_copy_holders,
+from agent.disk.compat_0_9 import find_backups_configured_by_0_9
+from agent.disk.device import is_active_with_disk
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.directories_conf_writer import update_directories_conf
+from agent.disk.empty_tmpfs import hide_only_stale_local_copies
+from agent.disk.filesystem import SLOW_START_FLAG_PATH, run_disk_command
+from agent.disk.layout import PROGRAM_PATH, SHARED_COPIES_DIR, get_shared_copy_path
+from agent.disk.life_cycle import (
+    MarkerFile,
+    create_shared_copies_dir,
+    get_marker_path,
+    read_data_directories,
+    remove_marker_files,
+    select_shared_paths,
+    sync_shared_disk,
 )
 from agent.disk.local_copies import expose_local_copy
-from agent.disk.mounts import is_bound, read_mounts
+from agent.disk.locks import lock_directory
+from agent.disk.mounts import read_mounts, shows_shared_copy
 from agent.disk.path_rules import MOUNT_POINT
+from agent.disk.processes import (
+    Process,
+    describe_processes,
+    find_directory_users,
+    find_users_of_hidden_files,
+)
 from agent.disk.reservation import DiskError
 from agent.disk.service_units import (
     SYSTEMCTL_TIMEOUT_SECONDS,
     call_systemctl,
     find_dependency_units,
-    find_late_dependency_units,
+    find_units_to_start_after_mounts,
     list_service_units,
     stop_units_alone,
 )
-from agent.disk.store import (
-    CLAIM_PREFIX,
-    FILL_PERMIT_PREFIX,
-    LEFT_PREFIX,
-    SHARED_PREFIX,
-    STORE_DIR,
-    create_store,
-    get_stored_path,
-    list_mistaken_declarations,
-    read_store,
-    remove_flags,
-    sync_store,
-)
 from agent.disk.unmount import retry_while_busy
-from agent.disk.validation import (
-    SETUP_CHECKSUMS_PATH,
-    find_mount_obstacles,
-    list_needed_directories,
-)
+from agent.disk.validation import SETUP_CHECKSUMS_PATH, find_mount_obstacles
+from agent.util.refusal import RefusalError
 
-STAGING_DIR = STORE_DIR / ".partial"
+STAGING_DIR = SHARED_COPIES_DIR / ".partial"
 SETUP_DONE_PATH = Path("/etc/bootstrap/setup.done")
 
 
-def require_taken_disk() -> None:
-    """Raise `RefusalError` unless this node has the shared disk."""
-    if not is_disk_taken():
+def require_active_with_disk() -> None:
+    """Raise `RefusalError` unless this node is active and has mounted the shared disk."""
+    if not is_active_with_disk():
         raise RefusalError(
-            f"The shared disk is not mounted at {MOUNT_POINT}. Run this command on the active node"
+            "node_is_passive",
+            f"The shared disk is not mounted at {MOUNT_POINT}. Run this command on the active node",
         )
 
 
 def require_unused(directory: Path, allowed_units: Collection[str] = ()) -> None:
-    """Raise `RefusalError` if a process uses a directory, or a file system is mounted inside it."""
+    """Raise `RefusalError` if a process uses a directory, or a file system is mounted inside it.
 
-    def list_users() -> list[Holder]:
+    Processes of the systemd units in `allowed_units` do not count.
+    """
+
+    def list_users() -> list[Process]:
         return [user for user in find_directory_users(directory) if user.unit not in allowed_units]
 
     if not retry_while_busy(lambda: not list_users()):
         raise RefusalError(
-            f"{directory} is in use by {describe_holders(list_users())}. Stop these processes, and"
-            " try again"
+            "directory_in_use",
+            f"{directory} is in use by {describe_processes(list_users())}. Stop these processes,"
+            " and try again",
         )
     for mount in read_mounts():
         if directory in mount.mount_point.parents:
             raise RefusalError(
+                "contains_mount_point",
                 f"{directory} contains the mount point {mount.mount_point}. Unmount that file"
-                " system, and try again"
+                " system, and try again",
             )
 
 
@@ -102,12 +99,16 @@ def read_change_times(tree: Path) -> dict[str, int]:
     return times
 
 
-def require_unchanged(directory: Path, tree: Path, change_times: dict[str, int]) -> None:
-    """Raise `RefusalError` if `tree`, the source of a directory's copy, has changed."""
-    if read_change_times(tree) != change_times:
+def require_unchanged(directory: Path, source: Path, times_before_copy: dict[str, int]) -> None:
+    """Raise `RefusalError` if a file in `source` has changed while it was being copied.
+
+    `directory` is the path under which the operator knows these files, and is only for the message.
+    """
+    if read_change_times(source) != times_before_copy:
         raise RefusalError(
+            "changed_during_copy",
             f"{directory} changed during the copy, so the copy was discarded. Stop all programs"
-            " that write to the directory, including timers and cron jobs, and try again"
+            " that write to the directory, including timers and cron jobs, and try again",
         )
 
 
@@ -131,110 +132,133 @@ def defer_signals() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def retire_local_copy(directory: Path) -> Iterator[None]:
-    """Cover the local copy, let the block create the entry on the disk, and mount that entry.
+def switch_to_shared_copy(directory: Path) -> Iterator[None]:
+    """Switch a directory from this node's own disk to a copy on the shared disk.
 
-    The cover comes first, so that a crash cannot leave both copies writable. If the block creates
-    no entry, the local copy is in use again.
+    The caller creates that copy in the `with` block. Before the block, the local files are hidden
+    under a read-only mount, so that a crash cannot leave both copies writable. After the block, the
+    shared copy is bind-mounted on top. If the block creates no copy, the local files come back.
     """
-    before = read_declarations()
+    old_conf = read_directories_conf()
     with defer_signals():
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            update_declarations(stored=[directory], dependencies=find_late_dependency_units())
-            apply_covers()
+            dependency_units = find_units_to_start_after_mounts()
+            update_directories_conf(add_as_stale=[directory], dependency_units=dependency_units)
+            hide_only_stale_local_copies()
             require_unused(directory)
-            require_taken_disk()
-            get_stored_path(directory, SHARED_PREFIX).touch()
+            require_active_with_disk()
+            # Without this marker file, nodes would take the copy for somebody's backup.
+            get_marker_path(directory, MarkerFile.SHARED).touch()
             yield
         finally:
-            if not os.path.lexists(get_stored_path(directory)):
-                remove_flags(directory, SHARED_PREFIX)
-                update_declarations(
-                    removed=[directory], added=before.directories, stored=before.stored
+            if not os.path.lexists(get_shared_copy_path(directory)):  # Roll back.
+                remove_marker_files(directory, MarkerFile.SHARED)
+                update_directories_conf(
+                    remove=[directory],
+                    add=old_conf.directories,
+                    add_as_stale=old_conf.stale_local_copies,
                 )
-                apply_covers()
-        # No write to the new entry may be confirmed before the entry itself survives a crash.
-        sync_store()
-        mount_directory(directory)
+                hide_only_stale_local_copies()
+        # The shared copy must survive a crash before the service can confirm a write to it.
+        sync_shared_disk()
+        mount_shared_copy(directory)
 
 
-def stage_local_copy(directory: Path) -> dict[str, int]:
-    """Copy a local directory to the staging directory, and return its earlier change times."""
+def copy_to_staging_dir(directory: Path) -> dict[str, int]:
+    """Copy a local directory to a temporary place on the shared disk.
+
+    Return the change times that its files had before the copy. The caller compares them with the
+    current ones, to detect a write that the copy may have missed.
+    """
     if STAGING_DIR.exists():
         shutil.rmtree(STAGING_DIR)
-    change_times = read_change_times(directory)
-    # `cp` fails if a file disappears, but such a change makes the caller copy again anyway.
+    times_before_copy = read_change_times(directory)
     try:
         copy_tree(directory, STAGING_DIR)
     except DiskError:
-        if read_change_times(directory) == change_times:
+        # `cp` fails if a file disappears, but the caller notices such a change anyway.
+        if read_change_times(directory) == times_before_copy:
             raise
-    return change_times
+    return times_before_copy
 
 
-def copy_to_disk(directory: Path) -> None:
+def copy_to_shared_disk(directory: Path) -> None:
     """Copy a local directory to the shared disk, and bind-mount the copy over the original.
 
-    The caller holds the store's lock. An interrupted copy is discarded by the next attempt.
+    The copy gets its final name by a rename, so an interrupted copy is never used. The caller must
+    hold the lock on `SHARED_COPIES_DIR`, because all copies use the same staging directory.
     """
     require_unused(directory)
     try:
         with expose_local_copy(directory):
-            change_times = stage_local_copy(directory)
-        with retire_local_copy(directory):
+            times_before_copy = copy_to_staging_dir(directory)
+        # Inside this block, other processes can no longer write to the local directory.
+        with switch_to_shared_copy(directory):
             with expose_local_copy(directory):
-                # A web server or a cron job has written meanwhile. The cover now keeps it out.
-                if read_change_times(directory) != change_times:
-                    require_unchanged(directory, directory, stage_local_copy(directory))
-            STAGING_DIR.rename(get_stored_path(directory))
+                # A web server or a cron job may have written during the first copy.
+                if read_change_times(directory) != times_before_copy:
+                    times_before_copy = copy_to_staging_dir(directory)
+                    require_unchanged(directory, directory, times_before_copy)
+            STAGING_DIR.rename(get_shared_copy_path(directory))
     finally:
         shutil.rmtree(STAGING_DIR, ignore_errors=True)
 
 
-def mount_directory(directory: Path) -> None:
-    """Bind-mount a directory's copy on the shared disk over the cover, if not yet mounted."""
-    with lock_directory(PROGRAM_PATH.parent):
-        if not is_bound(directory):
-            run_disk_command("mount", "--bind", str(get_stored_path(directory)), str(directory))
+def mount_shared_copy(directory: Path) -> None:
+    """Bind-mount a directory's copy on the shared disk at the directory, unless that is done.
+
+    Marker files beside the copy tell all nodes the directory's state. They are updated to say that
+    the directory is shared, and those of earlier states are deleted.
+    """
+    with lock_directory(PROGRAM_PATH.parent):  # Another run of this program may be mounting, too.
+        if not shows_shared_copy(directory):
+            shared_copy = get_shared_copy_path(directory)
+            run_disk_command("mount", "--bind", str(shared_copy), str(directory))
+    shared_marker = get_marker_path(directory, MarkerFile.SHARED)
     with contextlib.suppress(OSError):  # The disk may be full.
-        if not get_stored_path(directory, SHARED_PREFIX).exists():
-            get_stored_path(directory, SHARED_PREFIX).touch()
-    remove_flags(directory, CLAIM_PREFIX, FILL_PERMIT_PREFIX, LEFT_PREFIX)
+        if not shared_marker.exists():
+            shared_marker.touch()
+    remove_marker_files(
+        directory, MarkerFile.MOVING, MarkerFile.INITIAL_COPY_ALLOWED, MarkerFile.COPIED_BACK
+    )
 
 
-def fill_directory(directory: Path) -> None:
-    """Copy this node's local directory to the shared disk during a promotion."""
+def make_initial_copy(directory: Path) -> None:
+    """Copy this node's local directory to the shared disk during a promotion, and mount it."""
     print(f"Copying the initial content of {directory} to the shared disk.", flush=True)
     # A copy can be slow. While this flag exists, the agent gives the service more time to start.
-    DISK_CHECK_FLAG_PATH.touch()
+    SLOW_START_FLAG_PATH.touch()
     try:
-        create_store()
-        with lock_directory(STORE_DIR):
-            copy_to_disk(directory)
+        create_shared_copies_dir()
+        with lock_directory(SHARED_COPIES_DIR):
+            copy_to_shared_disk(directory)
     finally:
-        DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
+        SLOW_START_FLAG_PATH.unlink(missing_ok=True)
 
 
-def stop_holding_units(directories: Collection[Path], stopped: set[str]) -> None:
-    """Stop the units of the service and its dependencies that hold the wrong copy of a directory.
+def stop_units_using_local_copies(directories: Collection[Path]) -> set[str]:
+    """Stop the systemd units that use this node's copy of a directory instead of the shared one.
 
-    Their names are added to `stopped`.
+    Only the service and its dependencies are stopped. Return the names of the stopped units, which
+    the caller starts again once the directories are mounted from the shared disk.
     """
-    holders: set[Holder] = set()
+    processes: set[Process] = set()
     for directory in directories:
-        if not is_bound(directory):
-            holders |= find_directory_users(directory)
-        holders |= find_hidden_copy_holders(directory)
-    if not holders:
-        return
-    units = {holder.unit for holder in holders} & (list_service_units() | find_dependency_units())
+        if not shows_shared_copy(directory):
+            processes |= find_directory_users(directory)
+        # A process keeps the files that it had opened before a mount hid them.
+        processes |= find_users_of_hidden_files(directory)
+    if not processes:
+        return set()
+    stoppable_units = list_service_units() | find_dependency_units()
+    units = {process.unit for process in processes} & stoppable_units
     for unit in sorted(units):
         print(
             f"Restarting {unit}, because it holds a local copy of a shared directory.", flush=True
         )
-    stopped |= units
     stop_units_alone(units, SYSTEMCTL_TIMEOUT_SECONDS)
+    return units
 
 
 def mount_directories() -> None:
@@ -243,32 +267,35 @@ def mount_directories() -> None:
     If a directory that this node needs is not on the disk yet, the local one is copied there first.
     Raise `RefusalError` if that is unsafe because the local directory may be stale.
     """
-    require_taken_disk()
-    store = read_store()
-    for obstacle in find_mount_obstacles(store):
-        raise RefusalError(str(obstacle))
-    unmounted = sorted(path for path in list_needed_directories(store) if not is_bound(path))
-    for directory in unmounted:
-        directory.mkdir(parents=True, exist_ok=True)
+    require_active_with_disk()
+    directories = read_data_directories()
+    if obstacle := next(find_mount_obstacles(directories), None):
+        raise RefusalError(obstacle.code, str(obstacle))
+    required = [directory.path for directory in directories if directory.is_required]
+    unmounted = [path for path in required if not shows_shared_copy(path)]
+    for path in unmounted:
+        path.mkdir(parents=True, exist_ok=True)
     # From now on, this node also needs the directories that other nodes have put on the disk.
-    update_declarations(stored=store.directories, removed=list_mistaken_declarations(store))
-    apply_covers()
+    shared = select_shared_paths(directories)
+    # Version 0.9 may have configured somebody's backup on the disk as a directory to mount.
+    wrong_entries = find_backups_configured_by_0_9(read_directories_conf(), shared)
+    update_directories_conf(add_as_stale=shared, remove=wrong_entries)
+    hide_only_stale_local_copies()
     if not unmounted:
         return
     # A process may save its stale state when it stops, so it must stop before the mount.
-    stopped: set[str] = set()
-    stop_holding_units(unmounted, stopped)
-    for directory in unmounted:
-        if directory in store.directories:
-            mount_directory(directory)
+    stopped_units = stop_units_using_local_copies(unmounted)
+    for path in unmounted:
+        if path in shared:
+            mount_shared_copy(path)
         else:
-            fill_directory(directory)
-    # A container whose volume is the cover can be told from other processes only now.
-    stop_holding_units(unmounted, stopped)
-    # A dependency may have reached its start limit while its directory was covered.
+            make_initial_copy(path)
+    # A container keeps its old volume, which can be detected only now that the mounts differ.
+    stopped_units |= stop_units_using_local_copies(unmounted)
+    # A dependency may have hit systemd's start limit while its directory was unavailable.
     with contextlib.suppress(DiskError):
-        call_systemctl("reset-failed", read_declarations().dependencies)
-    call_systemctl("start --no-block", stopped)
+        call_systemctl("reset-failed", read_directories_conf().dependency_units)
+    call_systemctl("start --no-block", stopped_units)
 
 
 def is_setup_pending() -> bool:
@@ -276,19 +303,23 @@ def is_setup_pending() -> bool:
     return SETUP_CHECKSUMS_PATH.exists() and not SETUP_DONE_PATH.exists()
 
 
-def follow_store() -> None:
-    """Declare the directories that other nodes have put on the disk, and cover the local copies."""
-    store = read_store()
-    # On the active node, only the command that moves a directory knows which copy is current.
-    is_passive = not is_disk_taken()
-    added = store.directories if is_passive else frozenset()
-    # A package that is installed for the first time may start its server on the local copy.
-    stored = [directory for directory in added if directory.is_dir() and not is_setup_pending()]
-    if added or read_declarations().directories:
-        update_declarations(
-            added=added,
-            stored=stored,
-            removed=list_mistaken_declarations(store),
-            dependencies=find_late_dependency_units(),
+def learn_directories_from_shared_disk() -> None:
+    """Add the directories that other nodes have put on the shared disk to this node's settings.
+
+    This node's own copies of these directories are stale, so they are hidden from all programs.
+    """
+    shared = select_shared_paths(read_data_directories())
+    # On the active node, a move may be under way, and only that command knows the current copy.
+    to_add = [] if is_active_with_disk() else shared
+    # A package that is installed for the first time may start its server on the local copy, so
+    # that copy stays visible until the installation has finished.
+    to_hide = [path for path in to_add if path.is_dir() and not is_setup_pending()]
+    conf = read_directories_conf()
+    if to_add or conf.directories:
+        update_directories_conf(
+            add=to_add,
+            add_as_stale=to_hide,
+            remove=find_backups_configured_by_0_9(conf, shared),  # These were never shared.
+            dependency_units=find_units_to_start_after_mounts(),
         )
-    apply_covers()
+    hide_only_stale_local_copies()

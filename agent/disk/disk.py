@@ -1,7 +1,7 @@
 """Manage the shared disk, which accepts writes only from the newest active node.
 
 `take` reserves the disk with the election term as its key, formats it if blank, and mounts it and
-its bound directories. `watch` exits when this node can no longer use the disk. `leave` unmounts
+the shared directories. `watch` exits when this node can no longer use the disk. `leave` unmounts
 it but keeps the reservation, because a frozen node may resume at any time and its pending writes
 must still be refused. active-disk.service runs these three commands, and the agent runs `refresh`.
 The other commands are for the operator and for the setup script.
@@ -24,16 +24,6 @@ from collections.abc import Callable, Iterator
 from fcntl import ioctl
 from pathlib import Path
 
-from agent.disk.covers import apply_covers, remove_covers
-from agent.disk.declarations import (
-    DISK_COMMAND,
-    RefusalError,
-    lock_directory,
-    read_declarations,
-    reload_systemd,
-    replace_file,
-    sync_directory,
-)
 from agent.disk.device import (
     DISK_RUNTIME_DIR,
     DISK_TIMEOUT_SECONDS,
@@ -43,9 +33,12 @@ from agent.disk.device import (
     print_disk_file,
     wait_for_device,
 )
-from agent.disk.directories import follow_store, mount_directories
+from agent.disk.directories import learn_directories_from_shared_disk, mount_directories
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.directories_conf_writer import reload_systemd
+from agent.disk.empty_tmpfs import hide_only_stale_local_copies, reveal_all_local_copies
 from agent.disk.filesystem import (
-    DISK_CHECK_FLAG_PATH,
+    SLOW_START_FLAG_PATH,
     create_filesystem,
     has_cluster_filesystem,
     has_recorded_errors,
@@ -59,7 +52,9 @@ from agent.disk.findings import (
     format_disk_findings,
     read_disk_findings,
 )
+from agent.disk.layout import DISK_COMMAND
 from agent.disk.local_copies import run_with_local_copies
+from agent.disk.locks import lock_directory
 from agent.disk.owners import (
     OwnerNames,
     read_file_owners,
@@ -71,19 +66,20 @@ from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.procedures import (
     add_directories,
     adopt_directory,
-    allow_fill,
+    allow_initial_copy,
+    bind_directory,
     copy_directory,
     copy_directory_back,
-    declare_directory,
-    list_paused_directories,
-    resume_after_killed_commands,
-    revoke_stale_fill_permits,
-    undeclare_directory,
+    revoke_unsafe_initial_copies,
+    unbind_directory,
 )
 from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
+from agent.disk.service_pause import list_directories_pausing_service, resume_after_killed_commands
 from agent.disk.service_units import DISK_UNIT_LINK, DISK_UNIT_NAME, call_systemctl
 from agent.disk.unmount import unmount_disk
 from agent.disk.validation import list_disk_findings
+from agent.util.files import sync_directory, write_atomic
+from agent.util.refusal import RefusalError, format_refusal
 
 DISK_USAGE = """\
 Usage: disk.py COMMAND
@@ -110,13 +106,12 @@ Used by the agent and its systemd units:
 EXIT_REFUSED = 2
 
 # While this file exists, the agent delays a planned handover.
-DISK_FLUSH_FLAG_PATH = Path("/run/bootstrap/saves_disk")
+DELAY_HANDOVER_FLAG_PATH = Path("/run/bootstrap/saves_disk")
 DISK_FINDINGS_PATH = DISK_RUNTIME_DIR / DISK_FINDINGS_NAME  # The agent publishes these.
 DISK_WARNINGS_PATH = DISK_RUNTIME_DIR / "disk_warnings"  # This has the same findings as text.
 FINDINGS_LOCK_SECONDS = 120
-LEASE_PATH = DISK_RUNTIME_DIR / "lease"  # The first word is the election term.
-# On a passive node, the first file is missing, and the second is missing or contains 0.
-START_GUARD_PATH = DISK_RUNTIME_DIR / "starts"
+LEASE_PATH = DISK_RUNTIME_DIR / "lease"
+SERVICE_MAY_RUN_FLAG_PATH = DISK_RUNTIME_DIR / "starts"
 LEASE_UNTIL_PATH = DISK_RUNTIME_DIR / "lease_until"
 WATCH_INTERVAL_SECONDS = 10
 MAX_DIRTY_BYTES = 64 << 20  # A planned stop may leave this much for `umount` to write.
@@ -136,11 +131,11 @@ def repair_filesystem(device: str) -> None:
             flush=True,
         )
         # While this flag exists, the agent gives the service more time to start.
-        DISK_CHECK_FLAG_PATH.touch()
+        SLOW_START_FLAG_PATH.touch()
     try:
         run_disk_command("fsck.ext4", "-p", device, max_exit_code=FSCK_ERRORS_CORRECTED)
     finally:
-        DISK_CHECK_FLAG_PATH.unlink(missing_ok=True)
+        SLOW_START_FLAG_PATH.unlink(missing_ok=True)
 
 
 def read_dirty_bytes() -> int:
@@ -154,20 +149,20 @@ def read_dirty_bytes() -> int:
 
 
 def flush_disks(deadline: float) -> float:
-    """Sync all disks, and return the deadline to pass to the next call.
+    """Run `sync`, and ask the agent to delay a planned failover while much data is unwritten.
 
-    While much data is unwritten, a flag file asks the agent to delay handing over the active role,
-    but only until `deadline` (monotonic clock).
+    The agent waits while a flag file exists. A backlog may delay it only until `deadline`, on the
+    monotonic clock. Return the deadline for the next call, which is renewed if there is no backlog.
     """
     now = time.monotonic()
     has_backlog = read_dirty_bytes() > MAX_DIRTY_BYTES
     if not has_backlog:
         deadline = now + MAX_FLUSH_WAIT_SECONDS
     if has_backlog and now < deadline:
-        DISK_FLUSH_FLAG_PATH.touch()
+        DELAY_HANDOVER_FLAG_PATH.touch()
     else:
-        DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
-    # Syncing only this disk would hold it open, which prevents unmounting.
+        DELAY_HANDOVER_FLAG_PATH.unlink(missing_ok=True)
+    # Sync all disks, because syncing only the shared one would hold it open and block `umount`.
     with contextlib.suppress(DiskError):
         run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, deadline - now))
     return deadline
@@ -185,21 +180,22 @@ def flush_disks_forever() -> None:
         for _ in range(WATCH_INTERVAL_SECONDS):
             time.sleep(1)
             # Sync again at once if a handover may be waiting, or if unwritten data has piled up.
-            if DISK_FLUSH_FLAG_PATH.exists() or read_dirty_bytes() > MAX_DIRTY_BYTES:
+            if DELAY_HANDOVER_FLAG_PATH.exists() or read_dirty_bytes() > MAX_DIRTY_BYTES:
                 break
 
 
 def record_owners_forever() -> None:
     """Save the user and group names of the shared disk's files on that disk, in an endless loop.
 
-    Other nodes use the names to check that their UIDs and GIDs match. This node does so first.
+    Other nodes use the names to check that their UIDs and GIDs match. Before the loop, this node
+    makes that check against the names that the previous active node has saved.
     """
     warn_about_owner_mismatches(read_file_owners())
     owner_names: OwnerNames = {}
     while True:
         with contextlib.suppress(OSError):  # The disk may be full.
             unnamed_ids = record_file_owners(owner_names)
-            resolve_owner_names(unnamed_ids, owner_names)
+            resolve_owner_names(unnamed_ids, owner_names)  # The next round saves these names.
         time.sleep(WATCH_INTERVAL_SECONDS)
 
 
@@ -216,7 +212,7 @@ def run_in_child_process(task: Callable[[], None]) -> Iterator[None]:
         try:
             # systemd kills only the unit's main process, and a child could keep the disk busy.
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-            if os.getppid() == parent_pid:
+            if os.getppid() == parent_pid:  # The parent may have died before prctl().
                 task()
         except Exception:  # noqa: BLE001 - os._exit() would hide the error.
             traceback.print_exc()
@@ -267,13 +263,13 @@ def open_exclusively(device: str) -> int:
 
 def release_disk() -> None:
     """Unmount the shared disk and its bind mounts. Raise `DiskError` if one is busy or hangs."""
-    DISK_FLUSH_FLAG_PATH.unlink(missing_ok=True)
-    expire_findings()
+    DELAY_HANDOVER_FLAG_PATH.unlink(missing_ok=True)
+    request_early_check()
     unmount_disk()
 
 
 def acquire_disk(term: int) -> None:
-    """Mount the shared disk, reserved under `term`, the election that this node has won."""
+    """Reserve and mount the shared disk. `term` numbers the election that this node has won."""
     release_disk()  # The previous stop may have been killed before it unmounted.
     if is_lab_container():
         # A local test cluster has no real disk. A shared directory stands in for it.
@@ -289,14 +285,15 @@ def reserve_and_mount_device(term: int) -> None:
     fd = open_exclusively(device)
     reserve_disk(NvmeDisk(fd) if "/nvme" in device else ScsiDisk(fd), term)
     ioctl(fd, BLKFLSBUF)  # Other nodes may have changed blocks that this node has cached.
-    # Linux reports writes that were refused in an earlier term once, at the next sync.
+    # If the disk refused writes while another node had reserved it, Linux reports that old error
+    # at the next fsync. Consume it here.
     with contextlib.suppress(OSError):
         os.fsync(fd)
     is_formatted = has_cluster_filesystem(device, fd)
     os.close(fd)
     if not is_formatted:
         create_filesystem(device)
-    write_in_use_tag(device)
+    write_in_use_tag(device)  # From now on, no node may take the disk for blank and format it.
     repair_filesystem(device)
     Path(MOUNT_POINT).mkdir(parents=True, exist_ok=True)
     # Forbid writes to the bare mount point, because the next mount would hide those files.
@@ -306,7 +303,7 @@ def reserve_and_mount_device(term: int) -> None:
     subprocess.run(["resize2fs", device], capture_output=True, check=False)
 
 
-def link_disk_unit() -> None:
+def enable_disk_unit() -> None:
     """Make this node mount the shared disk whenever it is active."""
     if not DISK_UNIT_LINK.is_symlink():
         DISK_UNIT_LINK.parent.mkdir(exist_ok=True)
@@ -318,84 +315,115 @@ def link_disk_unit() -> None:
 def read_active_term() -> int:
     """Return the election term of this node. Raise `RefusalError` if the node is passive."""
     with contextlib.suppress(OSError, ValueError, IndexError):
-        if START_GUARD_PATH.exists() or int(LEASE_UNTIL_PATH.read_text(encoding="utf-8")):
+        # On a passive node, the flag is missing, and the lease's expiry time is missing or 0.
+        if SERVICE_MAY_RUN_FLAG_PATH.exists() or int(LEASE_UNTIL_PATH.read_text(encoding="utf-8")):
+            # The first word in the lease file is the term.
             return int(LEASE_PATH.read_text(encoding="utf-8").split()[0])
-    raise RefusalError("This node is passive. Run this command on the active node")
+    raise RefusalError(
+        "node_is_passive", "This node is passive. Run this command on the active node"
+    )
 
 
 def enable_disk() -> None:
-    """Mount a newly attached disk on the active node, without moving the role (`disk.py enable`).
+    """Start using a newly attached shared disk, without a failover (`disk.py enable`).
 
-    The other nodes enable the disk's unit when they see that the active node has it.
+    This runs on the active node, and enables and starts the systemd unit that mounts the disk. The
+    other nodes enable that unit when they see that the active node has it.
     """
     term = read_active_term()
-    if not DISK_UNIT_LINK.is_symlink():
-        # Once the service depends on the disk, an unusable disk would cause a failover.
+    is_unit_enabled = DISK_UNIT_LINK.is_symlink()
+    if not is_unit_enabled:
+        # Make a trial mount first. Once the unit is enabled, an unusable disk causes a failover.
         try:
             acquire_disk(term)
         finally:
             release_disk()
-    link_disk_unit()
+    enable_disk_unit()
     call_systemctl("start", [DISK_UNIT_NAME])
     print(f"The shared disk is mounted at {MOUNT_POINT}. The other nodes follow by themselves.")
 
 
-def expire_findings() -> None:
+def request_early_check() -> None:
     """Make the saved findings look old, so that the agent soon runs `refresh`."""
     with contextlib.suppress(OSError):
         os.utime(DISK_FINDINGS_PATH, (0, 0))
 
 
-def save_findings(*updates: Callable[[], None]) -> None:
-    """Run the given updates, validate this node, and save the findings for the agent."""
+def run_periodic_tasks() -> None:
+    """Bring this node up to date with the shared disk, and clean up after operators' commands."""
+    learn_directories_from_shared_disk()
+    revoke_unsafe_initial_copies()
+    resume_after_killed_commands()
+
+
+def save_findings(findings: list[DiskFinding]) -> None:
+    """Write the problems that a check of the shared disk has found to the files the agent reads."""
+    # If a known problem has made the disk's systemd unit fail, and is now gone, clear that failure.
+    # Otherwise the agent would keep this node from becoming active.
+    previous_findings = read_disk_findings(DISK_FINDINGS_PATH)
+    was_unusable = any(finding.failure == PromotionFailure.CERTAIN for finding in previous_findings)
+    if was_unusable and not findings:
+        with contextlib.suppress(DiskError):
+            call_systemctl("reset-failed", [DISK_UNIT_NAME])
+    write_atomic(DISK_FINDINGS_PATH, format_disk_findings(findings), sync=True)
+    write_atomic(DISK_WARNINGS_PATH, "".join(f"{finding}\n" for finding in findings), sync=True)
+
+
+def check_disk_and_save_findings(prepare: Callable[[], None] | None = None) -> None:
+    """Check whether this node can use the shared disk, and save the problems for the agent.
+
+    `prepare` runs first. An error in it or in the check is saved as a problem too.
+    """
     # The lock keeps a slow check from overwriting the result of a later one.
     with lock_directory(DISK_RUNTIME_DIR, FINDINGS_LOCK_SECONDS):
         try:
-            for update in updates:
-                update()
+            if prepare:
+                prepare()
             findings = list_disk_findings()
         except (DiskError, RefusalError, OSError) as error:
             message = f"Could not check the shared disk: {error}"
             remedy = f"To repeat the check, run `{DISK_COMMAND} check` on the node"
             findings = [DiskFinding("disk_check_failed", message, remedy, PromotionFailure.LIKELY)]
-        # A last resort that has failed for a known reason is fit again when that reason is gone.
-        earlier = {finding.failure for finding in read_disk_findings(DISK_FINDINGS_PATH)}
-        if PromotionFailure.CERTAIN in earlier and not findings:
-            with contextlib.suppress(DiskError):
-                call_systemctl("reset-failed", [DISK_UNIT_NAME])
-        replace_file(DISK_FINDINGS_PATH, format_disk_findings(findings).encode())
-        replace_file(DISK_WARNINGS_PATH, "".join(f"{finding}\n" for finding in findings).encode())
-    declarations = read_declarations()
-    # The next check may have a directory to cover, or a service to start.
-    if declarations.directories - declarations.stored or list_paused_directories():
-        expire_findings()
+        save_findings(findings)
+    # While a directory is on its way to the shared disk, or the service is stopped for such a move,
+    # the next periodic run has work to do, and should not wait for a minute.
+    conf = read_directories_conf()
+    not_yet_shared = conf.directories - conf.stale_local_copies
+    if not_yet_shared or list_directories_pausing_service():
+        request_early_check()
 
 
 def read_term_from_environment() -> int:
-    """Return the term that systemd, or an operator who repairs the disk, has given to `take`."""
+    """Return the election term in $CLUSTER_TERM, which becomes the disk's reservation key.
+
+    systemd sets the variable on the elected node. If it is missing, somebody is trying to mount the
+    shared disk by hand, which would lock out the active node, so raise `RefusalError`.
+    """
     term = os.environ.get("CLUSTER_TERM", "")
     if not term.isdecimal():
         raise RefusalError(
+            "no_election_term",
             "The cluster mounts the shared disk by itself, on the active node. To move it to this"
-            " node, run `active-passive switchover --to NODE`"
+            " node, run `active-passive switchover --to NODE`",
         )
     return int(term)
 
 
 def refuse_while_serving() -> None:
-    """Raise `RefusalError` if the service may run, unless systemd is stopping the disk's unit."""
-    # systemd sets this variable for ExecStopPost=.
-    if START_GUARD_PATH.exists() and "SERVICE_RESULT" not in os.environ:
+    """Raise `RefusalError` if an operator tries to unmount the shared disk on the active node."""
+    is_run_by_systemd = "SERVICE_RESULT" in os.environ  # systemd sets this for ExecStopPost=.
+    if SERVICE_MAY_RUN_FLAG_PATH.exists() and not is_run_by_systemd:
         raise RefusalError(
+            "node_is_active",
             "This node is active, and its service uses the shared disk. To move both to another"
-            " node, run `active-passive switchover --to NODE`"
+            " node, run `active-passive switchover --to NODE`",
         )
 
 
 def run_disk_subcommand(arguments: list[str]) -> None:
-    """Run the subcommand that the command-line arguments name."""
+    """Run the subcommand that the arguments name. `DISK_USAGE` describes all subcommands."""
     match arguments:
-        case ["take"]:
+        case ["take"]:  # The node is being promoted.
             acquire_disk(read_term_from_environment())
             mount_directories()
         case ["mount-directories"]:
@@ -404,23 +432,23 @@ def run_disk_subcommand(arguments: list[str]) -> None:
             print(format_disk_findings(list_disk_findings()), end="")
         case ["watch"]:
             supervise_disk()
-        case ["leave"]:
+        case ["leave"]:  # The node is being demoted.
             refuse_while_serving()
             release_disk()
-        case ["refresh"]:
-            save_findings(follow_store, revoke_stale_fill_permits, resume_after_killed_commands)
-        case ["link-unit"]:
-            link_disk_unit()
-        case ["cover"]:
-            apply_covers()
-        case ["uncover"]:
-            remove_covers()
+        case ["refresh"]:  # The agent runs this once a minute.
+            check_disk_and_save_findings(prepare=run_periodic_tasks)
+        case ["link-unit"]:  # The active node has begun to use a shared disk.
+            enable_disk_unit()
+        case ["cover"]:  # The node is booting.
+            hide_only_stale_local_copies()
+        case ["uncover"]:  # The agent is being removed or downgraded.
+            reveal_all_local_copies()
         case _:
             run_operator_subcommand(arguments)
 
 
 def run_operator_subcommand(arguments: list[str]) -> None:
-    """Run one of the subcommands that are meant for the operator and for the setup script."""
+    """Run one of the shared disk's subcommands that an operator or a setup script may call."""
     match arguments:
         case ["check"]:
             print("".join(f"{finding}\n" for finding in list_disk_findings()), end="")
@@ -432,17 +460,17 @@ def run_operator_subcommand(arguments: list[str]) -> None:
             enable_disk()
         case _:
             run_directory_subcommand(arguments)
-            # The agent must know at once, for example before it tries a new application version.
-            save_findings()
+            # Moving a directory may solve or cause a problem, so update the node's warnings now.
+            check_disk_and_save_findings()
 
 
 def run_directory_subcommand(arguments: list[str]) -> None:
-    """Run one of the subcommands that change where a directory is kept."""
+    """Run one of the subcommands that move a directory onto or off the shared disk."""
     match arguments:
         case ["bind", directory]:
-            declare_directory(Path(directory))
+            bind_directory(Path(directory))
         case ["unbind", directory]:
-            undeclare_directory(Path(directory))
+            unbind_directory(Path(directory))
         case ["add", *directories] if directories:
             add_directories(map(Path, directories))
         case ["copy", directory]:
@@ -452,7 +480,7 @@ def run_directory_subcommand(arguments: list[str]) -> None:
         case ["copy-back", directory]:
             copy_directory_back(Path(directory))
         case ["allow-fill", directory]:
-            allow_fill(Path(directory))
+            allow_initial_copy(Path(directory))
         case _:
             sys.exit(DISK_USAGE)
 
@@ -462,7 +490,7 @@ def main() -> None:
     try:
         run_disk_subcommand(sys.argv[1:])
     except RefusalError as refusal:
-        print(f"{refusal}.", file=sys.stderr)
+        print(format_refusal(refusal), file=sys.stderr)
         sys.exit(EXIT_REFUSED)
     except DiskError as error:
         sys.exit(f"{error}.")

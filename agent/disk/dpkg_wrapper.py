@@ -1,4 +1,4 @@
-"""Put a wrapper around dpkg, so that no script of a package ever sees a cover.
+"""Put a wrapper around dpkg, so that package scripts never see the tmpfs that hides a local copy.
 
 The wrapper is a shell script, because a release upgrade leaves Python unusable for a while. It
 needs no other file of the agent, so it keeps working after the agent has been rolled back.
@@ -8,9 +8,9 @@ import os
 import shutil
 from pathlib import Path
 
-from agent.disk.declarations import STORE_NAME, replace_file
-from agent.disk.mounts import COVER_SOURCE
-from agent.disk.path_rules import MOUNT_POINT
+from agent.disk.layout import SHARED_COPIES_DIR
+from agent.disk.mounts import EMPTY_TMPFS_SOURCE
+from agent.util.files import write_atomic
 
 DPKG_WRAPPER_PATH = Path("/etc/bootstrap/dpkg")
 # This directory comes before /usr/bin in the PATH of root and of unattended-upgrades.
@@ -23,7 +23,7 @@ DPKG_WRAPPER = f"""\
 # Runs dpkg so that packages see real data in the directories that are on the shared disk: the
 # shared copies on the active node, and otherwise this node's local copies (docs/disk.md).
 #
-# Any error ends this script before dpkg starts. A package that saw the empty cover instead might
+# Any error ends this script before dpkg starts. A package that saw the empty tmpfs instead might
 # choose a new data directory.
 set -eu
 active_flag=/run/bootstrap/starts
@@ -42,10 +42,10 @@ changes_packages() {{
     return 1
 }}
 
-list_covers() {{
+list_tmpfs_mounts() {{
     while read -r _ _ _ _ mount_point details; do
         case $details in
-            *" tmpfs {COVER_SOURCE} "*) echo "$mount_point" ;;
+            *" tmpfs {EMPTY_TMPFS_SOURCE} "*) echo "$mount_point" ;;
         esac
     done < /proc/self/mountinfo
 }}
@@ -53,7 +53,7 @@ list_covers() {{
 # Usage: find_shared_copy DIRECTORY
 # Print the path on the disk that is mounted at the directory, or fail if there is none.
 find_shared_copy() {{
-    for entry in {MOUNT_POINT}/{STORE_NAME}/*; do
+    for entry in {SHARED_COPIES_DIR}/*; do
         # shellcheck disable=SC3013 # dash has -ef.
         if [ "$1" -ef "$entry" ]; then
             echo "$entry"
@@ -81,7 +81,7 @@ may_use_shared_copies() {{
 
 # Usage: expose_local_copy DIRECTORY
 expose_local_copy() {{
-    while list_covers | grep -xF "$1" > /dev/null; do
+    while list_tmpfs_mounts | grep -xF "$1" > /dev/null; do
         umount --lazy "$1"
     done
 }}
@@ -106,11 +106,11 @@ else
     exec /usr/bin/dpkg "$@"
 fi
 
-directories=$(list_covers | sort -u)
+directories=$(list_tmpfs_mounts | sort -u)
 mkdir -p /run/bootstrap
 if may_use_shared_copies; then
     rm -f $local_flag
-    # With the local copy directly below the shared one, no demotion can reveal a cover.
+    # With the local copy directly below the shared one, no demotion can reveal the tmpfs.
     for directory in $directories; do
         shared_copy=$(find_shared_copy "$directory")
         expose_local_copy "$directory"
@@ -139,15 +139,19 @@ Dir::Bin::dpkg "{DPKG_WRAPPER_PATH}";
 
 
 def install_dpkg_wrapper() -> None:
-    """Write the wrapper's files where they are missing or outdated. Raises `OSError`."""
+    """Make apt and root's shell call our wrapper script instead of dpkg. Raises `OSError`.
+
+    The wrapper runs dpkg in a mount namespace where package scripts see the service's real files.
+    Only files that are missing or outdated are written.
+    """
     ISCHROOT_PATH.parent.mkdir(exist_ok=True)
     for path, text, mode in (
-        (ISCHROOT_PATH, ISCHROOT, 0o755),
+        (ISCHROOT_PATH, ISCHROOT, 0o755),  # Debian's ischroot takes that namespace for a chroot.
         (DPKG_WRAPPER_PATH, DPKG_WRAPPER, 0o755),
         (APT_CONFIG_PATH, APT_CONFIG, 0o644),
     ):
         if not path.exists() or path.read_bytes() != text.encode():
-            replace_file(path, text.encode(), mode)
+            write_atomic(path, text, sync=True, mode=mode)
     if not os.path.lexists(DPKG_LINK_PATH):
         DPKG_LINK_PATH.symlink_to(DPKG_WRAPPER_PATH)
 

@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 from agent.disk.compat_0_4 import FORMATTING_TAG_OF_0_4
 from agent.disk.reservation import DiskError
+from agent.util.programs import ProgramError, run_program
 
 # While this file exists, the agent allows the service more time to start.
-DISK_CHECK_FLAG_PATH = Path("/run/bootstrap/checks_disk")
+SLOW_START_FLAG_PATH = Path("/run/bootstrap/checks_disk")
 
 FILESYSTEM_LABEL = b"cluster-active"  # An ext4 label has at most 16 bytes.
 # This tag goes into the boot block, which ext4 does not use.
@@ -51,6 +52,7 @@ def run_disk_command(
     """Run a command and return its exit code. Raise `DiskError` on timeout or too high a code.
 
     With `output_fd`, the command's output goes to that file, and its error messages are dropped.
+    Unlike `subprocess.run`, this returns at the timeout even if the command hangs on a dead disk.
     """
     errors = None if output_fd is None else subprocess.DEVNULL
     command = " ".join(map(str, argv))
@@ -102,10 +104,12 @@ def has_recorded_errors(device: str) -> bool:
 def list_disk_signatures(device: str) -> set[str]:
     """Return the types of file systems, partition tables and volumes that `wipefs` detects."""
     argv = ["wipefs", "--noheadings", "--output", "TYPE", device]  # This erases nothing.
-    result = subprocess.run(argv, capture_output=True, text=True, check=False)
-    if result.returncode:
-        raise DiskError(f"The command `wipefs {device}` failed with exit code {result.returncode}")
-    return set(result.stdout.split())
+    try:
+        output = run_program(*argv, timeout_seconds=None, capture_stdout=True, capture_stderr=True)
+    except ProgramError as error:
+        message = f"The command `wipefs {device}` failed with exit code {error.exit_code}"
+        raise DiskError(message) from None
+    return set(output.split())
 
 
 def choose_scan_samples(disk_bytes: int) -> dict[int, int]:
@@ -115,10 +119,11 @@ def choose_scan_samples(disk_bytes: int) -> dict[int, int]:
     keep metadata: both ends of the disk, and regular intervals in between.
     """
     samples = {0: EDGE_SCAN_BYTES, max(0, disk_bytes - EDGE_SCAN_BYTES): EDGE_SCAN_BYTES}
-    # ext4 divides a disk into block groups, and keeps backup superblocks at the start of some. The
-    # samples are half a group apart. On a large disk the step grows, which limits their number.
-    half_groups = disk_bytes // BLOCK_GROUP_BYTES * 2
-    step = BLOCK_GROUP_BYTES // 2 * (1 + half_groups // MAX_SCAN_SAMPLES)
+    # ext4 divides a disk into block groups, and keeps backup superblocks at the start of some. So
+    # take two samples per group. On a large disk, skip some, to stay below `MAX_SCAN_SAMPLES`.
+    wanted_samples = disk_bytes // BLOCK_GROUP_BYTES * 2
+    thinning_factor = 1 + wanted_samples // MAX_SCAN_SAMPLES
+    step = BLOCK_GROUP_BYTES // 2 * thinning_factor
     # XFS keeps superblock copies at each quarter.
     quarter = disk_bytes // 4 // SCAN_SAMPLE_BYTES * SCAN_SAMPLE_BYTES
     end = disk_bytes - SCAN_SAMPLE_BYTES
@@ -155,7 +160,8 @@ def was_formatting_interrupted(
     """Return whether the shared disk holds only a file system that a node began to create.
 
     Before mkfs runs, the cluster writes a tag and the new file system's UUID near the end of the
-    disk. An unfinished file system has that UUID, has no label, and was never mounted.
+    disk. An unfinished file system has that UUID, has no label, and was never mounted. `signatures`
+    has the types of data that `wipefs` has detected, which may be nothing but ext4.
     """
     tag_offset = find_formatting_tag_offset(fd)
     tag = os.pread(fd, len(FORMATTING_TAG), tag_offset)
@@ -168,11 +174,12 @@ def was_formatting_interrupted(
 def has_cluster_filesystem(device: str, fd: int) -> bool:
     """Return True if the device has the cluster's file system, or False if it is safe to format.
 
-    Raise `DiskError` if the disk holds anything else.
+    The file system is recognized by its label, or by a tag that the cluster writes into the
+    unused boot block in case somebody changes the label. Raise `DiskError` for any other content.
     """
     superblocks = find_ext4_superblocks(fd)
     signatures = list_disk_signatures(device)
-    has_primary_superblock = 0 in superblocks
+    has_primary_superblock = 0 in superblocks  # The keys are block numbers.
     has_label = any(superblock.label == FILESYSTEM_LABEL for superblock in superblocks.values())
     if has_primary_superblock and (has_label or os.pread(fd, len(IN_USE_TAG), 0) == IN_USE_TAG):
         return True
@@ -184,7 +191,11 @@ def has_cluster_filesystem(device: str, fd: int) -> bool:
 def describe_unusable_disk(
     device: str, superblocks: dict[int, Ext4Superblock], signatures: set[str]
 ) -> str:
-    """Return why the shared disk can be neither mounted nor formatted, with a fix if one exists."""
+    """Return why the shared disk can be neither mounted nor formatted, with a fix if one exists.
+
+    `superblocks` has the ext4 superblocks that were found, by block number. The primary one is in
+    block 0. `signatures` has the types of data that `wipefs` has detected.
+    """
     if 0 in superblocks:
         label = superblocks[0].label.decode("utf-8", "replace")
         return (
@@ -225,15 +236,18 @@ def create_filesystem(device: str) -> None:
 
 
 def write_in_use_tag(device: str) -> None:
-    """Tag the shared disk as holding cluster data, so that it is recognized even if relabeled."""
+    """Write a line of text (a tag) to the raw device, which says that it holds the cluster's data.
+
+    The tag identifies the shared disk even if somebody changes the file system's label.
+    """
     with Path(device).open("r+b", buffering=0) as file:
         fd = file.fileno()
         # ext4 leaves the first 1024 bytes of the disk unused.
         os.pwrite(fd, IN_USE_TAG, 0)
         tag_offset = find_formatting_tag_offset(fd)
-        # Formatting left a "not finished" tag near the end of the disk. Overwrite that tag, because
-        # agent 0.4.0 would format the disk again on seeing it. The file system may have reused the
-        # block for a file, so write only if the block still begins with the tag.
+        # Before mkfs ran, a tag was written near the end of the disk to say that formatting is in
+        # progress. Erase it, because version 0.4.0 would format the disk again on seeing it. The
+        # file system may have reused that block, so write only if the tag is still there.
         old_tag = os.pread(fd, MAX_TAG_BYTES, tag_offset)
         if old_tag.startswith((FORMATTING_TAG, FORMATTING_TAG_OF_0_4)):
             os.pwrite(fd, IN_USE_TAG.ljust(MAX_TAG_BYTES, b"\0"), tag_offset)

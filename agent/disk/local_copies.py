@@ -1,6 +1,6 @@
 """Show the local copies of shared directories to one program, in a mount namespace of its own.
 
-All other processes keep seeing the covers, and a program that is killed leaves nothing to repair.
+All other processes keep seeing the empty tmpfs, and a killed program leaves nothing to repair.
 """
 
 import contextlib
@@ -14,9 +14,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from agent.disk.covers import is_covered
-from agent.disk.declarations import RefusalError, read_declarations
-from agent.disk.mounts import is_bound
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
+from agent.util.programs import SIGNAL_EXIT_CODE_BASE
+from agent.util.refusal import RefusalError
 
 # These are from linux/sched.h, linux/mount.h and linux/fcntl.h.
 CLONE_NEWNS = 0x20000
@@ -31,8 +32,6 @@ MOVE_MOUNT_F_EMPTY_PATH = 4
 SYS_OPEN_TREE = 428
 SYS_MOVE_MOUNT = 429
 
-SIGNAL_EXIT_BASE = 128  # A shell adds a signal's number to this to form the exit code.
-
 
 def call_libc(name: str, *arguments: int | bytes | None) -> int:
     """Call a function of the C library, and return its result. Raises `OSError`."""
@@ -46,7 +45,11 @@ def call_libc(name: str, *arguments: int | bytes | None) -> int:
 
 @contextlib.contextmanager
 def expose_local_copy(directory: Path) -> Iterator[None]:
-    """Make a directory show its local copy to this process, until the block ends."""
+    """Let this process see a directory's files on the node's own disk, below the mounts on top.
+
+    For the duration of the `with` block, the process is in a private mount namespace, in which the
+    bind mount from the shared disk and the tmpfs that hides the local files are unmounted.
+    """
     with contextlib.ExitStack() as stack:
         namespace_fd = os.open("/proc/self/ns/mnt", os.O_RDONLY)
         stack.callback(os.close, namespace_fd)
@@ -57,56 +60,69 @@ def expose_local_copy(directory: Path) -> Iterator[None]:
         stack.callback(call_libc, "setns", namespace_fd, CLONE_NEWNS)
         # From here on, no unmount reaches the rest of the node.
         call_libc("mount", None, b"/", None, MS_REC | MS_PRIVATE, None)
-        while is_covered(directory) or is_bound(directory):
+        while shows_empty_tmpfs(directory) or shows_shared_copy(directory):
             call_libc("umount2", bytes(directory), MNT_DETACH)
         yield
 
 
-def overlay_covers() -> None:
-    """Mount the local copy on top of each visible cover, in this process's namespace only."""
-    for directory in filter(is_covered, read_declarations().directories):
+def mount_hidden_local_copies_on_top() -> None:
+    """Make the local directories that an empty tmpfs hides visible in this mount namespace.
+
+    Each is bind-mounted on top of its tmpfs. Unmounting the tmpfs instead would propagate to the
+    rest of the node, and reveal stale files to every process.
+    """
+    for directory in filter(shows_empty_tmpfs, read_directories_conf().directories):
         path = bytes(directory)
         with expose_local_copy(directory):
+            # open_tree(2) returns a detached bind mount, which outlives the temporary namespace.
             flags = OPEN_TREE_CLONE | AT_RECURSIVE | os.O_CLOEXEC
             tree_fd = call_libc("syscall", SYS_OPEN_TREE, AT_FDCWD, path, flags)
+        # Make the tmpfs private, so that the new mount does not propagate, and attach that mount.
         call_libc("mount", None, path, None, MS_PRIVATE, None)
         call_libc("syscall", SYS_MOVE_MOUNT, tree_fd, b"", AT_FDCWD, path, MOVE_MOUNT_F_EMPTY_PATH)
         os.close(tree_fd)
 
 
-def try_copy_namespace() -> bool:
-    """Move this process into a copy of its mount namespace, and return whether it was allowed."""
+def try_unshare_mount_namespace() -> bool:
+    """Give this process its own mount namespace. Return False if it lacks the privilege.
+
+    That is only a warning, because most commands also work while the local files stay hidden.
+    """
     try:
         call_libc("unshare", CLONE_NEWNS)
-    except PermissionError:  # Most packages can be upgraded without the local copies.
+    except PermissionError:
         print("The local copies stay hidden, because only root may see them.", file=sys.stderr)
         return False
     return True
 
 
 def run_with_local_copies(argv: Sequence[str]) -> int:
-    """Run a command that sees the local copies instead of the covers, and return its exit code.
+    """Run a command that sees real files in the shared directories, and return its exit code.
 
-    On the active node, the command sees the shared copies, until the node is demoted. Apart from
-    the covers, its namespace follows the node's, and the node gets the mounts that it makes.
+    On a passive node, an empty tmpfs hides each directory's local files. The command gets a mount
+    namespace in which they are visible. On the active node, it sees the shared disk's files.
     """
     if not shutil.which(argv[0]):
-        raise RefusalError(f"{argv[0]} was not found, or is not executable")
-    if not read_declarations().directories or not try_copy_namespace():
-        for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these two.
+        raise RefusalError("command_not_found", f"{argv[0]} was not found, or is not executable")
+    if not read_directories_conf().directories or not try_unshare_mount_namespace():
+        # There is nothing to set up. Restore the signals that Python ignores, and run the command.
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
         os.execvp(argv[0], [*argv])  # noqa: S606
-    changes = select.poll()
-    changes.register(os.open("/proc/self/mountinfo", os.O_RDONLY), select.POLLPRI)
-    overlay_covers()
-    # apt passes further descriptors to dpkg.
-    process = subprocess.Popen(argv, close_fds=False)
-    changes.register(os.pidfd_open(process.pid), select.POLLIN)
+    # Wake up when the mount table changes, or when the command exits.
+    events = select.poll()
+    events.register(os.open("/proc/self/mountinfo", os.O_RDONLY), select.POLLPRI)
+    mount_hidden_local_copies_on_top()
+    process = subprocess.Popen(argv, close_fds=False)  # apt passes further descriptors to dpkg.
+    events.register(os.pidfd_open(process.pid), select.POLLIN)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda received, _: process.send_signal(received))
     for number in (signal.SIGINT, signal.SIGQUIT):  # A terminal sends these to the command too.
         signal.signal(number, signal.SIG_IGN)
     while process.poll() is None:
-        changes.poll()
-        overlay_covers()
-    return process.returncode if process.returncode >= 0 else SIGNAL_EXIT_BASE - process.returncode
+        events.poll()
+        # If the node has become passive, its unmount of the shared disk has exposed the tmpfs.
+        mount_hidden_local_copies_on_top()
+    if process.returncode < 0:  # A signal has killed the command. Report that as a shell does.
+        return SIGNAL_EXIT_CODE_BASE - process.returncode
+    return process.returncode

@@ -5,12 +5,12 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.declarations import STORE_NAME
 from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
 from agent.disk.filesystem import run_disk_command
+from agent.disk.layout import SHARED_COPIES_NAME
 from agent.disk.path_rules import MOUNT_POINT
 
-COVER_SOURCE = "cluster-cover"  # `findmnt` shows this as the source of a cover (covers.py).
+EMPTY_TMPFS_SOURCE = "cluster-cover"  # This names the tmpfs that hides a stale local copy.
 UMOUNT_FAILED = 32  # This is an exit code of umount.
 
 
@@ -29,6 +29,7 @@ def read_mounts(pid: int | str = "self") -> list[Mount]:
     """Return the mounts that a process sees, oldest first."""
     mounts = []
     for line in os.fsdecode(Path(f"/proc/{pid}/mountinfo").read_bytes()).split("\n")[:-1]:
+        # See proc(5). The fields in the middle vary in number, and the last one has the options.
         mount_id, parent_id, device, root, mount_point, *_, source, _ = line.split(" ")
         mounts.append(
             Mount(
@@ -55,27 +56,41 @@ def parse_mount_path(text: str) -> Path:
     return Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), text))
 
 
-def list_disk_binds() -> list[Mount]:
-    """Return the bind mounts of the shared disk's directories, newest first."""
+def list_bind_mounts_from_disk() -> list[Mount]:
+    """Return the bind mounts whose source is a directory on the shared disk, newest first."""
     mounts = read_mounts()
-    # The disk itself is mounted here. In a local test cluster, `LAB_DISK_DIR` stands in for it.
-    own_paths = (Path(MOUNT_POINT), Path(LAB_DISK_DIR))
-    disks = [mount for mount in mounts if mount.mount_point in own_paths]
-    binds = []
+    # The disk itself is mounted here. In a test container, a directory stands in for it.
+    disk_mount_points = (Path(MOUNT_POINT), Path(LAB_DISK_DIR))
+    disk_mounts = [mount for mount in mounts if mount.mount_point in disk_mount_points]
+    bind_mounts = []
     for mount in reversed(mounts):
-        is_from_disk = any(
-            mount.device == disk.device and mount.root.is_relative_to(disk.root) for disk in disks
+        if mount in disk_mounts:
+            continue
+        is_on_same_filesystem = any(
+            mount.device == disk.device and mount.root.is_relative_to(disk.root)
+            for disk in disk_mounts
         )
-        # The bound directories are in the disk's directory `STORE_NAME`. That name in the source
-        # path identifies a bind mount even after somebody has unmounted the disk itself.
-        if (is_from_disk or STORE_NAME in mount.root.parts) and mount not in disks:
-            binds.append(mount)
-    return binds
+        # If somebody has unmounted the disk itself, only the source path identifies a bind mount.
+        has_source_in_cluster_directory = SHARED_COPIES_NAME in mount.root.parts
+        if is_on_same_filesystem or has_source_in_cluster_directory:
+            bind_mounts.append(mount)
+    return bind_mounts
 
 
-def is_bound(directory: Path) -> bool:
-    """Return whether a directory shows its copy on the shared disk."""
-    return find_top_mount(directory) in list_disk_binds()
+def list_bind_mount_points() -> list[Path]:
+    """Return where directories of the shared disk are mounted, even below another mount."""
+    return [mount.mount_point for mount in list_bind_mounts_from_disk()]
+
+
+def shows_shared_copy(directory: Path) -> bool:
+    """Return whether the topmost mount at a directory is its copy on the shared disk."""
+    return find_top_mount(directory) in list_bind_mounts_from_disk()
+
+
+def shows_empty_tmpfs(directory: Path) -> bool:
+    """Return whether the topmost mount at a directory is the tmpfs that hides its local copy."""
+    mount = find_top_mount(directory)
+    return mount is not None and mount.source == EMPTY_TMPFS_SOURCE
 
 
 def try_unmount(mount_point: Path) -> bool:

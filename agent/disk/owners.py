@@ -15,10 +15,11 @@ from typing import NamedTuple
 
 from agent.disk.device import read_disk_file
 from agent.disk.findings import DiskFinding, PromotionFailure
+from agent.disk.layout import get_shared_copy_path
+from agent.disk.life_cycle import read_data_directories, select_shared_paths
 from agent.disk.path_rules import MOUNT_POINT
-from agent.disk.store import get_stored_path, read_store
 
-MAX_SCANNED_FILES = 1000  # This many files are looked at in each bound directory.
+MAX_SCANNED_FILES = 1000  # This many files are looked at in each shared directory.
 
 
 class OwnerKind(NamedTuple):
@@ -39,16 +40,19 @@ GROUPS = OwnerKind(
     lambda gid: grp.getgrgid(gid).gr_name,
     lambda name: grp.getgrnam(name).gr_gid,
 )
-OWNER_KINDS = (USERS, GROUPS)
 
 OwnerNames = dict[tuple[OwnerKind, int], str]
 """The names of users and groups, by their kind and numeric ID."""
 
 
 def read_file_owners() -> OwnerNames:
-    """Return the user and group names by ID, from the lists that nodes save on the shared disk."""
+    """Return the names of the users and groups that own the files on the shared disk, by ID.
+
+    The active node saves them on that disk, in one file for users and one for groups. Each line
+    has an ID and a name. A malformed line is skipped.
+    """
     owners = {}
-    for kind in OWNER_KINDS:
+    for kind in (USERS, GROUPS):
         for line in read_disk_file(kind.file_name).splitlines():
             with contextlib.suppress(ValueError):
                 owner_id, name = line.split(maxsplit=1)
@@ -78,27 +82,29 @@ def find_owner_ids() -> set[tuple[OwnerKind, int]]:
     files in each directory that the cluster keeps on the disk.
     """
     owner_ids = {(USERS, path.lstat().st_uid) for path in Path(MOUNT_POINT).iterdir()}
-    for directory in read_store().directories:
-        files = walk_breadth_first(get_stored_path(directory))
+    for directory in select_shared_paths(read_data_directories()):
+        files = walk_breadth_first(get_shared_copy_path(directory))
         for status in itertools.islice(files, MAX_SCANNED_FILES):
             owner_ids |= {(USERS, status.st_uid), (GROUPS, status.st_gid)}
     return owner_ids - {(USERS, 0), (GROUPS, 0)}  # The IDs of root are the same everywhere.
 
 
 def record_file_owners(local_names: OwnerNames) -> set[tuple[OwnerKind, int]]:
-    """Write the names of the users and groups that own the service's files to the shared disk.
+    """Save on the shared disk which user and group names belong to the IDs that own its files.
 
-    Return the IDs that have no name in the saved lists or in `local_names`. An ID may be a
-    different account on another node, which detects that from the saved names.
+    Another node compares these lists with its own accounts, to detect that an ID differs there.
+    `local_names` has the names that this node has looked up so far. Return the IDs that still have
+    no name, which the caller looks up before the next call.
     """
     recorded = read_file_owners()
     owner_ids = find_owner_ids()
-    # A saved name wins over this node's name. The node that saved it probably created the files.
+    # A name that is already saved wins, because the node that saved it probably made the files.
     names = {**local_names, **recorded}
     owners = {key: name for key, name in names.items() if key in owner_ids}
-    for kind in OWNER_KINDS:
+    for kind in (USERS, GROUPS):
         text = format_owners(owners, kind)
         if text != format_owners(recorded, kind):
+            # Keep this temporary name. Nodes take any unknown name on the disk for user data.
             staged_path = Path(MOUNT_POINT, f"{kind.file_name}.new")
             staged_path.write_text(text, encoding="utf-8")
             staged_path.replace(Path(MOUNT_POINT, kind.file_name))
@@ -119,7 +125,10 @@ def resolve_owner_names(owner_ids: Iterable[tuple[OwnerKind, int]], names: Owner
 
 
 def find_owner_mismatches(recorded: Mapping[tuple[OwnerKind, int], str]) -> Iterator[DiskFinding]:
-    """Yield a finding for each recorded user or group that is missing here or has another ID."""
+    """Yield a warning for each owner of shared files who is missing here or has another ID.
+
+    `recorded` has the user and group names by ID, as the active node has saved them on the disk.
+    """
     for (kind, recorded_id), name in recorded.items():
         owner = f"Files on the shared disk belong to {kind.label} {name} (ID {recorded_id})"
         try:

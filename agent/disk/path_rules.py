@@ -36,7 +36,7 @@ def find_broken_path_rule(directory: PurePath) -> str | None:
         if directory.is_relative_to(reserved) or PurePosixPath(reserved).is_relative_to(directory):
             return (
                 f"{directory} cannot be on the shared disk, because every node needs its own"
-                f" {reserved}. Specify the data directory of your application instead"
+                f" {reserved}. Specify the data directory of your service instead"
             )
     if PurePosixPath(DOCUMENT_ROOT).is_relative_to(directory):
         return (

@@ -6,313 +6,293 @@ data or cannot start, and running the command again finishes the work.
 
 import contextlib
 import os
-import signal
-import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from agent.disk.covers import apply_covers, is_covered
-from agent.disk.declarations import (
-    DISK_COMMAND,
-    PROGRAM_PATH,
-    RefusalError,
-    encode_directory_name,
-    lock_directory,
-    read_declarations,
-    replace_file,
-    update_declarations,
-    validate_directory,
-)
-from agent.disk.device import DISK_RUNTIME_DIR, is_disk_taken
+from agent.disk.device import is_active_with_disk, list_disk_directory
 from agent.disk.directories import (
-    copy_to_disk,
+    copy_to_shared_disk,
     copy_tree,
     defer_signals,
-    mount_directory,
+    mount_shared_copy,
     read_change_times,
-    require_taken_disk,
+    require_active_with_disk,
     require_unchanged,
-    require_unused,
-    retire_local_copy,
+    switch_to_shared_copy,
 )
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.directories_conf_writer import update_directories_conf
+from agent.disk.empty_tmpfs import hide_only_stale_local_copies
 from agent.disk.filesystem import run_disk_command
-from agent.disk.holders import find_directory_users
+from agent.disk.layout import (
+    DISK_COMMAND,
+    SHARED_COPIES_DIR,
+    SHARED_COPIES_NAME,
+    decode_directory_names,
+    get_shared_copy_path,
+    validate_directory,
+)
+from agent.disk.life_cycle import (
+    DirectoryState,
+    MarkerFile,
+    create_shared_copies_dir,
+    get_marker_path,
+    mark_as_moving_on_this_node,
+    read_data_directories,
+    read_data_directory,
+    remove_marker_files,
+    select_shared_paths,
+    sync_shared_disk,
+)
 from agent.disk.local_copies import expose_local_copy
+from agent.disk.locks import lock_directory
 from agent.disk.login_paths import find_hidden_login_path
-from agent.disk.mounts import is_bound, try_unmount
+from agent.disk.mounts import (
+    list_bind_mount_points,
+    shows_empty_tmpfs,
+    shows_shared_copy,
+    try_unmount,
+)
 from agent.disk.path_rules import MOUNT_POINT
-from agent.disk.service_units import (
-    DISK_UNIT_LINK,
-    call_systemctl,
-    find_dependency_units,
-    list_service_units,
-    query_units,
+from agent.disk.service_pause import is_service_paused_for, pause_service
+from agent.disk.service_units import DISK_UNIT_LINK
+from agent.disk.unmount import retry_while_busy
+from agent.disk.validation import (
+    describe_stale_local_copy,
+    describe_unmounted_directory,
+    may_copy_at_promotion,
 )
-from agent.disk.store import (
-    CLAIM_PREFIX,
-    FILL_PERMIT_PREFIX,
-    LEFT_PREFIX,
-    SHARED_PREFIX,
-    STORE_DIR,
-    claim_directory,
-    create_store,
-    get_stored_path,
-    list_named_directories,
-    read_store,
-    remove_flags,
-    sync_store,
-)
-from agent.disk.unmount import list_bound_directories, retry_while_busy
-from agent.disk.validation import describe_unmounted_directory, find_fill_obstacle
-
-PAUSED_PREFIX = "paused-for-"
-HELD_UNITS_DIR = DISK_RUNTIME_DIR / "held"
-
-
-def get_paused_units_path(directory: Path) -> Path:
-    """Return the file that lists the units which a command has stopped and must start again."""
-    return PROGRAM_PATH.with_name(f"{PAUSED_PREFIX}{encode_directory_name(directory)}")
-
-
-def read_paused_units(directory: Path) -> set[str]:
-    """Return the units that a command has stopped in order to move a directory."""
-    with contextlib.suppress(FileNotFoundError):
-        return set(get_paused_units_path(directory).read_text(encoding="utf-8").split())
-    return set()
-
-
-def resume_service(directory: Path) -> None:
-    """Start the units that were stopped in order to move a directory, if it is usable again."""
-    units = read_paused_units(directory)
-    # During a promotion, systemd skips the units that were stopped. The next check starts them.
-    is_held = any((HELD_UNITS_DIR / unit).exists() for unit in units)
-    if is_disk_taken() and not is_covered(directory) and not is_held:
-        call_systemctl("start", units)
-        get_paused_units_path(directory).unlink(missing_ok=True)
-
-
-def list_paused_directories() -> set[Path]:
-    """Return the directories for whose move this active node has stopped the service."""
-    names = [path.name for path in PROGRAM_PATH.parent.iterdir()]
-    return list_named_directories(names, PAUSED_PREFIX) if is_disk_taken() else set()
-
-
-def resume_after_killed_commands() -> None:
-    """End the outage that a killed command or a reboot in the middle of a command has left."""
-    if not list_paused_directories():
-        return
-    # The lock is refused while the command is still running.
-    with contextlib.suppress(RefusalError), lock_directory(STORE_DIR, timeout_seconds=1):
-        for directory in list_paused_directories():
-            if is_covered(directory) and directory in read_store().directories:
-                mount_directory(directory)
-            resume_service(directory)
+from agent.util.refusal import RefusalError
 
 
 def require_local_directory(directory: Path) -> None:
     """Raise `RefusalError` unless the directory exists on this node."""
     if not directory.is_dir():
         raise RefusalError(
+            "no_such_directory",
             f"{directory} does not exist on this node, or is not a directory. Install the package"
-            " that creates the directory, or create the directory yourself"
+            " that creates the directory, or create the directory yourself",
         )
 
 
-def has_been_shared(directory: Path) -> bool:
+def has_been_shared(path: Path) -> bool:
     """Return whether the cluster has ever accepted a directory for the shared disk."""
-    if directory in read_declarations().directories:
+    if path in read_directories_conf().directories:
         return True
-    store = read_store()
-    return directory in {*store.directories, *store.claims, *store.copied_back}
+    directory = read_data_directory(path)
+    return directory.is_shared_or_moving or directory.state == DirectoryState.COPIED_BACK
 
 
-def validate_request(directory: Path) -> None:
+def require_shareable(directory: Path) -> None:
     """Raise `RefusalError` unless the cluster has a shared disk that can hold the directory."""
     if not DISK_UNIT_LINK.is_symlink():
         raise RefusalError(
+            "no_shared_disk",
             "This node has no shared disk. To add one, set `disk_gib` in cluster.toml and follow"
-            " docs/disk.md"
+            " docs/disk.md",
         )
-    # The directory must not overlap with one that this node expects on the disk (declared), or with
-    # one that is already there (stored).
-    others = read_declarations().directories
-    if is_disk_taken():
-        others |= read_store().directories
-    validate_directory(directory, others)
+    # The directory must not overlap with one that is configured here or is already on the disk.
+    other_directories = set(read_directories_conf().directories)
+    if is_active_with_disk():
+        other_directories.update(select_shared_paths(read_data_directories()))
+    validate_directory(directory, other_directories)
+    # A shared directory is empty on passive nodes, so sharing /home would hide their SSH keys. A
+    # cluster that already has its data in such a directory must keep working, though.
     login_path = find_hidden_login_path(directory)
     if login_path and not has_been_shared(directory):
         raise RefusalError(
+            "needed_for_login",
             f"{directory} cannot be on the shared disk, because logging in to a passive node needs"
-            f" {login_path}. Specify a directory that holds only the service's data instead"
+            f" {login_path}. Specify a directory that holds only the service's data instead",
         )
 
 
 @contextlib.contextmanager
-def lock_store_for(directory: Path) -> Iterator[None]:
-    """Check that this node may change a directory's entry, and keep other commands out."""
-    validate_request(directory)
-    require_taken_disk()
-    create_store()
-    with lock_directory(STORE_DIR):
+def validate_and_lock(directory: Path) -> Iterator[None]:
+    """Check that this node may move a directory to or from the shared disk, and lock out others."""
+    require_shareable(directory)
+    require_active_with_disk()
+    create_shared_copies_dir()
+    with lock_directory(SHARED_COPIES_DIR):
         yield
 
 
 def require_absent_from_disk(directory: Path) -> None:
     """Raise `RefusalError` if the directory is already on the shared disk."""
-    if not os.path.lexists(get_stored_path(directory)):
+    if not os.path.lexists(get_shared_copy_path(directory)):
         return
-    if not is_bound(directory):
-        raise RefusalError(str(describe_unmounted_directory(directory)))
+    if not shows_shared_copy(directory):
+        problem = describe_unmounted_directory(directory)
+        raise RefusalError(problem.code, str(problem))
     raise RefusalError(
+        "already_shared",
         f"{directory} is already on the shared disk and will not be overwritten. Nothing is left to"
-        " do"
+        " do",
     )
 
 
-@contextlib.contextmanager
-def pause_service(directory: Path) -> Iterator[None]:
-    """Stop the service, and its dependencies that use a directory, until the block ends.
-
-    Units that were stopped before stay stopped.
-    """
-    users = find_directory_users(directory)
-    units = list_service_units() | (find_dependency_units() & {user.unit for user in users})
-    require_unused(directory, units)
-    states = {name: unit["ActiveState"] for name, unit in query_units(units, "ActiveState").items()}
-    for name, state in states.items():
-        if state not in ("active", "inactive", "failed"):
-            raise RefusalError(f"{name} is {state}. Try again when that has finished")
-    running = {name for name, state in states.items() if state == "active"}
-    paused = running | read_paused_units(directory)
-    for number in (signal.SIGHUP, signal.SIGTERM):  # A lost SSH session must not cause an outage.
-        signal.signal(number, lambda *_: sys.exit("The command was interrupted. Run it again."))
-    replace_file(get_paused_units_path(directory), " ".join(sorted(paused)).encode())
-    try:
-        call_systemctl("stop", running)
-        yield
-    finally:
-        resume_service(directory)
-
-
 def finish_interrupted_move(directory: Path) -> bool:
-    """Finish a command that was killed after it had created the entry. Return whether one was."""
-    if directory not in read_store().directories:
+    """Finish a move to the shared disk that was killed after the data had arrived there.
+
+    The remaining steps are to mount the shared copy, and to start the service again. Return False
+    if there is no such move to finish.
+    """
+    if read_data_directory(directory).state != DirectoryState.SHARED:
         return False
-    is_unfinished = is_bound(directory) and get_paused_units_path(directory).exists()
-    if not is_covered(directory) and not is_unfinished:
+    needs_restart = shows_shared_copy(directory) and is_service_paused_for(directory)
+    # Until the shared copy is mounted, an empty read-only mount keeps writers out.
+    needs_mount = shows_empty_tmpfs(directory)
+    if not needs_mount and not needs_restart:
         return False
-    with pause_service(directory):
-        mount_directory(directory)
+    with pause_service(directory):  # The end of this block starts the service.
+        mount_shared_copy(directory)
     return True
 
 
-def require_current_local_copy(directory: Path) -> None:
+def require_current_local_copy(path: Path) -> None:
     """Raise `RefusalError` if this node's local copy is known to be stale."""
-    obstacle = find_fill_obstacle(directory, read_store())
-    if obstacle and obstacle.code != "disk_directory_missing":
-        raise RefusalError(str(obstacle))
+    directory = read_data_directory(path)
+    if not may_copy_at_promotion(directory) and (problem := describe_stale_local_copy(directory)):
+        raise RefusalError(problem.code, str(problem))
 
 
 def copy_directory(directory: Path) -> None:
-    """Move a local directory to the shared disk. This is the command `disk.py copy`."""
-    with lock_store_for(directory):
+    """Move a local directory to the shared disk, with the service stopped (`disk.py copy`)."""
+    with validate_and_lock(directory):
         if not finish_interrupted_move(directory):
             require_absent_from_disk(directory)
             require_local_directory(directory)
             require_current_local_copy(directory)
             with pause_service(directory):
-                claim_directory(directory)
+                # If this node crashes now, a marker file keeps the others from using stale data.
+                mark_as_moving_on_this_node(directory)
                 try:
-                    copy_to_disk(directory)
+                    copy_to_shared_disk(directory)
                 finally:
-                    if not is_covered(directory):
-                        remove_flags(directory, CLAIM_PREFIX)
+                    # Keep the marker if a failure has hidden the local files and mounted nothing.
+                    if not shows_empty_tmpfs(directory):
+                        remove_marker_files(directory, MarkerFile.MOVING)
     print(f"{directory} is now on the shared disk, and every node mounts it while it is active.")
+
+
+def require_adoptable(directory: Path, source: Path) -> None:
+    """Raise `RefusalError` unless `source`, on the shared disk, can supply a directory's data."""
+    # The cluster keeps its own copies in `SHARED_COPIES_DIR`, and links to the source from there.
+    is_on_disk = Path(MOUNT_POINT) in source.parents
+    if not is_on_disk or source.is_relative_to(SHARED_COPIES_DIR) or not source.is_dir():
+        raise RefusalError(
+            "source_not_on_disk",
+            f"Cannot adopt {source}. The source must be an existing directory inside"
+            f" {MOUNT_POINT}, but not inside {SHARED_COPIES_DIR}",
+        )
+    if not any(source.iterdir()):
+        raise RefusalError(
+            "source_is_empty",
+            f"{source} is empty, so the service's data is probably still in the local"
+            f" directory {directory}. Run `{DISK_COMMAND} copy {directory}` instead",
+        )
 
 
 def adopt_directory(directory: Path, source: Path) -> None:
-    """Bind-mount `source`, which is on the shared disk, at `directory` on every active node.
+    """Make each active node bind-mount `source`, which is on the shared disk, at `directory`.
 
-    This is the command `disk.py adopt`. It moves no data.
+    This is the command `disk.py adopt`. It moves no data, but creates a symlink to `source` at the
+    place where nodes look for the directory's copy on the shared disk.
     """
     source = source.resolve()
-    with lock_store_for(directory):
-        # The source gets a symlink in `STORE_DIR`, so it must be outside that directory.
-        is_on_disk = Path(MOUNT_POINT) in source.parents and not source.is_relative_to(STORE_DIR)
-        if not is_on_disk or not source.is_dir():
-            raise RefusalError(
-                f"Cannot adopt {source}. The source must be an existing directory inside"
-                f" {MOUNT_POINT}, but not inside {STORE_DIR}"
-            )
-        if not any(source.iterdir()):
-            raise RefusalError(
-                f"{source} is empty, so the service's data is probably still in the local"
-                f" directory {directory}. Run `{DISK_COMMAND} copy {directory}` instead"
-            )
-        stored_path = get_stored_path(directory)
-        if stored_path.resolve() != source or not finish_interrupted_move(directory):
+    with validate_and_lock(directory):
+        require_adoptable(directory, source)
+        link = get_shared_copy_path(directory)
+        # An earlier run may have been killed after it had created the link.
+        is_finished = link.resolve() == source and finish_interrupted_move(directory)
+        if not is_finished:
             require_absent_from_disk(directory)
-            with pause_service(directory), retire_local_copy(directory):
-                stored_path.symlink_to(os.path.relpath(source, STORE_DIR))
+            with pause_service(directory), switch_to_shared_copy(directory):
+                link.symlink_to(os.path.relpath(source, SHARED_COPIES_DIR))
     print(f"{directory} is now on the shared disk, and every node mounts it while it is active.")
 
 
-def replace_local_copy(directory: Path) -> None:
-    """Copy a directory from the shared disk into its local copy, whose stale files are kept."""
+def restore_local_copy_from_shared_disk(directory: Path) -> None:
+    """Replace the outdated files of a directory on this node's own disk with the shared disk's.
+
+    The outdated files are not deleted, but moved to a new directory next to the original one.
+    """
+    # Within this block, the path leads to the node's own disk, and not to what is mounted over it.
     with expose_local_copy(directory):
-        # The local copy cannot be renamed, because it is a mount point for the rest of the node.
         if any(directory.iterdir()):
+            # Other processes see the directory as a mount point, so it cannot simply be renamed.
             stale_dir = tempfile.mkdtemp(prefix=f"{directory.name}.stale-", dir=directory.parent)
             find_command = ["find", str(directory), "-mindepth", "1", "-maxdepth", "1"]
             run_disk_command(*find_command, "-exec", "mv", "-t", stale_dir, "{}", "+")
             print(f"The stale local files are now in {stale_dir}.")
-        copy_tree(get_stored_path(directory).resolve(), directory)
+        copy_tree(get_shared_copy_path(directory).resolve(), directory)
 
 
-def remove_entry(directory: Path) -> None:
-    """Copy a shared directory to this node's own disk, and take its entry out of the store."""
-    stored_path = get_stored_path(directory)
+def move_data_off_shared_disk(directory: Path) -> None:
+    """Copy a directory's data from the shared disk to this node's own disk, and stop sharing it.
+
+    The copy on the shared disk is renamed, not deleted. After a failure, it is mounted again.
+    """
+    shared_copy = get_shared_copy_path(directory)
     try:
-        # From here on, the cover keeps out writers that are not part of the service.
-        if is_bound(directory) and not retry_while_busy(lambda: try_unmount(directory)):
-            raise RefusalError(f"{directory} is in use. Stop its users, and try again")
-        apply_covers()
-        change_times = read_change_times(stored_path)
-        replace_local_copy(directory)
-        require_unchanged(directory, stored_path, change_times)
-        require_taken_disk()
-        claim_directory(directory)
-        if stored_path.is_symlink():  # The directory was adopted.
-            stored_path.unlink()
+        if shows_shared_copy(directory) and not retry_while_busy(lambda: try_unmount(directory)):
+            message = f"{directory} is in use. Stop its users, and try again"
+            raise RefusalError("directory_in_use", message)
+        # No other process may write to the local directory before it has the current data.
+        hide_only_stale_local_copies()
+        times_before_copy = read_change_times(shared_copy)
+        restore_local_copy_from_shared_disk(directory)
+        require_unchanged(directory, shared_copy, times_before_copy)
+        require_active_with_disk()  # The node may have been demoted during the copy.
+        # Once the shared copy is gone, this marker file keeps other nodes from using stale data.
+        mark_as_moving_on_this_node(directory)
+        if shared_copy.is_symlink():  # It points to the operator's own directory, which stays.
+            shared_copy.unlink()
         else:
-            old_dir = tempfile.mkdtemp(prefix=f"{stored_path.name}.old-", dir=MOUNT_POINT)
-            stored_path.rename(Path(old_dir, directory.name))
+            old_dir = tempfile.mkdtemp(prefix=f"{shared_copy.name}.old-", dir=MOUNT_POINT)
+            shared_copy.rename(Path(old_dir, directory.name))
             print(f"The copy on the shared disk is now in {old_dir}.")
     finally:
-        if os.path.lexists(stored_path) and is_disk_taken():
-            mount_directory(directory)
-    sync_store()
+        if os.path.lexists(shared_copy) and is_active_with_disk():
+            mount_shared_copy(directory)
+    sync_shared_disk()
+
+
+def require_can_copy_back(directory: Path, state: DirectoryState) -> None:
+    """Raise `RefusalError` unless a directory can be moved from the shared disk to this node.
+
+    A move that was interrupted may be repeated, even though the data has already left the disk.
+    """
+    if state == DirectoryState.SHARED:
+        # If the local files are visible, the service may have written newer data to them.
+        shows_local_files = not shows_shared_copy(directory) and not shows_empty_tmpfs(directory)
+        if shows_local_files:
+            problem = describe_unmounted_directory(directory)
+            raise RefusalError(problem.code, str(problem))
+    elif state != DirectoryState.MOVING_ON_THIS_NODE:
+        # An interrupted move may have done everything except start the service again.
+        needs_only_restart = is_service_paused_for(directory) and not shows_empty_tmpfs(directory)
+        if not needs_only_restart:
+            message = f"{directory} is not on the shared disk. Nothing is left to do"
+            raise RefusalError("not_shared", message)
 
 
 def copy_directory_back(directory: Path) -> None:
-    """Move a directory from the shared disk to this node. This is `disk.py copy-back`."""
-    with lock_store_for(directory):
-        store = read_store()
-        is_stored = directory in store.directories
-        was_interrupted = get_paused_units_path(directory).exists() and not is_covered(directory)
-        if not is_stored and not store.is_claimed_here(directory) and not was_interrupted:
-            raise RefusalError(f"{directory} is not on the shared disk. Nothing is left to do")
-        if is_stored and not is_bound(directory) and not is_covered(directory):
-            raise RefusalError(str(describe_unmounted_directory(directory)))
+    """Move a directory from the shared disk back to this node's own disk (`disk.py copy-back`)."""
+    with validate_and_lock(directory):
+        state = read_data_directory(directory).state
+        require_can_copy_back(directory, state)
         with pause_service(directory):
-            if is_stored:
-                remove_entry(directory)
+            if state == DirectoryState.SHARED:  # Otherwise an interrupted run has done this.
+                move_data_off_shared_disk(directory)
             with defer_signals():
-                update_declarations(removed=[directory])
-                apply_covers()
-                get_stored_path(directory, LEFT_PREFIX).touch()
-                remove_flags(directory, SHARED_PREFIX, CLAIM_PREFIX)
+                # The local copy is current again, so stop treating it as stale, which reveals it.
+                update_directories_conf(remove=[directory])
+                hide_only_stale_local_copies()
+                # The marker files on the shared disk tell the other nodes the directory's state.
+                get_marker_path(directory, MarkerFile.COPIED_BACK).touch()
+                remove_marker_files(directory, MarkerFile.SHARED, MarkerFile.MOVING)
     print(
         f"{directory} is now on this node's own disk. Remove it from `directories`, or from your"
         " setup script. The other nodes have stale copies, and do not take over until you run"
@@ -320,45 +300,52 @@ def copy_directory_back(directory: Path) -> None:
     )
 
 
-def declare_directory(directory: Path) -> None:
-    """Record that the service needs a directory mounted from the shared disk (`disk.py bind`)."""
-    validate_request(directory)
-    require_local_directory(directory)
-    if is_disk_taken() and not is_bound(directory):
-        raise RefusalError(
-            f"Cannot bind {directory} on the active node, because the local directory may contain"
-            f" live data. Run `{DISK_COMMAND} copy {directory}` instead"
-        )
-    update_declarations(added=[directory])
+def bind_directory(directory: Path) -> None:
+    """Configure this node to mount a directory from the shared disk whenever the node is active.
 
-
-def undeclare_directory(directory: Path) -> None:
-    """Stop requiring that a directory is mounted from the shared disk (`disk.py unbind`).
-
-    The service then uses this node's own directory again.
+    This is the command `disk.py bind`. It only edits the configuration, and copies no data.
     """
-    store = read_store()
-    if directory in {*store.directories, *store.claims, *list_bound_directories()}:
+    require_shareable(directory)
+    require_local_directory(directory)
+    if is_active_with_disk() and not shows_shared_copy(directory):
         raise RefusalError(
-            f"Cannot unbind {directory}, because the data is on the shared disk and the local copy"
-            f" is stale. Run `{DISK_COMMAND} copy-back {directory}` on the active node"
+            "local_copy_has_data",
+            f"Cannot bind {directory} on the active node, because the local directory may contain"
+            f" live data. Run `{DISK_COMMAND} copy {directory}` instead",
         )
-    if is_disk_taken() and directory in read_declarations().stored:
+    update_directories_conf(add=[directory])
+
+
+def unbind_directory(path: Path) -> None:
+    """Configure this node to use its own directory again, instead of one on the shared disk.
+
+    This is the command `disk.py unbind`. It copies no data, so it refuses if the service would then
+    run with stale local files in place of the current ones.
+    """
+    directory = read_data_directory(path)
+    if directory.is_shared_or_moving or path in list_bind_mount_points():
         raise RefusalError(
-            f"Cannot unbind {directory} on the active node, because the local copy is stale. Move"
-            f" the data back to {get_stored_path(directory)}, and run"
-            f" `{DISK_COMMAND} copy-back {directory}`"
+            "already_shared",
+            f"Cannot unbind {path}, because the data is on the shared disk and the local copy"
+            f" is stale. Run `{DISK_COMMAND} copy-back {path}` on the active node",
         )
-    declared = read_declarations().directories
-    if directory not in declared:
-        names = ", ".join(map(str, sorted(declared))) or "none"
-        message = f"{directory} is not bound on this node. The bound directories are: {names}"
-        # The command may be repeated, or run on a node that has never bound the directory.
-        if not directory.is_absolute() or not directory.is_dir():
-            raise RefusalError(message)
+    if is_active_with_disk() and directory.is_local_copy_stale:
+        raise RefusalError(
+            "local_copy_is_stale",
+            f"Cannot unbind {path} on the active node, because the local copy is stale. Move"
+            f" the data back to {get_shared_copy_path(path)}, and run"
+            f" `{DISK_COMMAND} copy-back {path}`",
+        )
+    configured = read_directories_conf().directories
+    if path not in configured:
+        names = ", ".join(map(str, sorted(configured))) or "none"
+        message = f"{path} is not bound on this node. The bound directories are: {names}"
+        # Repeating the command is no error, but a path that does not exist is probably mistyped.
+        if not path.is_absolute() or not path.is_dir():
+            raise RefusalError("no_such_directory", message)
         print(f"{message}.")
-    update_declarations(removed=[directory])
-    apply_covers()
+    update_directories_conf(remove=[path])
+    hide_only_stale_local_copies()  # This reveals the directory, which no longer counts as stale.
 
 
 def has_local_files(directory: Path) -> bool:
@@ -367,24 +354,25 @@ def has_local_files(directory: Path) -> bool:
         return directory.is_dir() and any(directory.iterdir())
 
 
-def allow_fill(directory: Path) -> None:
-    """Permit one initial copy of a directory to the shared disk (the command `allow-fill`).
+def allow_initial_copy(directory: Path) -> None:
+    """Allow the next active node to copy a new directory to the shared disk (`disk.py allow-fill`).
 
     Once a service has run, nodes refuse to copy their local directories to the disk, because the
     data may be stale. An operator lifts that refusal with this command, for example before adding a
-    database to the application.
+    database to the service.
     """
-    with lock_store_for(directory):
+    with validate_and_lock(directory):
         require_absent_from_disk(directory)
-        # The permit is for software that is not installed yet. Existing data needs `copy` instead.
+        # This command is for software that is not installed yet. Existing data needs `copy`.
         if has_local_files(directory):
             raise RefusalError(
+                "local_copy_has_data",
                 f"{directory} is not empty on this node and may contain the service's data. Run"
-                f" `{DISK_COMMAND} copy {directory}` instead"
+                f" `{DISK_COMMAND} copy {directory}` instead",
             )
         # The next active node that needs the directory finds this file and makes the copy.
-        get_stored_path(directory, FILL_PERMIT_PREFIX).touch()
-        sync_store()
+        get_marker_path(directory, MarkerFile.INITIAL_COPY_ALLOWED).touch()
+        sync_shared_disk()
     print(
         f"This node has no data in {directory}. The first node to run a version that shares the"
         " directory will copy its initial files to the shared disk."
@@ -392,25 +380,32 @@ def allow_fill(directory: Path) -> None:
 
 
 def add_directories(directories: Iterable[Path]) -> None:
-    """Put directories on the disk, whether or not they exist yet. This is `disk.py add`."""
+    """Put directories on the shared disk (`disk.py add`).
+
+    An existing directory is copied at once. One that a future version of the service will create is
+    copied later, by the first active node that has it.
+    """
     for directory in directories:
-        if is_bound(directory) and not get_paused_units_path(directory).exists():
+        # If the service is still paused, an earlier copy was interrupted and must be finished.
+        if shows_shared_copy(directory) and not is_service_paused_for(directory):
             print(f"{directory} is already on the shared disk.")
         elif os.path.lexists(directory):
             copy_directory(directory)
         else:
-            allow_fill(directory)
+            allow_initial_copy(directory)
 
 
-def revoke_stale_fill_permits() -> None:
-    """Cancel the permission to copy a directory to the shared disk if it now holds local data.
+def revoke_unsafe_initial_copies() -> None:
+    """Withdraw the permission to copy a directory to the shared disk if it now has data here.
 
-    An operator gives that permission for an empty directory, with `disk.py allow-fill`. If the
-    service then writes to the active node's local directory, because the setup script lacks
-    `disk.py bind`, a copy from another node would hide that data.
+    An operator can allow any node to supply the initial content of an empty directory, which a
+    marker file on the shared disk records. If the service then writes to the active node's local
+    directory, because nobody has configured it as shared, another node's copy would hide that data.
     """
-    if not is_disk_taken():
+    if not is_active_with_disk():
         return
-    for directory in read_store().fill_permits - read_declarations().directories:
+    file_names = list_disk_directory(SHARED_COPIES_NAME)
+    permitted = decode_directory_names(file_names, MarkerFile.INITIAL_COPY_ALLOWED)
+    for directory in permitted - read_directories_conf().directories:
         if has_local_files(directory):
-            remove_flags(directory, FILL_PERMIT_PREFIX)
+            remove_marker_files(directory, MarkerFile.INITIAL_COPY_ALLOWED)

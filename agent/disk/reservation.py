@@ -74,7 +74,11 @@ class ScsiDisk:
     def send_command(
         self, request: bytes, sent: bytes = b"", response_bytes: int = 0
     ) -> tuple[int, bytes]:
-        """Send a SCSI command, and return its status (0 for success) and the response data."""
+        """Send a SCSI command with Linux's SG_IO ioctl, and return its status and response data.
+
+        `request` is the command block, and `sent` is the data that goes with it. A command that
+        reads gives `response_bytes` instead. The status is 0 for success.
+        """
         data = ctypes.create_string_buffer(sent, max(len(sent), response_bytes))
         command = ctypes.create_string_buffer(request, len(request))
         sense = ctypes.create_string_buffer(SCSI_SENSE_BYTES)
@@ -115,6 +119,7 @@ class ScsiDisk:
 
     def read_reservation_key(self) -> int:
         """Return the key of the disk's current reservation, or 0 if it is not reserved."""
+        # The command block has the operation code, the service action and the response's size.
         request = struct.pack(
             ">BB5xHx",
             SCSI_PERSISTENT_RESERVE_IN,
@@ -124,14 +129,17 @@ class ScsiDisk:
         status, response = self.send_command(request, response_bytes=SCSI_RESERVATION_DATA_BYTES)
         if status != SCSI_STATUS_GOOD:
             raise DiskError(f"Could not read the shared disk's reservation (SCSI status {status})")
+        # After a generation counter, the response has the length of the reservation, and its key.
         reservation_bytes, key = struct.unpack_from(">4xIQ", response)
         return int(key) if reservation_bytes else 0
 
     def change_reservation(self, action: int, own_key: int, action_key: int = 0) -> bool:
         """Send a PERSISTENT RESERVE OUT command, and return whether the disk accepted it.
 
-        `action_key` is the key to register or to preempt.
+        `action` is the SCSI service action: register, reserve or preempt. `own_key` is the key that
+        this node has registered. `action_key` is the new key to register, or the key to preempt.
         """
+        # The command block has the operation code, the action, the type and the parameters' size.
         request = struct.pack(
             ">BBBxxIx",
             SCSI_PERSISTENT_RESERVE_OUT,
@@ -168,6 +176,7 @@ class NvmeDisk:
 
     def read_reservation_key(self) -> int:
         """Return the key of the disk's current reservation, or 0 if it is not reserved."""
+        # Linux has no ioctl for this query, so send the NVMe command Reservation Report directly.
         report = ctypes.create_string_buffer(NVME_REPORT_BYTES)
         namespace_id = ioctl(self.fd, NVME_IOCTL_ID)
         request = struct.pack(
@@ -183,6 +192,7 @@ class NvmeDisk:
         status = ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request))
         if status:
             raise DiskError(f"Could not read the shared disk's reservation (NVMe status {status})")
+        # The report has a header with the number of registered nodes, and one entry for each node.
         (registered_nodes,) = struct.unpack_from("<5xH", report.raw)
         for position in range(1, registered_nodes + 1):
             entry_offset = position * NVME_REPORT_ENTRY_BYTES
@@ -194,7 +204,9 @@ class NvmeDisk:
     def change_reservation(self, call: int, *keys: int, option: int) -> bool:
         """Send a persistent reservation ioctl (register, reserve or preempt). Return its success.
 
-        `option` follows the keys: it holds the flags of a registration, or the reservation type.
+        `call` is one of the IOC_PR_* numbers in linux/pr.h. The argument of each is a struct with
+        one or two 64-bit `keys` and a 32-bit `option`, which is the flags of a registration, or
+        else the reservation type.
         """
         # Only with a mutable buffer does ioctl() return the status, which is positive if refused.
         argument = bytearray(struct.pack(f"{len(keys)}QI4x", *keys, option))
@@ -227,7 +239,11 @@ class NvmeDisk:
 
 
 def reserve_disk(disk: ScsiDisk | NvmeDisk, term: int) -> None:
-    """Reserve the shared disk, keyed by election term. Raise `DiskError` if a newer term has it."""
+    """Take the disk's persistent reservation, so that it accepts writes only from this node.
+
+    The reservation key is this node's election term. A holder with an older term is preempted.
+    Raise `DiskError` if a newer term holds the disk.
+    """
     for _ in range(MAX_RESERVATION_ATTEMPTS):
         holder_term = disk.read_reservation_key()
         if holder_term > term:
@@ -244,7 +260,7 @@ def reserve_disk(disk: ScsiDisk | NvmeDisk, term: int) -> None:
             return
         # Preemption names the key that was read, so it can never evict a newer term.
         if holder_term:
-            disk.preempt(term, holder_term)
+            disk.preempt(term, holder_term)  # The next attempt confirms the result.
     raise DiskError(
         f"Could not reserve the shared disk in {MAX_RESERVATION_ATTEMPTS} attempts, because other"
         " nodes kept reserving the disk"

@@ -1,13 +1,14 @@
 """Find, stop and start the systemd units of the operator's service and of its dependencies."""
 
 import contextlib
-import subprocess
 import time
 from collections.abc import Collection
 from pathlib import Path
 
 from agent.disk.device import DISK_RUNTIME_DIR
 from agent.disk.reservation import DiskError
+from agent.util.programs import ProgramError, run_program
+from agent.util.unit_properties import parse_show_output
 
 DISK_UNIT_NAME = "active-disk.service"
 SYSTEM_UNIT_DIR = Path("/etc/systemd/system")
@@ -34,39 +35,41 @@ def call_systemctl(
         return ""
     argv = ["systemctl", *command.split(), "--", *sorted(units)]
     try:
-        return subprocess.check_output(argv, text=True, timeout=timeout_seconds)
-    except subprocess.SubprocessError:
+        return run_program(*argv, timeout_seconds=timeout_seconds, capture_stdout=True)
+    except ProgramError:
         raise DiskError(f"The command `{' '.join(argv)}` failed or timed out") from None
 
 
 def query_units(units: Collection[str], *properties: str) -> dict[str, dict[str, str]]:
     """Return the given properties of each unit, by the unit's main name."""
     output = call_systemctl(f"show --property={','.join(('Id', *properties))}", units)
-    records = [
-        dict(line.split("=", 1) for line in block.splitlines() if "=" in line)
-        for block in output.split("\n\n")
-    ]
-    return {record["Id"]: record for record in records if "Id" in record}
+    return {record["Id"]: record for record in parse_show_output(output) if "Id" in record}
 
 
 def list_service_units() -> set[str]:
-    """Return the units that run only on the active node, except the disk's own unit."""
+    """Return the systemd units of the operator's service, which run only on the active node."""
+    # These are the units that are enabled in active.target.wants or active.target.requires.
     units = {link.name for link in SYSTEM_UNIT_DIR.glob("active.target.[wr]*/*.*")}
+    # The agent also lists the units that it manages, with one name at the start of each line.
     with contextlib.suppress(FileNotFoundError):
         lines = MANAGED_UNITS_PATH.read_text(encoding="utf-8").splitlines()
         units.update(line.split()[0] for line in lines if line.strip())
-    units.discard(DISK_UNIT_NAME)
-    # systemctl refuses the name of a template.
-    return {unit for unit in units if "@." not in unit and not is_cluster_unit(unit)}
+    units.discard(DISK_UNIT_NAME)  # This unit mounts the shared disk, and belongs to the cluster.
+    # systemctl refuses the name of a template, such as `worker@.service`.
+    return {unit for unit in units if "@." not in unit and not is_needed_on_every_node(unit)}
 
 
-def is_cluster_unit(unit: str) -> bool:
+def is_needed_on_every_node(unit: str) -> bool:
     """Return whether the cluster itself needs a unit on every node, as it needs Apache."""
     return (SYSTEM_UNIT_DIR / f"{unit}.d" / "bootstrap.conf").exists()
 
 
 def find_dependency_units() -> frozenset[str]:
-    """Return the services that the operator's service depends on, but that run on every node."""
+    """Return the systemd services that the operator's service depends on, directly or indirectly.
+
+    The search follows Wants=, Requires= and BindsTo=. It does not enter the targets that stand for
+    the operating system, or the units that the cluster itself needs, such as Apache.
+    """
     service_units = list_service_units()
     visited = {*service_units, *SYSTEM_TARGETS, DISK_UNIT_NAME, "active.target"}
     pending = service_units
@@ -74,7 +77,7 @@ def find_dependency_units() -> frozenset[str]:
     while pending:
         related = set()
         for name, unit in query_units(pending, *DEPENDENCY_PROPERTIES).items():
-            if not is_cluster_unit(name):
+            if not is_needed_on_every_node(name):
                 dependencies.add(name)
                 for key in DEPENDENCY_PROPERTIES:
                     related.update(unit.get(key, "").split())
@@ -83,16 +86,19 @@ def find_dependency_units() -> frozenset[str]:
     return frozenset(name for name in dependencies - service_units if name.endswith(".service"))
 
 
-def find_late_dependency_units() -> frozenset[str]:
-    """Return the dependencies that can be ordered after the disk's unit.
+def find_units_to_start_after_mounts() -> frozenset[str]:
+    """Return the service's dependencies that may be ordered after the shared disk's systemd unit.
 
-    The others, such as a DNS server, stop after the agent at a shutdown. The agent waits for the
-    disk's unit to stop, so that unit must not wait for them.
+    Units that start early in the boot, such as a DNS server, are left out. At a shutdown they stop
+    after the agent, which waits for the disk's unit to stop, so that order would be a deadlock.
     """
     late_units = set()
     for name, unit in query_units(find_dependency_units(), "DefaultDependencies", "Before").items():
+        # A unit is early if it precedes a target such as network.target, or the cluster's units.
         later_units = set(unit.get("Before", "").split()).difference(LATE_TARGETS)
-        is_early = any(later.endswith(".target") or is_cluster_unit(later) for later in later_units)
+        is_early = any(
+            later.endswith(".target") or is_needed_on_every_node(later) for later in later_units
+        )
         if unit.get("DefaultDependencies") == "yes" and not is_early:
             late_units.add(name)
     return frozenset(late_units)
@@ -105,6 +111,7 @@ def stop_units_alone(units: Collection[str], timeout_seconds: float) -> None:
 
 def list_running_service_cgroups() -> list[Path]:
     """Return the cgroups of the operator's service that still have processes."""
+    # The service normally runs in this slice. The agent lists any cgroups outside it in a file.
     names = ["active.slice"]
     with contextlib.suppress(FileNotFoundError):
         names += SERVICE_CGROUPS_PATH.read_text(encoding="utf-8").split()

@@ -7,14 +7,21 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.disk.covers import is_covered, mount_cover, unmount_cover
-from agent.disk.declarations import DISK_COMMAND, read_declarations
-from agent.disk.device import DISK_TIMEOUT_SECONDS, RELEASING_PATH, is_lab_container
+from agent.disk.device import DISK_TIMEOUT_SECONDS, UNMOUNTING_FLAG_PATH, is_lab_container
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.empty_tmpfs import mount_empty_tmpfs, unmount_empty_tmpfs
 from agent.disk.filesystem import run_disk_command
 from agent.disk.findings import DiskFinding, PromotionFailure
-from agent.disk.holders import describe_holders, find_device_users, find_directory_users
-from agent.disk.mounts import find_top_mount, list_disk_binds, try_unmount
+from agent.disk.layout import DISK_COMMAND
+from agent.disk.mounts import (
+    find_top_mount,
+    list_bind_mount_points,
+    list_bind_mounts_from_disk,
+    shows_empty_tmpfs,
+    try_unmount,
+)
 from agent.disk.path_rules import MOUNT_POINT
+from agent.disk.processes import describe_processes, find_device_users, find_directory_users
 from agent.disk.reservation import DiskError
 from agent.disk.service_units import kill_service, stop_units_alone
 
@@ -23,7 +30,7 @@ BUSY_POLL_SECONDS = 0.1
 
 
 def retry_while_busy(attempt: Callable[[], bool]) -> bool:
-    """Repeat an attempt for a short time, and return whether it has succeeded."""
+    """Call `attempt` until it returns True, for a short time. Return whether it has succeeded."""
     deadline = time.monotonic() + BUSY_WAIT_SECONDS
     while not attempt():
         if time.monotonic() > deadline:
@@ -32,32 +39,39 @@ def retry_while_busy(attempt: Callable[[], bool]) -> bool:
     return True
 
 
-def list_bound_directories() -> list[Path]:
-    """Return where directories of the shared disk are mounted, even if a cover hides them."""
-    return [mount.mount_point for mount in list_disk_binds()]
+def stop_dependencies_using_disk() -> None:
+    """Stop the systemd units that the service depends on, if they use the shared disk.
 
-
-def stop_dependencies_on_disk() -> None:
-    """Stop the service's dependencies that use a shared directory. They run on every node."""
-    dependencies = read_declarations().dependencies
-    if not dependencies:
+    Unlike the service, they keep running when the node becomes passive, and would block `umount`.
+    """
+    dependency_units = read_directories_conf().dependency_units
+    if not dependency_units:
         return
-    users = set().union(*map(find_directory_users, list_bound_directories()))
+    units_using_disk: set[str] = set()
+    for directory in list_bind_mount_points():
+        units_using_disk.update(process.unit for process in find_directory_users(directory))
     try:
-        stop_units_alone({user.unit for user in users} & dependencies, DISK_TIMEOUT_SECONDS)
-    except DiskError as error:  # The disk must be flushed anyway.
+        stop_units_alone(units_using_disk & dependency_units, DISK_TIMEOUT_SECONDS)
+    except DiskError as error:  # Go on, because the caller must still flush the disk.
         print(f"{error}.", file=sys.stderr)
 
 
-def release_bind(directory: Path) -> None:
-    """Unmount a shared directory. If it stays busy, cover it, so that it gets no new writes."""
-    if is_covered(directory):  # An earlier attempt has found it busy.
+def unmount_shared_directory(directory: Path) -> None:
+    """Unmount a directory that is bind-mounted from the shared disk.
+
+    If the mount stays busy, put an empty read-only tmpfs on top of it, so that no further process
+    can write there. A later call removes that tmpfs and tries again.
+    """
+    if shows_empty_tmpfs(directory):  # An earlier call has found the mount busy.
         if find_directory_users(directory):
             return
-        unmount_cover(directory)
-    is_busy = not retry_while_busy(lambda: try_unmount(directory))
-    if is_busy and directory in read_declarations().stored:
-        mount_cover(directory)
+        unmount_empty_tmpfs(directory)
+    if retry_while_busy(lambda: try_unmount(directory)):
+        return
+    # Leave a bind mount alone if an administrator has made it, and not the cluster.
+    is_managed_by_cluster = directory in read_directories_conf().stale_local_copies
+    if is_managed_by_cluster:
+        mount_empty_tmpfs(directory)
 
 
 def flush_filesystem(path: Path) -> None:
@@ -67,63 +81,78 @@ def flush_filesystem(path: Path) -> None:
 
 
 def unmount_disk() -> None:
-    """Flush and unmount the shared disk. Raise `DiskError` if it stays in use or hangs."""
-    disk = find_top_mount(Path(MOUNT_POINT))
-    binds = list_disk_binds()
-    if disk or binds:
+    """Unmount the directories that are bind-mounted from the shared disk, and then the disk.
+
+    The disk is flushed even if a mount stays busy, because another node is about to take it over.
+    Raise `DiskError` if the disk stays in use or hangs.
+    """
+    disk_mount = find_top_mount(Path(MOUNT_POINT))
+    bind_mounts = list_bind_mounts_from_disk()
+    if disk_mount or bind_mounts:
+        # Save the device number, so that mounts in other namespaces can be found afterwards.
+        device = (disk_mount or bind_mounts[0]).device
         with contextlib.suppress(OSError):  # A full /run must not prevent the flush.
-            RELEASING_PATH.write_text(str((disk or binds[0]).device), encoding="utf-8")
+            UNMOUNTING_FLAG_PATH.write_text(str(device), encoding="utf-8")
     # The service may still be running after a disk failure, and would keep its directories busy.
-    is_service_stopped = not binds or kill_service()
-    stop_dependencies_on_disk()
-    if binds and not disk:  # Somebody has unmounted the disk by hand.
-        flush_filesystem(binds[0].mount_point)
+    is_service_stopped = not bind_mounts or kill_service()
+    stop_dependencies_using_disk()
+    if bind_mounts and not disk_mount:  # Somebody has unmounted the disk by hand.
+        flush_filesystem(bind_mounts[0].mount_point)
     if is_service_stopped:
-        for directory in list_bound_directories():
-            release_bind(directory)
-    if disk:
+        for directory in list_bind_mount_points():
+            unmount_shared_directory(directory)
+    if disk_mount:
         # An unmount flushes nothing while another mount namespace still has the file system.
-        flush_filesystem(disk.mount_point)
-        if not list_disk_binds():
-            retry_while_busy(lambda: try_unmount(disk.mount_point))
-    retry_while_busy(lambda: find_lingering_device() is None)
-    if finding := find_remaining_use():
-        raise DiskError(f"Could not unmount the shared disk. {finding}")
-    RELEASING_PATH.unlink(missing_ok=True)
+        flush_filesystem(disk_mount.mount_point)
+        if not list_bind_mounts_from_disk():
+            retry_while_busy(lambda: try_unmount(disk_mount.mount_point))
+    retry_while_busy(lambda: find_device_mounted_in_other_namespace() is None)
+    if leftover_mount := find_leftover_mount():
+        raise DiskError(f"Could not unmount the shared disk. {leftover_mount}")
+    UNMOUNTING_FLAG_PATH.unlink(missing_ok=True)
 
 
-def find_lingering_device() -> int | None:
-    """Return the disk's device if it is unmounted here, but not in every mount namespace."""
-    if is_lab_container() or os.path.ismount(MOUNT_POINT):
+def find_device_mounted_in_other_namespace() -> int | None:
+    """Return the shared disk's device number if only another mount namespace still mounts it.
+
+    A container or a sandboxed unit keeps its own copy of a mount after we have unmounted ours.
+    Return None if the disk is still mounted here, or is mounted nowhere.
+    """
+    if is_lab_container() or os.path.ismount(MOUNT_POINT):  # A test container has no real disk.
         return None
     with contextlib.suppress(OSError, ValueError):
-        device = int(RELEASING_PATH.read_text(encoding="utf-8"))
+        # `unmount_disk` has saved the device number in this file.
+        device = int(UNMOUNTING_FLAG_PATH.read_text(encoding="utf-8"))
         name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").readlink().name
-        # Opening the device exclusively would tell the same, but could make a promotion fail.
+        # The kernel lists a device here while it is mounted in any namespace. Opening the device
+        # exclusively would tell the same, but could make a concurrent mount fail.
         if Path("/sys/fs/ext4", name).exists():
             return device
     return None
 
 
-def find_remaining_use() -> DiskFinding | None:
-    """Return what still uses the shared disk on a node that has given it up, or None."""
-    mount_points = list_bound_directories()
+def find_leftover_mount() -> DiskFinding | None:
+    """Return a warning if this passive node still has the shared disk mounted anywhere, or None.
+
+    Such a mount can make the node's next promotion fail, because a promotion unmounts it first.
+    """
+    mount_points = list_bind_mount_points()
     if os.path.ismount(MOUNT_POINT):
         mount_points.append(Path(MOUNT_POINT))
     if mount_points:
-        users = set().union(*map(find_directory_users, mount_points))
+        users = {process for path in mount_points for process in find_directory_users(path)}
         message = f"{mount_points[0]} is still mounted, although the node is passive"
         if users:
-            message += f", and is in use by {describe_holders(users)}"
+            message += f", and is in use by {describe_processes(users)}"
         remedy = f"Stop the processes that use it, and run `{DISK_COMMAND} leave`"
-        # A promotion first unmounts the disk, which works if those processes have ended.
+        # Without a known user, the next attempt to unmount might succeed.
         failure = PromotionFailure.CERTAIN if users else PromotionFailure.LIKELY
         return DiskFinding("disk_still_mounted", message, remedy, failure)
-    if device := find_lingering_device():
+    if device := find_device_mounted_in_other_namespace():
         return DiskFinding(
             "disk_still_in_use",
             "The shared disk is still mounted in the container or sandbox of"
-            f" {describe_holders(find_device_users(device))}",
+            f" {describe_processes(find_device_users(device))}",
             "Stop these processes. If they belong to your service, tie their unit to active.target",
             PromotionFailure.CERTAIN,
         )

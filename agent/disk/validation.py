@@ -3,36 +3,33 @@
 A promotion and the regular check of a passive node both use `find_mount_obstacles`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from agent.disk.covers import is_covered
-from agent.disk.declarations import (
+from agent.disk.device import is_active_with_disk, is_disk_directory, list_disk_directory
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.findings import DiskFinding, PromotionFailure
+from agent.disk.layout import (
     DISK_COMMAND,
-    STORE_NAME,
-    RefusalError,
-    read_declarations,
+    SHARED_COPIES_DIR,
+    SHARED_COPIES_NAME,
+    get_shared_copy_path,
     validate_directory,
 )
-from agent.disk.device import (
-    is_disk_directory,
-    is_disk_taken,
-    list_disk_directory,
+from agent.disk.life_cycle import (
+    DataDirectory,
+    DirectoryState,
+    list_foreign_names,
+    read_data_directories,
+    select_shared_paths,
 )
-from agent.disk.findings import DiskFinding, PromotionFailure
-from agent.disk.holders import describe_holders, find_hidden_copy_holders
-from agent.disk.mounts import is_bound
+from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
 from agent.disk.owners import find_owner_mismatches, read_file_owners
 from agent.disk.path_rules import MOUNT_POINT
+from agent.disk.processes import describe_processes, find_users_of_hidden_files
 from agent.disk.service_units import DISK_UNIT_NAME, query_units
-from agent.disk.store import (
-    STORE_DIR,
-    Store,
-    get_stored_path,
-    list_mistaken_declarations,
-    read_store,
-)
-from agent.disk.unmount import find_remaining_use
+from agent.disk.unmount import find_leftover_mount
+from agent.util.refusal import RefusalError
 
 # The agent creates this file once it has seen any node of the cluster run a service.
 SERVICE_HAS_RUN_PATH = Path("/etc/bootstrap/service-has-run")
@@ -45,88 +42,123 @@ def is_service_new() -> bool:
     # A service that was installed by hand, or before the machine joined, may have run unobserved.
     if SERVICE_HAS_RUN_PATH.exists() or JOINED_PATH.exists() or not SETUP_CHECKSUMS_PATH.exists():
         return False
-    names = list_disk_directory("") - {"lost+found", STORE_NAME}
+    names = list_disk_directory("") - {"lost+found", SHARED_COPIES_NAME}
     return all(name.startswith((".owners", ".groups")) for name in names)
 
 
-def list_needed_directories(store: Store) -> set[Path]:
-    """Return the directories without which this node must not start the service."""
-    declared = read_declarations().directories - list_mistaken_declarations(store)
-    return {*declared, *store.directories, *store.claims}
+def may_copy_at_promotion(directory: DataDirectory) -> bool:
+    """Return whether this node may copy a local directory to the shared disk at its promotion.
+
+    That is safe only if no other node can have newer data in its own copy of the directory.
+    """
+    if directory.state == DirectoryState.MOVING_ON_THIS_NODE:
+        return True  # An operator has begun the copy here, and it was interrupted.
+    if directory.state == DirectoryState.MOVING_ON_OTHER_NODE or not directory.path.is_dir():
+        return False
+    return directory.state == DirectoryState.INITIAL_COPY_ALLOWED or is_service_new()
 
 
-def describe_unfinished_move(directory: Path, node: str) -> DiskFinding:
-    """Return the finding that only one node has the current data of a directory."""
+def describe_unfinished_move(directory: DataDirectory) -> DiskFinding:
+    """Return the warning for a directory whose move onto or off the shared disk is unfinished."""
+    node = directory.moving_node
     return DiskFinding(
         "disk_copy_unfinished",
-        f"{directory} is being moved onto or off the shared disk, and only {node} has its data",
+        f"{directory.path} is being moved onto or off the shared disk, and only {node} has its"
+        " data",
         f"If `disk.py copy` or `disk.py copy-back` was interrupted on {node}, run it there again",
         PromotionFailure.CERTAIN,
     )
 
 
-def find_fill_obstacle(directory: Path, store: Store) -> DiskFinding | None:
-    """Return why this node must not copy its local directory to the disk by itself, or None."""
-    if store.is_claimed_here(directory):
+def describe_stale_local_copy(directory: DataDirectory) -> DiskFinding | None:
+    """Return a warning if this node is known to have stale data in a directory, or else None.
+
+    The caller has found that the shared disk has no copy of the directory to use instead.
+    """
+    if directory.state == DirectoryState.MOVING_ON_OTHER_NODE:
+        return describe_unfinished_move(directory)
+    if not directory.is_local_copy_stale:
         return None
-    if directory in store.claims:
-        return describe_unfinished_move(directory, store.claims[directory])
-    if directory.is_dir() and (directory in store.fill_permits or is_service_new()):
-        return None
-    if directory in read_declarations().stored:
-        undo = f"If {get_stored_path(directory)} was moved by mistake, move it back"
-        if directory in store.copied_back:
-            undo = f"To undo `copy-back`, run `{DISK_COMMAND} copy {directory}` where that ran"
-        return DiskFinding(
-            "disk_directory_gone",
-            f"{directory} is no longer on the shared disk, and the node's local copy is stale",
-            f"{undo}. If the service may run with the stale copy, run"
-            f" `{DISK_COMMAND} unbind {directory}` on the node",
-            PromotionFailure.CERTAIN,
-        )
-    missing = {directory, *read_declarations().directories - store.directories - store.fill_permits}
+    path = directory.path
+    if directory.state == DirectoryState.COPIED_BACK:
+        undo = f"To undo `copy-back`, run `{DISK_COMMAND} copy {path}` where that ran"
+    else:
+        undo = f"If {get_shared_copy_path(path)} was moved by mistake, move it back"
+    return DiskFinding(
+        "disk_directory_gone",
+        f"{path} is no longer on the shared disk, and the node's local copy is stale",
+        f"{undo}. If the service may run with the stale copy, run"
+        f" `{DISK_COMMAND} unbind {path}` on the node",
+        PromotionFailure.CERTAIN,
+    )
+
+
+def describe_missing_shared_copy(path: Path, directories: Collection[DataDirectory]) -> DiskFinding:
+    """Return the warning that this node must mount `path`, which is not on the shared disk yet.
+
+    The suggested command also names the other missing `directories`, so that one run adds them all.
+    """
+    missing = {str(path)}
+    for other in directories:
+        is_settled = other.state in (DirectoryState.SHARED, DirectoryState.INITIAL_COPY_ALLOWED)
+        if other.is_configured_here and not is_settled:
+            missing.add(str(other.path))
     return DiskFinding(
         "disk_directory_missing",
-        f"{directory} is not on the shared disk yet, and the node's local copy may be stale",
-        f"Run `{DISK_COMMAND} add {' '.join(sorted(map(str, missing)))}` on the active node. If the"
+        f"{path} is not on the shared disk yet, and the node's local copy may be stale",
+        f"Run `{DISK_COMMAND} add {' '.join(sorted(missing))}` on the active node. If the"
         f" data is already in {MOUNT_POINT}, use `adopt` instead. If the directory was a mistake,"
         " use `unbind` (see docs/disk.md)",
         PromotionFailure.CERTAIN,
     )
 
 
-def find_mount_obstacles(store: Store) -> Iterator[DiskFinding]:
-    """Yield the reasons why this node could not mount all the directories that it needs."""
-    directories = list_needed_directories(store)
-    for directory in sorted(directories):
+def describe_broken_shared_copy(directory: Path) -> DiskFinding | None:
+    """Return a warning if a directory's copy on the shared disk is a broken symlink or a file."""
+    shared_copy = get_shared_copy_path(directory)
+    if is_disk_directory(f"{SHARED_COPIES_NAME}/{shared_copy.name}"):
+        return None
+    return DiskFinding(
+        "disk_entry_broken",
+        f"Cannot mount {directory}, because {shared_copy} does not point to a directory on the"
+        " shared disk",
+        "If you moved the data after `disk.py adopt`, move the data back",
+        PromotionFailure.CERTAIN,
+    )
+
+
+def find_mount_obstacles(directories: Collection[DataDirectory]) -> Iterator[DiskFinding]:
+    """Yield the reasons why this node could not mount the service's directories at a promotion.
+
+    Each required directory needs a valid path, and either an intact copy on the shared disk or
+    local data that this node may safely copy there.
+    """
+    required = [directory for directory in directories if directory.is_required]
+    for directory in required:
         try:
-            validate_directory(directory, directories)
+            validate_directory(directory.path, [other.path for other in required])
         except RefusalError as refusal:
-            message = f"The node cannot mount {directory}"
+            message = f"The node cannot mount {directory.path}"
             yield DiskFinding("disk_path_invalid", message, str(refusal), PromotionFailure.CERTAIN)
             continue
-        stored_path = get_stored_path(directory)
-        if directory not in store.directories:
-            if obstacle := find_fill_obstacle(directory, store):
-                yield obstacle
-        elif not is_disk_directory(f"{STORE_NAME}/{stored_path.name}"):
-            yield DiskFinding(
-                "disk_entry_broken",
-                f"Cannot mount {directory}, because {stored_path} does not point to a directory on"
-                " the shared disk",
-                "If you moved the data after `disk.py adopt`, move the data back",
-                PromotionFailure.CERTAIN,
-            )
+        if directory.state == DirectoryState.SHARED:
+            if broken_copy := describe_broken_shared_copy(directory.path):
+                yield broken_copy
+        elif not may_copy_at_promotion(directory):
+            stale_copy = describe_stale_local_copy(directory)
+            yield stale_copy or describe_missing_shared_copy(directory.path, required)
 
 
 def describe_unmounted_directory(directory: Path) -> DiskFinding:
-    """Return the finding that the active node has not mounted a directory's copy on the disk."""
+    """Return the warning that the active node has not mounted a directory from the shared disk."""
     mount_command = f"`{DISK_COMMAND} mount-directories`"
-    remedy = f"Run {mount_command}"
-    if not is_covered(directory):
+    if shows_empty_tmpfs(directory):
+        # The tmpfs is read-only, so nothing has written to the local directory since the copy.
+        remedy = f"Run {mount_command}"
+    else:
         remedy = (
             f"Stop the service. If it has not run since the copy was made, run {mount_command}."
-            f" Otherwise the copy is stale, so move {get_stored_path(directory)} away and run"
+            f" Otherwise the copy is stale, so move {get_shared_copy_path(directory)} away and run"
             f" `{DISK_COMMAND} copy {directory}`"
         )
     return DiskFinding(
@@ -137,19 +169,25 @@ def describe_unmounted_directory(directory: Path) -> DiskFinding:
     )
 
 
-def find_hidden_copy_use(*, is_active: bool) -> Iterator[DiskFinding]:
-    """Yield a finding for each local copy that a process still holds."""
-    declarations = read_declarations()
-    # A promotion restarts the dependencies.
-    harmless_units = frozenset() if is_active else declarations.dependencies
-    for directory in sorted(declarations.stored):
-        if not is_bound(directory) and not is_covered(directory):
+def find_stale_copies_in_use(*, is_active: bool) -> Iterator[DiskFinding]:
+    """Yield a warning for each directory whose stale local files some process still uses.
+
+    Once a directory has moved to the shared disk, a mount hides its local files. But a process that
+    had opened them before keeps reading and writing them.
+    """
+    conf = read_directories_conf()
+    # On a passive node, the service's dependencies do no harm, because a promotion restarts them.
+    harmless_units = frozenset() if is_active else conf.dependency_units
+    for directory in sorted(conf.stale_local_copies):
+        is_hidden = shows_shared_copy(directory) or shows_empty_tmpfs(directory)
+        if not is_hidden:
             continue
-        holders = find_hidden_copy_holders(directory)
-        if holders := {holder for holder in holders if holder.unit not in harmless_units}:
+        users = find_users_of_hidden_files(directory)
+        users = {process for process in users if process.unit not in harmless_units}
+        if users:
             yield DiskFinding(
                 "disk_local_copy_in_use",
-                f"The node's stale copy of {directory} is in use by {describe_holders(holders)}",
+                f"The node's stale copy of {directory} is in use by {describe_processes(users)}",
                 "Restart these processes, so that they no longer read or write the wrong copy",
                 PromotionFailure.NONE,
             )
@@ -157,41 +195,52 @@ def find_hidden_copy_use(*, is_active: bool) -> Iterator[DiskFinding]:
 
 def read_disk_unit_state() -> str:
     """Return the ActiveState of active-disk.service, or "" if systemd does not know the unit."""
-    return (
-        query_units([DISK_UNIT_NAME], "ActiveState").get(DISK_UNIT_NAME, {}).get("ActiveState", "")
-    )
+    properties = query_units([DISK_UNIT_NAME], "ActiveState").get(DISK_UNIT_NAME, {})
+    return properties.get("ActiveState", "")
 
 
-def find_mount_problems(store: Store) -> list[DiskFinding]:
-    """Return what is mounted or held in a way that does not fit the node's role."""
+def find_mount_problems(shared_directories: Collection[Path]) -> list[DiskFinding]:
+    """Return warnings about mounts that do not match this node's role.
+
+    The active node, on which the shared disk's systemd unit runs, must have all shared directories
+    mounted. A passive node must have none. On neither may a process use stale local files.
+    """
     unit_state = read_disk_unit_state()
     findings: list[DiskFinding] = []
     if unit_state == "active":
-        unmounted = [directory for directory in store.directories if not is_bound(directory)]
-        findings += map(describe_unmounted_directory, sorted(unmounted))
-    is_stopped = unit_state in ("inactive", "failed")
-    if is_stopped and (remaining_use := find_remaining_use()):
-        findings.append(remaining_use)
-    elif is_stopped or unit_state == "active":
-        findings += find_hidden_copy_use(is_active=not is_stopped)
-    # While the role is changing, so are the mounts.
+        for directory in shared_directories:
+            if not shows_shared_copy(directory):
+                findings.append(describe_unmounted_directory(directory))
+        findings += find_stale_copies_in_use(is_active=True)
+    elif unit_state in ("inactive", "failed"):
+        if leftover_mount := find_leftover_mount():
+            findings.append(leftover_mount)
+        else:
+            findings += find_stale_copies_in_use(is_active=False)
+    # If the role has changed during this check, the mounts were seen halfway through the change.
     return findings if read_disk_unit_state() == unit_state else []
 
 
+def describe_foreign_name(name: str) -> DiskFinding:
+    """Return the warning about a file that somebody has put among the cluster's directories."""
+    printable_name = name.encode(errors="replace").decode()
+    return DiskFinding(
+        "disk_unknown_name",
+        f"{SHARED_COPIES_DIR}/{printable_name} was not created by the cluster, and is ignored",
+        f"Delete it, or move it to another place in {MOUNT_POINT}",
+        PromotionFailure.NONE,
+    )
+
+
 def list_disk_findings() -> list[DiskFinding]:
-    """Return what could keep the service from using the shared disk on this node."""
-    store = read_store()
-    findings = [*find_mount_obstacles(store), *find_owner_mismatches(read_file_owners())]
-    if is_disk_taken():
-        for directory in filter(store.is_claimed_here, store.claims):
-            findings.append(describe_unfinished_move(directory, store.claims[directory]))
-        for name in sorted(store.unknown_names):
-            printable_name = name.encode(errors="replace").decode()
-            message = f"{STORE_DIR}/{printable_name} was not created by the cluster, and is ignored"
-            remedy = f"Delete it, or move it to another place in {MOUNT_POINT}"
-            findings.append(
-                DiskFinding("disk_unknown_name", message, remedy, PromotionFailure.NONE)
-            )
-        # The active node's promotion is in the past.
+    """Run all checks of the shared disk on this node, and return the problems that they find."""
+    directories = read_data_directories()
+    findings = [*find_mount_obstacles(directories), *find_owner_mismatches(read_file_owners())]
+    if is_active_with_disk():
+        for directory in directories:
+            if directory.state == DirectoryState.MOVING_ON_THIS_NODE:
+                findings.append(describe_unfinished_move(directory))
+        findings += map(describe_foreign_name, list_foreign_names())
+        # This node is already active, so none of these problems can make its promotion fail.
         findings = [finding._replace(failure=PromotionFailure.NONE) for finding in findings]
-    return findings + find_mount_problems(store)
+    return findings + find_mount_problems(select_shared_paths(directories))

@@ -11,7 +11,7 @@ from agent.disk.findings import (
     format_disk_findings,
     read_disk_findings,
 )
-from agent.disk.holders import describe_holders, find_processes
+from agent.disk.processes import describe_processes, find_processes
 
 
 def test_findings_are_read_as_they_were_written(tmp_path):
@@ -33,5 +33,5 @@ def test_name_of_a_process_cannot_control_the_terminal():
     script = r"printf '\033[2Jowned' > /proc/$$/comm; echo; read -r _"
     with subprocess.Popen(["sh", "-c", script], stdin=PIPE, stdout=PIPE) as process:
         process.stdout.readline()
-        description = describe_holders(find_processes(lambda pid: pid == process.pid))
+        description = describe_processes(find_processes(lambda pid: pid == process.pid))
     assert description.startswith("?[2Jowned")

@@ -4,7 +4,7 @@ import pytest
 
 from agent.disk.disk import DISK_FINDINGS_PATH
 from agent.disk.findings import DiskFinding, PromotionFailure, format_disk_findings
-from agent.disk.procedures import PAUSED_PREFIX
+from agent.disk.service_pause import PAUSED_PREFIX
 from agent.disk.validation import SERVICE_HAS_RUN_PATH
 from agent.features import unit_mistakes
 from agent.service.systemd import Unit

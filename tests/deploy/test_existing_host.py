@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.declarations import DROP_IN_PATH, PROGRAM_COPY_PATH, Declarations, render_drop_in
+from agent.disk.directories_conf import DIRECTORIES_CONF_PATH, DirectoriesConf
+from agent.disk.directories_conf_writer import PROGRAM_COPY_PATH, render_directories_conf
 from deploy.cluster.settings import Settings
 from deploy.operations.join import render_join_script
 from deploy.release.edit import build_first_release
@@ -189,9 +190,9 @@ def test_uninstalling_agent_deletes_its_config_directory(machine):
 def test_uninstall_is_refused_while_a_directory_is_bound_to_the_shared_disk(machine):
     """Without the agent, the service would start with the stale local directory."""
     assert machine.join().returncode == 0
-    drop_in = DROP_IN_PATH.relative_to("/")
+    drop_in = DIRECTORIES_CONF_PATH.relative_to("/")
     directories = frozenset({Path("/var/lib/mysql"), Path("/var/lib/redis")})
-    bound = render_drop_in(Declarations(directories, frozenset(), frozenset()))
+    bound = render_directories_conf(DirectoriesConf(directories, frozenset(), frozenset()))
     machine.write_files({drop_in: bound, PROGRAM_COPY_PATH.relative_to("/"): "# disk.py"})
     files = machine.files()
     refused = machine.loader("remove")

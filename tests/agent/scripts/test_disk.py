@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from agent.config.identity import find_shared_disk_lun
-from agent.disk import device, disk, owners, reservation, store, validation
+from agent.disk import device, disk, life_cycle, owners, reservation, validation
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.lab import disk as shared
@@ -295,7 +295,7 @@ def image(tmp_path):
 def test_disk_script_and_agent_use_same_paths():
     paths = Paths()
     assert paths.identity == device.IDENTITY_PATH
-    assert paths.disk_check_flag == disk.DISK_CHECK_FLAG_PATH
+    assert paths.disk_check_flag == disk.SLOW_START_FLAG_PATH
     assert Path(disk.MOUNT_POINT) == paths.shared_disk
     assert paths.setup_checksums == validation.SETUP_CHECKSUMS_PATH
     assert shared.LAB_DISK_DIR == device.LAB_DISK_DIR
@@ -306,14 +306,14 @@ def test_fsck_in_progress_flag_exists_only_during_full_fsck(
     image, monkeypatch, fake_program, has_errors
 ):
     disk.create_filesystem(str(image))
-    monkeypatch.setattr(disk, "DISK_CHECK_FLAG_PATH", image.parent / "checks")
+    monkeypatch.setattr(disk, "SLOW_START_FLAG_PATH", image.parent / "checks")
     announced = image.parent / "announced"
-    fake_program("fsck.ext4", f"ls {disk.DISK_CHECK_FLAG_PATH} > {announced} 2> /dev/null\nexit 1")
+    fake_program("fsck.ext4", f"ls {disk.SLOW_START_FLAG_PATH} > {announced} 2> /dev/null\nexit 1")
     if has_errors:
         disk.run_disk_command("debugfs", "-w", "-R", "set_super_value state 2", str(image))
     disk.repair_filesystem(str(image))
     assert bool(announced.read_text()) == has_errors
-    assert not disk.DISK_CHECK_FLAG_PATH.exists()
+    assert not disk.SLOW_START_FLAG_PATH.exists()
 
 
 @pytest.mark.wording
@@ -345,14 +345,14 @@ def test_disk_read_check_succeeds_without_running_dd(image, fake_program):
 def test_sync_in_progress_flag_is_set_while_much_data_is_unwritten(
     tmp_path, monkeypatch, fake_program
 ):
-    monkeypatch.setattr(disk, "DISK_FLUSH_FLAG_PATH", tmp_path / "saves")
+    monkeypatch.setattr(disk, "DELAY_HANDOVER_FLAG_PATH", tmp_path / "saves")
     fake_program("sync", f"ls {tmp_path}/saves >> {tmp_path}/seen; exit 0")
     seen = []
     # In the last case the deadline has passed.
     for limit, waits_until in ((-1, 1e12), (1 << 60, 1e12), (-1, 0)):
         monkeypatch.setattr(disk, "MAX_DIRTY_BYTES", limit)
         disk.flush_disks(waits_until)
-        seen.append(disk.DISK_FLUSH_FLAG_PATH.exists())
+        seen.append(disk.DELAY_HANDOVER_FLAG_PATH.exists())
     assert seen == [True, False, False]
     # The flag existed during the first sync.
     assert (tmp_path / "seen").read_text() == f"{tmp_path}/saves\n"
@@ -517,7 +517,7 @@ def mounted(tmp_path, monkeypatch):
     """Return a fake mount point with a directory that a regular user owns."""
     for module in (disk, owners):
         monkeypatch.setattr(module, "MOUNT_POINT", str(tmp_path / "active"))
-    monkeypatch.setattr(device, "find_readable_root", lambda: tmp_path / "active")
+    monkeypatch.setattr(device, "find_mounted_disk_root", lambda: tmp_path / "active")
     (tmp_path / "active" / "mail").mkdir(parents=True)
     os.chown(tmp_path / "active" / "mail", os.getuid() or 1, -1)
     return tmp_path / "active"
@@ -580,9 +580,9 @@ def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd
 
 def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image, monkeypatch):
     monkeypatch.setattr(device, "wait_for_device", lambda: str(image))
-    assert store.read_store().directories == set()
+    assert life_cycle.read_data_directories() == []
     disk.create_filesystem(str(image))
-    assert store.read_store().directories == set()
+    assert life_cycle.read_data_directories() == []
     (image.parent / "requests").write_text(f"""
         mkdir adopted
         mkdir cluster-directories
@@ -601,13 +601,38 @@ def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image
     """)
     (image.parent / "node").write_text("node7")
     run_shell(image, f"debugfs -w -f {image.parent}/requests $DISK")
-    content = store.read_store()
-    assert content.directories == {Path("/var", name) for name in ("my-app", "adopted", "broken")}
-    assert content.unknown_names == {"var-my%2dapp.bak"}
-    broken, unfinished = validation.find_mount_obstacles(content)
+    directories = life_cycle.read_data_directories()
+    shared_paths = life_cycle.select_shared_paths(directories)
+    assert shared_paths == [Path("/var", name) for name in ("adopted", "broken", "my-app")]
+    assert life_cycle.list_foreign_names() == ["var-my%2dapp.bak"]
+    broken, unfinished = validation.find_mount_obstacles(directories)
     assert_names(broken.message, "/var/broken")
     assert_names(unfinished.message, "/var/next", "node7")
     assert device.list_disk_directory("") == {"lost+found", "cluster-directories", "adopted"}
+
+
+@pytest.mark.parametrize(
+    ("names", "moving_node", "state"),
+    [
+        ([], "", "NOT_SHARED"),
+        ([".shared-"], "", "NOT_SHARED"),  # A crash came before the copy got its name.
+        ([".fill-"], "", "INITIAL_COPY_ALLOWED"),
+        ([".fill-", ".left-"], "", "INITIAL_COPY_ALLOWED"),
+        ([".claim-", ".shared-"], socket.gethostname(), "MOVING_ON_THIS_NODE"),
+        ([".claim-", ".fill-", ".left-"], "other-node", "MOVING_ON_OTHER_NODE"),
+        ([".claim-"], "", "MOVING_ON_OTHER_NODE"),
+        (["", ".shared-", ".claim-", ".fill-", ".left-"], "other-node", "SHARED"),
+        ([".left-"], "", "COPIED_BACK"),
+        (["", ".left-"], "", "COPIED_BACK"),  # Somebody has moved the old copy back.
+    ],
+)
+def test_state_of_directory_follows_from_its_marker_files(mounted, names, moving_node, state):
+    (mounted / "cluster-directories").mkdir()
+    for prefix in names:
+        (mounted / "cluster-directories" / f"{prefix}var-cache").write_text(moving_node)
+    directory = life_cycle.read_data_directory(Path("/var/cache"))
+    assert directory.state.name == state
+    assert directory.is_required == state.startswith(("SHARED", "MOVING"))
 
 
 def test_local_test_cluster_shares_storage_through_directory_or_iscsi(tmp_path, monkeypatch):

@@ -6,12 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.declarations import (
-    Declarations,
-    decode_directory_name,
-    encode_directory_name,
-    render_drop_in,
-)
+from agent.disk.directories_conf import DirectoriesConf
+from agent.disk.directories_conf_writer import render_directories_conf
+from agent.disk.layout import decode_directory_name, encode_directory_name
+from agent.util.refusal import parse_refusal
 from tests.agent.support.disk_nodes import DATA, STORE, boot_disk_nodes, move_role
 from tests.support.messages import assert_names
 
@@ -118,7 +116,7 @@ def test_directory_copied_to_shared_disk_is_mounted_after_failover(running):
     node1.disk("leave")
     node2.disk("take", code=2)
     move_role(node2, node1)
-    assert "copy" in node1.disk(f"bind {DATA}", code=2)
+    assert node1.refuse(f"bind {DATA}").code == "local_copy_has_data"
     node1.disk(f"copy {DATA}")
     node1.write("more orders")
     move_role(node1, node2)
@@ -170,7 +168,6 @@ def test_crash_at_any_step_of_a_move_never_serves_stale_data(running, command):
     assert outcomes == {True, False}
 
 
-@pytest.mark.wording
 @pytest.mark.parametrize("command", ["copy", "copy-back"])
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.long)])
 def test_killed_move_is_finished_by_repeating_the_command(running, command, stride):
@@ -186,7 +183,9 @@ def test_killed_move_is_finished_by_repeating_the_command(running, command, stri
             assert node1.read() == expected
             node1.write(expected := "written in between")
         retry = node1.call("python3", "/etc/bootstrap/disk.py", command, DATA)
-        assert retry.returncode == 0 or "Nothing is left to do" in retry.stdout, retry.stdout
+        if retry.returncode:
+            was_finished = "already_shared" if command == "copy" else "not_shared"
+            assert parse_refusal(retry.stdout).code == was_finished, retry.stdout
         assert node1.read() == expected
         assert node1.shell(f"ls {STORE}") == ("var-lib-shop" if command == "copy" else "")
         assert node1.disk("check") == ""
@@ -205,28 +204,30 @@ def test_no_other_node_takes_over_while_a_copy_is_unfinished(running):
     assert node2.read() == "orders and more"
 
 
-@pytest.mark.wording
 def test_data_on_disk_is_never_overwritten(running):
     node1, _ = running
     node1.disk(f"copy {DATA}")
     node1.write("more orders")
     node1.shell("mkdir /srv/active/other; touch /srv/active/other/table")
     for arguments in (f"copy {DATA}", f"adopt {DATA} /srv/active/other", f"allow-fill {DATA}"):
-        assert "will not be overwritten" in node1.disk(arguments, code=2)
-    assert "is on the shared disk" in node1.disk(f"unbind {DATA}", code=2)
+        assert node1.refuse(arguments).code == "already_shared"
+    assert node1.refuse(f"unbind {DATA}").code == "already_shared"
     assert node1.read() == "more orders"
 
 
-@pytest.mark.wording
 def test_unsafe_copy_to_shared_disk_is_refused(running):
     node1, node2 = running
-    assert "on the active node" in node2.disk(f"copy {DATA}", code=2)
+    assert node2.refuse(f"copy {DATA}").code == "node_is_passive"
     with node1.start_user(DATA) as user:
-        assert f"sh (process {user.pid})" in node1.disk(f"copy {DATA}", code=2)
+        refusal = node1.refuse(f"copy {DATA}")
+    assert refusal.code == "directory_in_use"
+    assert_names(refusal, user.pid)
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late >> {DATA}/table')
-    assert "changed during the copy" in node1.disk(f"copy {DATA}", code=2)
+    assert node1.refuse(f"copy {DATA}").code == "changed_during_copy"
     node1.shell(f"mkdir {DATA}/logs; mount -t tmpfs none {DATA}/logs")
-    assert f"contains the mount point {DATA}/logs" in node1.disk(f"copy {DATA}", code=2)
+    refusal = node1.refuse(f"copy {DATA}")
+    assert refusal.code == "contains_mount_point"
+    assert_names(refusal, f"{DATA}/logs")
     assert node1.shell(f"ls -A {STORE}") == ""
     assert node1.read() == "orders\nlate\nlate"
 
@@ -315,14 +316,15 @@ def test_unbind_of_mistyped_path_names_the_bound_directories(running):
     assert node2.read_findings() == [("disk_directory_missing", "certain")]
 
 
-@pytest.mark.wording
 def test_copy_back_keeps_the_data_on_the_active_node_only(sharing):
     node1, node2 = sharing
     with node1.start_user(DATA) as user:
-        assert f"sh (process {user.pid})" in node1.disk(f"copy-back {DATA}", code=2)
-    assert "on the active node" in node2.disk(f"copy-back {DATA}", code=2)
+        refusal = node1.refuse(f"copy-back {DATA}")
+    assert refusal.code == "directory_in_use"
+    assert_names(refusal, user.pid)
+    assert node2.refuse(f"copy-back {DATA}").code == "node_is_passive"
     node1.disk(f"copy-back {DATA}")
-    assert "is not on the shared disk" in node1.disk(f"copy-back {DATA}", code=2)
+    assert node1.refuse(f"copy-back {DATA}").code == "not_shared"
     assert node1.shell(f"stat -c %u:%g:%a {DATA}") == "544:545:2750"
     assert node1.shell(f"cat {DATA}.stale-*/table /srv/active/*.old-*/shop/table").split("\n") == [
         "orders",
@@ -351,22 +353,20 @@ def test_old_copy_that_is_moved_back_after_copy_back_is_never_served(sharing):
     assert assert_only_current_data_is_served(sharing, node1.read())
 
 
-@pytest.mark.wording
 def test_copy_back_is_discarded_if_the_directory_changes_meanwhile(sharing):
     node1, _ = sharing
     node1.fake_program("cp", f'/bin/cp "$@"; sleep 0.05; echo late > {STORE}/var-lib-shop/table')
-    assert "changed during the copy" in node1.disk(f"copy-back {DATA}", code=2)
+    assert node1.refuse(f"copy-back {DATA}").code == "changed_during_copy"
     assert assert_only_current_data_is_served(sharing, "late")
 
 
-@pytest.mark.wording
-def test_entry_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing):
+def test_shared_copy_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing):
     node1, _ = sharing
     node1.shell(f"mv {STORE}/var-lib-shop /srv/active/old")
-    assert "is stale" in node1.disk(f"unbind {DATA}", code=2)
+    assert node1.refuse(f"unbind {DATA}").code == "already_shared"
     node1.shell(f"umount {DATA}")
-    for command in ("unbind", "copy"):
-        assert "is stale" in node1.disk(f"{command} {DATA}", code=2)
+    assert node1.refuse(f"unbind {DATA}").code == "local_copy_is_stale"
+    assert node1.refuse(f"copy {DATA}").code == "disk_directory_gone"
     assert node1.is_covered()
 
 
@@ -383,16 +383,15 @@ def test_operator_cannot_mount_or_unmount_the_disk_behind_the_cluster(sharing):
     assert node2.is_covered()
 
 
-@pytest.mark.wording
 def test_busy_directory_is_flushed_reported_and_closed_to_new_writers(sharing):
     node1, _ = sharing
     node1.fake_program("sync", 'echo "$@" >> /run/synced')
     with node1.start_user(DATA) as user:
-        assert f"is in use by sh (process {user.pid})" in node1.disk("leave", code=1)
+        assert_names(node1.disk("leave", code=1), f"sh (process {user.pid})")
         assert node1.shell("cat /run/synced") == "--file-system /srv/active"
         assert node1.is_covered()
         assert node1.refresh() == [("disk_still_mounted", "certain")]
-        assert "on the active node" in node1.disk(f"copy-back {DATA}", code=2)
+        assert node1.refuse(f"copy-back {DATA}").code == "node_is_passive"
         node1.disk("take", code=1)
     node1.disk("take")
     assert node1.read() == "more orders"
@@ -465,7 +464,7 @@ def test_only_the_given_command_sees_the_local_copy(sharing):
     assert node2.disk(f"with-local {' '.join(WITH_LOCAL)} sh -c 'cat {DATA}/*; exit 7'", 7) == "new"
 
 
-def test_command_without_the_right_to_mount_sees_the_cover(sharing):
+def test_command_without_the_right_to_mount_sees_no_local_files(sharing):
     _, node2 = sharing
     command = f"setpriv --bounding-set=-sys_admin {' '.join(WITH_LOCAL)} cat {DATA}/table"
     assert "No such file" in node2.shell(command, code=1)
@@ -519,7 +518,7 @@ def test_process_that_still_holds_the_local_copy_is_reported(running, script):
 
 
 @pytest.mark.parametrize("name", ["var-lib-shop.bak", "var-lib-shop-old", "backup", "a b"])
-def test_safety_copy_in_the_store_is_only_reported(sharing, name):
+def test_safety_copy_among_shared_copies_is_only_reported(sharing, name):
     node1, node2 = sharing
     node1.shell(f"cp -a {STORE}/var-lib-shop '{STORE}/{name}'")
     node2.shell(f"mkdir {DATA}.bak")
@@ -541,7 +540,7 @@ def test_safety_copy_does_not_hide_local_directory_of_that_name(sharing):
     assert node2.shell("ls /srv/backup") == "dump"
 
 
-def test_entry_that_was_added_during_a_downgrade_counts(sharing):
+def test_shared_copy_that_was_added_during_a_downgrade_counts(sharing):
     node1, node2 = sharing
     node2.shell("mkdir /srv/files")
     node2.disk("bind /srv/files")
@@ -569,14 +568,14 @@ def test_cluster_that_already_shares_home_keeps_working(sharing):
     for node in sharing:
         node.shell("mount -t tmpfs none /home")
     node1.shell(f"mkdir {STORE}/home; touch {STORE}/home/mail {STORE}/.shared-home")
-    node2.disk("bind /home")  # A replaced node has no declaration yet.
+    node2.disk("bind /home")  # A replaced node has no directories.conf yet.
     move_role(node1, node2)
     assert node2.shell("ls /home") == "mail"
     node2.disk("copy-back /home")
     assert node2.shell("ls /home") == "mail"
 
 
-def test_entry_of_an_older_agent_counts_but_its_mistaken_declaration_does_not(running):
+def test_copy_of_an_older_agent_is_mounted_but_a_backup_that_it_configured_is_not(running):
     node1, node2 = running
     node1.shell(f"mkdir {STORE}; cp -a {DATA} {STORE}/var-lib-shop")
     node2.shell(f"""
@@ -605,7 +604,7 @@ def test_passive_node_knows_that_its_promotion_would_fail(sharing, damage, code)
     node1.shell(damage)
     assert (code, "certain") in node2.refresh()
     node1.disk("leave")
-    assert node2.disk("take", code=2).removesuffix(".") in node2.shell("cat /run/*/disk_warnings")
+    assert str(node2.refuse("take")) in node2.shell("cat /run/*/disk_warnings")
 
 
 def test_bind_without_a_copy_is_a_finding_at_once(running):
@@ -707,25 +706,26 @@ def test_owner_scan_records_names_and_ends_when_disk_monitor_is_killed(running):
     assert owners == "544 shop"
 
 
-@pytest.mark.wording
 def test_bind_command_refuses_invalid_reserved_or_overlapping_paths(nodes):
     node = nodes[0]
     node.shell(f"ln -s shop /var/lib/link; mkdir {DATA}/logs")
     node.disk(f"bind {DATA}/")
     refusals = {
-        "var/lib/shop": "absolute path",
-        "/": "absolute path",
-        "'/var/my shop'": "absolute path",
-        "/var/lib/../../etc": "absolute path",
-        "/etc": "needs its own /etc/bootstrap",
-        "/var/www": "needs its own /var/www/html",
-        "/srv/active/shop": "needs its own /srv/active",
-        "/var/lib/link": f"Specify {DATA} instead",
-        f"{DATA}/logs": f"overlaps with {DATA}",
-        "/var/lib/typo": "Install the package",
+        "var/lib/shop": ("path_not_allowed", "absolute"),
+        "/": ("path_not_allowed", "absolute"),
+        "'/var/my shop'": ("path_not_allowed", "absolute"),
+        "/var/lib/../../etc": ("path_not_allowed", "absolute"),
+        "/etc": ("path_not_allowed", "/etc/bootstrap"),
+        "/var/www": ("path_not_allowed", "/var/www/html"),
+        "/srv/active/shop": ("path_not_allowed", "/srv/active."),
+        "/var/lib/link": ("path_has_symlink", DATA),
+        f"{DATA}/logs": ("paths_overlap", f"{DATA}."),
+        "/var/lib/typo": ("no_such_directory", "/var/lib/typo"),
     }
-    for directory, message in refusals.items():
-        assert message in node.disk(f"bind {directory}", code=2)
+    for directory, (code, named) in refusals.items():
+        refusal = node.refuse(f"bind {directory}")
+        assert refusal.code == code
+        assert_names(refusal, named)
     assert node.shell("grep -rh X-Directory /etc/systemd/system") == f"X-Directory={DATA}"
     node.shell("rm /etc/systemd/system/active.target.wants/active-disk.service")
     assert "disk_gib" in node.disk(f"bind {DATA}", code=2)
@@ -735,4 +735,4 @@ def test_bind_command_refuses_invalid_reserved_or_overlapping_paths(nodes):
 def test_directory_path_escaping_is_reversible_and_matches_systemd(path):
     assert decode_directory_name(encode_directory_name(Path(path))) == Path(path)
     unit = subprocess.check_output(["systemd-escape", "--path", "--suffix=mount", path], text=True)
-    assert f"\nAfter={unit}" in render_drop_in(Declarations({Path(path)}, (), ()))
+    assert f"\nAfter={unit}" in render_directories_conf(DirectoriesConf({Path(path)}, (), ()))

@@ -10,6 +10,7 @@ import os
 import subprocess
 from contextlib import contextmanager
 
+from agent.util.refusal import parse_refusal
 from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
 from deploy.util.checkout import CHECKOUT_DIR
 
@@ -95,6 +96,10 @@ class Node:
 
     def disk(self, arguments, code=0):
         return self.shell(f"python3 /etc/bootstrap/disk.py {arguments}", code)
+
+    def refuse(self, arguments):
+        """Run a command of disk.py that must be refused, and return the refusal."""
+        return parse_refusal(self.disk(arguments, code=2))
 
     def was_killed(self, step, *arguments):
         """Run disk.py until the given step, and return False if it has finished before that."""

@@ -1,0 +1,86 @@
+"""Hide the stale local copy of a shared directory under an empty read-only tmpfs.
+
+The active node mounts the shared copy on top of the tmpfs. So no unmount exposes the local copy,
+and a late write fails instead of being confirmed and lost. The tmpfs stays until its directory is
+taken off the disk. Programs that need the local copy get a mount namespace (local_copies.py).
+"""
+
+import contextlib
+from pathlib import Path
+
+from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
+from agent.disk.directories_conf import read_directories_conf
+from agent.disk.dpkg_wrapper import install_dpkg_wrapper, remove_dpkg_wrapper
+from agent.disk.filesystem import run_disk_command
+from agent.disk.layout import PROGRAM_PATH, find_path_problem
+from agent.disk.locks import lock_directory
+from agent.disk.mounts import (
+    EMPTY_TMPFS_SOURCE,
+    detach_mount,
+    read_mounts,
+    shows_empty_tmpfs,
+    shows_shared_copy,
+)
+
+# With mode 0, a reader gets an error instead of the wrong answer that there are no files.
+EMPTY_TMPFS_OPTIONS = "ro,mode=0,size=4k"
+
+
+def does_agent_support_empty_tmpfs() -> bool:
+    """Return False if this is the copy of disk.py that has outlived a downgrade of the agent."""
+    with contextlib.suppress(FileNotFoundError):
+        return EMPTY_TMPFS_SOURCE in PROGRAM_PATH.read_text(encoding="utf-8")
+    return False
+
+
+def mount_empty_tmpfs(directory: Path) -> None:
+    """Mount an empty read-only tmpfs on top of whatever a directory shows."""
+    if not does_agent_support_empty_tmpfs():
+        return
+    argv = ["mount", "-t", "tmpfs", "-o", EMPTY_TMPFS_OPTIONS, EMPTY_TMPFS_SOURCE, str(directory)]
+    run_disk_command(*argv, timeout_seconds=DISK_TIMEOUT_SECONDS)
+
+
+def unmount_empty_tmpfs(directory: Path) -> None:
+    """Unmount the tmpfs that hides a directory, unless something else is mounted on top of it."""
+    if shows_empty_tmpfs(directory):
+        detach_mount(directory)
+
+
+def hide_only_stale_local_copies() -> None:
+    """Hide the local copies that directories.conf lists as stale, and reveal all others."""
+    # Without the lock, a tmpfs could end up on top of a shared copy that has just been mounted.
+    with lock_directory(PROGRAM_PATH.parent):
+        is_supported = does_agent_support_empty_tmpfs()
+        hide_only(read_directories_conf().stale_local_copies if is_supported else frozenset())
+
+
+def reveal_all_local_copies() -> None:
+    """Stop hiding any local copy, because the agent is removed or downgraded."""
+    with lock_directory(PROGRAM_PATH.parent):
+        hide_only(frozenset())
+
+
+def hide_only(directories: frozenset[Path]) -> None:
+    """Hide the given directories under an empty read-only tmpfs, and reveal any hidden earlier.
+
+    This keeps programs from using stale local data. A bind mount from the shared disk has current
+    data, so it is left alone. Package scripts must still see real files, so a wrapper around dpkg
+    that bypasses the tmpfs is installed for as long as any directory is hidden.
+    """
+    for path in sorted(directories):
+        if path.is_dir() and not shows_empty_tmpfs(path) and not shows_shared_copy(path):
+            mount_empty_tmpfs(path)
+    hidden = {mount.mount_point for mount in read_mounts() if mount.source == EMPTY_TMPFS_SOURCE}
+    for path in hidden - directories:
+        # Mount propagation can repeat a tmpfs at a path on the shared disk, or on the directory
+        # that replaces the disk in tests. Such a duplicate goes away together with the original.
+        is_duplicate = find_path_problem(path) or path.is_relative_to(LAB_DISK_DIR)
+        if not is_duplicate:
+            unmount_empty_tmpfs(path)
+    if not directories:
+        remove_dpkg_wrapper()
+        return
+    # A full disk must not stop a failover. This function runs periodically, and tries again.
+    with contextlib.suppress(OSError):
+        install_dpkg_wrapper()
