@@ -9,7 +9,6 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.fitness.package_installation import PACKAGE_REPAIR_REMEDY
 from agent.util.node_warning import NodeWarning
 
 ReasonFields = Mapping[str, Any]
@@ -68,7 +67,7 @@ REMEDY_BY_CODE = {
     "leaving": "if the node is not shutting down, run `systemctl start loader.timer`",
     "not_set_up": READ_LOGS,
     "older_release": RUN_CHECK,
-    "package_half_installed": PACKAGE_REPAIR_REMEDY,
+    "package_half_installed": RUN_CHECK,
     "pages_unserved": RUN_CHECK,
     "resting": f"to end the backoff now and make the node active, {MAKE_ACTIVE}",
     "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",
