@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+from agent.disk.directories_conf import list_shared_directories
 from agent.features.periodic_check import PeriodicCheck
 from agent.setup.hidden_changes import (
     HiddenChange,
-    list_stored_directories,
     load_hidden_changes,
     read_file_state,
 )
@@ -30,7 +30,7 @@ def find_hidden_files(paths: Paths) -> list[str]:
 
     The shared directories must be mounted.
     """
-    directories = list_stored_directories(paths)
+    directories = list_shared_directories(paths.root)
     files = {
         change.path
         for change in load_hidden_changes(paths)

@@ -7,9 +7,9 @@ because it may be a cache.
 import os
 from pathlib import Path
 
+from agent.disk.directories_conf import list_shared_directories
 from agent.features.periodic_check import PeriodicCheck
 from agent.reporting.local_data import prepare_local_data_search
-from agent.setup.hidden_changes import list_stored_directories
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 
@@ -27,7 +27,7 @@ def is_empty_directory(directory: Path) -> bool:
 
 def find_unused_directories(paths: Paths) -> list[NodeWarning]:
     """Return a warning if a failover would leave all of the service's data behind."""
-    directories = list_stored_directories(paths) if paths.probe.exists() else []
+    directories = list_shared_directories(paths.root) if paths.probe.exists() else []
     if not directories or not all(map(is_empty_directory, directories)):
         return []
     search = prepare_local_data_search(paths, UNUSED_DIRECTORIES_SEARCH_SECONDS)

@@ -14,13 +14,13 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from agent import ConfigError
+from agent.disk.directories_conf import list_shared_directories
 from agent.disk.login_paths import find_hidden_login_path
 from agent.disk.path_rules import find_broken_path_rule
 from agent.installer.description import DESCRIPTION_NAME
 from agent.service.listeners import read_service_pids
 from agent.service.records import known_units
 from agent.service.systemd import DISK_UNIT
-from agent.setup.hidden_changes import list_stored_directories
 from agent.util.files import open_regular_file, read_optional_text
 from agent.util.paths import Paths
 
@@ -100,7 +100,7 @@ class LocalDataSearch:
         self.user_ids = set(map(read_process_user, pids)) - GENERIC_USER_IDS
         self.unit_names = {re.split("[@.]", unit)[0] for unit in known_units(paths)}
         self.state_parents = [self.root / parent[1:] for parent in STATE_PARENTS]
-        self.shared = list_stored_directories(paths)
+        self.shared = list_shared_directories(paths.root)
         self.excluded = {self.root / tree[1:] for tree in TREES_WITHOUT_DATA}
         self.excluded.update(self.shared, [paths.shared_disk], list_foreign_mounts(paths))
         self.evidence: dict[Path, str] = {}
@@ -196,7 +196,7 @@ def format_local_data_advice(paths: Paths, found: dict[Path, str]) -> Iterator[s
     def get_node_path(directory: Path) -> Path:
         return Path("/", directory.relative_to(paths.root))
 
-    shared = list(map(get_node_path, list_stored_directories(paths)))
+    shared = list(map(get_node_path, list_shared_directories(paths.root)))
     additions = []
     yield "Advice: a failover would leave these directories behind on this node's own disk:"
     for directory, evidence in list(found.items())[:MAX_LOCAL_DIRECTORIES]:

@@ -8,9 +8,9 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.disk.directories_conf import list_shared_directories
 from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
-from agent.setup.hidden_changes import list_stored_directories
 from agent.util.commands import run_command
 from agent.util.files import read_optional_text
 from agent.util.http_types import RequestError
@@ -69,7 +69,7 @@ def format_unit_pattern(unit_name: str) -> str:
 def list_service_packages(paths: Paths) -> set[str]:
     """Return the packages that were added to the node, or own a unit or a shared directory."""
     patterns = [format_unit_pattern(name) for name in known_units(paths)]
-    patterns += [f"/{path.relative_to(paths.root)}" for path in list_stored_directories(paths)]
+    patterns += [f"/{path.relative_to(paths.root)}" for path in list_shared_directories(paths.root)]
     owners = {package for _, package in find_package_owners(paths, patterns)}
     return (owners | list_packages_added_to_node(paths)) - NODE_PACKAGES
 
