@@ -103,17 +103,3 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }}: at least one node is missing operating system updates that were due"
-
-      - alert: Overdue
-        expr: active_passive_overdue == 1
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.instance }}: a recurring task is overdue: {{ $labels.what }}"
-
-      - alert: DiskFull
-        expr: active_passive_disk_used_percent > 90
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.cluster }}: the shared disk is {{ $value }} % full"

@@ -15,6 +15,7 @@ from agent.rules.explain import find_no_failover_reason
 from agent.util.node_warning import NodeWarning
 
 # Topics are stored in the state file, so their values must not change.
+AGENT_ROLLBACK_TOPIC = "rolled back"
 NO_REDUNDANCY_TOPIC = "weak"
 REDUNDANCY_RESTORED_TOPIC = "strong"
 UNPATCHED_TOPIC = "unpatched"

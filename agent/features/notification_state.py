@@ -1,16 +1,21 @@
 """Decide which web hook messages are due, and remember which ones have been sent.
 
-notification_story.py decides on the message about who serves clients. Every other message is
-identified by its topic, such as "unpatched". It is due once its condition has lasted long enough,
-and is sent only once for as long as the condition applies.
+availability_notifications.py decides on the message about who serves clients. Every other message
+is identified by its topic, such as "unpatched". It is due once its condition has lasted long
+enough, and is sent only once for as long as the condition applies.
 """
 
 import hashlib
-import time
 from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple
 
+from agent.features.availability_notifications import (
+    AvailabilityState,
+    mark_message_delivered,
+    update_availability_state,
+)
 from agent.features.notification_messages import (
+    AGENT_ROLLBACK_TOPIC,
     NO_REDUNDANCY_TOPIC,
     REDUNDANCY_RESTORED_TOPIC,
     WARNING_TOPIC_PREFIX,
@@ -18,9 +23,8 @@ from agent.features.notification_messages import (
     build_active_node_messages,
     describe_warnings,
 )
-from agent.features.notification_story import Story, record_announcement, update_story
-from agent.protocol.announcement import Announcement
 from agent.protocol.context import ClusterContext
+from agent.protocol.sent_notification import SentNotification
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.util.json_codec import OMIT_IF_DEFAULT
@@ -49,9 +53,9 @@ class NotificationState(NamedTuple):
     notified_topics: Annotated[list[str], "told"]
     # The messages that are due, by topic.
     pending_messages: Annotated[dict[str, str], "due"]
-    # The messages that the webhook rejected, how often in a row, and when to retry.
+    # The messages of the last failed delivery, if they may have arrived nevertheless.
     failed_messages: Annotated[Mapping[str, str], "refused"] = {}
-    failure_count: Annotated[int, "refusals"] = 0
+    failure_count: Annotated[int, "refusals"] = 0  # How many deliveries in a row have failed.
     retry_at: Annotated[float, "again"] = 0.0
     # Only agents up to 0.10.0 use this.
     last_outage_at: Annotated[float, "outage_seconds"] = 0.0
@@ -59,7 +63,9 @@ class NotificationState(NamedTuple):
     encrypted_webhook_url: Annotated[str, "hook"] = ""
     # The warnings that were sent and have recently ended, and when each did.
     warning_ended_at: Annotated[Mapping[str, float], "ended", OMIT_IF_DEFAULT] = {}
-    story: Annotated[Story, "story", OMIT_IF_DEFAULT] = Story()
+    availability: Annotated[AvailabilityState, "availability", OMIT_IF_DEFAULT] = (
+        AvailabilityState()
+    )
 
 
 def create_notification_state(encrypted_webhook_url: str = "") -> NotificationState:
@@ -71,15 +77,15 @@ def create_notification_state(encrypted_webhook_url: str = "") -> NotificationSt
         notified_topics=[],
         pending_messages={},
         encrypted_webhook_url=encrypted_webhook_url,
-        story=Story(Announcement(webhook_id=webhook_id)),
+        availability=AvailabilityState(SentNotification(webhook_id=webhook_id)),
     )
 
 
-def share_announcement(context: ClusterContext, state: NotificationState) -> ClusterContext:
-    """Return the context with what the web hook was last told, so that no peer repeats it."""
-    told = state.story.told
+def share_last_notification(context: ClusterContext, state: NotificationState) -> ClusterContext:
+    """Add the last notification to this node's heartbeat, so that no peer sends it again."""
+    last_sent = state.availability.last_sent
     alerts = context.alerts._replace(
-        announcement=told, outage_alert_sent=bool(told.outage_began_at)
+        last_notification=last_sent, outage_alert_sent=last_sent.reports_outage
     )
     return context._replace(alerts=alerts)
 
@@ -110,17 +116,29 @@ def track_warnings(
 
 
 def update_notification_state(
-    state: NotificationState, result: CycleResult, warnings: Sequence[NodeWarning], now: float
+    state: NotificationState,
+    result: CycleResult,
+    now: float,
+    warnings: Sequence[NodeWarning] = (),
+    agent_rollback_reason: str | None = None,
 ) -> NotificationState:
-    """Return the web hook's state after an election cycle, with the messages that are due.
+    """Return the webhook's state after an election cycle, with the messages that are due.
 
     If any message is due, all unsent ones go with it as one batch.
     """
-    # Only a delivery shows that a web hook works again, and the failed message may be obsolete.
-    story = update_story(state.story, result, should_repeat=bool(state.failure_count))
+    is_serving = result.state.role == RolePhase.SERVING
+    # An unconfirmed message may have arrived, and be out of date by now. After a refusal, the
+    # serving node keeps trying, because only a delivery shows that the webhook works again.
+    force_resend = bool(state.failed_messages) or (is_serving and state.failure_count > 0)
+    availability = update_availability_state(state.availability, result, force_resend=force_resend)
     messages: MessagesByTopic = {}
-    if result.state.role == RolePhase.SERVING:
+    if is_serving:
         messages |= build_active_node_messages(result, state.notified_topics)
+    if agent_rollback_reason:
+        node_name = result.context.node_name
+        messages[AGENT_ROLLBACK_TOPIC] = (
+            f"An update failed on {node_name}: {agent_rollback_reason}."
+        )
     state, warning_messages = track_warnings(state, result, warnings, now)
     messages |= warning_messages
     first_seen_at = {topic: state.first_seen_at.get(topic, now) for topic in messages}
@@ -128,57 +146,59 @@ def update_notification_state(
     unsent = {
         topic: text for topic, text in messages.items() if text and topic not in notified_topics
     }
-    if story.availability.outage:
+    if availability.tracker.outage:
         unsent = {}  # These wait for the message that clients are served again.
-    if story.due_message:
-        unsent = {story.due_message.topic: story.due_message.text} | unsent
+    if message := availability.due_message:
+        unsent = {message.topic: message.text} | unsent
     elif all(now - first_seen_at[topic] < TOPIC_DELAY_SECONDS.get(topic, 0) for topic in unsent):
         unsent = {}
     return state._replace(
         first_seen_at=first_seen_at,
         notified_topics=notified_topics,
         pending_messages=unsent,
-        story=story,
+        availability=availability,
     )
 
 
 def record_delivery(state: NotificationState, sent: NotificationState) -> NotificationState:
-    """Return the state after the web hook has accepted the messages that were pending in `sent`."""
-    story = state.story
-    if sent.story.due_message:
-        story = record_announcement(story, sent.story.due_message.announcement)
+    """Return the state after the webhook has accepted the messages that were pending in `sent`."""
+    availability = state.availability
+    if message := sent.availability.due_message:
+        availability = mark_message_delivered(availability, message)
     return state._replace(
         notified_topics=[*state.notified_topics, *sent.pending_messages],
         pending_messages={},
         failed_messages={},
         failure_count=0,
-        story=story,
+        availability=availability,
     )
 
 
 def record_refusal(state: NotificationState) -> NotificationState:
     """Return the state after a message has certainly not arrived. Its retry needs no delay."""
-    return state._replace(failed_messages={}, failure_count=max(1, state.failure_count))
+    return state._replace(failure_count=max(1, state.failure_count), retry_at=0.0)
 
 
-def schedule_notification_retry(
-    state: NotificationState, period_seconds: float
+def record_unconfirmed_delivery(
+    state: NotificationState, period_seconds: float, now: float
 ) -> NotificationState:
-    """Return the state after an unconfirmed delivery, with the time of the next try.
-
-    The delay grows exponentially. That limits duplicates from a web hook that delivers a message
-    but does not confirm it.
-    """
+    """Return the state after a delivery that may have arrived, with an exponential backoff."""
     steps = min(state.failure_count, MAX_WEBHOOK_BACKOFF_STEPS)
     delay_seconds = period_seconds * (WEBHOOK_BACKOFF_FACTOR**steps - 1)
     return state._replace(
         failed_messages=state.pending_messages,
         failure_count=state.failure_count + 1,
-        retry_at=time.time() + min(delay_seconds, MAX_WEBHOOK_BACKOFF_SECONDS),
+        retry_at=now + min(delay_seconds, MAX_WEBHOOK_BACKOFF_SECONDS),
     )
 
 
-def is_waiting_to_retry(state: NotificationState) -> bool:
-    """Return whether all pending alerts have failed before, and their retry is not due yet."""
-    has_new_alert = any(topic not in state.failed_messages for topic in state.pending_messages)
-    return not has_new_alert and time.time() < state.retry_at
+def is_waiting_to_retry(state: NotificationState, now: float) -> bool:
+    """Return whether the pending messages must wait for the backoff after a failed delivery.
+
+    Some webhooks deliver every message but never confirm one, so each retry is a duplicate. The
+    backoff is only for those: a webhook that has confirmed a message before is retried at once.
+    """
+    if state.availability.last_sent.sequence_number:
+        return False
+    has_new_message = any(topic not in state.failed_messages for topic in state.pending_messages)
+    return not has_new_message and now < state.retry_at

@@ -18,8 +18,8 @@ from agent.features.notification_state import (
     is_waiting_to_retry,
     record_delivery,
     record_refusal,
-    schedule_notification_retry,
-    share_announcement,
+    record_unconfirmed_delivery,
+    share_last_notification,
     update_notification_state,
 )
 from agent.features.webhook import WebhookRefusedError, deliver_to_webhook, format_webhook_payload
@@ -27,6 +27,7 @@ from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.update.release_client import decrypt_with_keys
+from agent.update.trial import find_build_rejection
 from agent.util.background import BackgroundWorker
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
@@ -95,11 +96,11 @@ class NotificationFeature(Feature):
             )
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Tell the peers what the web hook was last told."""
+        """Add the webhook's last notification to this node's heartbeat."""
         if not (self.node.release and self.node.release.encrypted_webhook_url):
             return context
         self.collect_delivery_result(timeout_seconds=0)
-        return share_announcement(context, self.state)
+        return share_last_notification(context, self.state)
 
     def announce_cycle(self, result: CycleResult, warnings: Sequence[NodeWarning]) -> None:
         """Start sending the notifications that are due."""
@@ -107,7 +108,12 @@ class NotificationFeature(Feature):
         if release and release.encrypted_webhook_url:
             self.collect_delivery_result(timeout_seconds=0)
             self.reset_if_webhook_changed(release.encrypted_webhook_url)
-            self.saved.save(update_notification_state(self.state, result, warnings, time.time()))
+            rollback_reason = find_build_rejection(self.paths, release.build)
+            self.saved.save(
+                update_notification_state(
+                    self.state, result, time.time(), warnings, rollback_reason
+                )
+            )
             self.send_pending()
 
     def finish_run(self) -> bool:
@@ -123,20 +129,21 @@ class NotificationFeature(Feature):
     def reset_if_webhook_changed(self, encrypted_url: str) -> None:
         """Forget what was sent if the web hook is new, so that it gets a first message."""
         fresh = create_notification_state(encrypted_url)
-        if self.state.story.told.webhook_id == fresh.story.told.webhook_id:
+        if self.state.availability.last_sent.webhook_id == fresh.availability.last_sent.webhook_id:
             return
         if self.in_flight:
             # Let the delivery to the old web hook end, or it would be credited to the new one.
             return
         if encrypted_url == self.state.encrypted_webhook_url:
-            fresh = self.state._replace(story=fresh.story)  # An agent up to 0.10.0 had no story.
+            # The webhook is the same, but an agent up to 0.10.0 has saved the state.
+            fresh = self.state._replace(availability=fresh.availability)
         self.saved.save(fresh)
 
     def is_delivery_due(self) -> bool:
         """Return whether messages are pending, and no earlier delivery or failure holds them up."""
-        if not self.state.pending_messages or self.in_flight:
+        if not self.state.pending_messages or self.in_flight or self.has_failed_in_this_period:
             return False
-        return not self.has_failed_in_this_period and not is_waiting_to_retry(self.state)
+        return not is_waiting_to_retry(self.state, time.time())
 
     def send_pending(self) -> None:
         """Start delivering the pending messages to the web hook as one text, if they are due."""
@@ -166,7 +173,9 @@ class NotificationFeature(Feature):
                 self.saved.save(record_refusal(self.state))
             else:
                 period_seconds = self.settings.timing.period_seconds
-                self.saved.save(schedule_notification_retry(self.state, period_seconds))
+                self.saved.save(
+                    record_unconfirmed_delivery(self.state, period_seconds, time.time())
+                )
             logging.warning("Could not send a notification to the web hook: %s", result)
         else:
             self.saved.save(record_delivery(self.state, self.in_flight))

@@ -97,21 +97,22 @@ def post_to_webhook(
 def deliver_to_webhook(
     session: requests.Session, url: str, content: str, timeout_seconds: float
 ) -> None:
-    """POST a body through the proxy, or else directly. Raises `RequestError` if neither works.
+    """POST a body to the webhook through the environment's proxy, and directly if that fails.
 
-    The error is a `WebhookRefusedError` only if the message cannot have arrived by either route.
+    Raises `WebhookRefusedError` if the message has certainly not arrived, and a plain
+    `RequestError` if it may have arrived without a confirmation.
     """
-    unconfirmed: list[RequestError] = []
+    errors: list[RequestError] = []
 
-    def post() -> None:
+    def post_and_record_error() -> None:
         try:
             post_to_webhook(session, url, content, timeout_seconds)
-        except WebhookRefusedError as error:
-            if unconfirmed:
-                raise unconfirmed[0] from error
-            raise
         except RequestError as error:
-            unconfirmed.append(error)
+            errors.append(error)
             raise
 
-    request_with_proxy_fallback(session, url, post)
+    try:
+        request_with_proxy_fallback(session, url, post_and_record_error)
+    except WebhookRefusedError:
+        # The last attempt was refused, but the first one may have got through the proxy.
+        raise errors[0] from None

@@ -2,10 +2,10 @@
 
 from typing import NamedTuple
 
-from agent.protocol.announcement import Announcement
 from agent.protocol.job_schedule import JobSchedule
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
+from agent.protocol.sent_notification import SentNotification
 from agent.util.reason import Reason
 from agent.util.string_enum import StringEnum
 
@@ -83,4 +83,4 @@ class AlertStatus(NamedTuple):
 
     overdue_tasks: tuple[str, ...] = ()  # The recurring tasks that have failed for too long.
     outage_alert_sent: bool = False  # The operator has been notified of the current outage.
-    announcement: Announcement | None = None  # What the web hook was last told.
+    last_notification: SentNotification | None = None  # Any node may have sent it to the webhook.

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent import ConfigError
-from agent.protocol.announcement import Announcement
 from agent.protocol.compat_0_2 import upgrade_legacy_marker_fields
 from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON
 from agent.protocol.compat_0_8 import NODE_OUTAGE
@@ -19,6 +18,7 @@ from agent.protocol.job_schedule import JobSchedule
 from agent.protocol.rank import Rank
 from agent.protocol.rollout import RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
+from agent.protocol.sent_notification import SentNotification
 from agent.util.files import open_regular_file, remove_path
 from agent.util.http_types import HttpResponse
 from agent.util.json_codec import OMIT_IF_DEFAULT, SPACE_SEPARATED, from_json, json_array, to_json
@@ -120,8 +120,8 @@ class Marker(NamedTuple):
     service_ports: Annotated[tuple[str, ...], "ports", SPACE_SEPARATED, OMIT_IF_DEFAULT] = ()
     # The rest of the record of the jobs' runs. Agents up to 0.9.0 know only the due times.
     job_schedule: Annotated[JobSchedule | None, "jobs", OMIT_IF_DEFAULT] = None
-    # What the web hook was last told. It is None without a web hook, and for agents up to 0.10.0.
-    announcement: Annotated[Announcement | None, "told", OMIT_IF_DEFAULT] = None
+    # The webhook's last notification. It is None without a webhook, and for agents up to 0.10.0.
+    last_notification: Annotated[SentNotification | None, "told", OMIT_IF_DEFAULT] = None
 
 
 Markers = Mapping[str, Marker]  # The keys are the senders' names.

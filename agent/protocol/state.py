@@ -228,7 +228,7 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
         patch_failed=context.software.patch_failed,
         overdue_tasks=context.alerts.overdue_tasks,
         outage_alert_sent=context.alerts.outage_alert_sent,
-        announcement=context.alerts.announcement,
+        last_notification=context.alerts.last_notification,
         enabled_units=context.service.enabled_units,
         proven_version=context.application.proven_version,
         installed_version=context.application.installed_version,

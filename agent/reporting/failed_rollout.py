@@ -1,4 +1,4 @@
-"""Describe a failed rollout of the application, for the web hook and the history."""
+"""Describe a failed rollout of a new version of the service, for the webhook and the history."""
 
 from typing import NamedTuple
 
@@ -9,19 +9,23 @@ from agent.util.reason import Reason
 
 
 class FailedRollout(NamedTuple):
-    """A rollout that has failed. Publishing the same version again makes another rollout."""
+    """A rollout that has failed."""
 
-    key: str
+    id: str
     reason: Reason
-    term: int  # The active node of this term has decided that the rollout failed.
+    decided_in_term: int  # The active node of this election term has declared the failure.
 
 
 def find_failed_rollout(result: CycleResult) -> FailedRollout | None:
-    """Return the newest rollout that this node knows of if it has failed, or else None."""
-    step = result.context.application.rollout_step
-    if step.state != RolloutState.FAILED:
+    """Return the latest rollout of a new service version if it has failed, or else None."""
+    rollout = result.context.application.rollout_step
+    if rollout.state != RolloutState.FAILED:
         return None
-    error = describe_rollout_reason(step.reason)
-    message = f"version {step.version} failed on {step.node}: {error}"
-    reason = Reason("application_failed", message, node=step.node, version=step.version)
-    return FailedRollout(f"{step.version} {step.publication}", reason, step.term)
+    error = describe_rollout_reason(rollout.reason)
+    message = f"version {rollout.version} failed on {rollout.node}: {error}"
+    return FailedRollout(
+        # An operator can publish the same version again, which is another rollout.
+        id=f"{rollout.version} {rollout.publication}",
+        reason=Reason("application_failed", message, node=rollout.node, version=rollout.version),
+        decided_in_term=rollout.term,
+    )

@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.state import ElectionState
 from agent.reporting.failed_rollout import find_failed_rollout
-from agent.reporting.outages import Availability, track_availability
+from agent.reporting.outages import OutageTracker, convert_to_unix_time, update_outage_tracker
 from agent.rules.effects import CycleResult
 from agent.rules.votes import compute_lease_expiry
 from agent.runtime.executor import ProbeCreation, ProbeRemoval
@@ -84,8 +84,8 @@ class HistoryRecorder:
         self._paths = paths
         self._last_state = state
         self._context = read_history_context(paths)
-        self._availability = StateFile(paths.runtime_dir / "availability.json", Availability())
-        self._failed_rollout = TextStateFile(paths.runtime_dir / "failed_rollout", "")
+        self._tracker = StateFile(paths.runtime_dir / "outage_tracker.json", OutageTracker())
+        self._seen_rollout_id = TextStateFile(paths.runtime_dir / "failed_rollout", "")
 
     def record_cycle(
         self,
@@ -140,32 +140,34 @@ class HistoryRecorder:
                 "clock", time.time(), current, {"step_seconds": round(offset - last_offset, 1)}
             )
 
-    def _report_outage(self, current: HistoryContext, result: CycleResult) -> Iterator[str]:
-        """Yield a history line when an outage has become long, and one when it is over."""
-        before = self._availability.value.outage
-        self._availability.save(track_availability(self._availability.value, result))
-        after = self._availability.value.outage
-        observation = result.view.observation
-        offset_seconds = observation.wall_seconds - observation.now_seconds
-        was_long = before and before.is_long
-        if after and after.is_long and not was_long:
-            details = {"reason": result.cluster_outage}
-            yield format_history_line("outage", after.began_at + offset_seconds, current, details)
-        elif before and was_long and not after:
-            yield format_history_line("served", before.confirmed_at + offset_seconds, current)
+    def _report_outage(self, context: HistoryContext, result: CycleResult) -> Iterator[str]:
+        """Yield a history line when an outage has become long, and another when it is over.
 
-    def _report_failed_rollout(self, current: HistoryContext, result: CycleResult) -> Iterator[str]:
-        """Yield a history line if a rollout has just failed.
-
-        A node that learns of the failure much later, such as after a reboot, must not date it.
+        The lines are dated back to the moments at which the outage began and ended.
         """
+        previous = self._tracker.value.outage
+        self._tracker.save(update_outage_tracker(self._tracker.value, result))
+        current = self._tracker.value.outage
+        if previous and previous.is_long:
+            if current is None:
+                ended_at = convert_to_unix_time(previous.last_seen_at, result)
+                yield format_history_line("served", ended_at, context)
+        elif current and current.is_long:
+            began_at = convert_to_unix_time(current.began_at, result)
+            details = {"reason": result.cluster_outage}
+            yield format_history_line("outage", began_at, context, details)
+
+    def _report_failed_rollout(self, context: HistoryContext, result: CycleResult) -> Iterator[str]:
+        """Yield a history line, once, if the rollout of a new service version has just failed."""
         rollout = find_failed_rollout(result)
-        if not rollout or rollout.key == self._failed_rollout.value:
+        if not rollout or rollout.id == self._seen_rollout_id.value:
             return
-        self._failed_rollout.save(rollout.key)
-        # The context shows a decision one cycle late, when this node may have stepped down.
-        if rollout.term in (self._last_state.term, result.state.term):
-            yield format_history_line("rollout", time.time(), current, {"reason": rollout.reason})
+        self._seen_rollout_id.save(rollout.id)
+        # The line gets the current time, so only the active node that declared the failure writes
+        # it. Other nodes may hear of it much later. The failure shows one cycle after the decision,
+        # when that node may have stepped down, so the previous cycle's election term counts too.
+        if rollout.decided_in_term in (self._last_state.term, result.state.term):
+            yield format_history_line("rollout", time.time(), context, {"reason": rollout.reason})
 
     def _report_role_changes(
         self,

@@ -1,4 +1,4 @@
-"""Follow when outages begin and end, so that the web hook and the history report the same ones.
+"""Follow when outages begin and end, so that the webhook and the history report the same ones.
 
 All times are on the raw monotonic clock, which a clock step does not affect.
 """
@@ -8,10 +8,12 @@ from typing import Annotated, NamedTuple
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 
-LONG_OUTAGE_SECONDS = 40.0
+LONG_OUTAGE_SECONDS = 35.0
 """An outage of this length is reported. The rest of a minute is for noticing it and for sending."""
-RECOVERY_SECONDS = (5.0, 15.0, 45.0)
-"""How long the service must run to end an outage, by how many brief runs have just preceded it."""
+MIN_UPTIME_SECONDS = 5.0
+STABLE_UPTIME_SECONDS = 45.0
+REQUIRED_UPTIME_SECONDS = (MIN_UPTIME_SECONDS, 15.0, STABLE_UPTIME_SECONDS)
+"""How long the service must stay up to end an outage, after 0, 1 or more relapses in a row."""
 MAX_UNOBSERVED_SECONDS = 30.0
 """A node that could not judge the cluster for this long does not know when an outage ended."""
 
@@ -24,16 +26,16 @@ class ServingNode(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A time in which this node saw nobody serve clients, except in runs too brief to count."""
+    """A time in which this node saw nobody serve clients, except for moments."""
 
     began_at: Annotated[float, "began"]
     # The last time at which the node saw the outage while it was in contact with a majority.
-    confirmed_at: Annotated[float, "confirmed"]
+    last_seen_at: Annotated[float, "confirmed"]
 
     @property
     def seconds(self) -> float:
         """How long the outage is known to have lasted."""
-        return self.confirmed_at - self.began_at
+        return self.last_seen_at - self.began_at
 
     @property
     def is_long(self) -> bool:
@@ -41,62 +43,73 @@ class Outage(NamedTuple):
         return self.seconds >= LONG_OUTAGE_SECONDS
 
 
-class Availability(NamedTuple):
+class OutageTracker(NamedTuple):
     """Whether clients are served, as far as this node has seen since it booted."""
 
     outage: Annotated[Outage | None, "outage"] = None
-    served_since: Annotated[float | None, "served"] = None
-    brief_runs: Annotated[int, "brief_runs"] = 0  # How often in a row the service soon failed.
+    up_since: Annotated[float | None, "served"] = None  # This is None while the service is down.
+    # How often in a row the service seemed to have recovered, but soon failed again.
+    relapse_count: Annotated[int, "relapses"] = 0
 
 
 def find_serving_node(result: CycleResult) -> ServingNode | None:
-    """Return the node that this node sees answering the probe, or None if it sees none.
-
-    A peer's marker (heartbeat) also says "active" while its service starts or stops, so it must say
-    "serving" as well.
-    """
+    """Return the node that serves clients, which may be this one, or None if none is seen to."""
     if result.state.role == RolePhase.SERVING:
         return ServingNode(result.context.node_name, result.state.term)
-    for name, marker in result.view.markers.items():
-        if marker.is_active and marker.is_serving:
-            return ServingNode(name, marker.term or 0)
+    for name, heartbeat in result.view.markers.items():
+        # A peer is also active while its service starts or stops.
+        if heartbeat.is_active and heartbeat.is_serving:
+            return ServingNode(name, heartbeat.term or 0)
     return None
 
 
 def sees_majority(result: CycleResult) -> bool:
-    """Return whether this node is in contact with enough peers to speak for the cluster."""
+    """Return whether this node and the peers that it is in contact with form a majority."""
     return len(result.view.markers) + 1 >= result.context.majority
 
 
-def track_availability(previous: Availability, result: CycleResult) -> Availability:
-    """Return the availability after an election cycle."""
+def convert_to_unix_time(monotonic_seconds: float, result: CycleResult) -> float:
+    """Convert a time on the raw monotonic clock, using both clocks' readings from a cycle."""
+    observation = result.view.observation
+    return observation.wall_seconds - (observation.now_seconds - monotonic_seconds)
+
+
+def update_outage_tracker(tracker: OutageTracker, result: CycleResult) -> OutageTracker:
+    """Begin, extend or end the cluster's current outage, given the result of an election cycle.
+
+    An outage ends only after the service has stayed up for a while, so that a crash loop counts as
+    one outage. That while is longer if the service has recently relapsed.
+    """
     now = result.view.observation.now_seconds
     if result.cluster_outage:
-        outage = previous.outage or Outage(now, now)
-        if sees_majority(result):
-            outage = outage._replace(confirmed_at=now)
-        return Availability(outage, None, count_brief_runs(previous, now))
+        outage = tracker.outage or Outage(began_at=now, last_seen_at=now)
+        if sees_majority(result):  # An isolated node cannot know whether the outage goes on.
+            outage = outage._replace(last_seen_at=now)
+        return OutageTracker(outage, up_since=None, relapse_count=count_relapses(tracker, now))
     if not find_serving_node(result):
-        return previous  # The peers vote for a node that this one cannot reach.
-    served_since = now if previous.served_since is None else previous.served_since
-    if previous.outage:
-        recovery_seconds = RECOVERY_SECONDS[min(previous.brief_runs, len(RECOVERY_SECONDS) - 1)]
-        was_observed = served_since - previous.outage.confirmed_at < MAX_UNOBSERVED_SECONDS
-        if was_observed and now - served_since < recovery_seconds:
-            return previous._replace(served_since=served_since)
-    return Availability(None, served_since, previous.brief_runs)
+        return tracker  # The peers vote for a node that this one cannot reach.
+    up_since = now if tracker.up_since is None else tracker.up_since
+    tracker = tracker._replace(up_since=up_since)
+    if tracker.outage is None:
+        return tracker
+    step = min(tracker.relapse_count, len(REQUIRED_UPTIME_SECONDS) - 1)
+    has_stayed_up = now - up_since >= REQUIRED_UPTIME_SECONDS[step]
+    # After a long isolation, the service has probably been up for longer than this node has seen.
+    was_isolated = up_since - tracker.outage.last_seen_at >= MAX_UNOBSERVED_SECONDS
+    if has_stayed_up or was_isolated:
+        return tracker._replace(outage=None)
+    return tracker
 
 
-def count_brief_runs(previous: Availability, now: float) -> int:
-    """Return how many runs in a row were brief, given that clients are no longer served.
-
-    A run that no node would have taken for a recovery does not count, so the end of a crash loop
-    is believed at once.
-    """
-    if previous.served_since is None or now - previous.served_since < RECOVERY_SECONDS[0]:
-        return previous.brief_runs
-    if now - previous.served_since < RECOVERY_SECONDS[-1]:
-        return previous.brief_runs + 1
+def count_relapses(tracker: OutageTracker, failed_at: float) -> int:
+    """Return how often in a row the service has failed soon after it seemed to have recovered."""
+    if tracker.up_since is None:
+        return tracker.relapse_count  # The service was already down.
+    uptime_seconds = failed_at - tracker.up_since
+    if uptime_seconds < MIN_UPTIME_SECONDS:
+        return tracker.relapse_count  # This was too short to look like a recovery.
+    if uptime_seconds < STABLE_UPTIME_SECONDS:
+        return tracker.relapse_count + 1
     return 0
 
 

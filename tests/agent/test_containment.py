@@ -241,8 +241,8 @@ def test_warning_of_passive_node_reaches_webhook_once_even_if_it_flickers(node2)
 
 def test_webhook_backoff_does_not_overflow():
     state = loader.create_notification_state()._replace(failure_count=10**6)
-    delay_seconds = loader.schedule_notification_retry(state, 20).retry_at - loader.time.time()
-    assert delay_seconds == pytest.approx(loader.MAX_WEBHOOK_BACKOFF_SECONDS, abs=60)
+    delay_seconds = loader.record_unconfirmed_delivery(state, 20, now=0).retry_at
+    assert delay_seconds == loader.MAX_WEBHOOK_BACKOFF_SECONDS
 
 
 # ---- Files

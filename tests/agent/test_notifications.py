@@ -99,10 +99,10 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
         )
     )
     url = loader.load_current_release(node.paths).encrypted_webhook_url
-    told = loader.create_notification_state(url).story.told
+    told = loader.create_notification_state(url).availability.last_sent
     if alerted:
-        told = told._replace(number=1, outage_began_at=1)
-    fields = {"announcement": told, "rank": loader.Rank(loader.Tier.UNFIT, 0, 0)}
+        told = told._replace(sequence_number=1, outage_began_at=1)
+    fields = {"last_notification": told, "rank": loader.Rank(loader.Tier.UNFIT, 0, 0)}
     for peer in node.peers:
         node.serve_marker(
             peer, lambda _, peer=peer: Page(node.sign_marker(node.make_marker(peer, **fields)))
@@ -150,12 +150,38 @@ def test_notification_counts_as_sent_if_webhook_hangs_after_accepting_it():
     assert len(site.asked) == 1
 
 
-def test_webhook_errors_cause_few_duplicate_notifications(world):
+def test_webhook_that_never_confirms_gets_few_duplicate_notifications(world):
     answers = cycle([Page("done", 302), Page("done", 502)])
     configure_webhook(world, lambda _: next(answers))
     copies = [run_periods(world) or len(list_messages(world)) for _ in range(24)]
     assert copies[1] == 2
     assert copies[-1] == 4
+
+
+def test_webhook_that_has_worked_gets_the_message_at_once_after_many_gateway_errors(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    world.serve(WEBHOOK_HOST, "/secret", Page("down", 504))
+    world.set_peer_voting("node3", patch_failed=True)
+    run_periods(world, 7)
+    unconfirmed_count = len(list_messages(world))
+    world.serve(WEBHOOK_HOST, "/secret", OK)
+    run_periods(world, 3)
+    (message,) = list_messages(world)[unconfirmed_count:]
+    assert_names(message, "OS", "node3")
+
+
+def test_agent_that_was_rolled_back_for_good_is_reported_once(world):
+    configure_webhook(world)
+    run_periods(world, 2)
+    build = loader.load_current_release(world.paths).build
+    world.paths.rolled_back_builds.write_text(f"{build}\n" * (loader.MAX_TRIAL_ATTEMPTS - 1))
+    run_periods(world)
+    assert list_messages(world) == [NODE1_ACTIVE]
+    world.paths.rolled_back_builds.write_text(f"{build}\n" * loader.MAX_TRIAL_ATTEMPTS)
+    run_periods(world, 3)
+    (message,) = list_messages(world)[1:]
+    assert_names(message, "node1", "rolled back")
 
 
 @pytest.mark.parametrize("status", [404, 503])

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from itertools import groupby
 
 import pytest
 
@@ -64,22 +65,47 @@ def test_outage_soon_after_a_failover_is_reported_by_itself(cluster):
     assert hook.messages[-1].outage_seconds == pytest.approx(81, abs=10)
 
 
-def test_other_node_speaks_if_the_first_cannot_reach_the_webhook(cluster):
+def test_other_nodes_speak_if_the_first_cannot_reach_the_webhook(cluster):
     simulation, hook = cluster
     hook.refused_nodes = {"node1"}
     simulation.stop_service_manually("node1", 100)
     simulation.run_for(200)
-    assert summarize(hook) == [None, "node1"]
+    assert [node for node, _ in groupby(summarize(hook))] == [None, "node1"]
 
 
-def test_webhook_that_was_down_during_an_outage_learns_its_length(cluster):
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_last_node_alone_keeps_the_webhook_up_to_date_after_a_crash(nodes):
+    simulation = start_cluster(replace(SERVICE, nodes=nodes))
+    hook = connect_webhook(simulation)
+    hook.refused_nodes = set(simulation.order[:-1])
+    simulation.set_service_fault(simulation.order, "waits", 100)
+    simulation.crash("node1")
+    simulation.run_for(300)
+    assert [bool(node) for node in summarize(hook)] == [False, True]
+
+
+@pytest.mark.parametrize("failure", ["refused_nodes", "lost_nodes"])
+def test_webhook_that_was_down_during_an_outage_learns_its_length(cluster, failure):
     simulation, hook = cluster
-    hook.refused_nodes = set(simulation.order)
+    getattr(hook, failure).update(simulation.order)
     simulation.stop_service_manually("node1", 100)
     simulation.run_for(300)
-    hook.refused_nodes = set()
+    getattr(hook, failure).clear()
     simulation.run_for(60)
     assert hook.messages[1].outage_seconds == pytest.approx(100, abs=10)
+
+
+def test_unconfirmed_alarm_of_isolated_node_is_corrected(cluster):
+    simulation, hook = cluster
+    hook.unconfirmed_nodes = {"node3"}
+    simulation.cut("node3", "node1")
+    simulation.cut("node3", "node2")
+    simulation.run_for(100)
+    assert hook.story[-1].reports_outage
+    hook.unconfirmed_nodes = set()
+    simulation.heal()
+    simulation.run_for(100)
+    assert summarize(hook)[-1] == "node1"
 
 
 def test_length_of_outage_is_known_to_a_node_that_booted_during_it(cluster):
@@ -139,13 +165,14 @@ def inject_long_faults(simulation, hook, seed):
 
     def inject():
         seconds = chance.uniform(30, 150)
-        name = chance.choice(simulation.order)
-        kind = chance.choice(["stop", "fails", "waits", "ends", "webhook"])
-        hook.refused_nodes = {name} if kind == "webhook" else set()
+        kind = chance.choice(["stop", "fails", "waits", "ends"])
+        cut_off = chance.sample(simulation.order, chance.randrange(len(simulation.order)))
+        hook.refused_nodes = set(cut_off[::2])
+        hook.lost_nodes = set(cut_off[1::2])
         if kind == "stop":
             for active in simulation.active():
                 simulation.stop_service_manually(active, seconds)
-        elif kind != "webhook":
+        else:
             simulation.set_service_fault(simulation.order, kind, seconds)
             for active in simulation.active():
                 simulation.fail_service(active)

@@ -153,31 +153,6 @@ tests:
             exp_annotations: { summary: "c: at least one node is missing operating system updates that were due" }
       - { eval_time: 31m, alertname: UpdatesFailed }
 
-  - name: Overdue fires when a node cannot fetch releases
-    interval: 1m
-    input_series:
-      - { series: 'active_passive_overdue{cluster="c", instance="1", what="orders"}', values: "1x30" }
-      - { series: 'active_passive_overdue{cluster="c", instance="1", what="updates"}', values: "0x30" }
-    alert_rule_test:
-      - { eval_time: 14m, alertname: Overdue }
-      - eval_time: 15m
-        alertname: Overdue
-        exp_alerts:
-          - exp_labels: { severity: warning, cluster: c, instance: "1", what: orders }
-            exp_annotations: { summary: "c: 1: a recurring task is overdue: orders" }
-
-  - name: DiskFull fires when the shared disk fills up
-    interval: 15s
-    input_series:
-      - { series: 'active_passive_disk_used_percent{cluster="c", instance="1"}', values: "90x20 91x40" }
-    alert_rule_test:
-      - { eval_time: 10m, alertname: DiskFull }
-      - eval_time: 11m
-        alertname: DiskFull
-        exp_alerts:
-          - exp_labels: { severity: warning, cluster: c, instance: "1" }
-            exp_annotations: { summary: "c: the shared disk is 91 % full" }
-
   - name: NodeWarning fires only for a warning that needs a person
     interval: 1m
     input_series:

@@ -49,6 +49,8 @@ class Webhook:
         self.agent = simulation.agent
         self.messages = []
         self.refused_nodes = set()  # These nodes cannot reach the web hook.
+        self.unconfirmed_nodes = set()  # Their messages arrive, but their requests time out.
+        self.lost_nodes = set()  # Their requests time out, and their messages are lost.
         self.states = {}  # By node and boot, because a reboot erases the state.
         self.outdated_since = None
         self.outages = []  # The beginning and the end of each time without service.
@@ -68,17 +70,24 @@ class Webhook:
         key = node.name, node.lifetime_id
         state = self.states.get(key) or self.agent.create_notification_state("url")
         wall_seconds = result.view.observation.wall_seconds
-        state = self.agent.update_notification_state(state, result, (), wall_seconds)
-        if state.pending_messages and node.name in self.refused_nodes:
-            state = self.agent.record_refusal(state)
-        elif state.pending_messages:
-            text = " ".join(state.pending_messages.values())
-            self.messages.append(Message(simulation.now, node.name, text))
-            state = self.agent.record_delivery(state, state)
+        state = self.agent.update_notification_state(state, result, wall_seconds)
+        if state.pending_messages and not self.agent.is_waiting_to_retry(state, wall_seconds):
+            state = self.deliver(node.name, state, wall_seconds)
         self.states[key] = state
         context = simulation.contexts[node.name]
-        simulation.contexts[node.name] = self.agent.share_announcement(context, state)
+        simulation.contexts[node.name] = self.agent.share_last_notification(context, state)
         return self.next_handler(process, result)
+
+    def deliver(self, sender, state, wall_seconds):
+        """Post the pending messages, and return the sender's state after the web hook's answer."""
+        if sender in self.refused_nodes:
+            return self.agent.record_refusal(state)
+        if sender not in self.lost_nodes:
+            text = " ".join(state.pending_messages.values())
+            self.messages.append(Message(self.simulation.now, sender, text))
+        if sender in self.lost_nodes | self.unconfirmed_nodes:
+            return self.agent.record_unconfirmed_delivery(state, 20, wall_seconds)
+        return self.agent.record_delivery(state, state)
 
     def find_serving_node(self):
         """Return the node whose whole service runs. No agent can tell yet if that service hangs."""
@@ -116,7 +125,7 @@ class Webhook:
         elif serving and self.unserved_since is not None:
             self.outages.append((self.unserved_since, now))
             self.unserved_since = None
-        can_tell = set(self.list_working_nodes()) - self.refused_nodes
+        can_tell = set(self.list_working_nodes()) - self.refused_nodes - self.lost_nodes
         if self.is_last_message_true(serving) or not can_tell:
             self.outdated_since = None
         elif self.outdated_since is None:
