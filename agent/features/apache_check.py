@@ -178,13 +178,13 @@ class ApacheCheckFeature(Feature):
         files_on_trial = read_optional_text(self.paths.rollback_list) or ""
         return "apache2" not in files_on_trial
 
-    def find_problems(self) -> Iterator[Reason | str]:
+    def find_problems(self) -> Iterator[Reason]:
         """Check Apache immediately, and yield what is wrong with it."""
         try:
             if problem := self.check_pages(create_session()):
                 yield problem
         except RequestError as error:
-            yield f"a request to the node's Apache failed: {error}"
+            yield Reason("pages_unserved", f"a request to the node's Apache failed: {error}")
 
     def check_pages_and_index(self, session: requests.Session) -> ApacheCheckResult:
         """Check how Apache serves the agent's pages, and write an index page if there is none."""
@@ -230,7 +230,7 @@ class ApacheCheckFeature(Feature):
         if status == 200:
             return (
                 f"Apache returns the wrong content for /{page_name};"
-                " check for a cache or an application that handles this path"
+                " check for a cache or a web service that handles this path"
             )
         hint = APACHE_HINT_BY_STATUS.get(status, "check Apache's error log")
         if status == 403:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.features.periodic_check import PeriodicCheck
-from agent.packages.fingerprints import Fingerprints, read_fingerprints
+from agent.packages.version_hashes import VersionHashes, read_version_hashes
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.peer_client import format_node_url
@@ -27,76 +27,80 @@ PACKAGES_DIFFER_REMEDY = (
 )
 
 
-def fetch_fingerprints(base_url: str) -> Fingerprints | None:
-    """Return a peer's fingerprints, or None if it is down or its agent publishes none."""
+def fetch_version_hashes(base_url: str) -> VersionHashes | None:
+    """Return the hashed software versions from a peer's status.json.
+
+    The result is None if the peer is down, or if its agent is too old to publish them.
+    """
     errors = (RequestError, ValueError, TypeError, KeyError, RecursionError)
     with contextlib.suppress(*errors), create_session() as session:
         url = f"{base_url}/status.json"
         response = http_request(session, url, max_body_bytes=MAX_PEER_STATUS_BYTES)
-        fingerprints: Fingerprints = from_json(
-            Fingerprints, json.loads(response.body)["fingerprints"]
-        )
-        return fingerprints
+        status = json.loads(response.body)
+        hashes: VersionHashes = from_json(VersionHashes, status["version_hashes"])
+        return hashes
     return None
 
 
-def list_differing_packages(own: Fingerprints, peer: Fingerprints) -> list[str]:
+def list_differing_packages(own: VersionHashes, peer: VersionHashes) -> list[str]:
     """Return the packages whose versions differ, unless an update may still be on its way."""
     if own.has_recent_update or peer.has_recent_update:
         return []
-    # A package that only one node has belongs to another version of the application.
+    # A package that only one node has belongs to another version of the service.
     shared_names = own.packages.keys() & peer.packages.keys()
     return sorted(name for name in shared_names if own.packages[name] != peer.packages[name])
 
 
-def compare_fingerprints(
-    node_name: str, own: Fingerprints, peers: Mapping[str, Fingerprints]
+def find_software_differences(
+    node_name: str, own: VersionHashes, peers: Mapping[str, VersionHashes]
 ) -> Iterator[NodeWarning]:
-    """Yield a warning for the peers with another OS release, and one for other packages."""
-    other_release = []
-    other_packages = {}
+    """Yield a warning if peers run another OS release, and one if their package versions differ."""
+    peers_with_other_os = []
+    packages_by_peer = {}
     for name, peer in peers.items():
-        if peer.key != own.key:
-            continue  # The cluster key is being rotated.
+        if peer.key_id != own.key_id:
+            continue  # During a key rotation, hashes made with different keys are not comparable.
         if peer.os_release != own.os_release:
-            other_release.append(name)
+            peers_with_other_os.append(name)
         elif packages := list_differing_packages(own, peer):
-            other_packages[name] = packages
-    if other_release:
+            packages_by_peer[name] = packages
+    if peers_with_other_os:
         message = (
             f"the release of the operating system differs between {node_name} and"
-            f" {', '.join(other_release)}"
+            f" {', '.join(peers_with_other_os)}"
         )
         yield NodeWarning("os_differs", message, OS_DIFFERS_REMEDY)
-    if other_packages:
-        package_names = sorted(set().union(*other_packages.values()))
+    if packages_by_peer:
+        package_names = sorted(set().union(*packages_by_peer.values()))
         message = (
             f"the version of {', '.join(package_names)} differs between {node_name} and"
-            f" {', '.join(other_packages)}"
+            f" {', '.join(packages_by_peer)}"
         )
         yield NodeWarning("packages_differ", message, PACKAGES_DIFFER_REMEDY)
 
 
 class DifferingNodesFeature(PeriodicCheck):
-    """Publishes this node's fingerprints. The active node compares them with those of its peers."""
+    """Publishes hashes of this node's software versions, which the active node compares."""
 
     def start_run(self) -> None:
-        """Compute the fingerprints with the newest cluster key."""
+        """Hash the versions with the newest cluster key."""
         super().start_run()
-        self.fingerprints = read_fingerprints(self.paths, self.node.context.keys[-1])
+        self.version_hashes = read_version_hashes(self.paths, self.node.context.keys[-1])
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Start the comparison if it is due, and return the fingerprints for status.json."""
+        """Start the comparison if it is due, and return the hashes for status.json."""
         super().after_cycle(result)
-        return {"fingerprints": to_json(self.fingerprints)}
+        return {"version_hashes": to_json(self.version_hashes)}
 
     def find_warnings(self) -> Iterator[NodeWarning]:
-        """Yield how the peers differ from this node, if it is the active node."""
+        """On the active node, yield warnings about peers that have other software versions."""
         if self.node.role != RolePhase.SERVING:
             return
         peers = {}
         for name in self.node.context.peers:
             base_url = format_node_url(self.node.addresses[name], self.settings.cluster_port)
-            if fingerprints := fetch_fingerprints(base_url):
-                peers[name] = fingerprints
-        yield from compare_fingerprints(self.node.context.node_name, self.fingerprints, peers)
+            if hashes := fetch_version_hashes(base_url):
+                peers[name] = hashes
+        yield from find_software_differences(
+            self.node.context.node_name, self.version_hashes, peers
+        )

@@ -14,7 +14,7 @@ from agent.util.disk_usage import (
 from agent.util.node_warning import NodeWarning
 from agent.util.state_file import StateFile
 
-SHARED_DISK_MEMORY_SECONDS = 600
+MAX_MEASUREMENT_AGE_SECONDS = 600
 
 
 class SharedDiskSpace(NamedTuple):
@@ -29,26 +29,28 @@ class DiskSpaceFeature(Feature):
 
     def start_run(self) -> None:
         """Load the last measurement of the shared disk."""
-        self.shared = StateFile(self.paths.runtime_dir / "disk_space.json", SharedDiskSpace())
+        self.saved = StateFile(self.paths.runtime_dir / "disk_space.json", SharedDiskSpace())
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Measure the shared disk if this node has it.
+        """Update the saved warning that the shared disk is full or nearly full.
 
-        A service that fails on a full disk keeps moving, and often no node has the disk mounted.
-        So a node keeps its warning for a while, unless another node serves and measures anew.
+        Only the active node mounts the disk and can measure it. But a service that fails on a full
+        disk keeps failing over, and often no node has the disk mounted. So a node keeps its last
+        warning for a while, as long as the outage lasts.
         """
         now = read_raw_clock()
         used_percent = measure_shared_disk_percent(self.paths) if result.state.has_role else None
-        is_outdated = now - self.shared.value.measured_at > SHARED_DISK_MEMORY_SECONDS
-        if found := list_shared_disk_warnings(used_percent):
-            self.shared.save(SharedDiskSpace(tuple(found), now))
-        elif used_percent is not None or is_outdated or not result.cluster_outage:
-            self.shared.save(SharedDiskSpace())
-        return {}
+        has_expired = now - self.saved.value.measured_at > MAX_MEASUREMENT_AGE_SECONDS
+        if used_percent is not None:
+            warnings = tuple(list_shared_disk_warnings(used_percent))
+            self.saved.save(SharedDiskSpace(warnings, now) if warnings else SharedDiskSpace())
+        elif has_expired or not result.cluster_outage:
+            self.saved.save(SharedDiskSpace())
+        return {}  # This feature adds no keys to status.json.
 
     def list_warnings(self, _: CycleResult) -> list[NodeWarning]:
         """Return a warning for each disk that is full or nearly full."""
-        return [*self.shared.value.warnings, *list_system_disk_warnings(self.paths)]
+        return [*self.saved.value.warnings, *list_system_disk_warnings(self.paths)]
 
     def find_problems(self) -> list[NodeWarning]:
         """Return a warning for each disk that is full. One that is nearly full fails no check."""

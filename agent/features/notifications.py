@@ -1,4 +1,4 @@
-"""Notify operators through a web hook when the active node changes or something is wrong.
+"""Notify operators through a webhook when the active node changes or something is wrong.
 
 notification_messages.py words the messages, and notification_state.py decides when they are due.
 This module delivers them.
@@ -40,17 +40,17 @@ WEBHOOK_URL_PATTERN = re.compile(r"https?://\S+")
 
 
 def prepare_request(encrypted_url: str, paths: Paths, text: str) -> tuple[str, str]:
-    """Return the web hook's URL and the request body for a message. Raises `RequestError`."""
+    """Return the webhook's URL and the request body for a message. Raises `RequestError`."""
     url = decrypt_with_keys(encrypted_url, read_keys(paths), WEBHOOK_URL_PATTERN)
     if not url:
-        raise RequestError("the web hook URL cannot be decrypted with the node's cluster key")
+        raise RequestError("the webhook URL cannot be decrypted with the node's cluster key")
     return url, format_webhook_payload(url, text)
 
 
 def send_notification(
     session: requests.Session, encrypted_url: str, paths: Paths, text: str, timeout_seconds: float
 ) -> bool:
-    """Send a message to the web hook and return True. Raises `RequestError` if not delivered."""
+    """Send a message to the webhook and return True. Raises `RequestError` if not delivered."""
     url, content = prepare_request(encrypted_url, paths, text)
     deliver_to_webhook(session, url, content, timeout_seconds)
     return True
@@ -69,7 +69,7 @@ def choose_webhook_timeout(remaining_seconds: float, period_seconds: float) -> f
 
 
 class NotificationFeature(Feature):
-    """Sends web hook notifications from a background thread, so that no cycle waits for them."""
+    """Sends webhook notifications from a background thread, so that no cycle waits for them."""
 
     def start_run(self) -> None:
         """Load the saved notification state, and send any messages that are still undelivered."""
@@ -127,12 +127,12 @@ class NotificationFeature(Feature):
         return True
 
     def reset_if_webhook_changed(self, encrypted_url: str) -> None:
-        """Forget what was sent if the web hook is new, so that it gets a first message."""
+        """Forget what was sent if the webhook is new, so that it gets a first message."""
         fresh = create_notification_state(encrypted_url)
         if self.state.availability.last_sent.webhook_id == fresh.availability.last_sent.webhook_id:
             return
         if self.in_flight:
-            # Let the delivery to the old web hook end, or it would be credited to the new one.
+            # Let the delivery to the old webhook end, or it would be credited to the new one.
             return
         if encrypted_url == self.state.encrypted_webhook_url:
             # The webhook is the same, but an agent up to 0.10.0 has saved the state.
@@ -146,7 +146,7 @@ class NotificationFeature(Feature):
         return not is_waiting_to_retry(self.state, time.time())
 
     def send_pending(self) -> None:
-        """Start delivering the pending messages to the web hook as one text, if they are due."""
+        """Start delivering the pending messages to the webhook as one text, if they are due."""
         release = self.node.release
         if not (release and release.encrypted_webhook_url and self.is_delivery_due()):
             return
@@ -176,8 +176,8 @@ class NotificationFeature(Feature):
                 self.saved.save(
                     record_unconfirmed_delivery(self.state, period_seconds, time.time())
                 )
-            logging.warning("Could not send a notification to the web hook: %s", result)
+            logging.warning("Could not send a notification to the webhook: %s", result)
         else:
             self.saved.save(record_delivery(self.state, self.in_flight))
-            logging.info("Sent a notification to the web hook")
+            logging.info("Sent a notification to the webhook")
         self.in_flight = None

@@ -1,7 +1,6 @@
 """Reports recurring tasks, such as OS patching, that have been failing for too long."""
 
 import json
-import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -15,9 +14,10 @@ from agent.runtime.feature import Feature, NodeFacts
 from agent.update.os_patching import PatchStep, read_patch_progress
 from agent.update.release_client import RELEASE_REFETCH_SECONDS, read_last_release_check
 from agent.util.clocks import format_utc
-from agent.util.files import read_optional_text, try_write_atomic
+from agent.util.files import try_write_atomic
 from agent.util.json_codec import json_array, read_json, to_json
 from agent.util.node_warning import NodeWarning
+from agent.util.os_release import read_os_release
 from agent.util.state_file import StateFile
 
 RELEASE_SITE_GRACE_SECONDS = 180.0
@@ -99,11 +99,9 @@ def has_kept_back_packages(node: NodeFacts) -> bool:
 
 def is_os_unsupported(node: NodeFacts) -> bool:
     """Return whether this operating system release has stopped getting security updates."""
-    os_release = read_optional_text(Path(node.paths.root, "etc/os-release")) or ""
-    codename = re.search(r"^VERSION_CODENAME=\W*(\w+)", os_release, re.MULTILINE)
-    if not codename or codename[1] not in OS_END_OF_SUPPORT:
+    end_date = OS_END_OF_SUPPORT.get(read_os_release(node.paths).get("VERSION_CODENAME", ""))
+    if end_date is None:
         return False
-    end_date = OS_END_OF_SUPPORT[codename[1]]
     if Path(node.paths.root, UBUNTU_PRO_ATTACHMENT_PATH).exists():
         year, month_and_day = end_date.split("-", 1)
         end_date = f"{int(year) + UBUNTU_PRO_EXTRA_YEARS}-{month_and_day}"
@@ -127,7 +125,7 @@ RECURRING_TASKS = {
         1,
         NodeWarning(
             "notifications_undelivered",
-            "no notification has reached the web hook since {date}",
+            "no notification has reached the webhook since {date}",
             "correct the `notify` setting and run `active-passive publish`",
         ),
     ),

@@ -34,34 +34,38 @@ from agent.util.paths import Paths
 from agent.util.state_file import StateFile
 
 
-def add_suspects(paths: Paths, failure: PatchTrialFailure) -> PatchTrialFailure:
-    """Return a failure with the updates that the peers have installed and this node has not.
+def add_suspected_updates(paths: Paths, failure: PatchTrialFailure) -> PatchTrialFailure:
+    """Add the package updates that have probably broken the service on the peers to `failure`.
 
-    If some of them belong to the service, only those are suspected.
+    These are among the updates that this node has yet to install. If some of those are packages of
+    the service, only they are suspected.
     """
-    planned = read_planned_updates(paths)
-    changed = sorted(planned.keys() & read_service_packages(paths).keys())
-    suspects = tuple(f"{name} {planned[name]}" for name in changed or sorted(planned))
-    return failure._replace(changed_packages=tuple(changed), suspects=suspects)
+    new_versions = read_planned_updates(paths)
+    service_packages = sorted(new_versions.keys() & read_service_packages(paths).keys())
+    suspected_packages = service_packages or sorted(new_versions)
+    suspects = tuple(f"{name} {new_versions[name]}" for name in suspected_packages)
+    return failure._replace(changed_packages=tuple(service_packages), suspects=suspects)
 
 
-def may_repeat_trial(
+def may_retry_failed_updates(
     paths: Paths, release: Release, failure: PatchTrialFailure, due_at: int
 ) -> bool:
-    """Return whether the round of updates that was due at `due_at` may try a failed update again.
+    """Return whether to try OS updates again, after earlier ones broke the service on a peer.
 
-    A trial that fails costs an outage, so a weekly round tries only if a suspect has been replaced.
+    `due_at` is the time at which the pending updates were scheduled. Another failure would cost an
+    outage, so the weekly updates try again only once a suspected package has a different version.
     """
     if due_at <= failure.due_at:
-        return False
-    if due_at == release.patch_requested_at or not failure.suspects:
+        return False  # These are still the updates that failed.
+    is_requested_by_operator = due_at == release.patch_requested_at
+    if is_requested_by_operator or not failure.suspects:
         return True
-    planned = {f"{name} {version}" for name, version in read_planned_updates(paths).items()}
-    return not planned.issuperset(failure.suspects)
+    available = {f"{name} {version}" for name, version in read_planned_updates(paths).items()}
+    return any(name_and_version not in available for name_and_version in failure.suspects)
 
 
 def describe_trial_failure(node_name: str, failure: PatchTrialFailure) -> NodeWarning:
-    """Return the warning of a node that keeps its packages because they failed elsewhere."""
+    """Return the warning of a node that skips OS updates because they broke a peer's service."""
     packages = format_units(failure.changed_packages) or "none of the service's own packages"
     nodes = " and ".join(failure.updated_nodes)
     message = (
@@ -83,46 +87,62 @@ class PatchTrialFeature(Feature):
     def start_run(self) -> None:
         """Load the trial. The times of the active peer are valid only until the next boot."""
         self.trial = StateFile(self.paths.config_dir / "patch_trial.json", PatchTrial())
-        self.peer: StateFile[ActivePeer | None] = StateFile(
+        self.active_peer: StateFile[ActivePeer | None] = StateFile(
             self.paths.runtime_dir / "active_peer.json", None, ActivePeer | None
         )
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Return the context with the effects of the trial on this node's updates and its rank."""
+        """Release, cancel or keep holding back this node's pending OS updates.
+
+        Updates are held back (`awaits_trial`) until the service has run well on a peer for a while,
+        so that a bad package cannot reach the last working node.
+        """
         trial = self.trial.value
+        # If the updates have failed on a peer, the election prefers this node, which lacks them.
         software = context.software._replace(has_last_good_packages=bool(trial.failure))
         pending = software.pending_update
         release = self.node.release
-        if release and pending and pending.kind == UpdateKind.OS_PATCH:
-            due_at = int(pending.target)
-            if release.patch_during_outage_at == due_at and trial.ended_outage_at != due_at:
-                software = software._replace(awaits_trial=False)
-            elif trial.failure and not may_repeat_trial(self.paths, release, trial.failure, due_at):
-                software = software._replace(pending_update=None)
-            elif has_good_peer(context, self.peer.value, trial):
-                software = software._replace(awaits_trial=False)
+        if not release or not pending or pending.kind != UpdateKind.OS_PATCH:
+            return context._replace(software=software)
+        due_at = int(pending.target)  # The time at which the updates were due identifies them.
+        was_requested_during_outage = release.patch_during_outage_at == due_at
+        has_served_since_request = trial.ended_outage_at == due_at
+        if was_requested_during_outage and not has_served_since_request:
+            # There is no working node to protect, and the updates may be the repair.
+            software = software._replace(awaits_trial=False)
+        elif trial.failure and not may_retry_failed_updates(
+            self.paths, release, trial.failure, due_at
+        ):
+            software = software._replace(pending_update=None)
+        elif has_good_peer(context, self.active_peer.value, trial):
+            software = software._replace(awaits_trial=False)
         return context._replace(software=software)
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Follow the active peer, and end the round of updates if the trial has failed."""
-        previous = self.peer.value
-        peer = watch_active_peer(previous, result)
-        self.peer.save(peer)
-        trial = judge_patch_trial(self.trial.value, previous, peer, result)
-        if trial.failure and trial.failure != self.trial.value.failure:
-            trial = trial._replace(failure=add_suspects(self.paths, trial.failure))
+        """Watch how the service does on updated peers, and cancel our own OS updates if it fails.
+
+        The time in which a peer has to show that the service works with the updates is the trial.
+        """
+        previous_peer = self.active_peer.value
+        current_peer = watch_active_peer(previous_peer, result)
+        self.active_peer.save(current_peer)
+        trial = judge_patch_trial(self.trial.value, previous_peer, current_peer, result)
+        if trial.failure and trial.failure != self.trial.value.failure:  # It has just failed.
+            trial = trial._replace(failure=add_suspected_updates(self.paths, trial.failure))
         if result.context.software.is_patching:
-            trial = trial._replace(failure=None)  # The old packages are being replaced.
+            # This node is installing updates after all, so it no longer has the good old packages.
+            trial = trial._replace(failure=None)
         if release := self.node.release:
+            # Updates that were requested during an outage skip the trial, unless this node serves.
             trial = track_outage(trial, result, release.patch_during_outage_at)
         if trial != self.trial.value:
             self.trial.commit(trial)
         if trial.failure:
-            self.end_round(trial.failure.due_at)
-        return {}
+            self.mark_updates_failed(trial.failure.due_at)
+        return {}  # This feature adds no keys to status.json.
 
-    def end_round(self, due_at: int) -> None:
-        """Record the round as failed, which also keeps an older agent from continuing it."""
+    def mark_updates_failed(self, due_at: int) -> None:
+        """Record the waiting updates as failed, which also keeps an older agent from resuming."""
         if read_patch_progress(self.paths) == PatchProgress(due_at, PatchStep.WAITING):
             failed = PatchProgress(due_at, PatchStep.FAILED, TRIAL_FAILED_DETAIL)
             save_patch_progress(self.paths, failed)

@@ -81,7 +81,7 @@ class PeriodicCheck(Feature):
             self.saved.save(self.saved.value._replace(hanging_since=read_raw_clock()))
         return True
 
-    def find_problems(self) -> Iterable[object]:
+    def find_problems(self) -> Iterable[NodeWarning]:
         """Run the check immediately, and return its warnings."""
         return self.find_warnings()
 

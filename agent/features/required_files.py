@@ -33,7 +33,7 @@ REINSTALL_SECRETS = (
     " on it"
 )
 OUTDATED_SECRETS_WARNING = NodeWarning(
-    "secrets_outdated", "the application's secrets are not installed", REINSTALL_SECRETS
+    "secrets_outdated", "the service's secrets are not installed", REINSTALL_SECRETS
 )
 
 

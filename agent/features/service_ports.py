@@ -60,10 +60,10 @@ def find_port_conflicts(
 def find_loopback_ports(
     listeners: Collection[Listener], forwarded_ports: tuple[str, ...]
 ) -> Iterator[NodeWarning]:
-    """Yield a warning for each forwarded port that the service opens only for its own node."""
-    own = {listener.port for listener in listeners if listener.is_of_service}
-    reachable = {listener.port for listener in listeners if not listener.is_loopback}
-    for port in sorted(own.intersection(forwarded_ports) - reachable):
+    """Yield a warning for each load-balanced port on which the service listens only on loopback."""
+    service_ports = {listener.port for listener in listeners if listener.is_of_service}
+    reachable_ports = {listener.port for listener in listeners if not listener.is_loopback}
+    for port in sorted(service_ports.intersection(forwarded_ports) - reachable_ports):
         yield NodeWarning(
             "port_loopback_only",
             f"clients cannot reach port {port}, because the service listens there only on the"
@@ -136,7 +136,7 @@ class ServicePortsFeature(PeriodicCheck):
             self.was_serving = True
         return super().after_cycle(result)
 
-    def fits_role(self, warning: NodeWarning) -> bool:
+    def applies_to_current_role(self, warning: NodeWarning) -> bool:
         """Return whether a warning of the last check still applies in the node's present role."""
         if self.node.role == RolePhase.PASSIVE:
             return warning.code != "port_loopback_only"
@@ -144,8 +144,8 @@ class ServicePortsFeature(PeriodicCheck):
 
     def list_warnings(self, result: CycleResult) -> Iterator[NodeWarning]:
         """Yield the warnings of the last check."""
-        return filter(self.fits_role, super().list_warnings(result))
+        return filter(self.applies_to_current_role, super().list_warnings(result))
 
     def find_problems(self) -> tuple[NodeWarning, ...]:
         """Return the problems that the running agent has found, because a scan writes files."""
-        return tuple(filter(self.fits_role, self.saved.value.warnings))
+        return tuple(filter(self.applies_to_current_role, self.saved.value.warnings))

@@ -26,21 +26,22 @@ DOCKER_RESTART_POLICY_PATTERN = re.compile(
 
 
 def find_unenabled_units(paths: Paths) -> Iterator[NodeWarning]:
-    """Yield a warning for each unit that stops with `active.target` but does not start with it.
+    """Yield a warning for each unit that has `PartOf=active.target`, but is not enabled.
 
-    A package may install such a unit without enabling it.
+    `active.target` runs the service on the active node. Such a unit would stop with the target, but
+    never start with it.
     """
-    # The disk's unit is enabled automatically if the cluster has a shared disk.
+    part_of_target = {name for name, _ in scan_units_part_of(paths, [ACTIVE_TARGET])}
+    # The shared disk's unit is enabled automatically if the cluster has such a disk.
     enabled = {resolve_unit_alias(paths, name) for name in (*enabled_units(paths), DISK_UNIT)}
-    # A timer starts the service that has the same name.
+    # An enabled timer or socket starts the service that has the same name.
     triggered = {f"{name.rpartition('.')[0]}.service" for name in enabled}
-    declared = {name for name, _ in scan_units_part_of(paths, [ACTIVE_TARGET])}
-    left_by_old_versions = list_dropped_units(paths)
-    for name in sorted(declared - enabled - triggered - left_by_old_versions):
-        if "@." in name:  # A template is never enabled, only its instances are.
-            continue
+    # An earlier version of the service had these units, and the current one has disabled them.
+    obsolete = list_dropped_units(paths)
+    for name in sorted(part_of_target - enabled - triggered - obsolete):
+        is_template = "@." in name  # Only the instances of a template are enabled.
         is_needed_on_every_node = has_cluster_drop_in(paths, name)
-        if not is_needed_on_every_node:
+        if not is_template and not is_needed_on_every_node:
             yield NodeWarning(
                 "unit_never_starts",
                 f"{name} is not enabled, so it will not start when the node becomes active",
@@ -59,8 +60,7 @@ def read_referenced_yaml_files(paths: Paths, unit_properties: str) -> list[str]:
     for relative_path in re.findall(r"/([^\s;'\"]+)", unit_properties):
         path = Path(paths.root, relative_path)
         for file in (path, *path.glob("*compose*.y*ml")):
-            # This matches both .yml and .yaml.
-            if file.suffix.startswith(".y"):
+            if file.suffix in (".yml", ".yaml"):
                 texts.append(read_optional_text(file) or "")
     return texts
 
@@ -136,7 +136,7 @@ class UnitMistakesFeature(PeriodicCheck):
         return not result.context.problems.unfit_reason and super().is_due(result)
 
     def find_warnings(self) -> Iterator[NodeWarning]:
-        """Yield a warning for each mistake."""
+        """Yield warnings about unenabled units, Docker restart policies and useless BindPaths=."""
         yield from find_unenabled_units(self.paths)
         try:
             yield from find_docker_restart_policies(self.paths)

@@ -16,6 +16,7 @@ HALF_INSTALLED_STATES = ("half-installed", "unpacked", "half-configured")
 FIELD_PATTERN = re.compile(
     r"^(Package|Architecture|Status|Version|Source|Priority|Depends): (.*)", re.MULTILINE
 )
+DEPENDENCY_NAME_PATTERN = re.compile(r"(?:^|[,|])\s*([\w.+-]+)")
 FLOCK_FORMAT = "hhqqi"  # This is `struct flock` in fcntl(2).
 
 
@@ -46,8 +47,9 @@ def read_dpkg_file(path: Path) -> str:
 
 
 def read_installed_packages(paths: Paths) -> dict[str, InstalledPackage]:
-    """Return all packages of the node by name. Raises `OSError`."""
+    """Parse dpkg's database, and return the installed packages by name. Raises `OSError`."""
     records: dict[tuple[str, str], dict[str, str]] = {}
+    # dpkg's journal comes after its status file, so a later record replaces an earlier one.
     for path in list_status_files(paths):
         for paragraph in read_dpkg_file(path).split("\n\n"):
             fields = dict(FIELD_PATTERN.findall(paragraph))
@@ -55,7 +57,7 @@ def read_installed_packages(paths: Paths) -> dict[str, InstalledPackage]:
                 records[fields["Package"], fields.get("Architecture", "")] = fields
     packages = {}
     for (name, architecture), fields in records.items():
-        state = fields["Status"].rpartition(" ")[2]
+        state = fields["Status"].rpartition(" ")[2]  # An example is "install ok unpacked".
         if state in ABSENT_STATES:
             continue
         packages[name] = InstalledPackage(
@@ -63,9 +65,9 @@ def read_installed_packages(paths: Paths) -> dict[str, InstalledPackage]:
             architecture=architecture,
             version=fields.get("Version", ""),
             is_half_installed=state in HALF_INSTALLED_STATES,
-            source=fields.get("Source", name).partition(" ")[0],
+            source=fields.get("Source", name).partition(" ")[0],  # A version may follow the name.
             is_base_system=fields.get("Priority") == "required",
-            dependencies=tuple(re.findall(r"(?:^|[,|])\s*([\w.+-]+)", fields.get("Depends", ""))),
+            dependencies=tuple(DEPENDENCY_NAME_PATTERN.findall(fields.get("Depends", ""))),
         )
     return packages
 
@@ -97,9 +99,10 @@ def read_last_change_time(paths: Paths) -> float:
 
 
 def is_dpkg_locked(paths: Paths) -> bool:
-    """Return whether apt or dpkg is at work. This only asks, so it never gets in their way."""
+    """Return whether apt or dpkg holds dpkg's lock, without taking the lock away from them."""
     import fcntl  # noqa: PLC0415 - `deploy` imports this module on systems without fcntl.
 
+    # F_GETLK tests a write lock on the whole file, and answers F_UNLCK if nothing is in its way.
     query = struct.pack(FLOCK_FORMAT, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
     with contextlib.suppress(OSError), Path(paths.root, DPKG_DIR, "lock-frontend").open() as file:
         lock_type, *_ = struct.unpack(FLOCK_FORMAT, fcntl.fcntl(file, fcntl.F_GETLK, query))

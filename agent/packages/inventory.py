@@ -4,7 +4,7 @@ import contextlib
 import functools
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from agent.packages.dpkg_database import (
     InstalledPackage,
@@ -21,16 +21,15 @@ DOCUMENTATION_PATTERN = re.compile(r"/\.|/usr|/usr/share|/usr/share/(doc|lintian
 
 
 def read_service_packages(paths: Paths) -> dict[str, InstalledPackage]:
-    """Return the installed packages of the service by name. Raises `OSError`.
+    """Return the installed Debian packages that make up the service, by name. Raises `OSError`.
 
-    These are the `packages` of `[service]`, the packages that have one of the service's units, and
-    their parts. The answer is cached until dpkg changes something, so each cycle may ask for it.
+    The answer is cached until dpkg changes something, so each cycle may ask for it.
     """
     names = read_listed_packages(paths)
     units = known_units(paths)
     if not names and not units:
         return {}
-    return dict(find_service_packages(paths.root, names, units, read_database_stamp(paths)))
+    return dict(find_service_packages(paths.root, names, units, read_database_version(paths)))
 
 
 def read_listed_packages(paths: Paths) -> tuple[str, ...]:
@@ -41,7 +40,7 @@ def read_listed_packages(paths: Paths) -> tuple[str, ...]:
     return ()
 
 
-def read_database_stamp(paths: Paths) -> tuple[object, ...]:
+def read_database_version(paths: Paths) -> tuple[object, ...]:
     """Return a value that changes whenever dpkg records a new state of a package."""
     with contextlib.suppress(FileNotFoundError):
         status_file, *journal = list_status_files(paths)
@@ -52,25 +51,30 @@ def read_database_stamp(paths: Paths) -> tuple[object, ...]:
 
 @functools.lru_cache(maxsize=1)
 def find_service_packages(
-    root: str, listed_names: tuple[str, ...], units: tuple[str, ...], _stamp: object
+    root: str, listed_names: tuple[str, ...], units: tuple[str, ...], _database_version: object
 ) -> Mapping[str, InstalledPackage]:
-    """Return the listed packages, those that have one of the units, and the parts of both."""
+    """Return the installed Debian packages that make up the service, by name.
+
+    The search starts from the packages that the operator has listed, and from those that ship one
+    of the service's systemd units. It follows dependencies that are the same software, such as from
+    `postgresql` to `postgresql-15`. `_database_version` only invalidates this function's cache.
+    """
     paths = Paths(root)
     installed = read_installed_packages(paths)
-    names = {*listed_names, *find_unit_packages(root, units)}
+    names = {*listed_names, *find_packages_shipping_units(root, units)}
     pending = [installed[name] for name in names if name in installed]
     found = {}
     while pending:
         package = pending.pop()
         if package.name not in found:
             found[package.name] = package
-            pending += list_package_parts(package, list_package_files(paths, package), installed)
+            pending += list_dependencies_of_same_software(paths, package, installed)
     return dict(sorted(found.items()))
 
 
 @functools.lru_cache(maxsize=1)
-def find_unit_packages(root: str, units: tuple[str, ...]) -> set[str]:
-    """Return the packages that have one of the units. The search reads hundreds of files."""
+def find_packages_shipping_units(root: str, units: tuple[str, ...]) -> set[str]:
+    """Return the packages that ship one of the units. The search reads hundreds of files."""
     unit_files = {path for unit in units for path in iter_packaged_unit_paths(unit)}
     return find_packages_with_files(Paths(root), unit_files)
 
@@ -83,8 +87,8 @@ def iter_packaged_unit_paths(unit: str) -> Iterator[str]:
     yield f"/etc/init.d/{unit.removesuffix('.service')}"
 
 
-def list_package_parts(
-    package: InstalledPackage, files: Collection[str], installed: Mapping[str, InstalledPackage]
+def list_dependencies_of_same_software(
+    paths: Paths, package: InstalledPackage, installed: Mapping[str, InstalledPackage]
 ) -> list[InstalledPackage]:
     """Return the dependencies that are the same software as a package.
 
@@ -93,6 +97,7 @@ def list_package_parts(
     `redis-tools`, which has the server's program.
     """
     dependencies = [installed[name] for name in package.dependencies if name in installed]
+    files = list_package_files(paths, package)
     if files and all(map(DOCUMENTATION_PATTERN.fullmatch, files)):
         return [dependency for dependency in dependencies if not dependency.is_base_system]
     return [dependency for dependency in dependencies if dependency.source == package.source]

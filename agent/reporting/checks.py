@@ -17,6 +17,7 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.marker import format_marker
 from agent.protocol.state import ElectionState, create_initial_state
 from agent.reporting.local_data import LOCAL_DATA_COMMAND, advise_on_local_data
+from agent.reporting.outages import sees_majority
 from agent.reporting.package_jobs import describe_package_jobs
 from agent.reporting.timer_advice import describe_slow_relative_timers
 from agent.reporting.trace_log import log_cycle_trace
@@ -44,6 +45,7 @@ from agent.util.http_types import HttpResponse, RequestError
 from agent.util.json_codec import read_json
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
+from agent.util.reason import Reason
 
 READ_ONLY_COMMANDS = ("--dry-run", "--self-check", "check", LOCAL_DATA_COMMAND)
 
@@ -112,60 +114,63 @@ def check_node(
     """Run all diagnostics on this node. Raise `ConfigError` with one line for each problem."""
     run_self_check(paths)
     executor, result = poll_and_evaluate(paths, settings, release)
-    facts = collect_node_facts(executor)
-    problems: list[object] = [
-        diagnose_missing_quorum(executor, result),
-        find_unfit_reason(result),
-    ]
-    for feature_class in features:
-        problems += feature_class(facts, BackgroundTasks(), 0.0).find_problems()
-    problems += [
-        *verify_unit_files(paths),
-        *refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warnings,
-        *TASK_ERRORS.list_warnings(),
-    ]
-    if executor.node.outdated_files:
-        file_names = ", ".join(map(str, executor.node.outdated_files))
-        problems.append(
-            f"the agent will replace these files, which differ from the release: {file_names}"
-        )
+    problems = find_node_problems(executor, result, features)
+    # Some conditions, such as an unreachable release web site, show only over time.
+    warning_texts = list_other_published_warnings(paths, problems)
+    # Advice and the output of other programs are never published, so only `check` has them.
+    warning_texts += describe_long_stop_timeouts(paths, settings.stop_seconds)
+    warning_texts += describe_slow_relative_timers(paths)
+    errors = [*map(str, problems), *verify_unit_files(paths)]
     for unit, pulled_in_by in read_managed_units(paths):
         if pulled_in_by:
             print(f"{unit} runs only on the active node, because {pulled_in_by} pulls it in.")
-    warning_texts = [
-        *list_other_published_warnings(paths, problems),
-        *describe_long_stop_timeouts(paths, settings.stop_seconds),
-        *describe_slow_relative_timers(paths),
-    ]
     for warning in warning_texts:
         print(f"Warning: {warning}")
     for line in (*describe_package_jobs(paths), *advise_on_local_data(paths)):
         print(line)
-    if any(problems):
-        raise ConfigError("\nloader.py: ".join(str(problem) for problem in problems if problem))
+    if errors:
+        raise ConfigError("\nloader.py: ".join(errors))
     if not warning_texts:
         print(f"{result.reason}. No problems were found on this node.")
 
 
-def list_other_published_warnings(paths: Paths, problems: Iterable[object]) -> list[str]:
-    """Return the running agent's warnings that are not among the problems that `check` has found.
+def find_node_problems(
+    executor: EffectExecutor, result: CycleResult, features: Iterable[type[Feature]]
+) -> list[Reason | NodeWarning]:
+    """Examine this node now, and return why it cannot become active and what else is wrong."""
+    paths = executor.paths
+    reasons = (diagnose_missing_quorum(executor, result), find_unfit_reason(result))
+    problems: list[Reason | NodeWarning] = [reason for reason in reasons if reason]
+    node_facts = collect_node_facts(executor)
+    for feature_class in features:
+        feature = feature_class(node_facts, BackgroundTasks(), run_deadline=0.0)
+        problems += feature.find_problems()
+    problems += refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warnings
+    problems += TASK_ERRORS.list_warnings()
+    if executor.node.outdated_files:
+        file_names = ", ".join(map(str, executor.node.outdated_files))
+        message = f"the agent will replace these files, which differ from the release: {file_names}"
+        problems.append(Reason("new_agent", message))
+    return problems
 
-    Some conditions, such as an unreachable release web site, show only over time.
-    """
+
+def list_other_published_warnings(
+    paths: Paths, problems: Iterable[Reason | NodeWarning]
+) -> list[str]:
+    """Return the warnings in the running agent's status.json that `problems` does not repeat."""
     page = read_json(paths.status, PublishedWarnings) or PublishedWarnings()
     known_text = "\n".join(map(str, problems)).lower()
     return [str(each) for each in page.warnings if each.message.lower() not in known_text]
 
 
-def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> str | None:
+def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> Reason | None:
     """Return why this node is not in contact with a majority of the nodes, or None if it is.
 
     The command `check` calls this outside the running agent. `view.markers` holds the heartbeats of
     the peers that have recently heard from this node.
     """
     view = result.view
-    nodes_in_contact = len(view.markers) + 1  # The peers and this node.
-    if nodes_in_contact >= executor.context.majority:
+    if sees_majority(result):
         return None
     peer_errors = []
     for name in executor.context.peers:
@@ -174,12 +179,14 @@ def diagnose_missing_quorum(executor: EffectExecutor, result: CycleResult) -> st
             peer_errors.append(f"{name}: {error}")
     if not peer_errors:
         # The peers answer, but have not heard from this node.
-        return (
+        return Reason(
+            "no_majority",
             "the agent has not sent a heartbeat recently and may not be running;"
-            " run `journalctl -u 'loader.*'` on the node for details"
+            " run `journalctl -u 'loader.*'` on the node for details",
         )
     errors = "; ".join(peer_errors)
-    return f"the node has no quorum, because too few peers are reachable ({errors})"
+    message = f"the node has no quorum, because too few peers are reachable ({errors})"
+    return Reason("no_majority", message)
 
 
 def verify_unit_files(paths: Paths) -> list[str]:

@@ -16,7 +16,11 @@ OVERDUE_CODES = {
 
 
 def build_warning_entries(warnings: Sequence[NodeWarning]) -> dict[str, Any]:
-    """Return all entries of `status.json` that follow from a node's warnings."""
+    """Return the key `warnings` of `status.json`, and the two older keys that repeat it as text.
+
+    Existing scripts expect the overdue recurring tasks under `overdue`, by task name, and all other
+    warnings in the one string `warning`.
+    """
     text_by_code = {warning.code: str(warning) for warning in warnings}
     others = [warning for warning in warnings if warning.code not in OVERDUE_CODES.values()]
     return {

@@ -51,7 +51,7 @@ TREES_WITHOUT_DATA = (
     "/var/tmp",  # noqa: S108
 )
 LOG_TREE = "var/log"
-NON_TEXT_LOG_PATTERN = re.compile(r"[bw]tmp|faillog|lastlog|.*\.(bz2|gz|lz4|xz|zip|zst)")
+ORDINARY_BINARY_LOG_PATTERN = re.compile(r"[bw]tmp|faillog|lastlog|.*\.(bz2|gz|lz4|xz|zip|zst)")
 """Matches the names of the system's login records and of compressed logs."""
 LOG_SAMPLE_BYTES = 4096
 
@@ -65,11 +65,14 @@ def read_process_user(pid: str) -> int | None:
 
 
 def is_ordinary_log(file: Path) -> bool:
-    """Return whether a file in /var/log is a log for people, unlike MariaDB's binary log."""
-    if NON_TEXT_LOG_PATTERN.fullmatch(file.name):
+    """Return whether a file in /var/log is just a log, and not data such as MariaDB's binary log.
+
+    Text files, compressed logs and login records are ordinary. So is a file that cannot be read.
+    """
+    if ORDINARY_BINARY_LOG_PATTERN.fullmatch(file.name):
         return True
     with contextlib.suppress(OSError), os.fdopen(open_regular_file(file, os.O_RDONLY), "rb") as log:
-        # logrotate's `copytruncate` can leave zeros at the start of a text log.
+        # Text has no NUL bytes, except for those that logrotate's `copytruncate` leaves in front.
         return b"\0" not in log.read(LOG_SAMPLE_BYTES).strip(b"\0")
     return True
 

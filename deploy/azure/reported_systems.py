@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from agent.packages.fingerprints import Fingerprints, compute_fingerprint
+from agent.packages.version_hashes import VersionHashes, compute_version_key_id, hash_version
 from agent.util.json_codec import from_json
 from deploy import CommandError
 from deploy.cluster.operating_systems import OPERATING_SYSTEMS
@@ -40,14 +40,13 @@ def parse_reported_system(status: bytes, key: bytes) -> str | None:
     The page is public, so it has only an HMAC of the name under the cluster key. That is compared
     with the HMAC of each known system.
     """
-    fingerprints = None
-    with suppress(*PARSE_ERRORS):  # Agents up to 0.10.0 report no fingerprints.
-        fingerprints = from_json(Fingerprints, parse_json_object(status)["fingerprints"])
-    # The HMAC of the empty text shows whether the node has used the same cluster key.
-    if fingerprints is None or fingerprints.key != compute_fingerprint(key, ""):
+    version_hashes = None
+    with suppress(*PARSE_ERRORS):  # Agents up to 0.10.0 do not report their versions.
+        version_hashes = from_json(VersionHashes, parse_json_object(status)["version_hashes"])
+    if version_hashes is None or version_hashes.key_id != compute_version_key_id(key):
         return None
     for system in OPERATING_SYSTEMS:
         release = f"{system.distribution} {system.version}"
-        if fingerprints.os_release == compute_fingerprint(key, release):
+        if version_hashes.os_release == hash_version(key, release):
             return str(system)
     return "another release"

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import pytest
 
 from agent.features.changed_installation import describe_undo, list_edited_files
-from agent.features.differing_nodes import compare_fingerprints
-from agent.packages.fingerprints import read_fingerprints
+from agent.features.differing_nodes import find_software_differences
 from agent.packages.inventory import read_service_packages
+from agent.packages.version_hashes import read_version_hashes
 from agent.util.json_codec import to_json
 from agent.util.paths import Paths
 from tests.agent.support.node_warnings import read_warnings
@@ -54,11 +54,11 @@ def hold_apt_lock(root):
         yield
 
 
-def make_fingerprints(root, os_release="12", key=KEY, **options):
+def make_version_hashes(root, os_release="12", key=KEY, **options):
     describe_service(root, "postgresql")
     install_postgresql(root, **options)
     write_files(root, {"etc/os-release": f'ID=debian\nVERSION_ID="{os_release}"\n'})
-    return read_fingerprints(Paths(str(root)), bytes.fromhex(key))
+    return read_version_hashes(Paths(str(root)), bytes.fromhex(key))
 
 
 def test_service_includes_packages_behind_a_metapackage_and_those_of_its_units(tmp_path):
@@ -128,16 +128,16 @@ def test_active_node_delays_a_planned_move_only_while_dpkg_is_at_work(world):
     ids=["equal", "other version", "update on its way", "other release", "key rotation"],
 )
 def test_differences_between_nodes_are_reported_once_they_last(tmp_path, peer_options, codes):
-    own = make_fingerprints(tmp_path / "own")
-    peer = make_fingerprints(tmp_path / "peer", **peer_options)
-    found = compare_fingerprints("node1", own, {"node2": own, "node3": peer})
+    own = make_version_hashes(tmp_path / "own")
+    peer = make_version_hashes(tmp_path / "peer", **peer_options)
+    found = find_software_differences("node1", own, {"node2": own, "node3": peer})
     assert [warning.code for warning in found] == codes
 
 
 def test_active_node_names_the_differing_package_and_peer_but_no_version(world, tmp_path):
-    make_fingerprints(world.root, version="15.1-own")
-    peer = make_fingerprints(tmp_path / "peer", version="15.2-peer")
-    page = Page(json.dumps({"fingerprints": to_json(peer)}))
+    make_version_hashes(world.root, version="15.1-own")
+    peer = make_version_hashes(tmp_path / "peer", version="15.2-peer")
+    page = Page(json.dumps({"version_hashes": to_json(peer)}))
     world.serve_peer_page("node3", "/status.json", page)
     world.run()
     run_until_warning_changes(world, "")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from agent.packages.fingerprints import compute_fingerprint
+from agent.packages.version_hashes import hash_version
 from tests.azure.support.helpers import create_cluster, run_up
 from tests.azure.support.scenarios import read_documented_role
 from tests.azure.support.templates import generate_template
@@ -29,12 +29,12 @@ def web():
 
 
 def report_systems(operator, web, **systems):
-    """Make nodes serve a status with the fingerprint of a release, such as "debian 13"."""
+    """Make nodes serve a status with the hash of a release, such as "debian 13"."""
     for name, system in systems.items():
         key = bytes(32) if system == OTHER_KEY else bytes.fromhex(operator.key)
-        fields = {"key": compute_fingerprint(key, ""), "os": compute_fingerprint(key, system)}
+        fields = {"key": hash_version(key, ""), "os": hash_version(key, system)}
         page = make_status_page(
-            name, "passive", fingerprints=None if system == OLD_AGENT else fields
+            name, "passive", version_hashes=None if system == OLD_AGENT else fields
         )
         address = operator.read_state("nodes_info")[name]["public_ip"]
         web.site(address).pages["/status.json"] = page
