@@ -139,7 +139,9 @@ def record_outage_progress(state: AvailabilityState, result: CycleResult) -> Ava
             ended_at = convert_to_unix_time(previous_outage.last_seen_at, result)
             seconds = max(seconds, ended_at - state.last_sent.outage_began_at)
         if seconds >= LONG_OUTAGE_SECONDS:
-            state = state._replace(unreported_outage_seconds=seconds)
+            # The end of an earlier outage may not have been reported yet, so add the two up.
+            total_seconds = state.unreported_outage_seconds + seconds
+            state = state._replace(unreported_outage_seconds=total_seconds)
     return state._replace(
         has_seen_service_since_boot=state.tracker.up_since is not None,
         was_current_outage_reported=False,

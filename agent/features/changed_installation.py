@@ -10,7 +10,11 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent.features.periodic_check import PeriodicCheck
-from agent.packages.inventory import read_listed_packages, read_service_packages
+from agent.packages.inventory import (
+    read_database_version,
+    read_listed_packages,
+    read_service_packages,
+)
 from agent.rules.effects import CycleResult
 from agent.util.files import hash_file
 from agent.util.json_codec import read_json
@@ -25,7 +29,7 @@ REPEAT_INSTALLATION = (
 )
 
 
-class SeenPackages(NamedTuple):
+class PackageRecord(NamedTuple):
     """What has become of the service's `packages` since the installation that ended at a time."""
 
     installed_at: Annotated[float, "installed_at"] = 0.0
@@ -43,26 +47,35 @@ def read_installation_time(paths: Paths) -> float | None:
 
 
 def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
-    """Return the installed files that have been deleted, or have got another content since."""
-    record = paths.config_dir / "installer/files.json"  # See agent/installer/files.py.
+    """Return the service's files that were edited or deleted since their installation.
+
+    The installer (agent/installer/files.py) records the hashes of each file that it has written.
+    """
+    record_path = paths.config_dir / "installer/files.json"
+    hashes_by_file = read_json(record_path, Mapping[str, tuple[str, ...]]) or {}
     edited = []
-    for target, digests in (read_json(record, Mapping[str, tuple[str, ...]]) or {}).items():
-        if target.startswith("/var/tmp/"):  # noqa: S108 - The agent's sandbox hides this directory.
+    for file, installed_hashes in hashes_by_file.items():
+        if file.startswith("/var/tmp/"):  # noqa: S108 - The agent's sandbox hides this directory.
             continue
-        path = Path(paths.root, target[1:])
-        # The setup script runs after the files are installed, and may change them on purpose.
-        is_untouched = path.exists() and path.lstat().st_ctime <= installed_at
-        if not is_untouched and hash_file(path) not in digests:
-            edited.append(target)
+        path = Path(paths.root, file.removeprefix("/"))
+        # The operator's setup script is the installation's last step, and may change the files.
+        if path.exists() and path.lstat().st_ctime <= installed_at:
+            continue
+        if hash_file(path) not in installed_hashes:
+            edited.append(file)
     return sorted(edited)
 
 
 def describe_undo(paths: Paths, edited_file: str) -> str:
-    """Return how to restore an edited file, if possible without moving the service."""
+    """Return the advice on how to restore an installed file that was edited on the node.
+
+    Copying the original back needs no failover, so it is preferred to reinstalling the service.
+    """
     service = read_json(paths.config_dir / "setup/service.json", Mapping[str, Any]) or {}
     source = service.get("files", {}).get(edited_file)
-    # A copy keeps the mode only of an existing file, and lacks any change by the setup script.
-    if not source or service.get("script") or not Path(paths.root, edited_file[1:]).exists():
+    is_deleted = not Path(paths.root, edited_file.removeprefix("/")).exists()
+    # `cp` would not restore a deleted file's mode, nor what a setup script has changed in the file.
+    if not source or is_deleted or service.get("script"):
         return f"To undo it, {REPEAT_INSTALLATION}"
     command = shlex.join(["cp", f"/etc/bootstrap/setup/{source}", edited_file])
     return f"To undo it, run `{command}`, and reload the program that reads the file"
@@ -74,27 +87,41 @@ class ChangedInstallationFeature(PeriodicCheck):
     def start_run(self) -> None:
         """Load the record of the packages."""
         super().start_run()
-        self.seen = StateFile(self.paths.config_dir / "installer/packages.json", SeenPackages())
+        self.record = StateFile(self.paths.config_dir / "installer/packages.json", PackageRecord())
+        self.seen_database_version: object = None
 
-    def get_seen_packages(self, installed_at: float) -> SeenPackages:
+    def get_package_record(self, installed_at: float) -> PackageRecord:
         """Return the record of the packages, or an empty one if it is of an older installation."""
-        return self.seen.value if self.seen.value.installed_at == installed_at else SeenPackages()
+        record = self.record.value
+        return record if record.installed_at == installed_at else PackageRecord()
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Record which packages are gone. They may be back by the time of the next check."""
-        if installed_at := read_installation_time(self.paths):
-            last = self.get_seen_packages(installed_at)
-            present = read_service_packages(self.paths).keys() & read_listed_packages(self.paths)
-            removed = {*last.removed, *(set(last.present) - present)}
-            self.seen.save(SeenPackages(installed_at, (*sorted(present),), (*sorted(removed),)))
+        """Look for removed packages whenever dpkg's database has changed.
+
+        The periodic check is too rare for this: it would miss a package that was purged, which
+        deletes its settings, and then installed again.
+        """
+        installed_at = read_installation_time(self.paths)
+        database_version = read_database_version(self.paths)
+        if installed_at and database_version != self.seen_database_version:
+            self.record_removed_packages(installed_at)
+            self.seen_database_version = database_version
         return super().after_cycle(result)
 
+    def record_removed_packages(self, installed_at: float) -> None:
+        """Save which of the service's listed packages are installed, and which have disappeared."""
+        previous = self.get_package_record(installed_at)
+        present = read_service_packages(self.paths).keys() & read_listed_packages(self.paths)
+        removed = set(previous.removed) | (set(previous.present) - present)
+        record = PackageRecord(installed_at, tuple(sorted(present)), tuple(sorted(removed)))
+        self.record.save(record)
+
     def find_warnings(self) -> Iterator[NodeWarning]:
-        """Yield a warning for the removed packages, and one for the edited files."""
+        """Yield warnings about the service's packages and files that were changed by hand."""
         installed_at = read_installation_time(self.paths)
         if not installed_at:
             return
-        if removed := self.get_seen_packages(installed_at).removed:
+        if removed := self.get_package_record(installed_at).removed:
             yield NodeWarning(
                 "package_removed",
                 f"{', '.join(removed)} was removed after the service had been installed, so"

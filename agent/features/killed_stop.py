@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
 from agent.reporting.history import record_history_event
+from agent.reporting.legacy_status import build_killed_stop_entry
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.service.systemd import SERVICE_CHECK_UNIT
@@ -21,7 +22,6 @@ from agent.util.state_file import StateFile
 
 KILLED_STOP_WARNING_SECONDS = 3600
 """The kill is over and no repair can end the warning, so it is brief. The history keeps it."""
-KILLED_STOP_KEY_SECONDS = 86_400  # Scripts find the key `killed_stop` in status.json for this long.
 SERVICE_SLICE = "active.slice"
 
 
@@ -31,6 +31,11 @@ class KilledStop(NamedTuple):
     killed_at: Annotated[int, "at"]  # This is a Unix time.
     message: Annotated[str, "message"]
     first_unit: Annotated[str, "unit"]
+
+    @property
+    def age_seconds(self) -> float:
+        """How long ago the units were killed. A clock that was set back counts as time passing."""
+        return abs(time.time() - self.killed_at)
 
     def to_reason(self) -> Reason:
         """Return the message together with its reason code."""
@@ -89,15 +94,8 @@ class KilledStopFeature(Feature):
             self.paths.killed_stop_report, None, KilledStop
         )
 
-    def find_recent_report(self, max_age_seconds: float) -> Reason | None:
-        """Return the last killed stop, or None if there was none within the given time."""
-        report = self.saved.value
-        if report and abs(time.time() - report.killed_at) < max_age_seconds:
-            return report.to_reason()
-        return None
-
     def after_cycle(self, _result: CycleResult) -> Mapping[str, Any]:
-        """Report for a day if units had to be killed when the service was last stopped.
+        """Report it if units had to be killed when the service was last stopped.
 
         stop.sh kills the service's units that do not shut down in time, and lists them in a file.
         Usually it kills none, so the file is missing.
@@ -105,17 +103,18 @@ class KilledStopFeature(Feature):
         if not self.paths.stopping_flag.exists():
             with contextlib.suppress(FileNotFoundError):  # Normally, stop.sh has left no list.
                 self.collect_report()
-        reason = self.find_recent_report(KILLED_STOP_KEY_SECONDS)
-        return {"killed_stop": reason} if reason else {}
+        report = self.saved.value
+        return build_killed_stop_entry(report.to_reason(), report.age_seconds) if report else {}
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
         """Yield a warning for a while after a killed stop."""
-        if reason := self.find_recent_report(KILLED_STOP_WARNING_SECONDS):
+        report = self.saved.value
+        if report and report.age_seconds < KILLED_STOP_WARNING_SECONDS:
             remedy = (
                 "this is like a power cut, and the warning ends after an hour. To see whether the"
                 " service has recovered its data, run `active-passive logs`"
             )
-            yield NodeWarning("stop_killed", reason.message, remedy)
+            yield NodeWarning("stop_killed", report.message, remedy)
 
     def collect_report(self) -> None:
         """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""

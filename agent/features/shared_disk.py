@@ -8,7 +8,13 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from agent.disk.findings import DISK_FINDINGS_NAME, PromotionFailure, read_disk_findings
+from agent.disk.findings import (
+    DISK_FINDINGS_NAME,
+    DiskFinding,
+    PromotionFailure,
+    parse_disk_findings,
+    read_disk_findings,
+)
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
@@ -22,7 +28,7 @@ from agent.util.systemctl import run_systemd_command
 
 DISK_REFRESH_SECONDS = 60
 DISK_CHECK_TIMEOUT_SECONDS = 90
-PAUSED_FOR_MOVE_PATTERN = "paused-for-*"  # agent/disk/procedures.py writes these files.
+PAUSED_FOR_MOVE_PATTERN = "paused-for-*"  # disk.py writes these files.
 
 
 def lower_first_letter(text: str) -> str:
@@ -47,19 +53,21 @@ class SharedDiskFeature(Feature):
         )
         return {}
 
+    def convert_finding(self, finding: DiskFinding) -> NodeWarning:
+        """Return a finding of `disk.py` as a warning."""
+        # An outdated disk.py does not update its findings.
+        is_current = not self.node.has_outdated_files
+        return NodeWarning(
+            finding.code,
+            lower_first_letter(finding.message),
+            lower_first_letter(finding.remedy),
+            blocks_takeover=finding.failure == PromotionFailure.CERTAIN and is_current,
+        )
+
     def read_findings(self) -> Iterator[NodeWarning]:
         """Yield the findings that `disk.py` has saved, as warnings."""
-        if not self.has_disk:
-            return
-        for code, message, remedy, failure in read_disk_findings(self.findings_path):
-            # An outdated disk.py does not update the file.
-            is_certain = failure == PromotionFailure.CERTAIN and not self.node.has_outdated_files
-            yield NodeWarning(
-                code,
-                lower_first_letter(message),
-                lower_first_letter(remedy),
-                blocks_takeover=is_certain,
-            )
+        if self.has_disk:
+            yield from map(self.convert_finding, read_disk_findings(self.findings_path))
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Keep this node out of planned moves if it is certain to fail in taking the disk."""
@@ -104,14 +112,18 @@ class SharedDiskFeature(Feature):
         with contextlib.suppress(OSError):  # systemd may be busy, and the next run tries again.
             run_systemd_command("systemctl", "start", "--no-block", unit)
 
-    def find_problems(self) -> list[str]:
-        """Check the shared disk immediately, and return why this node can't use it."""
-        # While this node's files await an update, its disk.py may lack the command `check`.
+    def find_problems(self) -> list[NodeWarning]:
+        """Have `disk.py` check the shared disk now, and return why this node can't use the disk."""
+        # While this node's files await an update, its disk.py may lack the subcommand.
         if not self.has_disk or self.node.has_outdated_files:
             return []
-        command = ["/usr/bin/python3", "-B", str(self.paths.config_dir / "disk.py"), "check"]
+        program = self.paths.config_dir / "disk.py"
+        command = ["/usr/bin/python3", "-B", str(program), "list-findings"]
         try:
             _, output = run_command(command, timeout_seconds=DISK_CHECK_TIMEOUT_SECONDS)
+            return [self.convert_finding(finding) for finding in parse_disk_findings(output)]
         except RequestError as error:
-            return [f"Could not check the shared disk: {error}"]
-        return output.splitlines()
+            cause = str(error)
+        except ValueError:
+            cause = output.strip()  # disk.py has printed an error instead of JSON.
+        return [NodeWarning("disk_check_failed", f"could not check the shared disk: {cause}", "")]

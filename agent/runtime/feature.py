@@ -16,6 +16,7 @@ from agent.rules.effects import CycleResult
 from agent.util.background import BackgroundTasks, BackgroundWorker
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
+from agent.util.reason import Reason
 
 
 class NodeFacts(NamedTuple):
@@ -80,7 +81,7 @@ class Feature:
         """Finish a main loop pass. Return False to keep a recent update from being confirmed."""
         return True
 
-    def find_problems(self) -> Iterable[object]:
+    def find_problems(self) -> Iterable[Reason | NodeWarning]:
         """Return problems for `loader.py check` to print. This must change nothing."""
         return ()
 

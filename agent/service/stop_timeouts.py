@@ -11,28 +11,37 @@ from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 
 STOP_TIMEOUT_SETTING_PATTERN = re.compile(r"^\s*Timeout(Stop)?Sec\s*=", re.MULTILINE)
+# `systemctl cat` begins each file with a comment that has the file's path.
+PACKAGED_UNIT_FILE_PATTERN = re.compile(
+    r"^# (/usr)?/lib/systemd/.*?(?=^# /(etc|run|usr/local)/\S*systemd/|\Z)",
+    re.MULTILINE | re.DOTALL,
+)
 
 
-def query_explicit_stop_timeout(unit: str) -> str:
-    """Return the stop timeout that a unit's files set, or "" if they set none or are unreadable."""
+def query_operator_stop_timeout(unit: str) -> str:
+    """Return the stop timeout that the operator has given a unit, or "" if there is none to read.
+
+    Packages allow an hour or more as a precaution, which says nothing about the time they need.
+    """
     with contextlib.suppress(OSError):
         # systemd reports its default of 90 s in the same way as a value that the unit has set.
-        if STOP_TIMEOUT_SETTING_PATTERN.search(run_systemd_command("systemctl", "cat", "--", unit)):
+        unit_files = run_systemd_command("systemctl", "cat", "--", unit)
+        if STOP_TIMEOUT_SETTING_PATTERN.search(PACKAGED_UNIT_FILE_PATTERN.sub("", unit_files)):
             options = ("--property=TimeoutStopUSec", "--value")
             return run_systemd_command("systemctl", "show", *options, "--", unit).strip()
     return ""
 
 
 def describe_long_stop_timeouts(paths: Paths, stop_seconds: float) -> Iterator[str]:
-    """Yield a warning for each service unit that sets a stop timeout above `stop_seconds`."""
+    """Yield a warning for each unit whose operator has set a stop timeout above `stop_seconds`."""
     for unit in known_units(paths):
         # The disk's unit is never killed.
         if unit == DISK_UNIT or not unit.endswith(".service"):
             continue
-        timeout = query_explicit_stop_timeout(unit)
+        timeout = query_operator_stop_timeout(unit)
         if parse_systemd_timespan(timeout) > stop_seconds:
             yield (
                 f"{unit} has a stop timeout of {timeout}, but a switchover kills the unit after"
                 f" {stop_seconds:g} s. If the unit needs longer, raise `stop_seconds`. Otherwise"
-                f" set TimeoutStopSec={stop_seconds:g} in a drop-in."
+                f" set TimeoutStopSec={stop_seconds:g}."
             )

@@ -201,6 +201,17 @@ def test_check_command_warns_if_unit_stop_timeout_exceeds_cluster_limit(
         assert_names(warning, "redis.service", requested, "10 s")
 
 
+@pytest.mark.parametrize(("drop_in", "is_reported"), [("Nice=1", False), ("TimeoutSec=0", True)])
+def test_check_command_ignores_stop_timeout_that_only_the_package_sets(node, drop_in, is_reported):
+    node.join_unit("redis.service")
+    node.systemd.unit_files["redis.service"] = (
+        "# /usr/lib/systemd/system/redis.service\n[Service]\n# /etc/redis\nTimeoutStopSec=0\n\n"
+        f"# /etc/systemd/system/redis.service.d/own.conf\n[Service]\n{drop_in}\n"
+    )
+    node.systemd.properties["redis.service"] = {"TimeoutStopUSec": "infinity"}
+    assert ("stop_seconds" in node.run("check").journal) == is_reported
+
+
 def test_check_command_repeats_warnings_of_running_agent_and_claims_no_success(node):
     node.run(prepare=[fake_disks(system=95)])
     result = node.run("check", prepare=[fake_disks(system=95)])

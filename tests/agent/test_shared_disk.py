@@ -11,6 +11,7 @@ from agent.service.systemd import Unit
 from agent.util.paths import Paths
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.notifications import run_periods
 
 
 @pytest.mark.parametrize(
@@ -72,6 +73,18 @@ def test_only_certain_failure_keeps_passive_node_out_of_planned_moves(world, fai
     assert is_unfit == (failure == PromotionFailure.CERTAIN)
 
 
+def test_idle_node_starts_no_transient_unit(world, disk_calls):
+    """systemd often logs "Failed to open /run/systemd/transient/..." when it removes one."""
+    world.join_unit(loader.DISK_UNIT)
+    run_periods(world, 2)
+    world.systemd.transient_units.clear()
+    disk_calls.clear()
+    run_periods(world, 4)
+    assert world.is_active
+    assert "refresh" in disk_calls
+    assert world.systemd.transient_units == []
+
+
 def test_shared_disk_warnings_are_shown_to_operator(world, disk_calls):
     world.run()
     assert disk_calls == []
@@ -86,10 +99,13 @@ def test_shared_disk_warnings_are_shown_to_operator(world, disk_calls):
     assert disk_calls == ["refresh"]
 
     write_program(world.bin_dir / "apache2ctl", "exit 0")
-    (world.paths.config_dir / "disk.py").write_text("print('mail is 9')")
+    (world.paths.config_dir / "disk.py").write_text(f"print({findings_path.read_text()!r})")
     result = world.run("check")
     assert result.code == 2
-    assert "mail is 9" in result.errors
+    assert "loader.py: shop is 543; fix it" in result.errors.splitlines()
+    assert "543" not in result.journal
+    (world.paths.config_dir / "disk.py").write_text("raise SystemExit('mail is 9')")
+    assert "mail is 9" in world.run("check").errors
 
 
 @pytest.mark.parametrize("server_has_bind", [False, True])

@@ -92,7 +92,8 @@ def test_webhook_that_was_down_during_an_outage_learns_its_length(cluster, failu
     simulation.run_for(300)
     getattr(hook, failure).clear()
     simulation.run_for(60)
-    assert hook.messages[1].outage_seconds == pytest.approx(100, abs=10)
+    lengths = [message.outage_seconds for message in hook.messages if message.outage_seconds]
+    assert lengths == [pytest.approx(100, abs=10)]
 
 
 def test_unconfirmed_alarm_of_isolated_node_is_corrected(cluster):

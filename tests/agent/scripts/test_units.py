@@ -181,6 +181,11 @@ def test_unit_has_required_setting(name, section, key, value):
     assert read_unit(name)[section][key] == value
 
 
+@pytest.mark.parametrize("name", ["disk-task@", "guard", "health", "loader"])
+def test_unit_that_runs_on_an_idle_node_keeps_its_starts_out_of_the_journal(name):
+    assert read_unit(f"{name}.service")["Service"]["LogLevelMax"] == "notice"
+
+
 def test_rollback_scripts_do_not_need_python():
     for script in ("rollback", "undo"):
         assert "python" not in loader.EMBEDDED_FILES[f"{script}.sh"]

@@ -83,6 +83,7 @@ class Systemd:
         self.environment = []
         self.started = []
         self.installs = []  # The commands of the transient installer units.
+        self.transient_units = []  # The names of the units that `systemd-run` has started.
         self.disk_tasks = []  # The subcommands of disk.py that were started in the background.
         self.keepers = []  # The term of each keeper that was started.
         self.is_responding = True
@@ -167,6 +168,7 @@ class Systemd:
 
     def _run_transient_unit(self, argv):
         options = dict(word[2:].partition("=")[::2] for word in argv if word.startswith("--"))
+        self.transient_units.append(options["unit"])
         if options["unit"] == loader.INSTALLER_UNIT:
             self.installs.append(" ".join(argv[-2:]))
             return ""
