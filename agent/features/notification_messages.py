@@ -1,4 +1,4 @@
-"""Word the web hook messages about the cluster's current condition.
+"""Word the webhook messages about the cluster's current condition.
 
 Each message has a topic, which is a key that identifies the condition, such as "unpatched".
 notification_state.py uses the topics to send each message only once.
@@ -55,7 +55,7 @@ def describe_overdue_tasks(context: ClusterContext, heartbeats: Markers) -> Mess
     tasks_by_node = {name: peer.overdue_tasks for name, peer in heartbeats.items()}
     tasks_by_node[context.node_name] = context.alerts.overdue_tasks
     tasks = set(chain.from_iterable(tasks_by_node.values()))
-    tasks.discard("messages")  # A broken web hook cannot be reported through the web hook.
+    tasks.discard("messages")  # A broken webhook cannot be reported through the webhook.
     messages: MessagesByTopic = {}
     for task in sorted(tasks):
         affected_nodes = [name for name in context.order if task in tasks_by_node.get(name, ())]

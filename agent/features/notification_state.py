@@ -1,4 +1,4 @@
-"""Decide which web hook messages are due, and remember which ones have been sent.
+"""Decide which webhook messages are due, and remember which ones have been sent.
 
 availability_notifications.py decides on the message about who serves clients. Every other message
 is identified by its topic, such as "unpatched". It is due once its condition has lasted long
@@ -69,7 +69,7 @@ class NotificationState(NamedTuple):
 
 
 def create_notification_state(encrypted_webhook_url: str = "") -> NotificationState:
-    """Return the state of a web hook to which nothing has been sent yet."""
+    """Return the state of a webhook to which nothing has been sent yet."""
     webhook_id = hashlib.sha256(encrypted_webhook_url.encode()).hexdigest()[:8]
     return NotificationState(
         last_active_node="",

@@ -44,20 +44,26 @@ def is_installation_advancing(paths: Paths) -> bool:
 class PackageInstallationFeature(FitnessCheck):
     """Follows the installation of the service's packages."""
 
+    # This is the half-installed package that the current cycle has found, if any.
+    half_installed: Reason | None = None
+
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Make a passive node unfit while a package is half installed, and an active one stay."""
         if self.node.role not in STARTING_OR_SERVING:
-            reason = context.problems.unfit_reason or find_half_installed_package(self.paths)
+            self.half_installed = find_half_installed_package(self.paths)
+            reason = context.problems.unfit_reason or self.half_installed
             return context._replace(problems=context.problems._replace(unfit_reason=reason))
         # A script may be converting the shared data, so a planned move waits as for a flush.
         with contain(type(self).__name__):
-            if find_half_installed_package(self.paths) and is_installation_advancing(self.paths):
+            self.half_installed = find_half_installed_package(self.paths)
+            if self.half_installed and is_installation_advancing(self.paths):
                 return context._replace(service=context.service._replace(delays_handover=True))
         return context
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
         """Yield a warning if an installation will not end by itself."""
-        return self.find_problems()
+        if self.half_installed:
+            yield from self.find_problems()
 
     def find_problems(self) -> Iterator[NodeWarning]:
         """Yield a warning if an installation will not end by itself."""

@@ -14,7 +14,7 @@ from agent.packages.inventory import read_service_packages
 from agent.util.os_release import read_os_release
 from agent.util.paths import Paths
 
-VERSION_HASH_DIGITS = 12
+KEYED_HASH_DIGITS = 12
 # Unattended upgrades run once a day, and at a random time within an hour.
 UPDATE_SPREAD_SECONDS = 26 * 3600
 
@@ -33,7 +33,7 @@ class VersionHashes(NamedTuple):
 def hash_version(cluster_key: bytes, version: str) -> str:
     """Return a hash of a version that only a holder of the cluster key can compute."""
     digest = hmac.new(cluster_key, f"version {version}".encode(), "sha256")
-    return digest.hexdigest()[:VERSION_HASH_DIGITS]
+    return digest.hexdigest()[:KEYED_HASH_DIGITS]
 
 
 def compute_version_key_id(cluster_key: bytes) -> str:

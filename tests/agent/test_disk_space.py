@@ -48,7 +48,7 @@ def test_full_shared_disk_is_still_reported_after_the_node_has_given_it_up(node,
     if ending == "peer serves":
         node.set_peer_active("node2")
     else:
-        node.advance_clock(loader.SHARED_DISK_MEMORY_SECONDS)
+        node.advance_clock(loader.MAX_MEASUREMENT_AGE_SECONDS)
     node.run(prepare=[fake_disks()])
     assert not read_warnings(node)
 
