@@ -52,17 +52,18 @@ def hide_only_stale_local_copies() -> None:
     # Without the lock, a tmpfs could end up on top of a shared copy that has just been mounted.
     with lock_directory(PROGRAM_PATH.parent):
         is_supported = does_agent_support_empty_tmpfs()
-        hide_only(read_directories_conf().stale_local_copies if is_supported else frozenset())
+        stale = read_directories_conf().stale_local_copies if is_supported else frozenset()
+        set_hidden_directories(stale)
 
 
 def reveal_all_local_copies() -> None:
     """Stop hiding any local copy, because the agent is removed or downgraded."""
     with lock_directory(PROGRAM_PATH.parent):
-        hide_only(frozenset())
+        set_hidden_directories(frozenset())
 
 
-def hide_only(directories: frozenset[Path]) -> None:
-    """Hide the given directories under an empty read-only tmpfs, and reveal any hidden earlier.
+def set_hidden_directories(directories: frozenset[Path]) -> None:
+    """Hide the given directories under an empty read-only tmpfs, and stop hiding all others.
 
     This keeps programs from using stale local data. A bind mount from the shared disk has current
     data, so it is left alone. Package scripts must still see real files, so a wrapper around dpkg

@@ -120,6 +120,7 @@ def read_data_directories() -> list[DataDirectory]:
     file_names = list_disk_directory(SHARED_COPIES_NAME)
     conf = read_directories_conf()
     shared = find_shared_paths(file_names, conf)
+    # Version 0.9 may have configured somebody's backup on the disk as a directory to mount.
     configured = conf.directories - find_backups_configured_by_0_9(conf, shared)
     marked = {marker: decode_directory_names(file_names, marker) for marker in MarkerFile}
     directories = []

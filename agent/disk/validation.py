@@ -100,8 +100,8 @@ def describe_missing_shared_copy(path: Path, directories: Collection[DataDirecto
     """
     missing = {str(path)}
     for other in directories:
-        is_settled = other.state in (DirectoryState.SHARED, DirectoryState.INITIAL_COPY_ALLOWED)
-        if other.is_configured_here and not is_settled:
+        was_added = other.state in (DirectoryState.SHARED, DirectoryState.INITIAL_COPY_ALLOWED)
+        if other.is_configured_here and not was_added:
             missing.add(str(other.path))
     return DiskFinding(
         "disk_directory_missing",
