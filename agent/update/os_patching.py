@@ -173,7 +173,7 @@ def apply_patch_progress(
     has_service = bool(context.service.units or release.application)
     software = context.software._replace(
         pending_update=pending,
-        # `PatchTrialFeature` lifts this.
+        # The updates wait until another node has run the service for a trial period.
         awaits_trial=has_service and bool(pending) and not progress.is_in_progress,
         patch_level=last_install.due_at if last_install.step == PatchStep.DONE else 0,
         # After its reboot, the node is on trial until it has shown that it could serve again.
@@ -303,30 +303,42 @@ def format_patch_retry_hint(missing_peers: list[str]) -> str:
 
 
 def describe_patch_hold(context: ClusterContext) -> str | None:
-    """Return why this node takes no part in the round of OS updates, or None if it does."""
+    """Return why this node must not install the OS updates that are due, or None if it may.
+
+    A drained node is left alone. And if the updates have broken the service on another node, this
+    node keeps its old packages, so that it can still run the service.
+    """
     if context.node_name in context.drained:
         return (
             "OS updates are on hold while the node is drained;"
             f" run `active-passive undrain {context.node_name}` to continue"
         )
     software = context.software
-    if software.has_last_good_packages and software.awaits_trial and not software.pending_update:
+    has_failed_on_peer = software.has_last_good_packages
+    has_left_the_queue = software.awaits_trial and not software.pending_update
+    if has_failed_on_peer and has_left_the_queue:
         return "OS updates are on hold, because they have already failed on another node"
     return None
 
 
 def describe_trial_wait(result: CycleResult) -> str:
-    """Return why the OS updates wait on a node that is next in line."""
+    """Return why this node has not begun its OS updates, although it is next in line.
+
+    A node updates only after another node has been running the service for a trial period. The
+    message adds what keeps the other nodes from doing that, as far as their heartbeats say.
+    """
     context = result.context
-    markers = result.view.markers
+    heartbeats = result.view.markers
     if not context.software.awaits_trial:
         return "OS updates are waiting to start, because nodes are updated one at a time"
     message = (
         "OS updates are waiting until another node has served for"
         f" {APPLICATION_TRIAL_SECONDS:.0f} s"
     )
-    if any(name not in context.drained for name in markers):
-        outages = {name: peer.node_outage for name, peer in markers.items() if not peer.is_active}
+    if any(name not in context.drained for name in heartbeats):
+        outages = {
+            name: peer.node_outage for name, peer in heartbeats.items() if not peer.is_active
+        }
         details = format_node_outages(outages)
         return f"{message}; {details}" if details else message
     return f"{message}; undrain another node with `active-passive undrain NODE`"

@@ -479,7 +479,10 @@ def read_last_release_check(paths: Paths) -> ReleaseCheck:
 def fetch_and_record_contact(
     session: requests.Session, url: str, paths: Paths, etag: str
 ) -> HttpResponse:
-    """Request release.json, and save whether the site has answered. Raises `RequestError`."""
+    """Request release.json, and save whether the web site has answered, so that `status` can warn.
+
+    Raises `RequestError` if it has not.
+    """
     is_unreachable = True
     try:
         response: HttpResponse = request_with_proxy_fallback(

@@ -73,8 +73,7 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     delete_pages(paths)
     delete_paths(paths, list(paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}")))
     delete_paths(paths, [*files, paths.agent_unit.parent / f"{ACTIVE_TARGET}.wants/{DISK_UNIT}"])
-    directories_conf = Path(paths.root, DIRECTORIES_CONF_PATH.relative_to("/"))
-    delete_paths(paths, [directories_conf, paths.config_dir / DISK_PROGRAM_COPY_NAME])
+    delete_paths(paths, [get_directories_conf(paths), paths.config_dir / DISK_PROGRAM_COPY_NAME])
     run_logged_command("systemctl", "daemon-reload")
     # Remove the routing rule that keeps ordinary users from connecting to the nodes' cluster port.
     run_logged_command("sh", "-c", REMOVE_PORT_GUARD_COMMAND)
@@ -95,6 +94,11 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     print_leftovers(paths, packages.split())
 
 
+def get_directories_conf(paths: Paths) -> Path:
+    """Return the path of the file that lists the node's shared directories."""
+    return Path(paths.root, DIRECTORIES_CONF_PATH.relative_to("/"))
+
+
 def require_no_shared_directories(paths: Paths) -> None:
     """Raise `ConfigError` if the node mounts directories from the shared disk.
 
@@ -107,7 +111,7 @@ def require_no_shared_directories(paths: Paths) -> None:
             " After an uninstall, the service would start with stale local data."
             ' First follow "Take a directory off the disk" in docs/disk.md.'
             " If this machine will never run the service again, run `systemctl stop loader.timer`,"
-            f" delete {DIRECTORIES_CONF_PATH}, and try again"
+            f" delete {get_directories_conf(paths)}, and try again"
         )
 
 
