@@ -8,7 +8,6 @@ import contextlib
 import hashlib
 import json
 import os
-import re
 import stat
 from collections.abc import Iterable
 from pathlib import Path
@@ -34,14 +33,6 @@ class HiddenChange(NamedTuple):
     original: str
     wanted: str
     version: str  # The last version of the service whose script has touched the file.
-
-
-def list_stored_directories(paths: Paths) -> list[Path]:
-    """Return the shared directories whose local copies are out of use on this node."""
-    # agent/disk/declarations.py writes this file.
-    drop_in = paths.agent_unit.parent / "active-disk.service.d/directories.conf"
-    names = re.findall(r"^X-Stored=/(.+)$", read_optional_text(drop_in) or "", re.MULTILINE)
-    return [Path(paths.root, name) for name in names]
 
 
 def describe_content(path: Path, status: os.stat_result) -> str:
