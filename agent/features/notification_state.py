@@ -182,7 +182,10 @@ def record_refusal(state: NotificationState) -> NotificationState:
 def record_unconfirmed_delivery(
     state: NotificationState, period_seconds: float, now: float
 ) -> NotificationState:
-    """Return the state after a delivery that may have arrived, with an exponential backoff."""
+    """Return the state after the webhook has not confirmed the pending messages, as on a timeout.
+
+    The time of the next try is set with an exponential backoff.
+    """
     steps = min(state.failure_count, MAX_WEBHOOK_BACKOFF_STEPS)
     delay_seconds = period_seconds * (WEBHOOK_BACKOFF_FACTOR**steps - 1)
     return state._replace(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from agent.application.setup_result import find_setup_problem
 from agent.config.installed_secrets import SECRET_NAMES_FILE
+from agent.disk.directories_conf import read_directories_conf
 from agent.disk.path_rules import MOUNT_POINT
 from agent.features.compat_0_8 import has_outdated_secrets
 from agent.features.periodic_check import PeriodicCheck
@@ -65,11 +66,10 @@ def iter_file_locations(settings: Mapping[str, list[str]]) -> Iterator[tuple[str
 def list_required_files(paths: Paths) -> tuple[list[RequiredFile], list[str]]:
     """Return the files that the service's units require, and the directories that they mount."""
     files = []
-    mount_points = []
+    mount_points = list(map(str, read_directories_conf(paths.root).directories))
     for unit in known_units(paths):
         settings = read_unit_settings(paths, unit)
-        # `disk.py bind` records each directory that it takes from the shared disk as X-Directory=.
-        mount_points += settings.get("Where", []) + settings.get("X-Directory", [])
+        mount_points += settings.get("Where", [])
         for locations in iter_file_locations(settings):
             if not re.search(r"[%*?\[]", locations[0]):  # These are specifiers and wildcards.
                 files.append(RequiredFile(unit, locations))

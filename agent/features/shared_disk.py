@@ -28,7 +28,7 @@ from agent.util.systemctl import run_systemd_command
 
 DISK_REFRESH_SECONDS = 60
 DISK_CHECK_TIMEOUT_SECONDS = 90
-PAUSED_FOR_MOVE_PATTERN = "paused-for-*"  # disk.py writes these files.
+PAUSED_FOR_MOVE_PATTERN = "paused-for-*"  # agent/disk/service_pause.py writes these files.
 
 
 def lower_first_letter(text: str) -> str:
@@ -54,8 +54,11 @@ class SharedDiskFeature(Feature):
         return {}
 
     def convert_finding(self, finding: DiskFinding) -> NodeWarning:
-        """Return a finding of `disk.py` as a warning."""
-        # An outdated disk.py does not update its findings.
+        """Convert a problem that the program `disk.py` has found on the shared disk to a warning.
+
+        The warning keeps this node from taking over if its promotion is certain to fail.
+        """
+        # While disk.py awaits an update it is not run, so its saved findings may be stale.
         is_current = not self.node.has_outdated_files
         return NodeWarning(
             finding.code,

@@ -91,7 +91,7 @@ def find_docker_restart_policies(paths: Paths) -> Iterator[NodeWarning]:
             )
 
 
-def read_disk_binds(paths: Paths, unit_name: str) -> set[str]:
+def read_shared_disk_bind_paths(paths: Paths, unit_name: str) -> set[str]:
     """Return the directories that a unit's `BindPaths=` takes from the shared disk."""
     output = run_systemd_command("systemctl", "show", "-P", "BindPaths", "--", unit_name)
     # Each entry has the form [-]SOURCE:DESTINATION[:OPTIONS].
@@ -110,13 +110,15 @@ def find_ineffective_binds(paths: Paths, unit_names: Iterable[str]) -> Iterator[
     """
     units = show_units(unit_names)
     for name, unit in units.items():
-        directories = read_disk_binds(paths, name) if unit.is_wrapper else set()
+        if not unit.is_wrapper:
+            continue
+        directories = read_shared_disk_bind_paths(paths, name)
         if not directories:
             continue
         for server in sorted(unit.related("Wants", "ConsistsOf") & units.keys()):
             if not server.endswith(".service"):
                 continue
-            for directory in sorted(directories - read_disk_binds(paths, server)):
+            for directory in sorted(directories - read_shared_disk_bind_paths(paths, server)):
                 yield NodeWarning(
                     "disk_bind_ineffective",
                     f"{server} still stores {directory} on the local disk, because BindPaths= in"
