@@ -67,7 +67,6 @@ REMEDY_BY_CODE = {
     "leaving": "if the node is not shutting down, run `systemctl start loader.timer`",
     "not_set_up": READ_LOGS,
     "older_release": RUN_CHECK,
-    "package_half_installed": RUN_CHECK,
     "pages_unserved": RUN_CHECK,
     "resting": f"to end the backoff now and make the node active, {MAKE_ACTIVE}",
     "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",

@@ -64,6 +64,7 @@ TEMPORARY_REASON_CODES = {
     "new_settings",
     "new_updates",
     "older_application",
+    "package_half_installed",  # A warning follows if the installation is stuck.
     "resting",
     "setup_unfinished",
     "unit_is_new",
