@@ -13,7 +13,12 @@ from agent.reporting.outages import format_outage_length
 from agent.util.clocks import format_utc
 from deploy import CommandError
 from deploy.status.hints import collect_reason_codes
-from deploy.status.history import RoleChange, RoleHistory, parse_timestamp
+from deploy.status.history import (
+    ROLLOUT_FAILURE_TOLERANCE_SECONDS,
+    RoleChange,
+    RoleHistory,
+    parse_timestamp,
+)
 from deploy.status.outage_history import RecordedOutage
 from deploy.util.environment import format_install_hint
 from deploy.util.files import write_atomically
@@ -49,13 +54,9 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         )
         for name, error in history.fetch_errors.items()
     ]
-    notes += [Text(describe_outage(outage), "bold red") for outage in history.outages]
-    for event in history.events:
-        if event["event"] == "rollout":
-            moment = format_utc(parse_timestamp(event["at"]))
-            notes.append(Text(f"{moment}: {event.get('reason', '')}.", "bold yellow"))
-        if event["event"] in ("killed", "job"):
-            notes.append(Text(f"{event['node']}: {event.get('reason', '')}.", "bold yellow"))
+    incidents = [(outage.at, describe_outage(outage), "bold red") for outage in history.outages]
+    incidents += [(at, text, "bold yellow") for at, text in describe_failure_events(history)]
+    notes += [Text(text, style) for _, text, style in sorted(incidents)]
     notes += [Text(line) for line in describe_patch_outages(history.role_changes)]
     return Group(
         table
@@ -63,6 +64,21 @@ def render_history_table(history: RoleHistory) -> RenderableType:
         else Text("No change of the active node was recorded in this period."),
         *notes,
     )
+
+
+def describe_failure_events(history: RoleHistory) -> Iterator[tuple[float, str]]:
+    """Yield the Unix time and a sentence for each failed rollout, killed unit and lost job."""
+    last_logged_at: dict[str, float] = {}
+    for event in history.events:
+        at = parse_timestamp(event["at"])
+        reason = event.get("reason", "")
+        if event["event"] in ("killed", "job"):
+            yield at, f"{event['node']}: {reason}."
+        elif event["event"] == "rollout":
+            # Several nodes log the same failure, as each of them learns of it.
+            if at - last_logged_at.get(reason, 0) > ROLLOUT_FAILURE_TOLERANCE_SECONDS:
+                yield at, f"{format_utc(at)}: {reason}."
+            last_logged_at[reason] = at
 
 
 def describe_outage(outage: RecordedOutage) -> str:

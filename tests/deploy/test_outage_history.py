@@ -72,3 +72,12 @@ def test_failed_rollout_is_the_reason_for_the_move_back(cluster):
     _, there, back = read_history(cluster)["moves"]
     assert there["codes"]["why"]["code"] == "gave_up"
     assert (back["why"], back["codes"]["why"]["code"]) == (FAILED.message, "application_failed")
+
+
+def test_failed_rollout_is_listed_once_and_in_order_of_time(cluster):
+    failure = {"why": "v2 is broken"}
+    serve_log(cluster, "node1", (111, "rollout", failure), (500, "outage", {"why": STOPPED}))
+    serve_log(cluster, "node2", (110, "rollout", failure))
+    output = cluster.run(history_command).output
+    assert output.count("v2 is broken") == 1
+    assert output.index("v2 is broken") < output.index("an outage began")
