@@ -71,7 +71,6 @@ def test_interrupted_attempt_is_finished_by_the_other_version(tmp_path, site, is
     assert node.dropped_units == ["new.service", "old.service"]
 
 
-@pytest.mark.wording
 def test_released_script_that_outlives_an_update_still_installs_secrets(tmp_path, site):
     node = SecretsNode(tmp_path, site)
     use_released_script(node)
@@ -79,8 +78,7 @@ def test_released_script_that_outlives_an_update_still_installs_secrets(tmp_path
     assert node.read_secrets() == FIRST
     node.select_version(SECOND)
     node.store_release(FIRST)
-    node.run_setup()
-    assert node.read_failure().startswith("the release has no secrets")
+    node.assert_refused(node.run_setup(), "release_missing")
     assert node.read_secrets() == FIRST
 
 
