@@ -6,7 +6,7 @@ from agent.util.json_codec import OMIT_IF_DEFAULT
 
 
 class NodeWarning(NamedTuple):
-    """A problem with which the node keeps running. docs/monitoring.md lists all codes.
+    """A problem with which the node keeps running. docs/codes.md lists all codes.
 
     The message and the remedy begin in lower case and have no final period. Both are published, so
     they must not quote the output of another program. The message must stay the same for as long as

@@ -13,7 +13,7 @@ class Reason:
     """A message with a code, such as `service_failed`, and fields, such as `unit`.
 
     Markers and state files hold only the message. A reason that was read from one therefore has no
-    code, and two reasons are equal if their messages are. docs/monitoring.md lists all codes.
+    code, and two reasons are equal if their messages are. docs/codes.md lists all codes.
     """
 
     code: str | None = field(compare=False)
