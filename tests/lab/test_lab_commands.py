@@ -1,4 +1,7 @@
-"""The `lab` commands: their effects on the host and the nodes, and their cleanup."""
+"""The `lab` commands: their effects on the host and the nodes, and their cleanup.
+
+Most of these tests are long, because they protect only the lab, which every other test here uses.
+"""
 
 import signal
 import subprocess
@@ -15,6 +18,7 @@ from tests.lab.support.marks import with_no_lab, with_running_lab
 from tests.support.messages import assert_names
 
 
+@pytest.mark.long
 @with_no_lab
 @pytest.mark.parametrize(
     ("step", "number"),
@@ -57,6 +61,7 @@ def test_starting_local_cluster_reports_missing_host_privileges(prepare, message
     assert find_lab_leftovers() == []
 
 
+@pytest.mark.long
 @with_no_lab
 def test_local_cluster_can_be_removed_after_its_start_was_killed():
     up = start_lab_up(SERVICES_STEP)
@@ -82,6 +87,7 @@ def test_invalid_local_cluster_command_is_rejected(args, facts):
     assert find_lab_leftovers() == []
 
 
+@pytest.mark.long
 @with_running_lab
 def test_starting_local_cluster_again_restarts_no_processes(cluster):
     groups = (*cluster.nodes, "web-site")
@@ -100,6 +106,7 @@ def list_oldest_pids(group):
     return sorted(started_ticks, key=lambda pid: (started_ticks[pid], pid))[:3]
 
 
+@pytest.mark.long
 @with_running_lab
 def test_starting_local_cluster_again_restores_missing_nodes_and_services(cluster):
     for group in ("load-balancer", "metadata", "web-site", "node2"):
@@ -126,8 +133,9 @@ def test_shell_command_runs_programs_on_local_cluster_node():
         assert "Mounted on" in run_cli(*shell, *args), "the option must reach the program"
 
 
+@pytest.mark.long
 @with_running_lab
-@pytest.mark.parametrize("command", [pytest.param("reboot", marks=pytest.mark.long), "poweroff"])
+@pytest.mark.parametrize("command", ["reboot", "poweroff"])
 def test_powering_on_node_during_its_shutdown_boots_it_again(command):
     slow = ("systemd-run", "--quiet", "--property=ExecStop=/bin/sleep 2", "sleep", "infinity")
     run_lab("shell", "node3", *slow)
@@ -149,6 +157,7 @@ def test_active_node_hands_over_before_approving_azure_maintenance_event(cluster
     cluster.wait_until_settled("node1")
 
 
+@pytest.mark.long
 @with_running_lab
 def test_connections_to_powered_off_node_time_out_without_reset(cluster):
     cluster.power_off("node2")
@@ -158,6 +167,7 @@ def test_connections_to_powered_off_node_time_out_without_reset(cluster):
     assert "`lab on node2`" in run_lab("freeze", "node2", code=2)
 
 
+@pytest.mark.long
 @with_running_lab
 def test_simulated_network_partition_affects_only_the_two_given_nodes():
     public = ("198.51.100.4", "198.51.100.5")
@@ -175,6 +185,7 @@ def test_simulated_network_partition_affects_only_the_two_given_nodes():
     assert run_lab("shell", "node1", *CURL, "http://198.51.100.5/") == "200"
 
 
+@pytest.mark.long
 @with_running_lab
 def test_traffic_to_public_ip_of_peer_has_public_source_ip(cluster):
     run_lab("shell", "node1", *CURL, "http://198.51.100.5/hairpin")
@@ -183,6 +194,7 @@ def test_traffic_to_public_ip_of_peer_has_public_source_ip(cluster):
     assert callers == ["198.51.100.4"]
 
 
+@pytest.mark.long
 @with_running_lab
 def test_firewall_blocks_unlisted_port_on_public_but_not_private_address(cluster):
     server = ("systemd-run", "--quiet", "--unit=other", "python3", "-m", "http.server", "8080")

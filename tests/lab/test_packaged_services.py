@@ -7,7 +7,7 @@ import pytest
 from deploy.cluster.settings import load_settings
 from tests.lab.support.cluster import list_test_suites
 from tests.lab.support.marks import with_no_lab
-from tests.lab.support.service_lab import SERVICES_IN_CI, copy_service, list_services
+from tests.lab.support.service_lab import SERVICE_IN_CI, copy_service, list_services
 
 MAX_CONFIG_LINES = 12
 FREEZE_SERVERS_SCRIPT = """
@@ -17,14 +17,16 @@ find /sys/fs/cgroup/active.slice -name cgroup.procs ! -path '*/service-check.ser
 
 
 def list_cases():
-    """Return each service on each distribution. CI runs two services, on different ones."""
+    """Return each service on the newest distribution, and one on the oldest for CI.
+
+    test_twin.py has the other services on the oldest distribution.
+    """
     suites = list_test_suites()
-    in_ci = set(zip(SERVICES_IN_CI, (suites[0], suites[-1]), strict=True))
-    return [
-        pytest.param(name, suite, marks=() if (name, suite) in in_ci else pytest.mark.long)
-        for suite in suites
-        for name in list_services()
-    ]
+    cases = [(SERVICE_IN_CI, suites[0])]
+    for name in list_services():
+        if (name, suites[-1]) != cases[0]:
+            cases.append(pytest.param(name, suites[-1], marks=pytest.mark.long))
+    return cases
 
 
 @with_no_lab

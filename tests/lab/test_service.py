@@ -105,7 +105,7 @@ def test_agent_distinguishes_stopped_from_crashed_systemd_units(suite):
 
 
 @with_no_lab
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", ["postfix", pytest.param("podman", marks=pytest.mark.long)])
 def test_packaged_service_runs_only_on_active_node_despite_restarts(tmp_path, package):
     suite, files, restarted, server = PACKAGES[package]
     for name, text in files.items():

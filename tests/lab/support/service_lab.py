@@ -17,7 +17,7 @@ from tests.lab.support.disk_lab import SLOW_SECONDS
 
 SERVICES_DIR = Path(__file__).parents[1] / "services"
 POSTGRESQL_BY_SUITE = {"bookworm": "15", "trixie": "17", "jammy": "14", "noble": "16"}
-SERVICES_IN_CI = ("redis", "nginx")
+SERVICE_IN_CI = "redis"
 ROLLOUT_SECONDS = 900
 
 

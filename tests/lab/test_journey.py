@@ -1,0 +1,271 @@
+"""Follow a user of the MariaDB example from the released version to this checkout.
+
+pytest -s tests/lab/test_journey.py    # as root; prints each step and what its commands print
+
+A client writes through the load balancer all the time. After each step, every confirmed write must
+still be there. A busy host may cost a node its lease at any moment, so no step asserts a duration
+or relies on a certain node being active.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from deploy.lab.cloud_services import LAB_SITE_DIR
+from deploy.status.cluster_view import Verdict, fetch_cluster_view
+from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.problems import find_problems
+from tests.lab.support.applications import Client, choose_example_suite, mariadb
+from tests.lab.support.cluster import repeat_in_background, run_and_check
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.operators import read_node_keys, write_killing_ssh_keygen
+from tests.lab.support.os_updates import (
+    DOES_NOT_START,
+    offer_service_update,
+    read_package_version,
+    read_patch_steps,
+)
+from tests.lab.support.service_lab import ROLLOUT_SECONDS, ServiceLab
+from tests.lab.support.upgrades import (
+    copy_checkout_with_short_trial,
+    extract_release_with_lab,
+    publish_from,
+    skip_without_commit,
+)
+
+RELEASED = "4db22674"
+PACKAGE = "mariadb-server"
+PERIOD_SECONDS = 6
+TRIAL_SECONDS = 20  # Every bad version here fails at its start.
+WAIT_SECONDS = 600
+MAX_ATTEMPTS = 3
+
+
+class Journey:
+    """The user's project directory and two checkouts, with the lab and the client."""
+
+    def __init__(self, directory):
+        self.project = directory / "project"
+        self.project.mkdir()
+        self.released = directory / "released"
+        extract_release_with_lab(RELEASED, self.released)
+        self.current = copy_checkout_with_short_trial(directory / "current", TRIAL_SECONDS)
+        self.client = Client("mariadb")
+
+        self.run("init", "mariadb", checkout=self.released)
+        config = self.project / "cluster.toml"
+        if "cluster_port" not in config.read_text():  # Today's example sets it, and it is fixed.
+            config.write_text(f"cluster_port = 8001\n{config.read_text()}")
+        self.lab = ServiceLab(self.project, choose_example_suite("mariadb"), PERIOD_SECONDS)
+
+    def run(self, *args, code=0, checkout=None, directory=None, variables=()):
+        """Run `active-passive` in the project, assert its exit code, and return its output."""
+        variables = (f"PYTHONPATH={checkout or self.current}", *variables)
+        command = ["env", *variables, sys.executable, "-m", "deploy", *args]
+        output = run_and_check(command, code, directory or self.project, ROLLOUT_SECONDS)
+        print(f"$ active-passive {' '.join(args)}\n{output}", flush=True)
+        return output
+
+    def wait_for(self, description, condition):
+        self.lab.wait_for(description, condition, WAIT_SECONDS)
+
+    def repeat_if_lease_expires(self, action):
+        """Call `action`, and repeat it if it has failed while the host cost a node its lease.
+
+        The cluster rightly ends a trial after that, and the user would try again.
+        """
+        for _ in range(MAX_ATTEMPTS - 1):
+            started_at = time.time()
+            try:
+                return action()
+            except AssertionError as error:
+                if not self.lab.find_expired_leases(started_at):
+                    raise
+                print(f"A lease has expired, so this is repeated: {error}", flush=True)
+            self.wait_for("node1 active", self.lab.try_fail_back)
+        return action()
+
+    def query(self, statement):
+        """Return the words of a query's result. A failover only delays it."""
+        results = []
+
+        def has_result():
+            try:
+                results.append(mariadb.run_sql(LOAD_BALANCER_IP, statement, seconds=20))
+            except subprocess.SubprocessError as error:
+                print(error.stderr, flush=True)
+            return results
+
+        self.wait_for(f"the result of {statement}", has_result)
+        return results[0].split()
+
+    def assert_no_write_is_lost(self):
+        """Wait for another confirmed write, and assert that all confirmed numbers are stored."""
+        count = len(self.client.confirmed)
+        self.wait_for("a confirmed write", lambda: len(self.client.confirmed) > count)
+        confirmed = {number for _, number in list(self.client.confirmed)}
+        lost = confirmed - set(map(int, self.query("SELECT number FROM number")))
+        assert not lost, f"lost {sorted(lost)[:5]} of {len(confirmed)} confirmed writes"
+
+    def list_status_values(self, key):
+        """Return what each node's status says under a key."""
+        return [self.lab.fetch_status(name).get(key) for name in self.lab.nodes]
+
+    def patch(self, suffix, settings_by_unit):
+        """Offer an update of MariaDB, run `patch`, and return the nodes that have installed it."""
+        offer_service_update(self.lab, PACKAGE, suffix, settings_by_unit)
+        self.run("patch")
+
+        def has_ended():
+            steps = set(read_patch_steps(self.lab).values())
+            return "failed" in steps or steps == {"done"}
+
+        self.lab.wait_for("the end of the updates", has_ended, ROLLOUT_SECONDS)
+        versions = {name: read_package_version(self.lab, name, PACKAGE) for name in self.lab.nodes}
+        return [name for name, version in versions.items() if version.endswith(suffix)]
+
+
+def start_released_version(journey):
+    journey.wait_for("node1 active", journey.lab.try_fail_back)
+
+
+def upgrade_agent(journey):
+    old_builds = journey.list_status_values("generation")
+    publish_from(journey.current)
+
+    def is_upgraded():
+        releases = [release or {} for release in journey.list_status_values("release")]
+        if any(release.get("refused") for release in releases):
+            # On a busy host, the new agent's self-check can time out. A node would repeat it only
+            # after ten minutes, unless the file seems to have changed.
+            (LAB_SITE_DIR / "bootstrap/release.json").touch()
+        builds = set(journey.list_status_values("generation"))
+        is_proven = all(release.get("proven") for release in releases)
+        return is_proven and builds.isdisjoint([None, *old_builds])
+
+    journey.wait_for("the new agent on all nodes", is_upgraded)
+
+
+def crash_active_node(journey):
+    lab = journey.lab
+    crashed = lab.wait_until_active(*lab.nodes)
+    lab.power_off(crashed)
+    lab.wait_until_active(*set(lab.nodes) - {crashed})
+    journey.assert_no_write_is_lost()
+    lab.power_on(crashed)
+    journey.wait_for("node1 active", lab.try_fail_back)
+
+
+def replace_leaked_key(journey):
+    """The whole state directory leaks after an interrupted replacement."""
+    path = write_killing_ssh_keygen(journey.project.with_name("bin"))
+    variables = [f"PATH={path.parent}:{os.environ['PATH']}"]
+    journey.run("keys", "replace", code=-signal.SIGKILL, variables=variables)
+    leaked_keys = {file.read_text().strip() for file in LAB_STATE_DIR.glob("cluster.key*")}
+
+    journey.run("keys", "replace")
+    key = (LAB_STATE_DIR / "cluster.key").read_text().strip()
+    assert key not in leaked_keys, "a leaked key is in use again"
+    assert [read_node_keys(journey.lab, name) for name in journey.lab.nodes] == [{key}] * 3
+
+
+def publish_broken_version(journey):
+    """MariaDB refuses to start with an unknown option."""
+    with (journey.project / "cluster.cnf").open("a") as file:
+        file.write("max_conections = 321\n")
+
+    def publish():
+        assert "mariadb.service" in journey.run("publish", "--config=cluster.toml", code=1)
+
+    journey.repeat_if_lease_expires(publish)
+    path = "etc/mysql/mariadb.conf.d/90-cluster.cnf"
+    files = [journey.lab.get_root(name) / path for name in journey.lab.nodes]
+    assert sum("max_conections" in file.read_text() for file in files) <= 1, "it has spread"
+
+
+def publish_good_version(journey):
+    """The user takes over the files of today's example, and corrects the option."""
+    example = journey.project.with_name("example")
+    example.mkdir()
+    journey.run("init", "mariadb", directory=example)
+    (example / "db-password").unlink()
+    shutil.copytree(example, journey.project, dirs_exist_ok=True)
+    with (journey.project / "cluster.cnf").open("a") as file:
+        file.write("max_connections = 321\n")
+    journey.repeat_if_lease_expires(partial(journey.run, "publish", "--config=cluster.toml"))
+    assert journey.query("SELECT @@max_connections") == ["321"]
+
+
+def install_broken_package_update(journey):
+    updated_nodes = journey.patch("+broken", {"mariadb": DOES_NOT_START})
+    assert len(updated_nodes) == 2, f"the broken update has reached {updated_nodes}"
+    journey.wait_for("a warning", lambda: "update_trial_failed" in journey.lab.list_warning_codes())
+
+
+def install_good_package_update(journey):
+    def update_all_nodes():
+        assert journey.patch("+good", {}) == list(journey.lab.nodes)
+
+    journey.repeat_if_lease_expires(update_all_nodes)
+
+
+def list_status_problems(lab):
+    """Return the problems that `status` shows, except for kills that an expired lease explains."""
+    endpoints = load_cluster_endpoints(LAB_STATE_DIR)
+    view = fetch_cluster_view(endpoints)
+    if view.verdict != Verdict.SERVED:
+        return [view.summary]
+    fenced_nodes = {name for _, name in lab.find_expired_leases(since=0)}
+    nodes = [omit_kill(node) if node.node in fenced_nodes else node for node in view.nodes]
+    return [problem.message for problem in find_problems(endpoints, nodes)]
+
+
+def omit_kill(node):
+    warnings = tuple(warning for warning in node.warnings if warning.code != "stop_killed")
+    return node._replace(killed_stop=None, warning=None, warnings=warnings)
+
+
+def check_status(journey):
+    deadline = time.monotonic() + WAIT_SECONDS
+    journey.wait_for("node1 active", journey.lab.try_fail_back)
+    while problems := list_status_problems(journey.lab):
+        assert time.monotonic() < deadline, f"`status` is not clean: {problems}"
+        time.sleep(1)
+        journey.lab.clear_backoff(*(name for _, name in journey.lab.find_expired_leases(since=0)))
+    journey.repeat_if_lease_expires(partial(journey.run, "status"))
+
+
+STEPS = (
+    start_released_version,
+    upgrade_agent,
+    crash_active_node,
+    replace_leaked_key,
+    publish_broken_version,
+    publish_good_version,
+    install_broken_package_update,
+    install_good_package_update,
+    check_status,
+)
+
+
+@skip_without_commit(RELEASED)
+@with_no_lab
+def test_mariadb_loses_no_write_through_upgrade_crash_and_updates(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))  # Hide the user's own clusters.
+    journey = Journey(tmp_path)
+    monkeypatch.chdir(journey.project)  # The client reads its password there.
+    with journey.lab.run(journey.released), repeat_in_background(journey.client.write, 0.5):
+        for step in STEPS:
+            started_at = time.monotonic()
+            try:
+                step(journey)
+                journey.assert_no_write_is_lost()
+            except (AssertionError, subprocess.SubprocessError) as error:
+                raise AssertionError(f"The step {step.__name__} failed: {error}") from error
+            print(f"== {step.__name__} took {time.monotonic() - started_at:.0f} s", flush=True)
+    print(f"All {len(journey.client.confirmed)} confirmed writes were kept.")
