@@ -101,6 +101,7 @@ def test_node_keeps_first_version_if_it_cannot_decrypt_the_corrected_one(world, 
     assert run_and_read_selected_files(world) == OLD
 
 
+@pytest.mark.slow
 def test_installation_of_corrected_version_resumes_after_agent_is_killed(world):
     etc = world.paths.config_dir
     publish(world, FIRST, OLD)

@@ -122,6 +122,7 @@ def test_application_error_is_reported_if_installer_leaves_unit_disabled(
     assert world.read_marker_for("node1").application_error is None
 
 
+@pytest.mark.slow
 def test_application_update_resumes_after_agent_is_killed(world):
     etc = world.paths.config_dir
     adopt_application(world, NEW)

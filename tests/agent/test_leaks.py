@@ -75,6 +75,7 @@ def test_passive_agents_restart_periodically_one_at_a_time(monkeypatch):
     assert simulate_recycling(monkeypatch, just_booted=1) == [], "that peer cannot vote yet"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runs", [100, pytest.param(2000, marks=pytest.mark.long)])
 def test_long_running_agent_leaks_no_threads_files_or_memory(world, runs):
     (threads, files, memory), later = measure_growth(world, runs)

@@ -187,6 +187,7 @@ def test_timer_is_paused_while_handover_waits_for_running_job(world):
     assert [*world.read_marker_for("node2").job_schedule.running_since] == [JOB]
 
 
+@pytest.mark.slow
 def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     begin_wait_for_job(world)
     world.systemd.calendar_output = (
@@ -202,6 +203,7 @@ def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     assert world.read_marker_for("node2").job_schedule.running_since == {}
 
 
+@pytest.mark.slow
 def test_paused_job_timer_resumes_if_handover_is_cancelled(world):
     begin_wait_for_job(world)
     world.set_peer_voting("node2")

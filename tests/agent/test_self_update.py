@@ -338,6 +338,7 @@ def test_agent_update_waits_until_previous_node_has_updated(node2):
 # ---- Power loss and full disks
 
 
+@pytest.mark.slow
 def test_power_loss_during_update_leaves_working_agent(world):
     before = world.paths.agent_file.read_text()
     newer = before + "# newer\n"

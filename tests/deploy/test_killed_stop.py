@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from tests.deploy.support import fake_cluster
 
 cluster = fake_cluster.cluster
@@ -9,6 +11,7 @@ cluster = fake_cluster.cluster
 KILLED = "redis.service was killed: raise `stop_seconds`"
 
 
+@pytest.mark.slow
 def test_switchover_command_warns_only_about_units_killed_during_it(cluster, monkeypatch):
     moves_at = time.monotonic() + 3
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from deploy.operations import patch
+from deploy.operations import apply_release, patch
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names
 
@@ -57,7 +57,8 @@ STOPPED_MANUALLY = {"code": "unserved", "cause": {"code": "service_ended"}}
         (dict.fromkeys(("node1", "node2", "node3"), FAILED), True),
     ],
 )
-def test_patch_skips_trial_only_during_outage(cluster, outages, skips_trial):
+def test_patch_skips_trial_only_during_outage(cluster, monkeypatch, outages, skips_trial):
+    monkeypatch.setattr(apply_release, "BALANCER_WAIT_SECONDS", 0)
     cluster.extra_status = lambda name: (
         {"outage": "down", "codes": {"outage": outages[name]}} if name in outages else {}
     )

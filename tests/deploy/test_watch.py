@@ -40,6 +40,7 @@ def hand_over_to_node2(cluster):
     cluster.balancer.pages["/status.json"] = serve_in_turn(*served)
 
 
+@pytest.mark.slow
 @pytest.mark.wording
 def test_watch_command_prints_one_line_per_change_when_piped(cluster):
     hand_over_to_node2(cluster)
@@ -65,6 +66,7 @@ def test_watch_command_lists_changes_below_table_on_terminal(cluster):
     assert "node2: passive -> active" in last
 
 
+@pytest.mark.slow
 def test_unresponsive_node_does_not_delay_status_polling(cluster, monkeypatch):
     monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
     silent = cluster.nodes["node3"]
