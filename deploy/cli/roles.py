@@ -202,10 +202,10 @@ def describe_switchover_obstacles(view: ClusterView, release: Release) -> Iterat
     if "application_failed" in unfit_codes:
         yield (
             f"{target.node} will retry the version that failed on it. The earlier"
-            f" failure was: {target.unfit}."
+            f" failure was: {target.unfit_reason}."
         )
-    elif target.unfit or "unit_not_enabled" in reason_codes:
-        yield f"{target.node} cannot become active: {target.unfit or target.reason}."
+    elif target.unfit_reason or "unit_not_enabled" in reason_codes:
+        yield f"{target.node} cannot become active: {target.unfit_reason or target.reason}."
 
 
 def choose_switchover_target(release: Release, view: ClusterView) -> str:

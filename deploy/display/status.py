@@ -145,10 +145,12 @@ def _describe_redundancy(view: ClusterView) -> str:
 
 def _render_table(view: ClusterView) -> Iterator[Text]:
     """Yield the table of nodes, which has a column for the version if a service is installed."""
-    versions = {node.application for node in view.nodes if node.is_current and node.application}
+    versions = {
+        node.application for node in view.nodes if node.has_fresh_status and node.application
+    }
     rows = [["node", "zone", "role", "service", "version" if versions else ""]]
     for node in view.nodes:
-        version = (node.is_current and node.application) or ("-" if versions else "")
+        version = (node.has_fresh_status and node.application) or ("-" if versions else "")
         if len(versions) == 1:
             version = re.sub(r" [0-9a-f]{8}$", "", version)  # The hash only tells versions apart.
         rows.append([node.node, node.zone, node.role, _describe_service(node), version])
@@ -159,18 +161,19 @@ def _render_table(view: ClusterView) -> Iterator[Text]:
 
 
 def _describe_service(node: NodeView) -> str:
-    """Return the state of the service on a node in a word or two."""
+    """Return the table's entry for the service on a node, such as "running" or "failed"."""
     if node.role == "unknown":
         return "-"
     if list_failed_units(node):
         return "failed"
-    codes = collect_reason_codes(node.get_reason_fields("reason"))
+    # The reason for the node's role shows states such as "starting", "stopped" and "drained".
+    role_codes = collect_reason_codes(node.get_reason_fields("reason"))
     for code, state in SERVICE_STATE_BY_CODE.items():
-        if code in codes:
+        if code in role_codes:
             return state
     if node.role == "active":
         return "down" if node.outage else "running"
-    return "not ready" if node.unfit or node.setup else "ready"
+    return "not ready" if node.unfit_reason or node.installation_problem else "ready"
 
 
 def _describe_running_service(view: ClusterView) -> Iterator[str]:

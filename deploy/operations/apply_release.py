@@ -394,7 +394,9 @@ def wait_until_applied(
                 for notice in request.list_notices(view, release):
                     session.echo(notice)
             elapsed = time.monotonic() - started_at
-            delay = find_job_wait(view, release, request) or find_site_wait(view, release, elapsed)
+            delay = find_job_wait(view, release, request) or describe_late_downloads(
+                view, release, elapsed
+            )
             if delay and delay != announced_delay:
                 session.echo(delay)
                 announced_delay = delay
@@ -419,7 +421,9 @@ def wait_until_applied(
     return view
 
 
-def find_site_wait(view: ClusterView, release: Release, elapsed_seconds: float) -> str | None:
+def describe_late_downloads(
+    view: ClusterView, release: Release, elapsed_seconds: float
+) -> str | None:
     """Return a message about nodes that are late with the download or cannot reach the site."""
     is_late = elapsed_seconds > FETCH_PERIODS * release.settings.period_seconds
     names = [
@@ -428,7 +432,7 @@ def find_site_wait(view: ClusterView, release: Release, elapsed_seconds: float) 
         if node.release
         and node.release.current_generation < release.generation
         and not has_refused_release(node, release)
-        and (is_late or node.overdue.get("orders"))
+        and (is_late or node.cannot_reach_release_site)
     ]
     if not names:
         return None

@@ -196,7 +196,11 @@ def warn_about_saved_signer(state_dir: StateDir, allowed_signers: str, public_ke
 
 
 def warn_about_template_image(image: str, state_dir: StateDir) -> None:
-    """Warn if a VM from the template would get another release than the running nodes report."""
+    """Warn if VMs from an exported ARM template would get another OS than the running nodes have.
+
+    Newer packages could convert the data on the shared disk, so such a VM must not become active.
+    `azure up` would drain it, but the deployment of a template cannot.
+    """
     wanted = find_image_system(image)
     reported = fetch_reported_systems(state_dir) if wanted else {}
     others = {

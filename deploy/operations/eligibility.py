@@ -17,7 +17,7 @@ def list_eligible_nodes(view: ClusterView, release: Release) -> list[str]:
     """Return the names of the nodes that could be active right now, most preferred first."""
     eligible = set()
     for node in view.nodes:
-        if node.role == "unknown" or node.unfit or node.node in release.drained:
+        if node.role == "unknown" or node.unfit_reason or node.node in release.drained:
             continue
         is_standing_back = node.backoff_seconds or node.is_declining_role
         if node.node == view.active or not is_standing_back:

@@ -74,9 +74,11 @@ def list_examples() -> list[str]:
 
 
 def choose_system() -> OperatingSystem:
-    """Return the release for a new cluster: Debian 13, unless this computer runs Ubuntu.
+    """Return the operating system that `init` writes into a new cluster.toml.
 
-    The lab on Ubuntu can build only the computer's own release.
+    That is Debian 13, except on a computer with Ubuntu. There, `lab up` can build test nodes only
+    with the computer's own Ubuntu version, so that one is chosen to match the cluster on Azure. If
+    nodes do not support that version, Ubuntu 24.04 is the closest choice.
     """
     host: dict[str, str] = {}
     with suppress(OSError):  # Only Linux has this file.
@@ -95,11 +97,16 @@ def adapt_to_system(text: str, system: OperatingSystem) -> str:
 
 
 def replace_manual_links(readme: str, example: str) -> str:
-    """Return a README in which each link to the manual, which is not copied, names its page."""
+    """Replace the links to the manual in the README of the named example with plain text.
+
+    `init` copies the example without the manual, so the links would be dead. For example,
+    "[Disks](../../disk.md)" becomes "Disks (`docs/disk.md`)".
+    """
 
     def name_page(link: re.Match[str]) -> str:
-        page = posixpath.normpath(f"docs/applications/{example}/{link[2]}")
-        return f"{link[1]} (`{page}`)"
+        text, relative_path = link.groups()
+        page = posixpath.normpath(f"docs/applications/{example}/{relative_path}")
+        return f"{text} (`{page}`)"
 
     text, count = MANUAL_LINK_PATTERN.subn(name_page, readme)
     return text + MANUAL_NOTE if count else text

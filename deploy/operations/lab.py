@@ -153,7 +153,7 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 
-    validate_variant(lab, settings)
+    validate_lab_options(lab, settings)
     if existing and lab != apply_live_settings(existing, lab):
         raise CommandError(
             f"A lab with different settings is already running ({existing}; started from"
@@ -164,7 +164,7 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     return replace(lab, plan=replace(plan, settings=settings))
 
 
-def validate_variant(lab: Lab, settings: Settings) -> None:
+def validate_lab_options(lab: Lab, settings: Settings) -> None:
     """Raise `CommandError` if an option of `lab up` does not fit the cluster's settings."""
     if settings.secrets and lab.commit:
         raise CommandError(
@@ -178,8 +178,9 @@ def validate_variant(lab: Lab, settings: Settings) -> None:
             " current agent. Start the lab without --config, and use `publish --config` later.",
             "service",
         )
+    # The operator has named these nodes to be VMs. `get_node` rejects a name that does not exist.
     for name in lab.machines:
-        lab.get_node(name)  # This raises an error for an unknown node.
+        lab.get_node(name)
 
 
 def _resolve_plan(given: Mapping[str, Any], existing: Lab | None) -> Plan:

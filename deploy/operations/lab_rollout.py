@@ -90,9 +90,9 @@ def describe_node_progress(node: NodeView, version: str | None) -> str:
     setup = node.get_reason_fields("setup")
     if setup.get("code") == "setup_unfinished":
         return "the service is being installed"
-    if node.setup:
-        return f"{node.setup}{format_hint(setup, node.node)}"
-    return node.application_due or ""
+    if node.installation_problem:
+        return f"{node.installation_problem}{format_hint(setup, node.node)}"
+    return node.rollout_message or ""
 
 
 def follow_rollout(
@@ -125,9 +125,13 @@ def follow_rollout(
 def describe_node_failure(node: NodeView, version: str | None) -> str | None:
     """Return why a node does not run `version`, as far as it says."""
     # A node whose first setup has failed would otherwise only say that it waits for its turn.
-    if node.setup and has_local_failure(node) and not has_failed_version(node, version):
-        return node.setup
-    return node.application_due or node.setup
+    if (
+        node.installation_problem
+        and has_local_failure(node)
+        and not has_failed_version(node, version)
+    ):
+        return node.installation_problem
+    return node.rollout_message or node.installation_problem
 
 
 def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:

@@ -220,11 +220,7 @@ def read_last_line(file: IO[bytes]) -> str:
 def find_disk_holder(view: ClusterView) -> str | None:
     """Return the node that has mounted the shared disk and is not giving it up, or None."""
     for node in view.nodes:
-        if (
-            node.is_current
-            and node.disk_used_percent is not None
-            and node.reason_code != "stopping"
-        ):
+        if node.has_fresh_status and node.has_mounted_disk and node.reason_code != "stopping":
             return node.node
     return None
 

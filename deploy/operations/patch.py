@@ -55,15 +55,16 @@ def start_patching(session: ClusterSession, *, skipped_node: str) -> None:
 def is_service_down(view: ClusterView) -> bool:
     """Return whether the nodes report an outage that is not an operator's own stop of the service.
 
-    A node that has lost contact with the others reports an outage while they serve, so all
-    reachable nodes must agree.
+    A node that is cut off reports an outage even if the other nodes serve clients. Therefore all
+    reachable nodes must report one.
     """
     nodes = [node for node in view.nodes if node.is_reachable]
     if not nodes or not all(node.outage for node in nodes):
         return False
-    return not any(
+    is_stopped_by_operator = any(
         "service_ended" in collect_reason_codes(node.get_reason_fields("outage")) for node in nodes
     )
+    return not is_stopped_by_operator
 
 
 def preview_patching(session: ClusterSession) -> None:
@@ -169,15 +170,15 @@ def describe_patch_status(view: ClusterView, *, is_newly_due: bool) -> Iterator[
         if not node.is_reachable:
             continue
         # A node does not start updates while a new agent is on trial and may be rolled back.
-        is_on_trial = node.release and not node.release.proven
-        if not node.updates and (is_newly_due or is_on_trial):
+        is_on_trial = node.release and not node.release.has_agent_passed_trial
+        if not node.os_update_message and (is_newly_due or is_on_trial):
             yield f"{node.node} had not started to install the updates."
-        elif not node.updates:
+        elif not node.os_update_message:
             yield f"{node.node} has already installed the updates."
         elif node.get_reason_fields("updates").get("step") in ("installs", "restarts"):
             yield f"{node.node} has already started to install the updates, and will finish them."
         else:
-            yield f"{node.node} has not installed the updates: {node.updates}."
+            yield f"{node.node} has not installed the updates: {node.os_update_message}."
 
 
 def describe_patch_start(view: ClusterView, release: Release, *, is_lab: bool) -> Iterator[str]:

@@ -112,10 +112,11 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
 def require_working_quorum(
     release: Release, node_names: Iterable[str], milestone: NodeMilestone
 ) -> None:
-    """Raise `CommandError` unless the nodes that have reached a milestone could serve on their own.
+    """Stop the replacement of the cluster key unless the named nodes could serve on their own.
 
-    The other nodes drop out of the cluster when the old key is deleted. So the named nodes must be
-    a majority, and at least one of them must not be drained.
+    The other nodes drop out of the cluster when the old key is deleted. So raise `CommandError`
+    unless the named nodes are a majority, and at least one of them is not drained. `milestone` says
+    for the error message what these nodes have in common, such as that they "use the new key".
     """
     names = set(node_names)
     outcome = "The old cluster key is still valid"
@@ -130,8 +131,9 @@ def require_working_quorum(
 def generate_pending_key(state: StateDir, release: Release) -> str:
     """Generate, save and return a new cluster key.
 
-    The key of an interrupted replacement is never used again, because it may be the one that has
-    leaked since. If `release` is already encrypted with it, it is kept as the current key.
+    An interrupted `keys replace` leaves its key behind. That key may be old and leaked by now, so
+    it is never reused as the new key. If the interrupted run has already published `release` with
+    it, it is saved as the old key, so that the release can still be decrypted.
     """
     interrupted_key = state.read_key(state.pending_key_file)
     if interrupted_key and compute_key_fingerprint(interrupted_key) == release.key_fingerprint:
@@ -167,12 +169,14 @@ def reencrypt_release_and_files(
     release, unreadable = reencrypt_release(release, known_key_files, new_key_file)
     encrypted_files = {}
     if release.application:
-        # With the old salt, a holder of the old key could test guesses against later versions.
+        # The public version is a salted hash of the files, including the secrets. Whoever has the
+        # old key knows that salt, and could test guessed passwords against later versions. A new
+        # salt affects only later versions, so the files keep their paths on the site.
         application = renew_salt(release.application, new_key_file)
         release = release._replace(application=application)
         plain_files = download_application_files(site, application, known_key_files)
         encrypted_files = encrypt_application_files(plain_files, application, new_key_file)
-        if not encrypted_files:
+        if not plain_files:  # The download returns nothing if a file is missing or undecryptable.
             unreadable.append("the service's files")
     if unreadable:
         session.echo(

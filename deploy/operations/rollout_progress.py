@@ -42,6 +42,7 @@ class RolloutMonitor:
         self.session = session
         self.progress = ProgressLog(session.echo)
         self.is_on_all_nodes = False
+        self.has_seen_outage = False
         self.has_printed_hidden_changes = False
         # This stays None if the load balancer cannot be reached from this computer.
         self.last_served_at: float | None = None
@@ -66,7 +67,7 @@ class RolloutMonitor:
         """
         version = release.application.version if release.application else ""
         is_served = view.verdict == Verdict.SERVED
-        self.report_clients(view)
+        self.report_outage(view)
         self.is_on_all_nodes = True
         for node in view.nodes:
             if not node.is_reachable:
@@ -75,22 +76,27 @@ class RolloutMonitor:
                 self.progress.report(node.node, f"version {version} is installed")
                 self.print_hidden_changes(node)
                 continue
-            self.progress.report(node.node, node.application_due or "")
+            self.progress.report(node.node, node.rollout_message or "")
             if not node.drained:
                 self.is_on_all_nodes = False
         self.progress.report("action needed", describe_missing_directories(view))
         return self.is_on_all_nodes and (is_served or self.last_served_at is None)
 
-    def report_clients(self, view: ClusterView) -> None:
-        """Print when an outage begins and ends, and its cause if it outlasts a planned move."""
+    def report_outage(self, view: ClusterView) -> None:
+        """Print when an outage begins and ends, and its cause if it outlasts a planned move.
+
+        This is called for each poll. The progress log prints a message only when it has changed.
+        """
         if view.verdict == Verdict.SERVED:
             self.last_served_at = time.monotonic()
-            if "clients" in self.progress.last_messages:
+            if self.has_seen_outage:
                 self.progress.report("clients", f"served by {view.active}")
-        elif self.measure_outage_seconds() > PLANNED_MOVE_SECONDS:
-            self.progress.report("clients", view.summary.rstrip("."))
-        elif self.last_served_at is not None:
-            self.progress.report("clients", "not served while the service moves or restarts")
+        elif self.last_served_at is not None:  # Otherwise, this computer may just lack a route.
+            self.has_seen_outage = True
+            message = "not served while the service moves or restarts"
+            if self.measure_outage_seconds() > PLANNED_MOVE_SECONDS:
+                message = view.summary.rstrip(".")
+            self.progress.report("clients", message)
 
     def measure_outage_seconds(self) -> float:
         """Return how long ago clients were last seen to be served, or 0 if they never were."""
@@ -117,18 +123,18 @@ class RolloutMonitor:
                 )
                 return True
             if node.node not in lagging_nodes and has_version_failed(node, release.application):
-                self.progress.report(node.node, node.application_due or "")
+                self.progress.report(node.node, node.rollout_message or "")
                 return True
         return False
 
 
 def explain_failed_version(view: ClusterView, release: Release) -> str | None:
-    """Return where and why the release's version has failed and what to do, or None."""
+    """Return why the version of the service in a release has failed and what to do, or None."""
     for node in view.nodes:
         if has_version_failed(node, release.application):
             reason = node.get_reason_fields("application_due")
-            hint = format_hint(reason, reason.get("node", node.node))
-            return f"The rollout has stopped, because {node.application_due}{hint}."
+            hint = format_hint(reason, node.failed_rollout_node or node.node)
+            return f"The rollout has stopped, because {node.rollout_message}{hint}."
     return None
 
 

@@ -211,7 +211,7 @@ def build_cluster_view(
             served_node = parse_json_object(balancer.body).get("node")
     if served_node not in [node.node for node in nodes]:
         served_node = None
-    passing = tuple(node.node for node in nodes if node.probe_code == HTTPStatus.OK)
+    passing = tuple(node.node for node in nodes if node.passes_probe)
     active_nodes = [node for node in nodes if node.role == "active"]
     active = active_nodes[0] if len(active_nodes) == 1 else None
     frontend_error = ""
@@ -242,18 +242,25 @@ def build_cluster_view(
 
 
 def _find_frontend_error(
-    cluster: ClusterEndpoints, active: NodeView, served_node: str | None, response: FetchResult
+    cluster: ClusterEndpoints, active: NodeView, responding_node: str | None, response: FetchResult
 ) -> str:
-    """Return why clients do not reach the active node, or "" if they do."""
+    """Return why clients do not reach the active node, or "" if they do.
+
+    `response` is the result of a request to the address that clients use. If that address leads to
+    the nodes' own status page, `responding_node` is the node that the page names.
+    """
     url = urlsplit(cluster.load_balancer)
-    if cluster.is_dns_frontend or url.scheme == "http":
+    leads_to_status_page = cluster.is_dns_frontend or url.scheme == "http"
+    if leads_to_status_page:
         frontend = (
             f"the DNS name {url.hostname}" if cluster.is_dns_frontend else "the load balancer"
         )
-        if served_node is None:
+        if responding_node is None:
             return f"no node responds through {frontend}: {response.description}"
-        return "" if served_node == active.node else f"{frontend} sends clients to {served_node}"
-    # The application's responses do not name a node.
+        if responding_node != active.node:
+            return f"{frontend} sends clients to {responding_node}"
+        return ""
+    # The address leads to the service, whose responses do not name a node.
     if response.error:
         return f"connecting to port {url.port} of the load balancer failed: {response.error}"
     if active.health_check and active.health_check != "up":

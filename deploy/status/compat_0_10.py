@@ -9,9 +9,13 @@ from deploy.status.node_view import NodeView
 
 
 def list_all_warnings(node: NodeView) -> Iterator[NodeWarning]:
-    """Yield a node's warnings, with an old agent's full disk and overdue tasks among them."""
+    """Yield a node's warnings, and add those that agents up to 0.10.0 report in other fields.
+
+    Such an agent gives only the shared disk's usage, and has separate texts for overdue tasks.
+    """
     yield from node.warnings
-    if (node.disk_used_percent or 0) >= FULL_DISK_PERCENT:
+    has_disk_warning = any(warning.code == "disk_full" for warning in node.warnings)
+    if not has_disk_warning and (node.disk_used_percent or 0) >= FULL_DISK_PERCENT:
         yield NodeWarning("disk_full", "the shared disk is full", remedy="")
     for text in node.overdue.values():
         if text and not any(warning.message in text for warning in node.warnings):

@@ -3,7 +3,6 @@
 import math
 import statistics
 from collections.abc import Iterator, Sequence
-from http import HTTPStatus
 
 from deploy.cluster.ports import HTTP_PORT
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
@@ -27,17 +26,10 @@ def find_contact_problems(
 ) -> Iterator[Problem]:
     """Yield the problems that show in whether, when and how the nodes respond."""
     yield from _find_probe_conflict(nodes)
-    if any(node.probe_code for node in nodes):
-        yield from _find_nodes_with_unknown_role(cluster, nodes)
-    elif not cluster.is_lab and all(node.public_ip == node.private_ip for node in nodes):
-        # Outside that network, another machine may have the address and refuse the connection.
-        message = "no node responds, and the nodes can be reached only from inside their network"
-        remedy = "run this command there. If you do, check that the VMs and their Apache run"
-        yield Problem(Priority.LOST_CONTACT, message, remedy)
-    elif any(node.is_refusing_connections for node in nodes):
-        yield from _find_nodes_with_unknown_role(cluster, nodes)
+    if silent_cluster := _explain_silent_cluster(cluster, nodes):
+        yield silent_cluster
     else:
-        yield _explain_silent_cluster(cluster)
+        yield from _find_nodes_with_unknown_role(cluster, nodes)
     yield from _find_broken_links(cluster, nodes)
     yield from _find_wrong_clocks(nodes)
     if latency := describe_high_latency(nodes):
@@ -47,7 +39,7 @@ def find_contact_problems(
 
 def _find_probe_conflict(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield a problem if the load balancer would send clients to more than one node."""
-    passing = tuple(node.node for node in nodes if node.probe_code == HTTPStatus.OK)
+    passing = tuple(node.node for node in nodes if node.passes_probe)
     if len(passing) > 1:
         message = f"MORE THAN ONE NODE PASSES THE HEALTH PROBE: {', '.join(passing)}"
         remedy = (
@@ -57,15 +49,25 @@ def _find_probe_conflict(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         yield Problem(Priority.CLUSTER_FAULT, message, remedy, passing)
 
 
-def _explain_silent_cluster(cluster: ClusterEndpoints) -> Problem:
-    """Return the problem to show if every request to every node has timed out."""
+def _explain_silent_cluster(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> Problem | None:
+    """Return one problem for the whole cluster if no node shows any sign of life, or else None."""
+    if any(node.responds_to_probe for node in nodes):
+        return None
+    has_only_private_addresses = all(node.public_ip == node.private_ip for node in nodes)
+    if has_only_private_addresses and not cluster.is_lab:
+        message = "no node responds, and the nodes can be reached only from inside their network"
+        remedy = "run this command there. If you do, check that the VMs and their Apache run"
+        return Problem(Priority.LOST_CONTACT, message, remedy)
+    # Only a running machine refuses a connection. At a private address, it may be a stranger's.
+    if any(node.is_refusing_connections for node in nodes):
+        return None
     message = "all nodes are down, or this computer cannot reach any of them"
     remedy = (
         "if the Azure portal shows the VMs as stopped, start them. Otherwise, add this computer's"
         " address to `ssh_from` or `http_from` in cluster.toml, and run `active-passive azure up`"
     )
     if cluster.is_lab:
-        remedy = _describe_how_to_start(cluster, [node.name for node in cluster.nodes])
+        remedy = _describe_how_to_start(cluster, [node.node for node in nodes])
     return Problem(Priority.LOST_CONTACT, message, remedy)
 
 
@@ -77,7 +79,7 @@ def _find_nodes_with_unknown_role(
     for node in nodes:
         if node.role != "unknown":
             continue
-        if node.probe_code or node.is_refusing_connections:
+        if node.responds_to_probe or node.is_refusing_connections:
             message, remedy = _explain_missing_status(cluster, node)
             yield Problem(Priority.LOST_CONTACT, message, remedy, (node.node,))
         elif any(peer.peer_responses.get(node.node) == PEER_RESPONDS for peer in nodes):
@@ -121,18 +123,20 @@ def _explain_missing_status(cluster: ClusterEndpoints, node: NodeView) -> tuple[
             f" {run_check}",
         )
     if not node.is_stale:
-        # When the role moves, the load balancer's probe changes before the status does.
-        own_reason, _, _reports_of_peers = node.reason.partition("; ")
+        # The status is unreadable, or contradicts the probe, which changes first when a role moves.
+        # `reason` says which, followed by a semicolon and by whether the peers reach the node.
+        own_reason, _, _ = node.reason.partition("; ")
         return (
             f"on {NODE_NAMES_PLACEHOLDER}, {own_reason}",
             f"this is normal for a few seconds while the service moves. If it lasts, {run_check}",
         )
+    # Apache still serves an old status, so the agent has stopped. That status may say why.
     agent = f"the agent on {NODE_NAMES_PLACEHOLDER}"
     for warning in node.warnings:
         if warning.code in SYSTEM_DISK_CODES:
             return f"{agent} has stopped, and last reported that {warning.message}", warning.remedy
     if node.get_reason_fields("unfit").get("code") == "run_failed":
-        error, _ = split_remedy(node.unfit or "")
+        error, _ = split_remedy(node.unfit_reason or "")
         return f"{agent} cannot run: {error}", read_logs
     return (
         f"{agent} has stopped or hangs",
@@ -142,7 +146,7 @@ def _explain_missing_status(cluster: ClusterEndpoints, node: NodeView) -> tuple[
 
 def _find_broken_links(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield one problem for all pairs of running nodes in which one cannot reach the other."""
-    running = {node.node: node for node in nodes if node.is_current}
+    running = {node.node: node for node in nodes if node.has_fresh_status}
     links = {
         tuple(sorted((name, peer)))
         for name, node in running.items()

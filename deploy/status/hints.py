@@ -29,8 +29,8 @@ SHELL_COMMAND = "active-passive shell {} --"
 COMMAND_PATTERN = re.compile(r"`(?P<command>[a-z/][\w/-]* [^=`][^`]*)`")
 """A command has arguments. This tells it from the name of a setting and from `key = value`."""
 NODE_COMMAND_PATTERN = re.compile(
-    rf"(?: this on the (?P<active_before>active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
-    r"(?: on (?:it\b|the (?P<active_after>active )?node\b))?(?: for details)?"
+    rf"(?: this on the (?:active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
+    r"(?: on (?:it\b|the (?:active )?node\b))?(?: for details)?"
 )
 """A command, with the words that say on which node to type it."""
 
@@ -153,26 +153,28 @@ def split_remedy(text: str) -> tuple[str, str]:
     return text[:position], text[position + 2 :]
 
 
-def convert_node_commands(remedy: str, selectors: Sequence[str]) -> str:
-    """Return a remedy in which each command for a node has become a `shell` command.
+def wrap_node_commands(remedy: str, selectors: Sequence[str]) -> str:
+    """Rewrite the commands in a remedy that run on a node, so that they run from this computer.
 
     For example, "run `df -h` on the node" becomes "run `active-passive shell node2 -- df -h`".
-    `selectors` has the names of the nodes with the problem, or "all".
+    There is one such command for each of `selectors`, which are node names or "all". A command
+    "on the active node" gets the selector "active" instead.
     """
 
-    def convert(match: re.Match[str]) -> str:
+    def wrap_command(match: re.Match[str]) -> str:
+        """Replace a command and the words around it that say on which node to type it."""
         command = match["command"].removeprefix("sudo ")
         if command.startswith("active-passive "):
             return match[0]
         if re.search(r"[;|&<>$*]", re.sub(r"'[^']*'", "", command)):
             # The operator's own shell must not interpret these characters.
             command = shlex.join(["sh", "-c", command])
-        is_for_active_node = match["active_before"] or match["active_after"]
-        targets = ["active"] if is_for_active_node else selectors
+        targets = ["active"] if "on the active node" in match[0] else selectors
         commands = [f"`{SHELL_COMMAND.format(target)} {command}`" for target in targets]
-        return f"{match['colon'] or ''} {' '.join(commands)}"
+        introduction = match["colon"] or ""  # Keep the colon of "run this on the node: ...".
+        return f"{introduction} {' '.join(commands)}"
 
-    return NODE_COMMAND_PATTERN.sub(convert, remedy)
+    return NODE_COMMAND_PATTERN.sub(wrap_command, remedy)
 
 
 def capitalize(text: str) -> str:
@@ -189,7 +191,7 @@ def join_steps(*steps: str) -> str:
 
 def format_hint(reason: ReasonFields, node_name: str = "NODE") -> str:
     """Return the remedy for a reason as a suffix to its message, or "" if there is none."""
-    remedy = convert_node_commands(find_remedy(reason, node_name), [node_name])
+    remedy = wrap_node_commands(find_remedy(reason, node_name), [node_name])
     return f". {capitalize(remedy)}" if remedy else ""
 
 

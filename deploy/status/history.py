@@ -176,7 +176,10 @@ def parse_history_entries(body: bytes) -> Iterator[HistoryEntry]:
 
 
 def extract_outages(log: Iterable[HistoryEntry]) -> Iterator[RecordedOutage]:
-    """Yield the long outages in one node's log. One has no end if the node rebooted during it."""
+    """Yield the outages in one node's log, which has entries only for long ones.
+
+    The length of an outage is unknown if it still lasts, or if the node has rebooted during it.
+    """
     entries = [entry for entry in log if entry.event in ("outage", "served")]
     for start, end in zip_longest(entries, entries[1:]):
         if start.event != "outage":
@@ -196,10 +199,11 @@ def blame_failed_rollout(change: RoleChange, failures: Iterable[HistoryEntry]) -
         return change
     earliest = change.at - (change.no_active_seconds or 0) - ROLLOUT_FAILURE_TOLERANCE_SECONDS
     for entry in failures:
-        # The move to the node that tried the version came before the failure, and was planned.
         failed_node = entry.codes.get("reason", {}).get("node")
         is_near = earliest <= entry.timestamp <= change.at + ROLLOUT_FAILURE_TOLERANCE_SECONDS
-        if is_near and failed_node != change.new_active:
+        # The earlier move, which let the failed node try the version, was not due to the failure.
+        is_move_to_failed_node = change.new_active == failed_node
+        if is_near and not is_move_to_failed_node:
             return replace(change, reason=entry.reason, codes=extract_reason_codes(entry))
     return change
 

@@ -16,12 +16,16 @@ KEEP_ALIVE_SECONDS = 5
 
 
 def describe_high_latency(nodes: Iterable[NodeView]) -> tuple[str, str] | None:
-    """Return a message and a remedy if the slowest link is too slow for the nodes' timing."""
+    """Return a message and a remedy if requests between two nodes are close to timing out.
+
+    The timeout follows from the setting `look_seconds`, the time between two election cycles. The
+    remedy is a longer cycle, or moving the nodes if not even the longest cycle would be enough.
+    """
     links = [(seconds, node, peer) for node in nodes for peer, seconds in node.round_trips.items()]
     if not links:
         return None
     round_trip_seconds, node, peer = max(links, key=lambda link: link[0])
-    if not node.look_seconds:
+    if not node.look_seconds:  # An old agent does not report the setting.
         return None
     if round_trip_seconds <= compute_max_round_trip_seconds(node, node.look_seconds):
         return None

@@ -43,9 +43,10 @@ class ReleaseStatus(NamedTuple):
     effective_generation: Annotated[int, "effective"]  # The release that the node has applied.
     awaited_nodes: Annotated[list[str], "waits_for"]  # These must receive the release first.
     running_build: Annotated[str, "runs"] = ""  # The hash of the running agent.
-    proven: Annotated[bool, "proven"] = False  # The agent has passed its trial period.
+    has_agent_passed_trial: Annotated[bool, "proven"] = False
     refused: Annotated[str, "refused"] = ""  # Why the node rejected a release.
-    ignored: Annotated[str, "ignored"] = ""  # Why the file on the web site is not a valid release.
+    # A warning that the node ignores an unsigned agent, or has overwritten an edit of its files.
+    unsigned_change_warning: Annotated[str, "ignored"] = ""
     # The operator's command that created the release, if it can change the active node.
     directive: Annotated[str, "asked"] = ""
     signed_by: Annotated[str, "signed_by"] = ""
@@ -100,8 +101,10 @@ class NodeView(NamedTuple):
     start_seconds: Annotated[float | None, "start_seconds"] = None
     # The result of the load balancer's health check, such as "up" or "down (404)".
     health_check: Annotated[str | None, "health_check"] = None
-    setup: Annotated[str | None, "setup"] = None  # Why the application is not installed yet.
-    unfit: Annotated[str | None, "unfit"] = None  # Why the node cannot become active.
+    # Why the application is not installed yet.
+    installation_problem: Annotated[str | None, "setup"] = None
+    # Why the node cannot become active.
+    unfit_reason: Annotated[str | None, "unfit"] = None
     # The problems that do not affect the role yet, as one text and as records.
     warning: Annotated[str | None, "warning"] = None
     warnings: Annotated[tuple[NodeWarning, ...], "warnings"] = ()
@@ -125,11 +128,12 @@ class NodeView(NamedTuple):
     disk_used_percent: Annotated[float | None, "disk_used_percent"] = None
     # A message for each recurring task that has failed for too long, and "" for the others.
     overdue: Annotated[Mapping[str, str], "overdue"] = {}
-    updates: Annotated[str | None, "updates"] = None  # The progress of operating system updates.
+    # The progress of operating system updates.
+    os_update_message: Annotated[str | None, "updates"] = None
     # The application's version, if a release names one and it has served on this node.
     application: Annotated[str | None, "application"] = None
     # The progress of a new application version on this node.
-    application_due: Annotated[str | None, "application_due"] = None
+    rollout_message: Annotated[str | None, "application_due"] = None
     # The jobs that are running on the node. Agents up to 0.8.0 do not report them.
     running_jobs: Annotated[tuple[str, ...], "jobs", OMIT_IF_DEFAULT] = ()
     # Agents up to 0.10.0 do not report the next three. `cause` is the part of `reason` that says
@@ -151,9 +155,35 @@ class NodeView(NamedTuple):
         return str(self.get_reason_fields("reason").get("code", ""))
 
     @property
+    def responds_to_probe(self) -> bool:
+        """Whether the node has answered the load balancer's probe URL with any HTTP status."""
+        return self.probe_code is not None
+
+    @property
+    def passes_probe(self) -> bool:
+        """Whether the load balancer would send clients to this node."""
+        return self.probe_code == HTTPStatus.OK
+
+    @property
+    def has_mounted_disk(self) -> bool:
+        """Whether the node has mounted the shared disk. Only then does it report the usage."""
+        return self.disk_used_percent is not None
+
+    @property
+    def cannot_reach_release_site(self) -> bool:
+        """Whether the node reports that its downloads of releases keep failing."""
+        return bool(self.overdue.get("orders"))
+
+    @property
+    def failed_rollout_node(self) -> str | None:
+        """The node on which, as this node reports, a new version of the service has failed."""
+        reason = self.get_reason_fields("application_due")
+        return reason.get("node", self.node) if reason.get("code") == "application_failed" else None
+
+    @property
     def can_take_over(self) -> bool:
         """Whether the node is passive, and knows nothing that keeps it from becoming active."""
-        return self.role == "passive" and not self.unfit and not self.drained
+        return self.role == "passive" and not self.unfit_reason and not self.drained
 
     @property
     def is_declining_role(self) -> bool:
@@ -169,7 +199,7 @@ class NodeView(NamedTuple):
         return self.is_reachable and self.role == "unknown" and self.reachable is None
 
     @property
-    def is_current(self) -> bool:
+    def has_fresh_status(self) -> bool:
         """Whether the node returned a status that describes the present."""
         return self.is_reachable and not self.is_stale
 

@@ -51,6 +51,7 @@ OUTAGE_WARNING_CODES = {
     "update_trial_failed",
 }
 """The warnings that may explain an outage, besides those that block a takeover."""
+BACKOFF_CODE = "resting"
 TEMPORARY_REASON_CODES = {
     "application_heard_of",
     "application_on_trial",
@@ -65,7 +66,7 @@ TEMPORARY_REASON_CODES = {
     "new_updates",
     "older_application",
     "package_half_installed",  # A warning follows if the installation is stuck.
-    "resting",
+    BACKOFF_CODE,
     "setup_unfinished",
     "unit_is_new",
     "units_unknown",
@@ -81,14 +82,14 @@ def find_reported_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         yield from _convert_warnings(node)
     yield from _find_failed_units(nodes)
     yield from _find_drained_nodes(nodes)
-    yield from _find_other_node_faults(nodes)
+    yield from _find_nodes_that_avoid_serving(nodes)
     yield from _find_health_check_that_needs_service(nodes)
     yield from _find_rollout_problems(nodes)
     for node in nodes:
         yield from _find_os_update_problems(node)
     yield from _find_release_problems(nodes)
     for node in nodes:
-        yield from _list_operator_overrides(node)
+        yield from _explain_choice_of_active_node(node)
 
 
 def find_quorum_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -128,15 +129,17 @@ def _convert_reason(
     reason: ReasonFields,
     default_remedy: str = READ_LOGS,
 ) -> Problem:
-    """Return a problem for a message in a node's status. `reason` has that message's code.
+    """Return a problem for a message in a node's status.
 
-    The remedy is the one in the message, or else the one for the code, or else the default.
+    `reason` is the machine-readable form of `text`: a code, and the codes of its causes. The remedy
+    is the one in the text, or else the one for those codes, or else `default_remedy`.
     """
     codes = collect_reason_codes(reason)
-    if codes & TEMPORARY_REASON_CODES and "setup_failed" not in codes:
+    # An installation in progress is temporary, but not if its setup script keeps failing.
+    ends_by_itself = bool(codes & TEMPORARY_REASON_CODES) and "setup_failed" not in codes
+    if ends_by_itself or priority == Priority.NOTE:
         priority = Priority.NOTE
-    if priority == Priority.NOTE:
-        default_remedy = f"to follow the progress, {WATCH}"
+        default_remedy = f"to follow the progress, {WATCH}"  # There is nothing to repair.
     message, remedy = split_remedy(text)
     remedy = remedy or find_remedy(reason, node.node) or default_remedy.format(node=node.node)
     return build_node_problem(priority, node.node, message, remedy)
@@ -156,7 +159,7 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     units_by_node = {
         node.node: list_failed_units(node)
         for node in nodes
-        if list_failed_units(node) and not _has_rollout_failed_on(node)
+        if list_failed_units(node) and node.failed_rollout_node != node.node
     }
     disk_nodes = [name for name, units in units_by_node.items() if DISK_UNIT in units]
     check_nodes = [name for name, units in units_by_node.items() if units == [CHECK_UNIT]]
@@ -177,12 +180,6 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         yield build_problem("the service stopped answering its check", check_nodes, advice)
 
 
-def _has_rollout_failed_on(node: NodeView) -> bool:
-    """Return whether a new version of the service has failed on this very node."""
-    reason = node.get_reason_fields("application_due")
-    return reason.get("code") == "application_failed" and reason.get("node") == node.node
-
-
 def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield a note for each drained node, or a fault if no other node is left to serve."""
     can_serve = any(node.role == "active" or node.can_take_over for node in nodes)
@@ -194,43 +191,52 @@ def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
             yield Problem(priority, message, remedy, (node.node,))
 
 
-def _find_other_node_faults(nodes: Sequence[NodeView]) -> Iterator[Problem]:
-    """Yield why each node does not serve or avoids the active role, unless that is said already."""
-    has_failed_units = any(map(list_failed_units, nodes))
+def _find_nodes_that_avoid_serving(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a problem for each node that cannot serve, or that lets the other nodes go first.
+
+    Drains, failed units, failed rollouts and warnings have their own problems, and are left out.
+    """
+    has_any_failed_unit = any(map(list_failed_units, nodes))
     for node in nodes:
-        fault = _get_fault_reason(node)
-        if fault is None or _has_rollout_failed_on(node):
+        obstacle = _get_obstacle_to_serving(node)
+        if obstacle is None or node.failed_rollout_node == node.node:
             continue
-        text, reason = fault
-        # A start also times out while a unit fails or the disk refuses, here or on another node.
-        is_consequence = reason.get("code") == "late_start" and has_failed_units
-        if not is_consequence and not _has_own_problem(node, text, reason):
+        text, reason = obstacle
+        has_start_timed_out = reason.get("code") == "late_start"
+        if has_start_timed_out and has_any_failed_unit:
+            continue  # The start has probably waited for the unit that failed on another node.
+        if not _is_duplicate_of_other_problem(node, text, reason):
             yield _convert_reason(Priority.NODE_FAULT, node, text, reason)
 
 
-def _get_fault_reason(node: NodeView) -> tuple[str, ReasonFields] | None:
-    """Return the message and the code of why a node cannot serve or avoids the active role."""
-    if node.setup:
-        return f"the service is not installed: {node.setup}", node.get_reason_fields("setup")
-    if node.unfit:
-        return node.unfit, node.get_reason_fields("unfit")
+def _get_obstacle_to_serving(node: NodeView) -> tuple[str, ReasonFields] | None:
+    """Return why a node cannot serve or prefers not to, as a message and as codes, or None."""
+    if node.installation_problem:
+        message = f"the service is not installed: {node.installation_problem}"
+        return message, node.get_reason_fields("setup")
+    if node.unfit_reason:
+        return node.unfit_reason, node.get_reason_fields("unfit")
+    # The reason for a node's role has a cause if the node is active but its service is down, or if
+    # it is passive by its own choice ("leaves_role"). Failed units are listed separately.
     cause = node.get_reason_fields("reason").get("cause")
     if cause and node.reason_code in ("active", "leaves_role") and not node.failed_units:
         return node.cause or node.reason, cause
     return None
 
 
-def _has_own_problem(node: NodeView, text: str, reason: ReasonFields) -> bool:
-    """Return whether a node's fault is already listed, as a warning or by another function here."""
+def _is_duplicate_of_other_problem(node: NodeView, text: str, reason: ReasonFields) -> bool:
+    """Return whether `status` already shows, in other words, why a node avoids the active role."""
     code = reason.get("code")
-    if code in ("agent_on_trial", "drained", "promotion_would_fail"):
+    # These are shown as a drained node, as a new agent's trial, and as the warning behind it.
+    if code in ("drained", "agent_on_trial", "promotion_would_fail"):
         return True
     if code == "service_failed" and list_failed_units(node):
         return True
-    # The progress of a rollout explains each temporary reason except the backoff after a failure.
-    temporary_codes = collect_reason_codes(reason) & TEMPORARY_REASON_CODES
-    if node.application_due and temporary_codes - {"resting"}:
+    # The progress of a rollout explains why a node waits, but not a backoff after a failure.
+    waiting_codes = (collect_reason_codes(reason) & TEMPORARY_REASON_CODES) - {BACKOFF_CODE}
+    if node.rollout_message and waiting_codes:
         return True
+    # An active node reports an operator's stop of the service as a warning too.
     if code in ("service_ended", "stopped_by_hand") and node.role == "active":
         return any(warning.code == "stopped_by_hand" for warning in node.warnings)
     return any(warning.message in text for warning in node.warnings)
@@ -238,7 +244,7 @@ def _has_own_problem(node: NodeView, text: str, reason: ReasonFields) -> bool:
 
 def _find_health_check_that_needs_service(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield a problem if one health check fails on all passive nodes, and only on them."""
-    if not any(node.role == "active" and not node.unfit for node in nodes):
+    if not any(node.role == "active" and not node.unfit_reason for node in nodes):
         return
     passive_nodes = [node for node in nodes if node.role != "active"]
     failing_checks = {node.get_reason_fields("unfit").get("check") for node in passive_nodes}
@@ -250,39 +256,47 @@ def _find_health_check_that_needs_service(nodes: Sequence[NodeView]) -> Iterator
 
 def _find_rollout_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield how far each node is with a new version of the service, or where that has failed."""
-    failure_by_node: dict[str, Problem] = {}
+    reported_failures = set()
     for node in nodes:
-        reason = node.get_reason_fields("application_due")
-        if node.application_due and reason.get("code") == "application_failed":
-            # Every node reports the failure, and agents of different versions word it differently.
-            name = reason.get("node", node.node)
-            message = f"the rollout has stopped, because {node.application_due}"
-            problem = Problem(Priority.NODE_FAULT, message, find_remedy(reason, name), (name,))
-            failure_by_node.setdefault(name, problem)
-        elif node.application_due:
-            yield _convert_reason(Priority.WARNING, node, node.application_due, reason)
-    yield from failure_by_node.values()
+        reason = node.get_reason_fields("application_due")  # These are the message's codes.
+        failed_node = node.failed_rollout_node
+        if not node.rollout_message or failed_node in reported_failures:
+            continue
+        if failed_node:
+            # Every node repeats the failure, and old agents use other words, so show only one.
+            reported_failures.add(failed_node)
+            message = f"the rollout has stopped, because {node.rollout_message}"
+            remedy = find_remedy(reason, failed_node)
+            yield Problem(Priority.NODE_FAULT, message, remedy, (failed_node,))
+        else:
+            yield _convert_reason(Priority.WARNING, node, node.rollout_message, reason)
 
 
 def _find_os_update_problems(node: NodeView) -> Iterator[Problem]:
-    """Yield the progress or failure of a node's operating system updates, unless a warning does."""
-    if not node.updates or any(warning.code == "update_trial_failed" for warning in node.warnings):
+    """Yield the progress or the failure of a node's operating system updates."""
+    message = node.os_update_message
+    has_warning = any(warning.code == "update_trial_failed" for warning in node.warnings)
+    if not message or has_warning:  # That warning says the same, with a better remedy.
         return
     reason = node.get_reason_fields("updates")
-    problem = _convert_reason(Priority.WARNING, node, node.updates, reason)
-    if reason.get("code") == "updates_failed" and "active-passive patch" not in node.updates:
+    problem = _convert_reason(Priority.WARNING, node, message, reason)
+    if reason.get("code") == "updates_failed" and "active-passive patch" not in message:
         retry = "once the cause is fixed, run `active-passive patch`"
         problem = problem._replace(remedy=join_steps(problem.remedy, retry))
     yield problem
 
 
 def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
-    """Yield which nodes reject or lack the newest release, or are trying its agent."""
+    """Yield a problem for each node that is not simply running the newest published release.
+
+    Releases are numbered by generation. A node first downloads one (`current_generation`), and
+    applies it once its peers have it too (`effective_generation`).
+    """
     releases = [(node, node.release) for node in nodes if node.release]
     newest_generation = max((release.current_generation for _, release in releases), default=0)
     for node, release in releases:
-        if release.ignored:  # This is about a change by hand that has had no effect.
-            yield _convert_reason(Priority.WARNING, node, release.ignored, {}, OPEN_SHELL)
+        if warning := release.unsigned_change_warning:
+            yield _convert_reason(Priority.WARNING, node, warning, {}, OPEN_SHELL)
         if release.refused:
             text = f"the agent rejected a release: {release.refused}"
             reason = node.get_reason_fields("refused")
@@ -290,17 +304,21 @@ def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         elif release.effective_generation < newest_generation:
             text = "the newest release is not in effect yet"
             yield _convert_reason(Priority.NOTE, node, text, {})
-        if not release.proven and not node.updates:
+        # Operating system updates also put the agent on trial, and are shown separately.
+        if not release.has_agent_passed_trial and not node.os_update_message:
             text = "there is a new agent version, which is still in its trial period"
             yield _convert_reason(Priority.NOTE, node, text, {})
 
 
-def _list_operator_overrides(node: NodeView) -> Iterator[Problem]:
-    """Yield a note for each order, setting or job that overrides which node would be active."""
+def _explain_choice_of_active_node(node: NodeView) -> Iterator[Problem]:
+    """Yield a note for each reason why the most preferred node may not be the active one.
+
+    That can be a switchover, maintenance mode, the `failback` setting, or a running job.
+    """
     if node.prefer:
         remedy = "to end it, run `active-passive switchover off`"
         yield Problem(Priority.NOTE, f"a switchover to {node.prefer} is in effect", remedy)
-    if node.role_pin_reason:
+    if node.role_pin_reason:  # Maintenance mode or `failback never` rules out a failback.
         commands = []
         if node.maintenance_until:
             commands.append("`active-passive maintenance off`")
@@ -309,7 +327,7 @@ def _list_operator_overrides(node: NodeView) -> Iterator[Problem]:
         message = f"a healthy active node stays active: {node.role_pin_reason}"
         remedy = f"to end this, run {' '.join(commands)}" if commands else ""
         yield Problem(Priority.NOTE, message, remedy)
-    if node.failback not in ("auto", "never", None):
+    if node.failback not in ("auto", "never", None):  # It is a delay, such as "after 600 s".
         yield Problem(Priority.NOTE, f"a recovered preferred node becomes active {node.failback}")
     # A healthy active node says after a semicolon which job it waits for before it hands over.
     _, _, awaited_job = node.reason.partition("; ")

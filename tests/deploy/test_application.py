@@ -247,12 +247,12 @@ def test_short_outage_during_rollout_is_not_reported_as_fault(monkeypatch):
     served = ClusterView(Verdict.SERVED, "", "node1", (), None, "", ())
     moving = served._replace(verdict=Verdict.NO_ACTIVE_NODE, summary="the probe fails: 403")
     for view in (served, moving, moving, served._replace(active="node2")):
-        monitor.report_clients(view)
+        monitor.report_outage(view)
     assert len(lines) == 2
     assert "403" not in lines[0]
     assert "node2" in lines[1]
     monkeypatch.setattr(rollout_progress, "PLANNED_MOVE_SECONDS", -1)
-    monitor.report_clients(moving)
+    monitor.report_outage(moving)
     assert "403" in lines[-1]
 
 

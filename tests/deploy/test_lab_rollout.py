@@ -33,11 +33,11 @@ def make_failed_view(version):
     message = f"{version} failed on node2: shop.service failed"
     unfit = {"code": "application_failed", "unit": "shop.service"}
     codes = {"application_due": reason, "unfit": unfit}
-    return make_view(application="v1", application_due=message, codes=codes)
+    return make_view(application="v1", rollout_message=message, codes=codes)
 
 
 def test_rollout_progress_is_printed_once_per_change():
-    views = [make_view(application_due=f"tries v2, {seconds} s left") for seconds in (9, 8)]
+    views = [make_view(rollout_message=f"tries v2, {seconds} s left") for seconds in (9, 8)]
     lines = []
     follow_rollout([*views, make_view(application="v2")], "v2", lines.append)
     first, second = (line for line in lines if "node2" in line)
@@ -97,7 +97,9 @@ def test_waiting_for_rollout_ends_if_service_has_started_too_slowly_before():
 def test_waiting_for_rollout_ends_if_application_install_script_fails():
     codes = {"setup": {"code": "setup_failed"}}
     failure = "setup.sh failed (exit code 7)"
-    failing = make_view("nobody", setup=failure, application_due="it waits", codes=codes)
+    failing = make_view(
+        "nobody", installation_problem=failure, rollout_message="it waits", codes=codes
+    )
     lines = []
     views = [*repeat(failing, 1000), make_view(application="v1")]
     assert follow_rollout(views, "v1", lines.append) is failing

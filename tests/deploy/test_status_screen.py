@@ -15,7 +15,7 @@ from deploy.cli.status import status_command
 from deploy.operations import node_access
 from deploy.status import cluster_view
 from deploy.status.fetch import FetchResult, fetch_url, load_cluster_endpoints
-from deploy.status.hints import NEXT_STEP_BY_WARNING, REMEDY_BY_CODE, convert_node_commands
+from deploy.status.hints import NEXT_STEP_BY_WARNING, REMEDY_BY_CODE, wrap_node_commands
 from deploy.status.node_view import NodeView
 from deploy.status.problems import find_problems
 from deploy.util.checkout import CHECKOUT_DIR
@@ -190,7 +190,7 @@ def test_no_failover_time_is_promised_during_outage_or_without_standby(cluster):
 )
 def test_command_for_node_becomes_command_for_operators_computer(remedy, converted):
     expected = converted.format("active-passive shell node2 --")
-    assert convert_node_commands(remedy, ["node2"]) == expected
+    assert wrap_node_commands(remedy, ["node2"]) == expected
 
 
 def test_unknown_warning_appears_once_with_all_its_nodes(cluster):
@@ -282,7 +282,9 @@ def test_every_warning_gets_a_command_even_if_its_remedy_has_none(cluster):
 def test_every_reason_of_unfit_node_gets_a_command(cluster):
     reported_otherwise = {"agent_on_trial", "drained", "promotion_would_fail"}
     for code in {*list_documented_codes("Reason codes"), "new"} - reported_otherwise:
-        remedies = find_remedies(cluster, unfit="it is unfit", codes={"unfit": {"code": code}})
+        remedies = find_remedies(
+            cluster, unfit_reason="it is unfit", codes={"unfit": {"code": code}}
+        )
         assert "`active-passive " in remedies, code
 
 
