@@ -26,6 +26,7 @@ SYSTEM_IDS = range(100, 1000)
 # adduser takes system IDs from the bottom, and systemd from the top. This range must not change.
 DERIVED_IDS = range(600, 900)
 MAX_INSPECTED_FILES = 100_000
+ACTIVE_NODE_FLAG = "run/bootstrap/starts"
 
 
 class Accounts(NamedTuple):
@@ -152,11 +153,11 @@ def choose_cluster_wide_ids(accounts: Accounts) -> dict[str, int]:
 
 
 def find_id_change_refusal(
-    accounts: Accounts, change: IdChange, also_changing: Collection[str]
+    accounts: Accounts, change: IdChange, vacating_accounts: Collection[str]
 ) -> RefusalError | None:
     """Return the error that says why a Unix account cannot get a new UID or GID, or None if it can.
 
-    The new ID may still belong to an account in `also_changing`, because that one will give it up.
+    The new ID may still belong to one of the `vacating_accounts`, which will give up their IDs.
     """
     need = f"{change.kind} {change.name} needs ID {change.new_id} on all nodes"
     if change.name not in accounts.created_by_installer:
@@ -166,7 +167,7 @@ def find_id_change_refusal(
         reason = "processes are running with its present ID; stop them"
         return RefusalError("account_in_use", f"{need}, but {reason}")
     for other, other_id in accounts.ids_on_node.items():
-        if other_id == change.new_id and other not in also_changing:
+        if other_id == change.new_id and other not in vacating_accounts:
             reason = f"{change.kind} {other} has that ID on this node; give {other} another ID"
             return RefusalError("account_id_taken", f"{need}, but {reason}")
     return None
@@ -178,7 +179,8 @@ def select_allowed_id_changes(accounts: Accounts, changes: list[IdChange]) -> li
     An unsafe change is skipped if the account owns none of the service's files, because its ID does
     not matter then. If it does own some, `RefusalError` is raised.
     """
-    also_changing = {
+    # An account can give up its ID to another if we created it, and no process runs with that ID.
+    vacating_accounts = {
         change.name
         for change in changes
         if change.name in accounts.created_by_installer
@@ -186,7 +188,7 @@ def select_allowed_id_changes(accounts: Accounts, changes: list[IdChange]) -> li
     }
     allowed = []
     for change in changes:
-        refusal = find_id_change_refusal(accounts, change, also_changing)
+        refusal = find_id_change_refusal(accounts, change, vacating_accounts)
         if refusal is None:
             allowed.append(change)
         elif change.name in accounts.data_owners or change.name in accounts.ids_on_shared_disk:
@@ -209,7 +211,8 @@ def plan_id_changes(accounts: Accounts) -> list[IdChange]:
     used_ids = set(accounts.ids_on_node.values())
     if changes_to_unused_ids := [change for change in allowed if change.new_id not in used_ids]:
         return changes_to_unused_ids
-    # Each remaining account wants the ID of another, as in a swap. A temporary ID breaks the cycle.
+    # Every allowed change waits for an ID that is in use, as in a swap. So one holder of such an ID
+    # moves to a temporary one. That may be an account whose own final ID was refused.
     awaited_ids = {change.new_id for change in allowed}
     for change in needed:
         if change.old_id in awaited_ids:
@@ -244,9 +247,9 @@ def align_account_ids(
             changes += plan_id_changes(accounts)
         if not changes:
             return
-        # usermod would change the owners in a home directory that is on the shared disk.
-        is_active_node = (root / "run/bootstrap/starts").exists()
-        if is_active_node:
+        # The active node has the shared disk mounted. Changing an ID there is unsafe, because
+        # usermod would also change the owners in a home directory on that disk.
+        if (root / ACTIVE_NODE_FLAG).exists():
             message = "the IDs of users and groups cannot change while the node is active"
             raise RefusalError("node_is_active", message)
         renumber_accounts(root, changes)

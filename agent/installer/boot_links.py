@@ -33,7 +33,7 @@ def list_boot_links(root: Path) -> set[str]:
     return {str(link.relative_to(root)) for link in links}
 
 
-def get_started_unit(link: Path) -> str:
+def get_unit_name(link: Path) -> str:
     """Return the name of the unit that a boot link starts."""
     if link.parent.suffix == ".wants":
         return link.name
@@ -53,6 +53,13 @@ def remove_boot_link(link: Path) -> None:
     sync_directory(link.parent)
 
 
+def forbid_start_by_package_update(root: Path, unit: str) -> None:
+    """Create the flag file that makes dpkg_hook.sh keep a package update from starting a unit."""
+    directory = create_state_dir(root) / DISABLED_SERVERS_DIR
+    directory.mkdir(exist_ok=True)
+    write_atomic(directory / unit, "", sync=True)
+
+
 def disable_new_servers(root: Path) -> None:
     """Disable the servers that Debian has enabled when it installed their packages.
 
@@ -64,17 +71,17 @@ def disable_new_servers(root: Path) -> None:
         return
     for name in sorted(list_boot_links(root).difference(links_before_apt)):
         link = root / name
-        # An empty file tells our dpkg hook that a package update must not start this unit either.
-        directory = create_state_dir(root) / DISABLED_SERVERS_DIR
-        directory.mkdir(exist_ok=True)
-        write_atomic(directory / get_started_unit(link), "", sync=True)
+        forbid_start_by_package_update(root, get_unit_name(link))
         remove_boot_link(link)
     save_state_file(root, BOOT_LINKS_STATE_FILE, {})
 
 
 @contextlib.contextmanager
 def keep_new_servers_disabled(root: Path) -> Iterator[None]:
-    """Disable each server that a package enables to start at boot during the block."""
+    """Wrap a package installation, and afterwards disable the systemd services that it enabled.
+
+    Debian enables them by default, so they would start at boot on passive nodes too.
+    """
     state = load_state_file(root, BOOT_LINKS_STATE_FILE)
     # If a power cut has interrupted an earlier block, its list of symlinks still applies.
     links_before_apt = state.get("before", sorted(list_boot_links(root)))

@@ -66,9 +66,10 @@ def find_similarly_named_directory(
 
 
 def list_server_units(units: ServiceUnits) -> list[UnitProperties]:
-    """Return the long-running systemd services among the units, in the operator's order.
+    """Return the properties of the units that serve clients, in the order of the `units` setting.
 
-    A socket unit is replaced with the service that it activates.
+    These are the long-running services (`units.servers`) and those that a socket activates. A
+    service that is listed next to its socket appears twice.
     """
     by_name = {unit["Id"]: unit for unit in units.all}
     names = []
@@ -110,8 +111,8 @@ def find_forgotten_data_directory(
     return None
 
 
-def is_named_after_own_server(directory: Path, units: ServiceUnits) -> bool:
-    """Return whether a directory is named after the operator's own unit, and no package's unit."""
+def is_named_after_custom_unit(directory: Path, units: ServiceUnits) -> bool:
+    """Return whether a directory is named only after units that the operator has written."""
     matching = [unit for unit in list_server_units(units) if is_named_after_unit(directory, unit)]
     return bool(matching) and not any(map(is_packaged_unit, matching))
 
@@ -125,8 +126,8 @@ def refuse_mistyped_directory(
     directory would then be on the shared disk, and a failover would lose the data.
     """
     intended = find_similarly_named_directory(directory, shared_directories)
-    # It is normal for the directory of the operator's own program not to exist yet.
-    if not intended and not is_named_after_own_server(directory, units):
+    # No package creates the directory of a custom unit, so its absence is no sign of a mistake.
+    if not intended and not is_named_after_custom_unit(directory, units):
         intended = find_forgotten_data_directory(VAR_LIB, units, shared_directories)
     if intended:
         raise RefusalError(
@@ -139,13 +140,13 @@ def refuse_mistyped_directory(
 def guess_unit_for_directory(directory: Path, units: ServiceUnits) -> UnitProperties | None:
     """Return the systemd unit whose `User=` should own a new directory, or None for root.
 
-    This is the unit that the directory is named after, or else the first one that has a user.
+    This is the unit that the directory is named after, or else the first one that has a user. But a
+    directory named after the operator's custom unit never goes to a unit from a Debian package.
     """
-    # Scheduled jobs count only if there is no server, because a backup often runs as another user.
-    servers_or_jobs = list_server_units(units) or units.all
-    candidates = [unit for unit in servers_or_jobs if unit.get("User")]
-    # The directory of the operator's own program must not go to the user of a packaged server.
-    if is_named_after_own_server(directory, units):
+    servers = list_server_units(units)
+    # Other units count only if there is no server, because a backup job often runs as another user.
+    candidates = [unit for unit in servers or units.all if unit.get("User")]
+    if is_named_after_custom_unit(directory, units):
         candidates = [unit for unit in candidates if not is_packaged_unit(unit)]
     for unit in candidates:
         if is_named_after_unit(directory, unit):

@@ -89,8 +89,9 @@ def write_keeping_permissions(path: Path, content: bytes) -> None:
 def install_files(root: Path, contents: Mapping[str, bytes]) -> None:
     """Write files to their absolute paths, in a way that `uninstall_files` can undo.
 
-    A file that the installer overwrites for the first time is backed up. The checksums of the new
-    contents are saved before any file is written. Raises `RefusalError` or `OSError`.
+    A file that the installer overwrites for the first time is backed up. The checksums of what it
+    writes are saved beforehand, so that any other content can later be recognized as an edit by
+    the operator. Raises `RefusalError` or `OSError`.
     """
     known_checksums = load_state_file(root, FILES_STATE_FILE)
     create_state_dir(root)  # Its mode keeps the backups private.
@@ -103,7 +104,7 @@ def install_files(root: Path, contents: Mapping[str, bytes]) -> None:
             if os.path.lexists(path):
                 copy_atomically(path, get_backup_path(root, destination))
         checksums = {new_checksum}
-        # A power cut may leave the content that we wrote last time, which is no edit either.
+        # Our previous content stays known too, because a power cut may prevent the write below.
         if (old_checksum := hash_file(path)) in known_checksums.get(destination, ()):
             checksums.add(old_checksum)
         known_checksums[destination] = sorted(checksums)

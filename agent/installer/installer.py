@@ -58,6 +58,7 @@ from agent.util.refusal import RefusalError, format_refusal
 ROOT = Path("/")
 PROBLEM_PATH = Path("/etc/bootstrap", PROBLEM_FILE_NAME)
 LOADER_CONF_PATH = Path("/etc/bootstrap/loader.conf")
+SECOND_APACHE_CONFIG_DIR = Path("/etc/apache2-bootstrap")
 # The agent's parser is of no use here, because it would reject the settings of a newer agent.
 START_SECONDS_PATTERN = re.compile(r"^start_seconds *= *(\d+)", re.MULTILINE)
 
@@ -67,9 +68,9 @@ def validate_node(service: NodeService) -> None:
     if service.directories and not has_shared_disk():
         message = "`directories` needs a shared disk; add one as docs/disk.md describes"
         raise RefusalError("no_shared_disk", message)
-    # With `cluster_port`, the heartbeats have an Apache of their own on another port.
-    has_cluster_port = Path("/etc/apache2-bootstrap").is_dir()
-    if service.needs_port_80 and not has_cluster_port:
+    # The cluster's heartbeats occupy port 80, unless `cluster_port` has given them a second Apache.
+    has_second_apache = SECOND_APACHE_CONFIG_DIR.is_dir()
+    if service.needs_port_80 and not has_second_apache:
         message = "the cluster was created without `cluster_port`, and needs port 80"
         raise RefusalError("port_80_taken", message)
 
@@ -78,7 +79,7 @@ def refuse_units_of_cluster(service: NodeService) -> None:
     """Raise `RefusalError` if the service lists a unit that must run on all nodes, such as chrony.
 
     The units of the service run only on the active node. The agent marks the units that the cluster
-    itself needs with the drop-in bootstrap.conf.
+    itself needs with the drop-in bootstrap.conf. Before raising, this repairs such a unit.
     """
     # The service may list an alias, such as chronyd, so systemd is asked for the real name.
     cluster_units = [
@@ -87,7 +88,8 @@ def refuse_units_of_cluster(service: NodeService) -> None:
         if Path(UNIT_DIR, f"{unit['Id']}.d/bootstrap.conf").exists()
     ]
     if cluster_units:
-        # Installer 0.10.0 left a drop-in that keeps such a unit from starting on a passive node.
+        # Version 0.10.0 accepted these units, and its service-of-cluster.conf drop-in may still
+        # keep them from starting on a passive node. Remove it.
         uninstall_files(ROOT, map(get_drop_in_path, cluster_units))
         run_program("systemctl", "daemon-reload")
         message = f"the cluster needs {cluster_units[0]} on all nodes; remove it from `units`"
@@ -103,25 +105,35 @@ def read_operator_files(service: NodeService) -> dict[str, bytes]:
     return contents | {path: Path(name).read_bytes() for path, name in service.files.items()}
 
 
-def prepare_accounts_and_directories(
-    service: NodeService, *, before_setup_script: bool
-) -> ServiceUnits:
-    """Create the Unix accounts and data directories of the service, and return its systemd units.
-
-    The accounts get the same UIDs and GIDs on all nodes. If the operator has a setup script, this
-    is called before it and again after it, because the script may use the accounts or add units.
-    """
-    units = load_service_units(service.units)
+def create_service_accounts(units: ServiceUnits) -> None:
+    """Create the users and groups that the units run as, and record them as the installer's."""
     with record_new_accounts(ROOT):
         create_unit_accounts(units)
-    # A new directory belongs to the user of a unit, so it has to wait until the units exist.
-    may_script_add_units = before_setup_script and not service.units
-    if not find_unit_load_error(units) and not may_script_add_units:
-        create_missing_directories(
-            service.directories, units, before_setup_script=before_setup_script
-        )
+
+
+def prepare_for_setup_script(service: NodeService) -> None:
+    """Create the accounts and data directories that the operator's setup script may want to use."""
+    units = load_service_units(service.units)
+    create_service_accounts(units)
+    # A new directory belongs to the user of a unit. If no unit is listed, or one cannot be loaded,
+    # the script may yet install it, so the directories wait until the script has run.
+    if service.units and find_unit_load_error(units) is None:
+        create_missing_directories(service.directories, units, before_setup_script=True)
     align_account_ids(ROOT, service.directories, read_ids_on_shared_disk())
-    return units
+
+
+def complete_accounts_and_directories(service: NodeService, units: ServiceUnits) -> None:
+    """Create the missing accounts and data directories, with the same UIDs and GIDs on all nodes.
+
+    Raises `RefusalError`, for example if systemd could not load one of the units.
+    """
+    create_service_accounts(units)
+    load_error = find_unit_load_error(units)
+    if load_error is None:  # A new directory belongs to the user of a unit.
+        create_missing_directories(service.directories, units, before_setup_script=False)
+    align_account_ids(ROOT, service.directories, read_ids_on_shared_disk())
+    if load_error:
+        raise load_error
 
 
 def run_operator_script(name: str) -> None:
@@ -161,12 +173,11 @@ def configure_service(service: NodeService, operator_files: dict[str, bytes]) ->
     uninstall_all_files_except(ROOT, {*operator_files, *drop_ins, *CHECK_PATHS})
     install_files(ROOT, operator_files)
     if service.script:
-        prepare_accounts_and_directories(service, before_setup_script=True)
+        prepare_for_setup_script(service)
         run_operator_script(service.script)
-    validate_versioned_paths(ROOT, operator_files)
-    units = prepare_accounts_and_directories(service, before_setup_script=False)
-    if error := find_unit_load_error(units):
-        raise error
+    validate_versioned_paths(ROOT, operator_files)  # Such as /etc/postgresql/16, if 17 is there.
+    units = load_service_units(service.units)
+    complete_accounts_and_directories(service, units)
     validate_check_command(service.check)
     restart_apache(service)
     share_directories(service.directories)
@@ -196,12 +207,12 @@ def install_service(service: NodeService) -> None:
     if service.needs_port_80:
         free_port_80()
 
-    # Our systemd generator adds the same condition, but only to enabled units. So the permanent
-    # drop-ins replace the temporary ones only after the units are enabled.
+    # The start guards have the same paths as the final drop-ins in `unit_files`. They must stay
+    # until the units are enabled, because only then does our systemd generator guard the units.
     unit_files = render_unit_files(units, service, Path(CHECK_PROGRAM_NAME).read_bytes())
     install_files(ROOT, unit_files | start_guards)
     enable_units(units, has_check=bool(service.check))
-    install_files(ROOT, unit_files)
+    install_files(ROOT, unit_files)  # This replaces the start guards.
     uninstall_all_files_except(ROOT, {*operator_files, *unit_files})
     run_program("systemctl", "daemon-reload")
 

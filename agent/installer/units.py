@@ -56,7 +56,7 @@ UnitProperties = dict[str, str]
 class ServiceUnits(NamedTuple):
     """The units of the service, as systemd has loaded them."""
 
-    enabled: list[UnitProperties]
+    to_enable: list[UnitProperties]
     """The units that start when the node becomes active."""
     wrapped: list[UnitProperties]
     """The servers that a oneshot unit starts, as postgresql.service starts postgresql@15-main."""
@@ -66,14 +66,14 @@ class ServiceUnits(NamedTuple):
     @property
     def all(self) -> list[UnitProperties]:
         """All of these units."""
-        return [*self.enabled, *self.wrapped, *self.triggered]
+        return [*self.to_enable, *self.wrapped, *self.triggered]
 
     @property
     def servers(self) -> list[str]:
         """The names of the services that stay active for as long as the node is."""
         return [
             unit["Id"]
-            for unit in (*self.enabled, *self.wrapped)
+            for unit in (*self.to_enable, *self.wrapped)
             if "Type" in unit and (unit["Type"] != "oneshot" or unit["RemainAfterExit"] == "yes")
         ]
 
@@ -99,7 +99,7 @@ def show_unit_properties(names: Iterable[str]) -> list[UnitProperties]:
 
 
 def load_service_units(names: Collection[str]) -> ServiceUnits:
-    """Reload systemd, and return the properties of the named units and of those that they start."""
+    """Reload systemd, and group the named units, and those that they start, by how they start."""
     run_program("systemctl", "daemon-reload")
     listed = show_unit_properties(names)
     wrapped: set[str] = set()
@@ -115,10 +115,11 @@ def load_service_units(names: Collection[str]) -> ServiceUnits:
         # postgresql@15-main.service, which are `PartOf=` it and so appear in `ConsistsOf`.
         if unit.get("Type") == "oneshot":
             wrapped |= set(unit["Wants"].split()) & set(unit["ConsistsOf"].split())
-    wrapped.discard(CHECK_UNIT)  # Our own unit has the same relations, but is no server.
+    # The unit that runs the cluster's health check is also wanted by a server and `PartOf=` it.
+    wrapped.discard(CHECK_UNIT)
     return ServiceUnits(
-        # A job that is listed next to its timer would otherwise also run at every failover.
-        enabled=[unit for unit in listed if unit["Id"] not in scheduled_jobs],
+        # A job is left to its timer or path unit. If enabled, it would also run at every failover.
+        to_enable=[unit for unit in listed if unit["Id"] not in scheduled_jobs],
         wrapped=show_unit_properties(sorted(wrapped)),
         triggered=show_unit_properties(sorted(triggered)),
     )
@@ -152,7 +153,7 @@ def render_unit_files(
     configured a check that the service answers, a unit and a program to run it are added too.
     """
     texts = {}
-    for unit in units.enabled:
+    for unit in units.to_enable:
         # For a SysV init script, the drop-in also makes systemd notice when the daemon exits.
         is_init_script = unit["SourcePath"].startswith("/etc/init.d/")
         drop_in = INIT_SCRIPT_DROP_IN if is_init_script else PART_OF_DROP_IN
@@ -182,7 +183,7 @@ def add_wants_link(wanted_by: str, unit: str, unit_file: str) -> None:
 
 def enable_units(units: ServiceUnits, *, has_check: bool) -> None:
     """Make the units start when the node becomes active. Raises `OSError`."""
-    for unit in units.enabled:
+    for unit in units.to_enable:
         add_wants_link("active.target", unit["Id"], unit["FragmentPath"])
     if has_check:
         for name in ("active.target", *units.servers):

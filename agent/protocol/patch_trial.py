@@ -47,7 +47,7 @@ class PatchTrial(NamedTuple):
 
     due_at: Annotated[int, "round"] = 0
     # The updated peers that have been without a fault, so that a later fault is known to be new.
-    tested_peers: Annotated[tuple[str, ...], "fit"] = ()
+    peers_on_trial: Annotated[tuple[str, ...], "fit"] = ()
     role_losses: Annotated[int, "lost_terms"] = 0  # How often an updated peer has lost the role.
     failure: Annotated[PatchTrialFailure | None, "failure"] = None
     # A round that was requested during an outage, if this node's last time as active ended it.

@@ -19,14 +19,16 @@ MAX_ROLE_LOSSES = 2
 """A node may lose the role for an unrelated reason, so the updates get a second attempt."""
 
 
-def classify_active_peer(marker: Marker) -> PeerCondition:
-    """Return how the sender of a heartbeat serves, given that it is active."""
-    if not marker.is_serving:
+def classify_active_peer(heartbeat: Marker) -> PeerCondition:
+    """Return the condition of the service on the active peer, according to its heartbeat."""
+    if not heartbeat.is_serving:
         return PeerCondition.STARTING_OR_STOPPING
-    if is_peer_manually_stopped(marker):
+    if is_peer_manually_stopped(heartbeat):
         return PeerCondition.STOPPED
-    # A failing health check shows only in the rank.
-    if marker.node_outage or marker.rank.tier >= Tier.LAST_RESORT_ACTIVE:
+    # A heartbeat has no field for a failing health check. The peer only ranks itself as a last
+    # resort in the election, or worse.
+    is_poor_candidate = heartbeat.rank.tier >= Tier.LAST_RESORT_ACTIVE
+    if heartbeat.node_outage or is_poor_candidate:
         return PeerCondition.IMPAIRED
     return PeerCondition.HEALTHY
 
@@ -42,13 +44,15 @@ def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> Activ
     """Return which peer is active and for how long it has been in its condition, or None.
 
     `previous` is the result for the previous election cycle. The time starts again when another
-    peer is elected, when the peer's condition changes, and when its service crashes.
+    peer is elected, when the peer's condition changes, and when its service crashes. The result
+    also says whether that time has reached the trial period, after which updates may go on.
     """
     markers = result.view.markers
     now = result.view.observation.now_seconds
     marker = next((marker for marker in markers.values() if marker.is_active), None)
     if marker is None:
-        # One lost heartbeat does not mean that the peer has stopped serving.
+        # One lost heartbeat does not mean that the peer has stopped serving, so its time keeps
+        # running. But it cannot pass the trial until it is heard from again.
         if previous and previous.name not in markers and not result.state.has_role:
             return previous._replace(has_lasted_trial_period=False)
         return None
@@ -63,7 +67,7 @@ def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> Activ
     )
     if previous is None or (previous.name, previous.term) != (peer.name, peer.term):
         return peer
-    if peer.restart_count is None:
+    if peer.restart_count is None:  # Keep the last known count, to notice a crash later.
         peer = peer._replace(restart_count=previous.restart_count)
     if previous.condition != peer.condition or has_crashed_since(previous, marker):
         return peer
@@ -74,21 +78,21 @@ def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> Activ
 def has_good_peer(context: ClusterContext, peer: ActivePeer | None, trial: PatchTrial) -> bool:
     """Return whether this node may install OS updates, because the active `peer` can go on serving.
 
-    An updated peer must have served in good health for the whole trial period.
+    The peer's condition must have lasted for the trial period. To pass the trial, which an updated
+    peer must, that condition has to be healthy.
     """
     pending = context.software.pending_update
     if not pending or not peer or not peer.has_lasted_trial_period or peer.name in context.drained:
         return False
     if peer.has_passed_trial:
         return True
-    # A manual stop or a fault on a node that has yet to be updated is not due to the updates. After
-    # a failed trial, however, such a node still has the updates of the earlier round.
-    is_updated = peer.patch_level >= int(pending.target)
-    return (
-        not is_updated
-        and not trial.failure
-        and peer.condition != PeerCondition.STARTING_OR_STOPPING
-    )
+    if peer.condition == PeerCondition.STARTING_OR_STOPPING:
+        return False
+    # The peer is impaired or manually stopped. That blocks this node only if OS updates may be the
+    # cause: either the pending ones, or earlier ones that have failed their trial.
+    has_pending_updates_installed = peer.patch_level >= int(pending.target)
+    may_be_due_to_updates = has_pending_updates_installed or trial.failure is not None
+    return not may_be_due_to_updates
 
 
 def has_service_fault(marker: Marker) -> bool:
@@ -117,27 +121,29 @@ def find_trial_fault(
     `previous` and `peer` are the active peer before and after this election cycle. `markers` are
     the peers' heartbeats.
     """
-    for name in trial.tested_peers:
+    for name in trial.peers_on_trial:
         marker = markers.get(name)
         if marker and has_service_fault(marker):
             return f"on {name}, {marker.node_outage}"
-    if previous is None or previous.name not in trial.tested_peers:
+    if previous is None or previous.name not in trial.peers_on_trial:
         return None
     name = previous.name
-    if trial.role_losses >= MAX_ROLE_LOSSES:
+    if trial.role_losses >= MAX_ROLE_LOSSES:  # This counts failovers away from updated peers.
         return f"{name} lost the active role before it had served for long enough"
     if name in markers and has_crashed_since(previous, markers[name]):
         return f"on {name}, the service crashed and was restarted"
+    # A peer that has lasted is the same node as `previous`, and has sent a heartbeat in this cycle.
     if peer and peer.has_lasted_trial_period and peer.condition == PeerCondition.IMPAIRED:
         return f"on {name}, {markers[name].node_outage or 'the service did not become healthy'}"
     return None
 
 
 def track_outage(trial: PatchTrial, result: CycleResult, requested_at: int) -> PatchTrial:
-    """Record whether this node serves clients after a `patch` that was typed during an outage.
+    """Record whether this node has ended the outage during which the operator ran `patch`.
 
-    Such a request, made at `requested_at`, normally lets all nodes install their updates untested.
-    A node that has meanwhile ended the outage has working packages, so it must wait for the trial.
+    In an outage, `patch` skips the trial, because there is no working service to protect. Once this
+    node has served again, its packages are known to work, and the trial applies to it after all.
+    The record is the time of the request, which identifies it, or 0 while the outage lasts.
     """
     state = result.state
     if state.has_role and state.node_outage:
@@ -152,8 +158,8 @@ def judge_patch_trial(
 ) -> PatchTrial:
     """Update the record of whether the service works on the peers that have new OS updates.
 
-    The last node with the old packages keeps them if the result has a `failure`. `previous` and
-    `peer` are the active peer before and after this election cycle.
+    Only the last node with the old packages judges this. It keeps them if the returned trial has a
+    `failure`. `previous` and `peer` are the active peer before and after this election cycle.
     """
     context = result.context
     markers = result.view.markers
@@ -165,22 +171,26 @@ def judge_patch_trial(
     due_at = int(pending.target)  # This time identifies the round of updates.
     # The failure of a new application version says nothing about the OS updates.
     if find_rollout_node(context):
-        return trial._replace(tested_peers=(), role_losses=0)
+        return trial._replace(peers_on_trial=(), role_losses=0)
     if trial.due_at != due_at:
-        trial = trial._replace(due_at=due_at, tested_peers=(), role_losses=0)
+        trial = trial._replace(due_at=due_at, peers_on_trial=(), role_losses=0)
     eligible = {name: marker for name, marker in markers.items() if name not in context.drained}
     if any(marker.patch_level < due_at for marker in eligible.values()):
         return trial  # Another node also has the old packages, so this one is not the last.
 
     # Only a peer that has been free of faults can show that a later fault is due to the updates.
-    tested_peers = {name for name, marker in eligible.items() if not has_service_fault(marker)}
-    tested_peers |= set(trial.tested_peers) - set(context.drained)
-    trial = trial._replace(tested_peers=tuple(sorted(tested_peers)))
+    peers_on_trial = {name for name, marker in eligible.items() if not has_service_fault(marker)}
+    peers_on_trial |= set(trial.peers_on_trial) - set(context.drained)
+    trial = trial._replace(peers_on_trial=tuple(sorted(peers_on_trial)))
     if not context.software.awaits_trial:
-        return trial
-    if previous and previous.name in tested_peers and has_lost_active_role(previous, peer, markers):
+        return trial  # This node's own updates are not held back, so there is nothing to decide.
+    if (
+        previous
+        and previous.name in peers_on_trial
+        and has_lost_active_role(previous, peer, markers)
+    ):
         trial = trial._replace(role_losses=trial.role_losses + 1)
     if cause := find_trial_fault(trial, previous, peer, markers):
-        updated_nodes = tuple(sorted(tested_peers.union(eligible)))
+        updated_nodes = tuple(sorted(peers_on_trial.union(eligible)))
         return trial._replace(failure=PatchTrialFailure(due_at, cause, updated_nodes))
     return trial

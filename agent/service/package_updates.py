@@ -54,8 +54,9 @@ def iter_logged_updates(log: str) -> Iterator[tuple[str, str, str | None]]:
 def read_package_updates(paths: Paths) -> tuple[PackageUpdate, ...]:
     """Return the updates that may have stopped a unit of the service. Raises `OSError`.
 
-    These are the updates of the service's packages. Another package, such as a plugin, counts only
-    while dpkg is at work on it, so that the agent never undoes a stop that merely coincided.
+    The agent restarts a unit that an update has stopped, but not one that an operator has stopped.
+    So only the updates of the service's packages count, and that of another package, such as a
+    plugin, while dpkg is still at work on it.
     """
     packages = read_service_packages(paths)
     unfinished = {name for name, package in packages.items() if package.is_half_installed}
@@ -65,8 +66,8 @@ def read_package_updates(paths: Paths) -> tuple[PackageUpdate, ...]:
         if ended_at and name in packages:
             updates.append(PackageUpdate(convert_dpkg_time(began_at), convert_dpkg_time(ended_at)))
         elif not ended_at and (name in unfinished or is_dpkg_running):
-            updates.append(PackageUpdate(convert_dpkg_time(began_at)))
+            updates.append(PackageUpdate(convert_dpkg_time(began_at), ended_at=math.inf))
             unfinished.discard(name)
-    if unfinished:  # The log has been rotated or turned off.
-        updates.append(PackageUpdate(-math.inf))
+    if unfinished:  # The log has been rotated or turned off, so the start time is unknown.
+        updates.append(PackageUpdate(began_at=-math.inf, ended_at=math.inf))
     return tuple(updates)

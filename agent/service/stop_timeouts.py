@@ -21,12 +21,13 @@ PACKAGED_UNIT_FILE_PATTERN = re.compile(
 def query_operator_stop_timeout(unit: str) -> str:
     """Return the stop timeout that the operator has given a unit, or "" if there is none to read.
 
-    Packages allow an hour or more as a precaution, which says nothing about the time they need.
+    A timeout in a package's unit file is ignored. It is often an hour or more, as a precaution.
     """
     with contextlib.suppress(OSError):
-        # systemd reports its default of 90 s in the same way as a value that the unit has set.
+        # `systemctl show` does not say who has set a value, or whether it is the default.
         unit_files = run_systemd_command("systemctl", "cat", "--", unit)
-        if STOP_TIMEOUT_SETTING_PATTERN.search(PACKAGED_UNIT_FILE_PATTERN.sub("", unit_files)):
+        files_of_operator = PACKAGED_UNIT_FILE_PATTERN.sub("", unit_files)
+        if STOP_TIMEOUT_SETTING_PATTERN.search(files_of_operator):
             options = ("--property=TimeoutStopUSec", "--value")
             return run_systemd_command("systemctl", "show", *options, "--", unit).strip()
     return ""

@@ -36,14 +36,16 @@ def list_enabling_commands(paths: SetupPaths) -> list[str]:
 def guess_symlinks_of_previous_script(paths: SetupPaths) -> set[Path]:
     """Guess which of the service's `.wants` symlinks the previous setup script has created.
 
-    A symlink counts if its unit is named in a command of that script, such as `systemctl enable`,
-    or if the unit's file came with the previous version and is missing from the new one.
+    Agents up to 0.8.0 kept no record, but a new version must disable the units that it drops. A
+    symlink counts if its unit is named in a command of that script, such as `systemctl enable`, or
+    if the unit's file came with the previous version and is missing from the new one.
     """
     commands = "\n".join(list_enabling_commands(paths))
     candidates = set(re.findall(r"[A-Za-z0-9_.@:\\-]+", commands)) | list_obsolete_files(paths)
     # A command with a wildcard or a variable may have enabled any unit among the script's files.
     if re.search(r"systemctl.*[*$]", commands):
-        candidates |= read_checksums(paths.earlier_checksums).keys()
+        files_of_earlier_versions = read_checksums(paths.earlier_checksums).keys()
+        candidates |= files_of_earlier_versions
     symlinks = set()
     for symlink in list_service_symlinks(paths):
         unit = symlink.name
@@ -53,16 +55,20 @@ def guess_symlinks_of_previous_script(paths: SetupPaths) -> set[Path]:
     return symlinks
 
 
-def record_units_enabled_under_0_8(paths: SetupPaths) -> None:
-    """Add a guess to the list of units that setup scripts have enabled, if the list is outdated.
+def is_symlink_list_current(paths: SetupPaths) -> bool:
+    """Return whether the list of the symlinks that setup scripts have created covers the last run.
 
-    Agents up to 0.8.0 ran setup scripts without keeping that list. Such a run has happened if the
-    list is missing, or is older than the working directory of the last script.
+    Each run renews the working directory. Agents up to 0.8.0 did not touch the list afterwards.
     """
-    list_file = paths.symlinks_of_scripts
-    if list_file.exists():
-        listed_at_ns = list_file.stat().st_mtime_ns
-        if not paths.work_dir.exists() or paths.work_dir.stat().st_mtime_ns <= listed_at_ns:
-            return
+    if not paths.symlinks_of_scripts.exists():
+        return False
+    if not paths.work_dir.exists():
+        return True
+    return paths.symlinks_of_scripts.stat().st_mtime_ns >= paths.work_dir.stat().st_mtime_ns
+
+
+def record_guessed_symlinks(paths: SetupPaths) -> None:
+    """Guess which symlinks the previous setup script has created, and add them to the list."""
     guessed = guess_symlinks_of_previous_script(paths)
-    write_symlink_list(list_file, read_symlink_list(list_file) | guessed)
+    listed = read_symlink_list(paths.symlinks_of_scripts)
+    write_symlink_list(paths.symlinks_of_scripts, listed | guessed)

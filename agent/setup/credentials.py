@@ -39,11 +39,11 @@ SECRETS_PATTERN = re.compile(rb'\{"[ -~]+"\}\n')
 PUBLISH_HINT = "Run `active-passive publish --config FILE` on a computer that has the secret files"
 
 
-def read_released_versions(paths: SetupPaths) -> list[dict[str, Any]]:
-    """Return the service's entry in each release.json that the agent has downloaded, newest first.
+def read_application_entries(paths: SetupPaths) -> list[dict[str, Any]]:
+    """Return the "application" entry of each downloaded release.json, newest first.
 
-    An entry has the name of a version of the service, and its encrypted secrets. On a new node,
-    this waits for the first download, and raises `RefusalError` if that takes too long.
+    An entry has the "version" of the operator's service and its encrypted "secrets". On a new node,
+    this waits for the agent's first download, and raises `RefusalError` if that takes too long.
     """
     deadline = time.monotonic() + FIRST_RELEASE_WAIT_SECONDS
     while not (release_files := list(paths.releases_dir.glob("*/release.json"))):
@@ -66,7 +66,7 @@ def find_released_version(paths: SetupPaths) -> dict[str, Any] | None:
     The files with which a cluster is created have no version, so they go with the newest secrets.
     """
     wanted_version = read_version(paths)
-    for application in read_released_versions(paths):
+    for application in read_application_entries(paths):
         if application.get("secrets") and application["version"].endswith(wanted_version):
             return application
     return None
@@ -117,7 +117,8 @@ def write_credential_files(paths: SetupPaths, secrets: dict[str, bytes]) -> None
                 f"/etc/credstore/{name} exists and was not installed by the cluster. Move the file"
                 " away, or rename the secret",
             )
-    # This file tells the agent that all secrets of a version are in place, so it goes first.
+    # This file tells the agent that all secrets of a version are in place. It is deleted before any
+    # of them changes, and `install_secrets_from_release` writes it again.
     paths.secrets_version.unlink(missing_ok=True)
     write_lines(paths.secret_names, installed_names | secrets.keys())
     paths.credential_dir.mkdir(mode=0o700, exist_ok=True)
@@ -140,10 +141,10 @@ def install_secrets_from_release(paths: SetupPaths) -> None:
     `RefusalError` if that file is missing, or lacks one of the secrets that the version needs.
     """
     released = find_released_version(paths)
-    if released is None:
+    if released is None:  # No release has both this version and secrets.
         # The agent deletes old releases. That is fine if the secrets are already installed.
-        is_installed = read_lines(paths.secrets_version) == [read_version(paths)]
-        if is_installed:
+        wanted_hash = read_version(paths)
+        if read_lines(paths.secrets_version) == [wanted_hash]:
             return
         raise RefusalError(
             "release_missing",

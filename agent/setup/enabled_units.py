@@ -47,7 +47,7 @@ def glob_unit_symlinks(paths: SetupPaths, pattern: str) -> set[Path]:
     return {path.relative_to(paths.unit_dir) for path in matches if path.is_symlink()}
 
 
-def read_managed_unit_names(paths: SetupPaths) -> set[str]:
+def read_active_only_units(paths: SetupPaths) -> set[str]:
     """Return the units that the agent runs only on the active node."""
     return {line.partition(" ")[0] for line in read_lines(paths.managed_units)}
 
@@ -64,14 +64,14 @@ def is_enabled_by_cluster_or_package(paths: SetupPaths, symlink: Path) -> bool:
 def list_service_symlinks(paths: SetupPaths) -> set[Path]:
     """Return the `.wants` and `.requires` symlinks that enable units of the operator's service.
 
-    The service consists of the units that active.target wants, and those that they want in turn.
-    Symlinks that the cluster itself or a Debian package has created are left out.
+    These are the symlinks by which active.target, or a unit of the service, pulls in another unit.
+    Those that the cluster itself or a Debian package has created are left out.
     """
     symlinks = glob_unit_symlinks(paths, "*.wants/*") | glob_unit_symlinks(paths, "*.requires/*")
     enabled_units = {link.name for link in symlinks if get_wanting_unit(link) == "active.target"}
-    service_units = {"active.target", *enabled_units, *read_managed_unit_names(paths)}
-    # The agent may not know yet of a server that wants one of the enabled units, as a database
-    # wants the unit that monitors it.
+    service_units = {"active.target", *enabled_units, *read_active_only_units(paths)}
+    # A server also belongs to the service if it wants an enabled unit. For example, a database
+    # wants its health check, and may be too new to be in the agent's list of active-only units.
     for link in symlinks:
         if link.name in enabled_units and get_wanting_unit(link).endswith(".service"):
             service_units.add(get_wanting_unit(link))
@@ -118,15 +118,16 @@ def forbid_start_on_passive_node(paths: SetupPaths, unit: str) -> None:
 def disable_units_of_earlier_scripts(paths: SetupPaths) -> None:
     """Undo each `systemctl enable` of earlier setup scripts, to see what the next script enables.
 
-    The `.wants` symlinks are moved to another directory instead of being deleted, so that they can
-    be restored if the next script fails.
+    The `.wants` symlinks are moved to `dropped_units_dir` instead of being deleted, so that they
+    can be restored if the next script fails.
     """
     for symlink in read_symlink_list(paths.symlinks_of_scripts):
         if not (paths.unit_dir / symlink).is_symlink():
             continue
         unit = symlink.name
-        # Any other unit, such as Docker, is meant to run on every node.
-        if get_wanting_unit(symlink) == "active.target" or unit in read_managed_unit_names(paths):
+        # A disabled unit can still be started as a dependency or by hand. That is fine for one that
+        # runs on every node, such as Docker, but not for one that is meant for the active node.
+        if get_wanting_unit(symlink) == "active.target" or unit in read_active_only_units(paths):
             forbid_start_on_passive_node(paths, unit)
         move_symlink(symlink, paths.unit_dir, paths.dropped_units_dir)
     # Any symlink that is not in this list afterwards is the work of the next script.
@@ -141,8 +142,8 @@ def reenable_units_of_earlier_scripts(paths: SetupPaths) -> None:
             move_symlink(symlink, paths.dropped_units_dir, paths.unit_dir)
 
 
-def forget_disabled_units(paths: SetupPaths) -> None:
-    """Delete the symlinks that were moved away, and keep only existing ones in the list."""
+def delete_moved_symlinks(paths: SetupPaths) -> None:
+    """Delete the symlinks that are still moved away, and drop missing ones from the list."""
     listed = read_symlink_list(paths.symlinks_of_scripts)
     for symlink in listed:
         remove_file_and_empty_parent(paths.dropped_units_dir / symlink)
@@ -159,16 +160,15 @@ def is_unit_missing(unit: str) -> bool:
 
 
 def remove_unneeded_start_conditions(paths: SetupPaths) -> None:
-    """Delete the drop-ins that keep disabled units from starting on a passive node, if unneeded.
+    """Undo `forbid_start_on_passive_node` for the units that are enabled again or no longer exist.
 
-    A unit needs no such drop-in if it no longer exists, or if it is enabled again: our systemd
-    generator adds the same start condition to every enabled unit of the service.
+    An enabled unit needs no such drop-in, because our systemd generator adds the same condition.
     """
     drop_ins = list(paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}"))
     if not drop_ins:
         return
     enabled_units = {symlink.name for symlink in list_service_symlinks(paths)}
-    # This runs the generator first, so that no unit is ever without the condition.
+    # A reload runs the generator. It must add its condition before the drop-in is deleted.
     run_program("systemctl", "daemon-reload")
     for drop_in in drop_ins:
         unit = drop_in.parent.name.removesuffix(".d")

@@ -15,12 +15,12 @@ import sys
 import time
 from collections.abc import Callable
 
-from agent.setup.compat_0_8 import record_units_enabled_under_0_8
+from agent.setup.compat_0_8 import is_symlink_list_current, record_guessed_symlinks
 from agent.setup.credentials import install_secrets
 from agent.setup.downloads import prepare_work_dir
 from agent.setup.enabled_units import (
+    delete_moved_symlinks,
     disable_units_of_earlier_scripts,
-    forget_disabled_units,
     record_units_enabled_by_script,
     reenable_units_of_earlier_scripts,
     remove_unneeded_start_conditions,
@@ -57,8 +57,8 @@ def apply_setup_script(paths: SetupPaths, script: str) -> None:
     """Run the operator's setup script, and leave only the systemd units enabled that it enables.
 
     If the script fails, the units of earlier scripts stay enabled too, and `SetupError` is raised.
-    Snapshots of the shared directories show whether the script has changed files in them, which the
-    shared disk would hide from the service.
+    This also reports files that the script changes in the shared directories of a passive
+    node. The service never sees those changes, because the shared disk is mounted over them.
     """
     save_snapshots(paths)
     disable_units_of_earlier_scripts(paths)
@@ -68,12 +68,12 @@ def apply_setup_script(paths: SetupPaths, script: str) -> None:
     if exit_code != 0:
         try:
             reenable_units_of_earlier_scripts(paths)
-            forget_disabled_units(paths)
+            delete_moved_symlinks(paths)
             remove_unneeded_start_conditions(paths)
         except OSError as error:  # The failure of the script is the one to report.
             print(error, flush=True)
         raise SetupError(f"{script} failed (exit code {exit_code})")
-    forget_disabled_units(paths)
+    delete_moved_symlinks(paths)
     remove_unneeded_start_conditions(paths)
     report_hidden_changes(paths)
 
@@ -86,30 +86,36 @@ def finish_interrupted_dpkg() -> None:
         run_program("dpkg", "--configure", "-a", timeout_seconds=None, variables=variables)
 
 
+def complete_symlink_list(paths: SetupPaths) -> None:
+    """Fill any gap in the list of the symlinks that setup scripts created with `systemctl enable`.
+
+    A new version needs that list to disable the units that it no longer has.
+    """
+    was_last_script_interrupted = paths.symlinks_before_script.exists()
+    if was_last_script_interrupted:
+        record_units_enabled_by_script(paths)
+    elif not is_symlink_list_current(paths):  # Agents up to 0.8.0 did not keep the list.
+        record_guessed_symlinks(paths)
+
+
 def install_version(paths: SetupPaths, script: str) -> None:
     """Make one attempt to install a version of the service: its files, secrets and setup script.
 
     On success, this creates the flag file that tells the agent that the version is installed.
     Raises `SetupError` or `OSError`.
     """
-    # A file lists the symlinks that setup scripts have created with `systemctl enable`, so that a
-    # new version can disable them. After a power cut or an old agent, that list may be incomplete.
-    was_last_script_interrupted = paths.symlinks_before_script.exists()
-    if was_last_script_interrupted:
-        record_units_enabled_by_script(paths)
-    else:
-        record_units_enabled_under_0_8(paths)
+    complete_symlink_list(paths)
     try:
         prepare_work_dir(paths, RELEASE_SITE_URL)
         install_secrets(paths)
         finish_interrupted_dpkg()
         apply_setup_script(paths, script)
-        is_upgrade = paths.earlier_checksums.exists()
-        if is_upgrade:
+        replaces_earlier_version = paths.earlier_checksums.exists()
+        if replaces_earlier_version:
             run_program("systemctl", "daemon-reload")  # The script may have replaced unit files.
             paths.earlier_checksums.unlink()
     finally:
-        # A list that is older than the working directory is taken as the sign of an old agent.
+        # Even after a failure, the next attempt must not take the list of symlinks for outdated.
         paths.symlinks_of_scripts.touch()
     # Everything that the attempt wrote must be on the disk before the flag is.
     run_program("sync", "--file-system", str(paths.config_dir))
@@ -166,7 +172,8 @@ def main() -> None:
             install_until_done(paths)
         case ["secrets"]:
             sys.exit(0 if try_setup_step(paths, lambda: install_secrets(paths)) else 1)
-        # The files that a package changes must not count as changes by the setup script.
+        # The setup script may run apt, and the files that dpkg then changes must not count as the
+        # script's. So the tracking of changes ends before dpkg runs, and starts anew after it.
         case ["before-dpkg"]:
             record_changes_since_snapshots(paths)
         case ["after-dpkg"]:

@@ -42,7 +42,11 @@ def walk_directory(directory: Path) -> Iterator[Path]:
 
 
 def take_snapshot(directory: Path) -> Snapshot | None:
-    """Return the checksum, owner and mode of each path in a directory, or None on a timeout."""
+    """Return the checksum, owner and mode of each path in a directory, or None on a timeout.
+
+    Two snapshots show which local files a setup script has changed, although the shared disk will
+    be mounted over them. That only leads to a warning, so a large directory can be skipped.
+    """
     deadline = time.monotonic() + MAX_SNAPSHOT_SECONDS
     snapshot = {}
     for path in walk_directory(directory):
@@ -56,10 +60,11 @@ def take_snapshot(directory: Path) -> Snapshot | None:
 def add_snapshot_differences(
     earlier_changes: list[HiddenChange], before: Snapshot, after: Snapshot, version: str
 ) -> list[HiddenChange]:
-    """Extend a list of file changes by the differences between two snapshots of a directory.
+    """Extend the list of a setup script's file changes by the differences between two snapshots.
 
-    There is one change for each property of a file: its content, its owner or its mode. A change
-    leaves the list when the property is back at the value that it had before the first change.
+    The changes are hidden once the shared disk is mounted over the files. `version` is the version
+    of the service that the script installs. Content, owner and mode each count as one change, which
+    leaves the list when the property is back at its original value.
     """
     changes = {(change.path, change.file_property): change for change in earlier_changes}
     for path in before.keys() | after.keys():
@@ -79,11 +84,12 @@ def add_snapshot_differences(
 def save_snapshots(paths: SetupPaths) -> None:
     """Save the state of the files in the shared directories, to compare it after the setup script.
 
-    This matters only on a passive node. There the shared disk is not mounted, so the script changes
-    local files that the service will never see.
+    On a passive node the shared disk is not mounted, so the script changes local files that the
+    service will never see. The comparison lets the agent warn the operator of that.
     """
-    record_changes_since_snapshots(paths)  # An interrupted attempt may have left its snapshots.
-    is_active_node = paths.probe.exists()
+    # Use the snapshots of an interrupted attempt, if there are any, before they are overwritten.
+    record_changes_since_snapshots(paths)
+    is_active_node = paths.probe.exists()  # The load balancer's health probe asks for this file.
     if is_active_node:
         return
     snapshots = {str(path): take_snapshot(path) for path in list_shared_directories(paths.root)}

@@ -314,9 +314,10 @@ def describe_patch_hold(context: ClusterContext) -> str | None:
             f" run `active-passive undrain {context.node_name}` to continue"
         )
     software = context.software
-    has_failed_on_peer = software.has_last_good_packages
-    has_left_the_queue = software.awaits_trial and not software.pending_update
-    if has_failed_on_peer and has_left_the_queue:
+    have_updates_failed_on_peer = software.has_last_good_packages
+    # After such a failure, a waiting node withdraws its `pending_update` until it may try again.
+    has_withdrawn_updates = software.awaits_trial and not software.pending_update
+    if have_updates_failed_on_peer and has_withdrawn_updates:
         return "OS updates are on hold, because they have already failed on another node"
     return None
 
@@ -329,19 +330,19 @@ def describe_trial_wait(result: CycleResult) -> str:
     """
     context = result.context
     heartbeats = result.view.markers
-    if not context.software.awaits_trial:
+    is_waiting_for_peer_to_serve = context.software.awaits_trial
+    if not is_waiting_for_peer_to_serve:
         return "OS updates are waiting to start, because nodes are updated one at a time"
     message = (
         "OS updates are waiting until another node has served for"
         f" {APPLICATION_TRIAL_SECONDS:.0f} s"
     )
-    if any(name not in context.drained for name in heartbeats):
-        outages = {
-            name: peer.node_outage for name, peer in heartbeats.items() if not peer.is_active
-        }
-        details = format_node_outages(outages)
-        return f"{message}; {details}" if details else message
-    return f"{message}; undrain another node with `active-passive undrain NODE`"
+    if all(name in context.drained for name in heartbeats):
+        return f"{message}; undrain another node with `active-passive undrain NODE`"
+    # The outage of a passive peer is the reason why it cannot take over and begin that period.
+    outages = {name: peer.node_outage for name, peer in heartbeats.items() if not peer.is_active}
+    details = format_node_outages(outages)
+    return f"{message}; {details}" if details else message
 
 
 def describe_patch_wait(result: CycleResult) -> str:

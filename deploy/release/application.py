@@ -72,14 +72,16 @@ def validate_service_settings(service: Service, settings: Settings) -> None:
 
 
 def read_extra_setup_files(settings: Settings) -> tuple[dict[str, bytes], str]:
-    """Read the files of the setting `setup` for a cluster that also has a `[service]` table.
+    """Read the files that the `setup` setting adds to a `[service]` table.
 
-    Returns their contents by file name, and the name of the setup script. The script is the first
-    file other than VERSION, which only holds a label. Without such a file, its name is "".
+    Returns their contents by file name, and the name of the setup script, or "" if there is none.
+    The script is the first file other than VERSION, which only names the version of the service.
     """
-    labels = [path for path in settings.setup if expand_user_path(path).name == VERSION_FILE_NAME]
-    others = [path for path in settings.setup if path not in labels]
-    contents = read_setup_files([*others, *labels], has_script=bool(others))
+    version_files = [
+        path for path in settings.setup if expand_user_path(path).name == VERSION_FILE_NAME
+    ]
+    others = [path for path in settings.setup if path not in version_files]
+    contents = read_setup_files([*others, *version_files], has_script=bool(others))
     if reserved_names := contents.keys() & GENERATED_NAMES:
         raise CommandError(
             f"The file name {min(reserved_names)} is reserved for [service]. Rename that file in"

@@ -79,13 +79,15 @@ def needs_port_80(service: Service, settings: Settings) -> bool:
         return False
     if find_url_port(service.check) == HTTP_PORT:
         return True
-    is_cluster_on_port_80 = settings.cluster_port == HTTP_PORT
+    # The usual reason to move the cluster to another port is that the service wants port 80.
+    has_freed_port_80 = settings.cluster_port != HTTP_PORT
     if "ports" not in settings.explicit_names:
         # The load balancer forwards port 80 by default, which says nothing about the service.
-        return has_other_web_server(service) and not is_cluster_on_port_80
+        return has_freed_port_80 and has_other_web_server(service)
     forwarded_ports = {port for ports in list_port_ranges(settings) for port in ports}
     if Port("Tcp", HTTP_PORT) not in forwarded_ports:
         return False
+    if has_freed_port_80:
+        return True
     # Beside a port such as a database's, 80 is probably listed for the cluster's status page.
-    has_only_web_ports = forwarded_ports <= WEB_PORTS
-    return has_only_web_ports or not is_cluster_on_port_80
+    return forwarded_ports.issubset(WEB_PORTS)
