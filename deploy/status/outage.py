@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import WATCH, capitalize, find_remedy, wrap_node_commands
+from deploy.status.hints import WATCH, capitalize, find_remedy, walk_causes, wrap_node_commands
 from deploy.status.node_view import NodeView
 from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems, reword_service_check_unit
@@ -42,8 +42,9 @@ def explain_outage(
     if _is_outage_uncertain(nodes):
         summary = _join_sentences("It is unknown whether clients are served", *messages)
     elif active:
+        verdict = "A part of the service is down" if _has_stopped_timer(active) else NOT_SERVED
         # If no problem explains why the active node does not serve, quote the node itself.
-        summary = _join_sentences(NOT_SERVED, *(messages or [active.outage or active.reason]))
+        summary = _join_sentences(verdict, *(messages or [active.outage or active.reason]))
     else:
         election = _describe_election(nodes, is_cause_known=bool(causes))
         summary = _join_sentences(NOT_SERVED, *messages, election)
@@ -54,6 +55,12 @@ def explain_outage(
         # The nodes' faults are then only consequences, and their remedies would not help.
         others = [problem for problem in others if problem.priority != Priority.NODE_FAULT]
     return Outage(reword_service_check_unit(summary), remedy, others)
+
+
+def _has_stopped_timer(node: NodeView) -> bool:
+    """Return whether a node reports an outage because of a timer, which clients do not need."""
+    causes = walk_causes(node.get_reason_fields("outage"))
+    return any(cause.get("unit", "").endswith(".timer") for cause in causes)
 
 
 def _join_sentences(*sentences: str) -> str:

@@ -151,7 +151,9 @@ def test_failover_drill_is_refused_without_eligible_standby_node():
     one_away = make_view(node1="active", node2="unknown", node3="passive")
     assert choose_drill_target(whole, RELEASE, crash=True) == "node2"
     assert choose_drill_target(one_away, RELEASE, crash=False) == "node3"
-    unfit = whole._replace(nodes=tuple(n._replace(unfit="its disk is full") for n in whole.nodes))
+    unfit = whole._replace(
+        nodes=tuple(n._replace(unfit_reason="its disk is full") for n in whole.nodes)
+    )
     nobody = make_view(node1="passive", node2="passive", node3="passive")
     for refused, crash in ((one_away, True), (unfit, False), (nobody, False)):
         with pytest.raises(CommandError):

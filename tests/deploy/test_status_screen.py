@@ -64,13 +64,13 @@ def stay_passive(text, **cause):
     return {"cause": text, "codes": {"reason": {"code": "leaves_role", "cause": cause}}}
 
 
-def stop_service(cluster, **fields):
-    cause = {"code": "service_ended", "unit": "shop.service"}
+def stop_service(cluster, unit="shop.service", **fields):
+    cause = {"code": "service_ended", "unit": unit}
     codes = {
         "outage": {"code": "unserved", "node": "node1", "cause": cause},
         "reason": {"code": "active", "cause": cause},
     }
-    text = "the service was stopped manually: shop.service"
+    text = f"the service was stopped manually: {unit}"
     cluster.set_status("node1", "active", outage=text, cause=text, codes=codes, **fields)
 
 
@@ -378,6 +378,13 @@ def test_manually_stopped_service_gets_one_start_command(cluster, is_old_agent):
     assert "an operator stopped mail.service, shop.service." in read_headline(cluster)
     (command,) = list_commands(cluster)
     assert re.fullmatch(r"shell \w+ -- systemctl start mail.service .*shop.service", command)
+
+
+def test_stopped_timer_is_not_said_to_keep_clients_from_being_served(cluster):
+    stop_service(cluster, "nightly.timer")
+    assert read_headline(cluster).startswith("A part of the service is down.")
+    assert list_commands(cluster) == ["shell node1 -- systemctl start nightly.timer"]
+    assert cluster.run_status().exit_code == 3
 
 
 def test_stop_by_disk_command_is_not_called_manual(cluster):
