@@ -35,7 +35,7 @@ LEASE_IGNORED_WARNING = NodeWarning(
 )
 LEASE_IGNORED_REASON = Reason("lease_ignored", str(LEASE_IGNORED_WARNING))
 
-# These are the usual causes of each unexpected HTTP status. docs/operate.md has the fixes.
+# These are the usual causes of each unexpected HTTP status. docs/troubleshoot.md has the fixes.
 APACHE_HINT_BY_STATUS = {
     301: "check for a rule that redirects all paths",
     302: "check for a rule that redirects all paths",

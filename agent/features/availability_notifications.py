@@ -13,6 +13,7 @@ from agent.reporting.failed_rollout import find_failed_rollout
 from agent.reporting.outages import (
     LONG_OUTAGE_SECONDS,
     MIN_UPTIME_SECONDS,
+    Outage,
     OutageTracker,
     ServingNode,
     convert_to_unix_time,
@@ -33,16 +34,18 @@ Noticing a crash, `LONG_OUTAGE_SECONDS` and this delay must together stay below 
 class AvailabilityMessage(NamedTuple):
     """A webhook message that says whether clients are served."""
 
-    topic: Annotated[str, "topic"]
     text: Annotated[str, "text"]
-    summary: Annotated[SentNotification, "told"]  # The peers get this after the delivery.
+    facts: Annotated[SentNotification, "told"]  # What the text says, as a record for the peers.
+
+    @property
+    def topic(self) -> str:
+        """The key by which a retry of this message is recognized, even if its text has changed."""
+        facts = self.facts
+        return f"term {facts.term} outage {facts.reports_outage} {facts.failed_rollout_id}"
 
 
 class AvailabilityState(NamedTuple):
-    """The outages that a node has seen, and what the webhook knows of them.
-
-    Times are on the raw monotonic clock.
-    """
+    """The outages that a node has seen, and what the webhook knows of them."""
 
     last_sent: Annotated[SentNotification, "told"] = (
         SentNotification()
@@ -50,10 +53,8 @@ class AvailabilityState(NamedTuple):
     tracker: Annotated[OutageTracker, "tracker"] = OutageTracker()
     # The length of a long outage that has ended, until the webhook has been notified of its end.
     unreported_outage_seconds: Annotated[float, "untold_outage"] = 0.0
-    # Since when this node has had a message, which a peer may yet send instead.
+    # Since when, on the raw monotonic clock, this node has held back a message for a peer to send.
     waiting_since: Annotated[float | None, "outdated"] = None
-    has_seen_service_since_boot: Annotated[bool, "has_seen_service"] = False
-    was_current_outage_reported: Annotated[bool, "outage_reported"] = False
     due_message: Annotated[AvailabilityMessage | None, "due"] = None
 
 
@@ -64,105 +65,116 @@ def update_availability_state(
 
     With `force_resend`, a message is due even if nothing has changed since the last one.
     """
-    now = result.view.observation.now_seconds
-    state = merge_last_sent_from_peers(state, result)
-    state = record_outage_progress(state, result)
-    serving = find_serving_node(result)
-    message = None
+    state = adopt_newest_notification(state, result)
+    state = assume_old_agent_has_notified(state, result)
+    state = track_outage_length(state, result)
+    state = leave_outage_length_to_serving_node(state, result)
     if result.cluster_outage:
-        if force_resend or not state.last_sent.reports_outage:
-            message = build_outage_message(state, result)
-    elif serving and is_service_stable_enough_to_report(state, now):
-        has_news = needs_active_node_message(state, serving, result)
-        if not has_news:
-            # Reporting the length of the outage is up to the serving node.
-            state = state._replace(unreported_outage_seconds=0.0)
-        if has_news or force_resend:
-            message = build_active_node_message(state, serving, result)
+        message = build_outage_message(state, result, force_resend=force_resend)
+    else:
+        message = build_serving_message(state, result, force_resend=force_resend)
     if message is None:
         return state._replace(waiting_since=None, due_message=None)
+    # Hold the message back for a while, because another node may be sending the same one.
+    now = result.view.observation.now_seconds
     waiting_since = now if state.waiting_since is None else state.waiting_since
     is_due = now - waiting_since >= compute_send_delay(result)
     return state._replace(waiting_since=waiting_since, due_message=message if is_due else None)
 
 
 def mark_message_delivered(
-    state: AvailabilityState, message: AvailabilityMessage
+    state: AvailabilityState, message: AvailabilityMessage, unix_time: float
 ) -> AvailabilityState:
     """Return the state after the webhook has accepted a message from this node."""
-    # Peers keep the notification with the highest sequence number. A peer may have sent one while
-    # this message was on its way, so make sure that this one counts as the latest.
-    sequence_number = max(message.summary.sequence_number, state.last_sent.sequence_number + 1)
+    # All nodes take the notification with the highest sequence number for the latest. The time
+    # orders those of nodes that cannot hear each other, and the increment covers a slow clock.
+    sequence_number = max(int(unix_time), state.last_sent.sequence_number + 1)
     return state._replace(
-        last_sent=message.summary._replace(sequence_number=sequence_number),
+        last_sent=message.facts._replace(sequence_number=sequence_number),
         unreported_outage_seconds=0.0,
         waiting_since=None,
         due_message=None,
     )
 
 
-def merge_last_sent_from_peers(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
-    """Update `last_sent` to the newest webhook notification that any peer's heartbeat reports.
+def adopt_newest_notification(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
+    """Copy the newest webhook notification from the peers' heartbeats into `last_sent`.
 
     This keeps a node from repeating a notification that another node has already sent.
     """
-    heartbeats = result.view.markers
-    for heartbeat in heartbeats.values():
-        sent = heartbeat.last_notification
-        if sent is None or sent.webhook_id != state.last_sent.webhook_id:
+    for heartbeat in result.view.markers.values():
+        notification = heartbeat.last_notification
+        if notification is None or notification.webhook_id != state.last_sent.webhook_id:
             continue
-        if sent.sequence_number > state.last_sent.sequence_number:
-            state = state._replace(last_sent=sent, waiting_since=None)
+        # A node without a majority always sees an outage. If it took note that clients are served,
+        # it would raise its false alarm again each time that the others had corrected it.
+        if not notification.reports_outage and not sees_majority(result):
+            continue
+        if notification.sequence_number <= state.last_sent.sequence_number:
+            continue
+        if state.last_sent.reports_outage and not notification.reports_outage:
+            # The peer has reported the end of the outage, together with its length.
+            state = state._replace(unreported_outage_seconds=0.0)
+        # The peer has just sent a message, so this node's wait for one starts over.
+        state = state._replace(last_sent=notification, waiting_since=None)
+    return state
+
+
+def assume_old_agent_has_notified(
+    state: AvailabilityState, result: CycleResult
+) -> AvailabilityState:
+    """Record a peer's takeover as already notified if that peer runs an agent up to 0.10.0.
+
+    Such an agent notifies the webhook when it becomes active, but does not say so in its heartbeat.
+    """
+    if state.last_sent.reports_outage:
+        return state  # An old agent may not report the end of an outage, so this node has to.
     serving = find_serving_node(result)
-    if not serving or serving.name not in heartbeats or state.last_sent.reports_outage:
-        return state
-    if heartbeats[serving.name].last_notification is None:
-        # The serving peer runs an agent up to 0.10.0, which notifies the webhook when it becomes
-        # active, but does not say so in its heartbeat. Assume that it has.
+    heartbeat = result.view.markers.get(serving.name) if serving else None
+    if serving and heartbeat and heartbeat.last_notification is None:
         assumed = state.last_sent._replace(active_node=serving.name, term=serving.term)
         return state._replace(last_sent=assumed)
     return state
 
 
-def record_outage_progress(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
-    """Update the outage tracker. If a long outage has just ended, save its length for a message."""
-    previous_outage = state.tracker.outage
+def track_outage_length(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
+    """Follow the current outage. When a long one ends, save its length for the next message."""
+    outage = state.tracker.outage
     state = state._replace(tracker=update_outage_tracker(state.tracker, result))
-    if state.tracker.outage:
-        if state.last_sent.reports_outage:
-            state = state._replace(was_current_outage_reported=True)
-        return state
-    if previous_outage:
-        seconds = previous_outage.seconds
-        if state.last_sent.reports_outage and not state.has_seen_service_since_boot:
-            # This node booted during the outage, so take the beginning from the notification.
-            ended_at = convert_to_unix_time(previous_outage.last_seen_at, result)
-            seconds = max(seconds, ended_at - state.last_sent.outage_began_at)
+    has_just_ended = state.tracker.outage is None
+    if outage and has_just_ended:
+        seconds = estimate_outage_seconds(outage, state.last_sent, result)
         if seconds >= LONG_OUTAGE_SECONDS:
             # The end of an earlier outage may not have been reported yet, so add the two up.
             total_seconds = state.unreported_outage_seconds + seconds
-            state = state._replace(unreported_outage_seconds=total_seconds)
-    return state._replace(
-        has_seen_service_since_boot=state.tracker.up_since is not None,
-        was_current_outage_reported=False,
-    )
+            return state._replace(unreported_outage_seconds=total_seconds)
+    return state
 
 
-def is_service_stable_enough_to_report(state: AvailabilityState, now: float) -> bool:
-    """Return whether the webhook may be told that a node is active, given that one is.
+def estimate_outage_seconds(
+    outage: Outage, last_sent: SentNotification, result: CycleResult
+) -> float:
+    """Return the length of an ended outage, including any part from before this node booted."""
+    if outage.was_start_seen or last_sent.outage_began_at is None:
+        return outage.seconds
+    ended_at = convert_to_unix_time(outage.last_seen_at, result)
+    return max(outage.seconds, ended_at - last_sent.outage_began_at)
 
-    A service in a crash loop is up for moments, so the tracker keeps an outage open until the
-    service has stayed up for a while. Normally, the notification waits for that too.
+
+def leave_outage_length_to_serving_node(
+    state: AvailabilityState, result: CycleResult
+) -> AvailabilityState:
+    """On a passive node, forget the length of the last outage once the webhook is up to date.
+
+    Every node measures an outage, in case it has to report the recovery in the serving node's
+    place. A passive node should not send another message merely to add its own measurement.
     """
-    outage = state.tracker.outage
-    if outage is None:
-        return True
-    if state.last_sent.reports_outage or state.tracker.up_since is None:
-        return False
-    # The webhook was never told of this outage, so its last message still names the previous active
-    # node. Correct that within a minute, even though the service may fail again.
-    is_overdue = now - outage.began_at >= LONG_OUTAGE_SECONDS
-    return is_overdue and now - state.tracker.up_since >= MIN_UPTIME_SECONDS
+    serving = find_serving_node(result)
+    if not serving or serving.name == result.context.node_name:
+        return state
+    if is_notification_outdated(state.last_sent, serving, result):
+        return state
+    return state._replace(unreported_outage_seconds=0.0)
 
 
 def compute_send_delay(result: CycleResult) -> float:
@@ -179,72 +191,91 @@ def compute_send_delay(result: CycleResult) -> float:
         first_sender = next(name for name in context.order if name in reachable_nodes)
     if first_sender == context.node_name:
         return 0.0
-    timing = context.timing
-    return min(FALLBACK_DELAY_CYCLES * timing.look_seconds, 2 * timing.period_seconds)
+    seconds_per_cycle = context.timing.look_seconds
+    return FALLBACK_DELAY_CYCLES * seconds_per_cycle
 
 
-def needs_active_node_message(
-    state: AvailabilityState, serving: ServingNode, result: CycleResult
+def is_notification_outdated(
+    last_sent: SentNotification, serving: ServingNode, result: CycleResult
 ) -> bool:
     """Return whether the webhook has yet to hear of a recovery, a failover or a failed rollout."""
-    last_sent = state.last_sent
     if last_sent.reports_outage:
         return True
     if last_sent.active_node != serving.name or last_sent.term != serving.term:
-        return True
-    if state.unreported_outage_seconds and serving.name == result.context.node_name:
         return True
     rollout = find_failed_rollout(result)
     return rollout is not None and rollout.id != last_sent.failed_rollout_id
 
 
-def build_outage_message(
-    state: AvailabilityState, result: CycleResult
-) -> AvailabilityMessage | None:
-    """Return the webhook message about the current outage, or None if it is still too short."""
+def is_too_early_to_report_recovery(state: AvailabilityState, now: float) -> bool:
+    """Return whether a service that has just come up should prove itself before it is reported.
+
+    A service in a crash loop is up for moments, so the tracker keeps an outage open until the
+    service has stayed up for a while.
+    """
     outage = state.tracker.outage
-    observation = result.view.observation
-    if outage is None or observation.now_seconds - outage.began_at < LONG_OUTAGE_SECONDS:
+    up_since = state.tracker.up_since
+    if outage is None:
+        return False
+    if state.last_sent.reports_outage or up_since is None:
+        return True  # The webhook knows of the outage, and that may well stay true.
+    # The webhook still believes in the previous active node. That must not last for longer than an
+    # unreported outage may, so a short uptime is then enough.
+    return now - outage.began_at < LONG_OUTAGE_SECONDS or now - up_since < MIN_UPTIME_SECONDS
+
+
+def build_outage_message(
+    state: AvailabilityState, result: CycleResult, *, force_resend: bool
+) -> AvailabilityMessage | None:
+    """Return the webhook message about the current outage, or None if it is short or reported."""
+    outage = state.tracker.outage
+    now = result.view.observation.now_seconds
+    if outage is None or now - outage.began_at < LONG_OUTAGE_SECONDS:
         return None
     text = f"{result.cluster_outage}."
     if not sees_majority(result):
-        if state.was_current_outage_reported:
-            return None  # An isolated node may be wrong, so it raises the alarm only once.
         text += " If the other nodes are running, they may be serving clients."
-    began_at = state.last_sent.outage_began_at or convert_to_unix_time(outage.began_at, result)
-    summary = state.last_sent._replace(
-        sequence_number=int(observation.wall_seconds),
-        outage_began_at=max(1, int(began_at)),  # 0 would mean that there is no outage.
+    if state.last_sent.reports_outage:
+        return AvailabilityMessage(text, state.last_sent) if force_resend else None
+    # Other nodes read this time, and they do not share this node's monotonic clock.
+    began_at = convert_to_unix_time(outage.began_at, result)
+    return AvailabilityMessage(text, state.last_sent._replace(outage_began_at=int(began_at)))
+
+
+def build_serving_message(
+    state: AvailabilityState, result: CycleResult, *, force_resend: bool
+) -> AvailabilityMessage | None:
+    """Return the webhook message that a node serves clients, or None if there is no news."""
+    serving = find_serving_node(result)
+    if not serving or is_too_early_to_report_recovery(state, result.view.observation.now_seconds):
+        return None
+    is_outdated = is_notification_outdated(state.last_sent, serving, result)
+    if not (is_outdated or state.unreported_outage_seconds or force_resend):
+        return None
+    text = describe_recovery(state, serving)
+    facts = state.last_sent._replace(
+        active_node=serving.name, term=serving.term, outage_began_at=None
     )
-    return AvailabilityMessage(f"outage since {outage.began_at:.0f}", text, summary)
+    rollout = find_failed_rollout(result)
+    if rollout and rollout.id != state.last_sent.failed_rollout_id:
+        # The reason reads "version 2 failed on node2: ...".
+        text += f" The rollout of {rollout.reason}."
+        facts = facts._replace(failed_rollout_id=rollout.id)
+    return AvailabilityMessage(text, facts)
 
 
-def build_active_node_message(
-    state: AvailabilityState, serving: ServingNode, result: CycleResult
-) -> AvailabilityMessage:
-    """Return the webhook message that a node is active.
-
-    It also mentions the end of an outage and a failed rollout, unless they were reported before.
-    """
+def describe_recovery(state: AvailabilityState, serving: ServingNode) -> str:
+    """Return the sentences that say which node is active, and how long clients were not served."""
     last_sent = state.last_sent
-    text = describe_takeover(serving.name, last_sent.active_node)
+    text = describe_takeover(serving.name, previous_active_node=last_sent.active_node)
+    # A new cluster has never served clients before.
+    served = "Clients are served again" if last_sent.active_node else "Clients are served"
     if state.unreported_outage_seconds:
         length = format_outage_length(state.unreported_outage_seconds)
-        text += f" Clients are served again, after an outage of about {length}."
-    elif last_sent.reports_outage:
-        text += " Clients are served."
-    failed_rollout_id = last_sent.failed_rollout_id
-    rollout = find_failed_rollout(result)
-    if rollout and rollout.id != failed_rollout_id:
-        failed_rollout_id = rollout.id
-        text += f" The rollout of {rollout.reason}."
-    summary = SentNotification(
-        sequence_number=int(result.view.observation.wall_seconds),
-        webhook_id=last_sent.webhook_id,
-        active_node=serving.name,
-        term=serving.term,
-        failed_rollout_id=failed_rollout_id,
-    )
-    # The topic identifies the message, so that a retry is not mistaken for a new one.
-    topic = f"term {serving.term} {last_sent.sequence_number} {failed_rollout_id}"
-    return AvailabilityMessage(topic, text, summary)
+        return f"{text} {served}, after an outage of about {length}."
+    if last_sent.reports_outage:
+        return f"{text} Clients are served."  # The alarm may have come from an isolated node.
+    if last_sent.active_node == serving.name and last_sent.term != serving.term:
+        # The same node has won a new election, so it had stopped the service in between.
+        return f"{text} {served}, after an interruption."
+    return text

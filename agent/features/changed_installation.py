@@ -49,16 +49,18 @@ def read_installation_time(paths: Paths) -> float | None:
 def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
     """Return the service's files that were edited or deleted since their installation.
 
-    The installer (agent/installer/files.py) records the hashes of each file that it has written.
+    The installer records the hashes of each file that it writes. `installed_at` is when the whole
+    installation ended, including the operator's setup script.
     """
     record_path = paths.config_dir / "installer/files.json"
     hashes_by_file = read_json(record_path, Mapping[str, tuple[str, ...]]) or {}
     edited = []
     for file, installed_hashes in hashes_by_file.items():
-        if file.startswith("/var/tmp/"):  # noqa: S108 - The agent's sandbox hides this directory.
+        # The agent has a private /var/tmp, so files in the real one would seem to be deleted.
+        if file.startswith("/var/tmp/"):  # noqa: S108
             continue
         path = Path(paths.root, file.removeprefix("/"))
-        # The operator's setup script is the installation's last step, and may change the files.
+        # A change before the end of the installation is the setup script's, and is intended.
         if path.exists() and path.lstat().st_ctime <= installed_at:
             continue
         if hash_file(path) not in installed_hashes:
@@ -96,15 +98,16 @@ class ChangedInstallationFeature(PeriodicCheck):
         return record if record.installed_at == installed_at else PackageRecord()
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Look for removed packages whenever dpkg's database has changed.
+        """Record which of the service's Debian packages were removed, for a later warning.
 
-        The periodic check is too rare for this: it would miss a package that was purged, which
-        deletes its settings, and then installed again.
+        This happens whenever dpkg's database changes. The periodic check would miss a package that
+        was purged, which deletes its settings, and then quickly installed again.
         """
-        installed_at = read_installation_time(self.paths)
+        # This is None while the service is being installed, which may itself remove packages.
+        service_installed_at = read_installation_time(self.paths)
         database_version = read_database_version(self.paths)
-        if installed_at and database_version != self.seen_database_version:
-            self.record_removed_packages(installed_at)
+        if service_installed_at and database_version != self.seen_database_version:
+            self.record_removed_packages(service_installed_at)
             self.seen_database_version = database_version
         return super().after_cycle(result)
 

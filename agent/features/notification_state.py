@@ -54,7 +54,7 @@ class NotificationState(NamedTuple):
     # The messages that are due, by topic.
     pending_messages: Annotated[dict[str, str], "due"]
     # The messages of the last failed delivery, if they may have arrived nevertheless.
-    failed_messages: Annotated[Mapping[str, str], "refused"] = {}
+    unconfirmed_messages: Annotated[Mapping[str, str], "refused"] = {}
     failure_count: Annotated[int, "refusals"] = 0  # How many deliveries in a row have failed.
     retry_at: Annotated[float, "again"] = 0.0
     # Only agents up to 0.10.0 use this.
@@ -129,7 +129,7 @@ def update_notification_state(
     is_serving = result.state.role == RolePhase.SERVING
     # An unconfirmed message may have arrived, and be out of date by now. After a refusal, the
     # serving node keeps trying, because only a delivery shows that the webhook works again.
-    force_resend = bool(state.failed_messages) or (is_serving and state.failure_count > 0)
+    force_resend = bool(state.unconfirmed_messages) or (is_serving and state.failure_count > 0)
     availability = update_availability_state(state.availability, result, force_resend=force_resend)
     messages: MessagesByTopic = {}
     if is_serving:
@@ -160,15 +160,17 @@ def update_notification_state(
     )
 
 
-def record_delivery(state: NotificationState, sent: NotificationState) -> NotificationState:
+def record_delivery(
+    state: NotificationState, sent: NotificationState, now: float
+) -> NotificationState:
     """Return the state after the webhook has accepted the messages that were pending in `sent`."""
     availability = state.availability
     if message := sent.availability.due_message:
-        availability = mark_message_delivered(availability, message)
+        availability = mark_message_delivered(availability, message, now)
     return state._replace(
         notified_topics=[*state.notified_topics, *sent.pending_messages],
         pending_messages={},
-        failed_messages={},
+        unconfirmed_messages={},
         failure_count=0,
         availability=availability,
     )
@@ -182,14 +184,16 @@ def record_refusal(state: NotificationState) -> NotificationState:
 def record_unconfirmed_delivery(
     state: NotificationState, period_seconds: float, now: float
 ) -> NotificationState:
-    """Return the state after the webhook has not confirmed the pending messages, as on a timeout.
+    """Schedule a retry of the pending messages, which the webhook has not confirmed.
 
-    The time of the next try is set with an exponential backoff.
+    After a timeout, for example, the messages may have arrived. They are remembered so that new
+    messages, which need not wait for the retry, can be told from them.
     """
+    # The first retry is immediate, and the delay then grows exponentially.
     steps = min(state.failure_count, MAX_WEBHOOK_BACKOFF_STEPS)
     delay_seconds = period_seconds * (WEBHOOK_BACKOFF_FACTOR**steps - 1)
     return state._replace(
-        failed_messages=state.pending_messages,
+        unconfirmed_messages=state.pending_messages,
         failure_count=state.failure_count + 1,
         retry_at=now + min(delay_seconds, MAX_WEBHOOK_BACKOFF_SECONDS),
     )
@@ -203,5 +207,7 @@ def is_waiting_to_retry(state: NotificationState, now: float) -> bool:
     """
     if state.availability.last_sent.sequence_number:
         return False
-    has_new_message = any(topic not in state.failed_messages for topic in state.pending_messages)
+    has_new_message = any(
+        topic not in state.unconfirmed_messages for topic in state.pending_messages
+    )
     return not has_new_message and now < state.retry_at

@@ -178,6 +178,6 @@ class NotificationFeature(Feature):
                 )
             logging.warning("Could not send a notification to the webhook: %s", result)
         else:
-            self.saved.save(record_delivery(self.state, self.in_flight))
+            self.saved.save(record_delivery(self.state, self.in_flight, time.time()))
             logging.info("Sent a notification to the webhook")
         self.in_flight = None

@@ -126,7 +126,7 @@ RECURRING_TASKS = {
         NodeWarning(
             "notifications_undelivered",
             "no notification has reached the webhook since {date}",
-            "correct the `notify` setting and run `active-passive publish`",
+            "correct the `notify` setting and run `active-passive publish --config cluster.toml`",
         ),
     ),
     "updates": RecurringTask(

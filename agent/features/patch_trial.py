@@ -64,6 +64,11 @@ def may_retry_failed_updates(
     return any(name_and_version not in available for name_and_version in failure.suspects)
 
 
+def is_requested_as_repair(release: Release, trial: PatchTrial, due_at: int) -> bool:
+    """Return whether updates were requested during an outage that this node has not ended since."""
+    return release.patch_during_outage_at == due_at and trial.ended_outage_at != due_at
+
+
 def describe_trial_failure(node_name: str, failure: PatchTrialFailure) -> NodeWarning:
     """Return the warning of a node that skips OS updates because they broke a peer's service."""
     packages = format_units(failure.changed_packages) or "none of the service's own packages"
@@ -92,10 +97,10 @@ class PatchTrialFeature(Feature):
         )
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Release, cancel or keep holding back this node's pending OS updates.
+        """Decide whether this node's pending OS updates may start, must wait, or are cancelled.
 
-        Updates are held back (`awaits_trial`) until the service has run well on a peer for a while,
-        so that a bad package cannot reach the last working node.
+        Pending updates arrive here with `awaits_trial` set, which makes them wait. It is cleared
+        once the service has run well on a peer, so a bad package cannot reach the last good node.
         """
         trial = self.trial.value
         # If the updates have failed on a peer, the election prefers this node, which lacks them.
@@ -104,11 +109,9 @@ class PatchTrialFeature(Feature):
         release = self.node.release
         if not release or not pending or pending.kind != UpdateKind.OS_PATCH:
             return context._replace(software=software)
-        due_at = int(pending.target)  # The time at which the updates were due identifies them.
-        was_requested_during_outage = release.patch_during_outage_at == due_at
-        has_served_since_request = trial.ended_outage_at == due_at
-        if was_requested_during_outage and not has_served_since_request:
-            # There is no working node to protect, and the updates may be the repair.
+        due_at = int(pending.target)  # The time at which the updates were scheduled.
+        if is_requested_as_repair(release, trial, due_at):
+            # The service is down, so there is no good node to protect.
             software = software._replace(awaits_trial=False)
         elif trial.failure and not may_retry_failed_updates(
             self.paths, release, trial.failure, due_at
@@ -119,27 +122,30 @@ class PatchTrialFeature(Feature):
         return context._replace(software=software)
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Watch how the service does on updated peers, and cancel our own OS updates if it fails.
-
-        The time in which a peer has to show that the service works with the updates is the trial.
-        """
-        previous_peer = self.active_peer.value
-        current_peer = watch_active_peer(previous_peer, result)
-        self.active_peer.save(current_peer)
-        trial = judge_patch_trial(self.trial.value, previous_peer, current_peer, result)
-        if trial.failure and trial.failure != self.trial.value.failure:  # It has just failed.
-            trial = trial._replace(failure=add_suspected_updates(self.paths, trial.failure))
+        """Watch the service on updated peers, and cancel this node's OS updates if it fails."""
+        trial = self.observe_updated_peers(result)
         if result.context.software.is_patching:
             # This node is installing updates after all, so it no longer has the good old packages.
             trial = trial._replace(failure=None)
         if release := self.node.release:
-            # Updates that were requested during an outage skip the trial, unless this node serves.
+            # Record whether the service has worked here since `patch` was run during an outage.
             trial = track_outage(trial, result, release.patch_during_outage_at)
         if trial != self.trial.value:
-            self.trial.commit(trial)
+            self.trial.commit(trial)  # This syncs, because a failure must survive a power cut.
         if trial.failure:
             self.mark_updates_failed(trial.failure.due_at)
         return {}  # This feature adds no keys to status.json.
+
+    def observe_updated_peers(self, result: CycleResult) -> PatchTrial:
+        """Return the record of whether the service works on the peers that have the OS updates."""
+        previous_peer = self.active_peer.value
+        current_peer = watch_active_peer(previous_peer, result)
+        self.active_peer.save(current_peer)
+        trial = judge_patch_trial(self.trial.value, previous_peer, current_peer, result)
+        if trial.failure and trial.failure != self.trial.value.failure:
+            # The service has just failed, so note which package updates are probably to blame.
+            return trial._replace(failure=add_suspected_updates(self.paths, trial.failure))
+        return trial
 
     def mark_updates_failed(self, due_at: int) -> None:
         """Record the waiting updates as failed, which also keeps an older agent from resuming."""

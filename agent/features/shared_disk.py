@@ -58,7 +58,8 @@ class SharedDiskFeature(Feature):
 
         The warning keeps this node from taking over if its promotion is certain to fail.
         """
-        # While disk.py awaits an update it is not run, so its saved findings may be stale.
+        # disk.py is one of the files that an agent update replaces, and it is not run until then.
+        # Its last findings may be stale by now, and must not block a takeover.
         is_current = not self.node.has_outdated_files
         return NodeWarning(
             finding.code,

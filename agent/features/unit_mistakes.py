@@ -138,12 +138,17 @@ class UnitMistakesFeature(PeriodicCheck):
         return not result.context.problems.unfit_reason and super().is_due(result)
 
     def find_warnings(self) -> Iterator[NodeWarning]:
-        """Yield warnings about unenabled units, Docker restart policies and useless BindPaths=."""
+        """Yield warnings about mistakes in the service's units that a failover would expose.
+
+        A unit may never start, Docker may restart a container on a passive node, or data may stay
+        on the local disk.
+        """
         yield from find_unenabled_units(self.paths)
+        uses_shared_disk = DISK_UNIT in linked_units(self.paths)
         try:
             yield from find_docker_restart_policies(self.paths)
-            if DISK_UNIT in linked_units(self.paths):
+            if uses_shared_disk:
                 yield from find_ineffective_binds(self.paths, known_units(self.paths))
         except (OSError, RequestError) as error:
-            # A systemd that stays silent is reported as `service_unknown`.
+            # Only log this, because another feature warns if systemd keeps failing to answer.
             logging.warning("Could not read the settings of the service's units: %s", error)

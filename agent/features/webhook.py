@@ -112,7 +112,11 @@ def deliver_to_webhook(
             raise
 
     try:
+        # With a proxy, this makes up to two attempts, and raises only the second one's error.
         request_with_proxy_fallback(session, url, post_and_record_error)
     except WebhookRefusedError:
-        # The last attempt was refused, but the first one may have got through the proxy.
-        raise errors[0] from None
+        # The message counts as refused only if every attempt was.
+        for error in errors:
+            if not isinstance(error, WebhookRefusedError):
+                raise error from None
+        raise

@@ -48,12 +48,16 @@ class PackageInstallationFeature(FitnessCheck):
     half_installed: Reason | None = None
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Make a passive node unfit while a package is half installed, and an active one stay."""
+        """Keep the active role from moving while a package of the service is half installed.
+
+        A passive node becomes unfit for promotion. An active node postpones a planned handover
+        while dpkg makes progress, because the package's scripts may be converting the shared data.
+        """
         if self.node.role not in STARTING_OR_SERVING:
             self.half_installed = find_half_installed_package(self.paths)
             reason = context.problems.unfit_reason or self.half_installed
             return context._replace(problems=context.problems._replace(unfit_reason=reason))
-        # A script may be converting the shared data, so a planned move waits as for a flush.
+        # An error in reading dpkg's database must not demote the node, so turn it into a warning.
         with contain(type(self).__name__):
             self.half_installed = find_half_installed_package(self.paths)
             if self.half_installed and is_installation_advancing(self.paths):

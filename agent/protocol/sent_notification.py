@@ -14,11 +14,11 @@ class SentNotification(NamedTuple):
     active_node: Annotated[str, "node"] = ""  # The last node that was said to be active.
     term: Annotated[int, "term"] = 0  # The election term of that node.
     # If the message reported an outage, this is the Unix time at which the outage began.
-    outage_began_at: Annotated[int, "outage", OMIT_IF_DEFAULT] = 0
+    outage_began_at: Annotated[int | None, "outage", OMIT_IF_DEFAULT] = None
     # The last rollout that was said to have failed.
     failed_rollout_id: Annotated[str, "failed", OMIT_IF_DEFAULT] = ""
 
     @property
     def reports_outage(self) -> bool:
         """Whether the message said that clients are not served."""
-        return bool(self.outage_began_at)
+        return self.outage_began_at is not None

@@ -137,16 +137,21 @@ def check_node(
 def find_node_problems(
     executor: EffectExecutor, result: CycleResult, features: Iterable[type[Feature]]
 ) -> list[Reason | NodeWarning]:
-    """Examine this node now, and return why it cannot become active and what else is wrong."""
+    """Examine this node now, and return all problems that make the command `check` fail.
+
+    They concern the quorum, the node's fitness for promotion, each of the agent's features, the
+    service's systemd units, and the installed files.
+    """
     paths = executor.paths
     reasons = (diagnose_missing_quorum(executor, result), find_unfit_reason(result))
     problems: list[Reason | NodeWarning] = [reason for reason in reasons if reason]
     node_facts = collect_node_facts(executor)
     for feature_class in features:
+        # This instance is only asked for problems. It runs no main loop, so it has no deadline.
         feature = feature_class(node_facts, BackgroundTasks(), run_deadline=0.0)
         problems += feature.find_problems()
     problems += refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warnings
-    problems += TASK_ERRORS.list_warnings()
+    problems += TASK_ERRORS.list_warnings()  # Errors that were caught during the checks above.
     if executor.node.outdated_files:
         file_names = ", ".join(map(str, executor.node.outdated_files))
         message = f"the agent will replace these files, which differ from the release: {file_names}"

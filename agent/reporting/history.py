@@ -163,10 +163,10 @@ class HistoryRecorder:
         if not rollout or rollout.id == self._seen_rollout_id.value:
             return
         self._seen_rollout_id.save(rollout.id)
-        # The line gets the current time, so only the active node that declared the failure writes
-        # it. Other nodes may hear of it much later. The failure shows one cycle after the decision,
-        # when that node may have stepped down, so the previous cycle's election term counts too.
-        if rollout.decided_in_term in (self._last_state.term, result.state.term):
+        # The line is dated now, so skip a failure that was declared in an earlier election term.
+        # This node hears of such a failure late, for example after a reboot.
+        recent_terms = (self._last_state.term, result.state.term)
+        if rollout.decided_in_term in recent_terms:
             yield format_history_line("rollout", time.time(), context, {"reason": rollout.reason})
 
     def _report_role_changes(

@@ -31,6 +31,7 @@ class Outage(NamedTuple):
     began_at: Annotated[float, "began"]
     # The last time at which the node saw the outage while it was in contact with a majority.
     last_seen_at: Annotated[float, "confirmed"]
+    was_start_seen: Annotated[bool, "start_seen"]  # This is False if the node booted during it.
 
     @property
     def seconds(self) -> float:
@@ -82,7 +83,8 @@ def update_outage_tracker(tracker: OutageTracker, result: CycleResult) -> Outage
     """
     now = result.view.observation.now_seconds
     if result.cluster_outage:
-        outage = tracker.outage or Outage(began_at=now, last_seen_at=now)
+        was_up = tracker.up_since is not None
+        outage = tracker.outage or Outage(began_at=now, last_seen_at=now, was_start_seen=was_up)
         if sees_majority(result):  # An isolated node cannot know whether the outage goes on.
             outage = outage._replace(last_seen_at=now)
         return OutageTracker(outage, up_since=None, relapse_count=count_relapses(tracker, now))

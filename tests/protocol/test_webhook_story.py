@@ -71,6 +71,10 @@ def test_other_nodes_speak_if_the_first_cannot_reach_the_webhook(cluster):
     simulation.stop_service_manually("node1", 100)
     simulation.run_for(200)
     assert [node for node, _ in groupby(summarize(hook))] == [None, "node1"]
+    sent_count = len(hook.messages)
+    hook.refused_nodes = set()
+    simulation.run_for(60)
+    assert not any(message.outage_seconds for message in hook.messages[sent_count:])
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
@@ -158,6 +162,7 @@ def test_failed_rollout_gives_one_message(make_rollout_cluster, how):
     version = simulation.application("two").version
     assert summarize(hook) == ([None, "node1"] if how == "waits" else ["node1"])
     assert f"version {version} failed on node2" in hook.story[-1].text
+    assert "Clients are served again" in hook.story[-1].text
 
 
 def inject_long_faults(simulation, hook, seed):

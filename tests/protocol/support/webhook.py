@@ -55,6 +55,7 @@ class Webhook:
         self.outdated_since = None
         self.outages = []  # The beginning and the end of each time without service.
         self.unserved_since = None
+        self.cut_nodes = {}  # The nodes that lacked a link to a peer, by the beginning of an outage.
         self.next_handler = simulation._handlers[self.agent.CycleResult]
         simulation._handlers[self.agent.CycleResult] = self.run_rules
         self.sample()
@@ -87,7 +88,7 @@ class Webhook:
             self.messages.append(Message(self.simulation.now, sender, text))
         if sender in self.lost_nodes | self.unconfirmed_nodes:
             return self.agent.record_unconfirmed_delivery(state, 20, wall_seconds)
-        return self.agent.record_delivery(state, state)
+        return self.agent.record_delivery(state, state, wall_seconds)
 
     def find_serving_node(self):
         """Return the node whose whole service runs. No agent can tell yet if that service hangs."""
@@ -122,6 +123,7 @@ class Webhook:
         serving = self.find_serving_node()
         if not serving and self.unserved_since is None:
             self.unserved_since = now
+            self.cut_nodes[now] = {name for cut in self.simulation.cuts for name in cut}
         elif serving and self.unserved_since is not None:
             self.outages.append((self.unserved_since, now))
             self.unserved_since = None
@@ -145,6 +147,9 @@ class Webhook:
             if ended_at - began_at > MAX_OUTDATED_SECONDS and earlier and later:
                 assert earlier[-1].reports_outage, (began_at, ended_at, earlier[-1])
                 claimed_seconds = later[0].outage_seconds or 0
+                is_stand_in = later[0].sender != later[0].serving_node
+                if claimed_seconds and is_stand_in and later[0].sender in self.cut_nodes[began_at]:
+                    continue  # The sender could not see the outage begin.
                 shortfall_seconds = ended_at - began_at - claimed_seconds
                 assert shortfall_seconds <= MAX_LENGTH_ERROR_SECONDS, (began_at, ended_at, later[0])
         outages = [*self.outages, (self.unserved_since or self.simulation.now, self.simulation.now)]
