@@ -73,7 +73,6 @@ def test_rejected_notification_is_retried_with_current_state(world):
     run_periods(world, 2)
     assert "messages" in json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
     world.cloud.site(WEBHOOK_HOST).pages["/secret"] = OK
-    world.advance_clock(loader.MAX_WEBHOOK_BACKOFF_SECONDS)
     run_periods(world, 3)
     assert list_messages(world)[-1] == NODE1_ACTIVE
     assert "messages" not in json.loads((world.paths.runtime_dir / "overdue.json").read_text())[1]
@@ -111,7 +110,7 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
     node.advance_clock(loader.LONG_OUTAGE_SECONDS)
     run_periods(node)
     assert list_messages(node) == []  # node1 is first in line to send the alert.
-    node.advance_clock(4 * node.period)
+    node.advance_clock(loader.FALLBACK_DELAY_CYCLES * node.timing.look_seconds)
     run_periods(node, 2)
     assert node.read_codes("outage") == ["nobody_active", "leaves_role", "drained"]
     assert list_messages(node) == [f"lab: {node.read_status()['outage']}."] * (not alerted)

@@ -55,7 +55,7 @@ class Webhook:
         self.outdated_since = None
         self.outages = []  # The beginning and the end of each time without service.
         self.unserved_since = None
-        self.cut_nodes = {}  # The nodes that lacked a link to a peer, by the beginning of an outage.
+        self.witnesses = {}  # The nodes that were working, by the beginning of an outage.
         self.next_handler = simulation._handlers[self.agent.CycleResult]
         simulation._handlers[self.agent.CycleResult] = self.run_rules
         self.sample()
@@ -123,7 +123,7 @@ class Webhook:
         serving = self.find_serving_node()
         if not serving and self.unserved_since is None:
             self.unserved_since = now
-            self.cut_nodes[now] = {name for cut in self.simulation.cuts for name in cut}
+            self.witnesses[now] = self.list_working_nodes()
         elif serving and self.unserved_since is not None:
             self.outages.append((self.unserved_since, now))
             self.unserved_since = None
@@ -148,8 +148,9 @@ class Webhook:
                 assert earlier[-1].reports_outage, (began_at, ended_at, earlier[-1])
                 claimed_seconds = later[0].outage_seconds or 0
                 is_stand_in = later[0].sender != later[0].serving_node
-                if claimed_seconds and is_stand_in and later[0].sender in self.cut_nodes[began_at]:
-                    continue  # The sender could not see the outage begin.
+                has_missed_start = later[0].sender not in self.witnesses[began_at]
+                if claimed_seconds and is_stand_in and has_missed_start:
+                    continue
                 shortfall_seconds = ended_at - began_at - claimed_seconds
                 assert shortfall_seconds <= MAX_LENGTH_ERROR_SECONDS, (began_at, ended_at, later[0])
         outages = [*self.outages, (self.unserved_since or self.simulation.now, self.simulation.now)]
