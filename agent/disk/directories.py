@@ -16,7 +16,7 @@ from agent.disk.compat_0_9 import find_backups_configured_by_0_9
 from agent.disk.device import is_active_with_disk
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.directories_conf_writer import update_directories_conf
-from agent.disk.empty_tmpfs import hide_only_stale_local_copies
+from agent.disk.empty_tmpfs import update_hidden_directories
 from agent.disk.filesystem import SLOW_START_FLAG_PATH, run_disk_command
 from agent.disk.layout import PROGRAM_PATH, SHARED_COPIES_DIR, get_shared_copy_path
 from agent.disk.life_cycle import (
@@ -28,7 +28,7 @@ from agent.disk.life_cycle import (
     select_shared_paths,
     sync_shared_disk,
 )
-from agent.disk.local_copies import expose_local_copy
+from agent.disk.local_copies import enter_namespace_with_local_copy
 from agent.disk.locks import lock_directory
 from agent.disk.mounts import read_mounts, shows_shared_copy
 from agent.disk.path_rules import MOUNT_POINT
@@ -45,7 +45,7 @@ from agent.disk.service_units import (
     find_dependency_units,
     find_units_to_start_after_mounts,
     list_service_units,
-    stop_units_alone,
+    stop_units_ignoring_dependencies,
 )
 from agent.disk.unmount import retry_while_busy
 from agent.disk.validation import SETUP_CHECKSUMS_PATH, find_mount_obstacles
@@ -99,16 +99,16 @@ def read_change_times(tree: Path) -> dict[str, int]:
     return times
 
 
-def require_unchanged(directory: Path, source: Path, times_before_copy: dict[str, int]) -> None:
-    """Raise `RefusalError` if a file in `source` has changed while it was being copied.
-
-    `directory` is the path under which the operator knows these files, and is only for the message.
-    """
+def require_unchanged(
+    source: Path, times_before_copy: dict[str, int], *, name_in_message: Path | None = None
+) -> None:
+    """Raise `RefusalError` if a file in `source` has changed while it was being copied."""
     if read_change_times(source) != times_before_copy:
         raise RefusalError(
             "changed_during_copy",
-            f"{directory} changed during the copy, so the copy was discarded. Stop all programs"
-            " that write to the directory, including timers and cron jobs, and try again",
+            f"{name_in_message or source} changed during the copy, so the copy was discarded. Stop"
+            " all programs that write to the directory, including timers and cron jobs, and try"
+            " again",
         )
 
 
@@ -144,23 +144,25 @@ def switch_to_shared_copy(directory: Path) -> Iterator[None]:
         try:
             directory.mkdir(parents=True, exist_ok=True)
             dependency_units = find_units_to_start_after_mounts()
+            # A local copy that the configuration lists as stale gets hidden.
             update_directories_conf(add_as_stale=[directory], dependency_units=dependency_units)
-            hide_only_stale_local_copies()
+            update_hidden_directories()
             require_unused(directory)
             require_active_with_disk()
-            # Without this marker file, nodes would take the copy for somebody's backup.
+            # Without this marker file, nodes would ignore the copy as somebody's backup.
             get_marker_path(directory, MarkerFile.SHARED).touch()
             yield
         finally:
             if not os.path.lexists(get_shared_copy_path(directory)):  # Roll back.
                 remove_marker_files(directory, MarkerFile.SHARED)
+                # Drop the directory's new entry, and restore the one that it had before, if any.
                 update_directories_conf(
                     remove=[directory],
                     add=old_conf.directories,
                     add_as_stale=old_conf.stale_local_copies,
                 )
-                hide_only_stale_local_copies()
-        # The shared copy must survive a crash before the service can confirm a write to it.
+                update_hidden_directories()
+        # Flush before mounting, or a crash could lose the copy after the service has written to it.
         sync_shared_disk()
         mount_shared_copy(directory)
 
@@ -191,15 +193,16 @@ def copy_to_shared_disk(directory: Path) -> None:
     """
     require_unused(directory)
     try:
-        with expose_local_copy(directory):
+        with enter_namespace_with_local_copy(directory):
             times_before_copy = copy_to_staging_dir(directory)
-        # Inside this block, other processes can no longer write to the local directory.
+        # This hides the local files from all processes, and mounts the copy when the block ends.
         with switch_to_shared_copy(directory):
-            with expose_local_copy(directory):
-                # A web server or a cron job may have written during the first copy.
+            # A web server or a cron job may have written during the first copy. To check, look at
+            # the hidden files in a private mount namespace.
+            with enter_namespace_with_local_copy(directory):
                 if read_change_times(directory) != times_before_copy:
                     times_before_copy = copy_to_staging_dir(directory)
-                    require_unchanged(directory, directory, times_before_copy)
+                    require_unchanged(directory, times_before_copy)
             STAGING_DIR.rename(get_shared_copy_path(directory))
     finally:
         shutil.rmtree(STAGING_DIR, ignore_errors=True)
@@ -237,11 +240,10 @@ def make_initial_copy(directory: Path) -> None:
         SLOW_START_FLAG_PATH.unlink(missing_ok=True)
 
 
-def stop_units_using_local_copies(directories: Collection[Path]) -> set[str]:
-    """Stop the systemd units that use this node's copy of a directory instead of the shared one.
+def find_units_using_local_copies(directories: Collection[Path]) -> set[str]:
+    """Return the systemd units that use this node's copy of a directory instead of the shared one.
 
-    Only the service and its dependencies are stopped. Return the names of the stopped units, which
-    the caller starts again once the directories are mounted from the shared disk.
+    Only the service and its dependencies count, because no other unit may be restarted.
     """
     processes: set[Process] = set()
     for directory in directories:
@@ -251,14 +253,43 @@ def stop_units_using_local_copies(directories: Collection[Path]) -> set[str]:
         processes |= find_users_of_hidden_files(directory)
     if not processes:
         return set()
-    stoppable_units = list_service_units() | find_dependency_units()
-    units = {process.unit for process in processes} & stoppable_units
-    for unit in sorted(units):
-        print(
-            f"Restarting {unit}, because it holds a local copy of a shared directory.", flush=True
-        )
-    stop_units_alone(units, SYSTEMCTL_TIMEOUT_SECONDS)
-    return units
+    restartable_units = list_service_units() | find_dependency_units()
+    return {process.unit for process in processes} & restartable_units
+
+
+@contextlib.contextmanager
+def restart_units_using_local_copies(directories: Collection[Path]) -> Iterator[None]:
+    """Stop the units that use this node's copy of a directory, and start them after the block.
+
+    The caller mounts the directories from the shared disk in the `with` block.
+    """
+
+    def stop_units() -> set[str]:
+        units = find_units_using_local_copies(directories)
+        for unit in sorted(units):
+            message = f"Restarting {unit}, because it holds a local copy of a shared directory."
+            print(message, flush=True)
+        stop_units_ignoring_dependencies(units, SYSTEMCTL_TIMEOUT_SECONDS)
+        return units
+
+    # A process may save its stale state when it stops, so it must stop before the mount.
+    stopped_units = stop_units()
+    yield
+    # A running container's volume stays on the local copy. That can be detected only after the
+    # mount, when the volume and the directory are on different devices.
+    stopped_units |= stop_units()
+    # A dependency may have hit systemd's start limit while its directory was unavailable.
+    with contextlib.suppress(DiskError):
+        call_systemctl("reset-failed", read_directories_conf().dependency_units)
+    call_systemctl("start --no-block", stopped_units)
+
+
+def mark_local_copies_as_stale(shared: Collection[Path]) -> None:
+    """Record on this node that directories are on the shared disk, and hide their local copies."""
+    # Version 0.9 also configured backups that it found on the disk. Remove those entries.
+    wrong_entries = find_backups_configured_by_0_9(read_directories_conf(), shared)
+    update_directories_conf(add_as_stale=shared, remove=wrong_entries)
+    update_hidden_directories()
 
 
 def mount_directories() -> None:
@@ -271,31 +302,20 @@ def mount_directories() -> None:
     directories = read_data_directories()
     if obstacle := next(find_mount_obstacles(directories), None):
         raise RefusalError(obstacle.code, str(obstacle))
-    required = [directory.path for directory in directories if directory.is_required]
-    unmounted = [path for path in required if not shows_shared_copy(path)]
+    needed = [directory.path for directory in directories if directory.is_required]
+    unmounted = [path for path in needed if not shows_shared_copy(path)]
     for path in unmounted:
         path.mkdir(parents=True, exist_ok=True)
-    # From now on, this node also needs the directories that other nodes have put on the disk.
-    shared = select_shared_paths(directories)
-    # Version 0.9 may have configured somebody's backup on the disk as a directory to mount.
-    wrong_entries = find_backups_configured_by_0_9(read_directories_conf(), shared)
-    update_directories_conf(add_as_stale=shared, remove=wrong_entries)
-    hide_only_stale_local_copies()
+    already_on_disk = select_shared_paths(directories)
+    mark_local_copies_as_stale(already_on_disk)
     if not unmounted:
         return
-    # A process may save its stale state when it stops, so it must stop before the mount.
-    stopped_units = stop_units_using_local_copies(unmounted)
-    for path in unmounted:
-        if path in shared:
-            mount_shared_copy(path)
-        else:
-            make_initial_copy(path)
-    # A container keeps its old volume, which can be detected only now that the mounts differ.
-    stopped_units |= stop_units_using_local_copies(unmounted)
-    # A dependency may have hit systemd's start limit while its directory was unavailable.
-    with contextlib.suppress(DiskError):
-        call_systemctl("reset-failed", read_directories_conf().dependency_units)
-    call_systemctl("start --no-block", stopped_units)
+    with restart_units_using_local_copies(unmounted):
+        for path in unmounted:
+            if path in already_on_disk:
+                mount_shared_copy(path)
+            else:
+                make_initial_copy(path)
 
 
 def is_setup_pending() -> bool:
@@ -307,19 +327,21 @@ def learn_directories_from_shared_disk() -> None:
     """Add the directories that other nodes have put on the shared disk to this node's settings.
 
     This node's own copies of these directories are stale, so they are hidden from all programs.
+    The same write refreshes the list of the service's dependencies, and drops the wrong entries
+    that version 0.9 has made.
     """
     shared = select_shared_paths(read_data_directories())
-    # On the active node, a move may be under way, and only that command knows the current copy.
+    # On the active node, `disk.py copy` or `copy-back` may be changing these settings right now.
     to_add = [] if is_active_with_disk() else shared
-    # A package that is installed for the first time may start its server on the local copy, so
-    # that copy stays visible until the installation has finished.
+    # While the setup script installs a package, the package may start its server, which would fail
+    # if its data directory were hidden.
     to_hide = [path for path in to_add if path.is_dir() and not is_setup_pending()]
     conf = read_directories_conf()
     if to_add or conf.directories:
         update_directories_conf(
             add=to_add,
             add_as_stale=to_hide,
-            remove=find_backups_configured_by_0_9(conf, shared),  # These were never shared.
+            remove=find_backups_configured_by_0_9(conf, shared),
             dependency_units=find_units_to_start_after_mounts(),
         )
-    hide_only_stale_local_copies()
+    update_hidden_directories()

@@ -18,7 +18,7 @@ from agent.disk.directories_conf import (
     read_directories_conf,
 )
 from agent.disk.filesystem import run_disk_command
-from agent.disk.layout import PROGRAM_PATH, encode_directory_name
+from agent.disk.layout import PROGRAM_PATH
 from agent.disk.locks import lock_directory
 from agent.util.files import sync_directory, write_atomic
 
@@ -37,15 +37,20 @@ ExecStopPost=/usr/bin/python3 -B {program} leave
 """
 
 
+def format_mount_unit_name(directory: Path) -> str:
+    """Return the name of a directory's mount unit, as `systemd-escape --path` would build it."""
+    # Of the characters that a shared directory's path may have, systemd escapes only these two.
+    escaped = str(directory).replace("-", r"\x2d").replace("+", r"\x2b")
+    return escaped.removeprefix("/").replace("/", "-") + ".mount"
+
+
 def render_directories_conf(conf: DirectoriesConf) -> str:
     """Return the text of the systemd drop-in that lists the directories to bind-mount."""
     lines = []
     for directory in sorted(conf.directories):
         lines.append(f"{DIRECTORY_SETTING}{directory}\n")
-        # systemd names a mount unit after its path, escaped as by `systemd-escape --path`.
-        mount_unit = encode_directory_name(directory).replace("%2d", r"\x2d").replace("+", r"\x2b")
         # Without this order, a shutdown would unmount the directory while the service still runs.
-        lines.append(f"After={mount_unit}.mount\n")
+        lines.append(f"After={format_mount_unit_name(directory)}\n")
     lines += [f"{STALE_LOCAL_COPY_SETTING}{path}\n" for path in sorted(conf.stale_local_copies)]
     lines += [f"{DEPENDENCY_SETTING}{unit}\n" for unit in sorted(conf.dependency_units)]
     return DIRECTORIES_CONF_TEMPLATE.format(settings="".join(lines), program=PROGRAM_COPY_PATH)
@@ -96,10 +101,12 @@ def update_directories_conf(
             stale_local_copies=stale_local_copies,
             dependency_units=old.dependency_units if dependency_units is None else dependency_units,
         )
-        # The drop-in runs a copy of this program, so that copy must exist as long as the drop-in.
+        if not old.directories and not new.directories:
+            return  # Without directories there is no drop-in, and no mount for units to wait for.
         if new.directories:
+            # The drop-in runs its own copy of disk.py, because a downgrade replaces the original.
             update_program_copy()
-        if new == old or not (old.directories or new.directories):
+        if new == old:
             return
         save_directories_conf(new)
     reload_systemd()

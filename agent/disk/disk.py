@@ -36,7 +36,7 @@ from agent.disk.device import (
 from agent.disk.directories import learn_directories_from_shared_disk, mount_directories
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.directories_conf_writer import reload_systemd
-from agent.disk.empty_tmpfs import hide_only_stale_local_copies, reveal_all_local_copies
+from agent.disk.empty_tmpfs import reveal_all_local_copies, update_hidden_directories
 from agent.disk.filesystem import (
     SLOW_START_FLAG_PATH,
     create_filesystem,
@@ -148,35 +148,32 @@ def read_dirty_bytes() -> int:
     return dirty_kib * 1024
 
 
-def flush_disks(deadline: float) -> float:
-    """Run `sync`, and ask the agent to delay a planned failover while much data is unwritten.
+def flush_disks(caught_up_at: float) -> float:
+    """Run `sync`, and ask the agent to delay a planned handover while much data is unwritten.
 
-    The agent waits while a flag file exists. A backlog may delay it only until `deadline`, on the
-    monotonic clock. Return the deadline for the next call, which is renewed if there is no backlog.
+    `caught_up_at` is the last monotonic time at which little was unwritten. Return its new value.
     """
     now = time.monotonic()
-    has_backlog = read_dirty_bytes() > MAX_DIRTY_BYTES
-    if not has_backlog:
-        deadline = now + MAX_FLUSH_WAIT_SECONDS
-    if has_backlog and now < deadline:
+    is_much_unwritten = read_dirty_bytes() > MAX_DIRTY_BYTES
+    if not is_much_unwritten:
+        caught_up_at = now
+    # A service that never stops writing must not delay the handover forever.
+    seconds_left = MAX_FLUSH_WAIT_SECONDS - (now - caught_up_at)
+    if is_much_unwritten and seconds_left > 0:
         DELAY_HANDOVER_FLAG_PATH.touch()
     else:
         DELAY_HANDOVER_FLAG_PATH.unlink(missing_ok=True)
     # Sync all disks, because syncing only the shared one would hold it open and block `umount`.
-    with contextlib.suppress(DiskError):
-        run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, deadline - now))
-    return deadline
+    with contextlib.suppress(DiskError):  # `watch_disk` reports a failing shared disk.
+        run_disk_command("sync", timeout_seconds=max(WATCH_INTERVAL_SECONDS, seconds_left))
+    return caught_up_at
 
 
 def flush_disks_forever() -> None:
-    """Sync all disks periodically, and sooner when much data is unwritten.
-
-    While much data is unwritten, `flush_disks` creates a flag file that makes the agent delay a
-    handover to another node. `deadline` limits that delay.
-    """
-    deadline = time.monotonic() + MAX_FLUSH_WAIT_SECONDS
+    """Sync all disks periodically, so that a handover to another node has little left to write."""
+    caught_up_at = time.monotonic()  # This is the last time at which little data was unwritten.
     while True:
-        deadline = flush_disks(deadline)
+        caught_up_at = flush_disks(caught_up_at)
         for _ in range(WATCH_INTERVAL_SECONDS):
             time.sleep(1)
             # Sync again at once if a handover may be waiting, or if unwritten data has piled up.
@@ -185,17 +182,19 @@ def flush_disks_forever() -> None:
 
 
 def record_owners_forever() -> None:
-    """Save the user and group names of the shared disk's files on that disk, in an endless loop.
+    """Keep a list on the shared disk of the names of the users and groups that own its files.
 
-    Other nodes use the names to check that their UIDs and GIDs match. Before the loop, this node
-    makes that check against the names that the previous active node has saved.
+    Other nodes use the list to check that their UIDs and GIDs match. Before the loop, this node
+    makes that check against the list that the previous active node has left.
     """
     warn_about_owner_mismatches(read_file_owners())
-    owner_names: OwnerNames = {}
+    local_names: OwnerNames = {}
     while True:
         with contextlib.suppress(OSError):  # The disk may be full.
-            unnamed_ids = record_file_owners(owner_names)
-            resolve_owner_names(unnamed_ids, owner_names)  # The next round saves these names.
+            # Only the scan of the disk tells which IDs lack a name. Their names are then added to
+            # `local_names`, and the next round saves them.
+            unnamed_ids = record_file_owners(local_names)
+            resolve_owner_names(unnamed_ids, local_names)
         time.sleep(WATCH_INTERVAL_SECONDS)
 
 
@@ -312,13 +311,21 @@ def enable_disk_unit() -> None:
     reload_systemd()
 
 
+def has_unrevoked_lease() -> bool:
+    """Return whether this node has a lease that no demotion has revoked."""
+    with contextlib.suppress(OSError, ValueError):
+        # The file has the lease's expiry time, which a demotion replaces with 0.
+        return int(LEASE_UNTIL_PATH.read_text(encoding="utf-8")) != 0
+    return False
+
+
 def read_active_term() -> int:
     """Return the election term of this node. Raise `RefusalError` if the node is passive."""
     with contextlib.suppress(OSError, ValueError, IndexError):
-        # On a passive node, the flag is missing, and the lease's expiry time is missing or 0.
-        if SERVICE_MAY_RUN_FLAG_PATH.exists() or int(LEASE_UNTIL_PATH.read_text(encoding="utf-8")):
-            # The first word in the lease file is the term.
-            return int(LEASE_PATH.read_text(encoding="utf-8").split()[0])
+        # Only the active node may run the service, and only the active node has a lease.
+        if SERVICE_MAY_RUN_FLAG_PATH.exists() or has_unrevoked_lease():
+            term = LEASE_PATH.read_text(encoding="utf-8").split()[0]
+            return int(term)
     raise RefusalError(
         "node_is_passive", "This node is passive. Run this command on the active node"
     )
@@ -385,10 +392,10 @@ def check_disk_and_save_findings(prepare: Callable[[], None] | None = None) -> N
             remedy = f"To repeat the check, run `{DISK_COMMAND} check` on the node"
             findings = [DiskFinding("disk_check_failed", message, remedy, PromotionFailure.LIKELY)]
         save_findings(findings)
-    # While a directory is on its way to the shared disk, or the service is stopped for such a move,
-    # the next periodic run has work to do, and should not wait for a minute.
     conf = read_directories_conf()
+    # A local copy is listed as stale from the moment that its directory is on the shared disk.
     not_yet_shared = conf.directories - conf.stale_local_copies
+    # The agent runs this check once a minute, which is too slow while a move is unfinished.
     if not_yet_shared or list_directories_pausing_service():
         request_early_check()
 
@@ -440,7 +447,7 @@ def run_disk_subcommand(arguments: list[str]) -> None:
         case ["link-unit"]:  # The active node has begun to use a shared disk.
             enable_disk_unit()
         case ["cover"]:  # The node is booting.
-            hide_only_stale_local_copies()
+            update_hidden_directories()
         case ["uncover"]:  # The agent is being removed or downgraded.
             reveal_all_local_copies()
         case _:

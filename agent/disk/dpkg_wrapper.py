@@ -141,12 +141,14 @@ Dir::Bin::dpkg "{DPKG_WRAPPER_PATH}";
 def install_dpkg_wrapper() -> None:
     """Make apt and root's shell call our wrapper script instead of dpkg. Raises `OSError`.
 
-    The wrapper runs dpkg in a mount namespace where package scripts see the service's real files.
-    Only files that are missing or outdated are written.
+    On a passive node, an empty read-only tmpfs hides the service's data directories, which would
+    break package scripts. So the wrapper runs dpkg in a mount namespace without that tmpfs.
     """
     ISCHROOT_PATH.parent.mkdir(exist_ok=True)
     for path, text, mode in (
-        (ISCHROOT_PATH, ISCHROOT, 0o755),  # Debian's ischroot takes that namespace for a chroot.
+        # Debian's `ischroot` mistakes the namespace for a chroot, where packages restart no
+        # services. The wrapper puts this replacement first in the PATH.
+        (ISCHROOT_PATH, ISCHROOT, 0o755),
         (DPKG_WRAPPER_PATH, DPKG_WRAPPER, 0o755),
         (APT_CONFIG_PATH, APT_CONFIG, 0o644),
     ):

@@ -47,7 +47,7 @@ def unmount_empty_tmpfs(directory: Path) -> None:
         detach_mount(directory)
 
 
-def hide_only_stale_local_copies() -> None:
+def update_hidden_directories() -> None:
     """Hide the local copies that directories.conf lists as stale, and reveal all others."""
     # Without the lock, a tmpfs could end up on top of a shared copy that has just been mounted.
     with lock_directory(PROGRAM_PATH.parent):
@@ -74,10 +74,10 @@ def set_hidden_directories(directories: frozenset[Path]) -> None:
             mount_empty_tmpfs(path)
     hidden = {mount.mount_point for mount in read_mounts() if mount.source == EMPTY_TMPFS_SOURCE}
     for path in hidden - directories:
-        # Mount propagation can repeat a tmpfs at a path on the shared disk, or on the directory
-        # that replaces the disk in tests. Such a duplicate goes away together with the original.
-        is_duplicate = find_path_problem(path) or path.is_relative_to(LAB_DISK_DIR)
-        if not is_duplicate:
+        # Mount propagation can duplicate a tmpfs at a path that is never shared, such as one inside
+        # the shared disk. Skip a duplicate, because it goes away together with the original.
+        is_shareable = find_path_problem(path) is None and not path.is_relative_to(LAB_DISK_DIR)
+        if is_shareable:
             unmount_empty_tmpfs(path)
     if not directories:
         remove_dpkg_wrapper()

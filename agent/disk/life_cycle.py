@@ -156,7 +156,7 @@ def select_shared_paths(directories: Iterable[DataDirectory]) -> list[Path]:
     return [directory.path for directory in directories if directory.state == DirectoryState.SHARED]
 
 
-def list_foreign_names() -> list[str]:
+def list_stray_files() -> list[str]:
     """Return the names among the shared copies that the cluster has not created."""
     file_names = list_disk_directory(SHARED_COPIES_NAME)
     own_names = map(encode_directory_name, find_shared_paths(file_names, read_directories_conf()))

@@ -44,7 +44,7 @@ def call_libc(name: str, *arguments: int | bytes | None) -> int:
 
 
 @contextlib.contextmanager
-def expose_local_copy(directory: Path) -> Iterator[None]:
+def enter_namespace_with_local_copy(directory: Path) -> Iterator[None]:
     """Let this process see a directory's files on the node's own disk, below the mounts on top.
 
     For the duration of the `with` block, the process is in a private mount namespace, in which the
@@ -68,13 +68,13 @@ def expose_local_copy(directory: Path) -> Iterator[None]:
 def mount_hidden_local_copies_on_top() -> None:
     """Make the local directories that an empty tmpfs hides visible in this mount namespace.
 
-    Each is bind-mounted on top of its tmpfs. Unmounting the tmpfs instead would propagate to the
-    rest of the node, and reveal stale files to every process.
+    Unmounting the tmpfs would propagate to the rest of the node, and reveal stale files to every
+    process. So the tmpfs stays, and the local directory is bind-mounted over it.
     """
     for directory in filter(shows_empty_tmpfs, read_directories_conf().directories):
         path = bytes(directory)
-        with expose_local_copy(directory):
-            # open_tree(2) returns a detached bind mount, which outlives the temporary namespace.
+        with enter_namespace_with_local_copy(directory):
+            # open_tree(2) returns a detached bind mount, which stays valid after this block.
             flags = OPEN_TREE_CLONE | AT_RECURSIVE | os.O_CLOEXEC
             tree_fd = call_libc("syscall", SYS_OPEN_TREE, AT_FDCWD, path, flags)
         # Make the tmpfs private, so that the new mount does not propagate, and attach that mount.
@@ -84,9 +84,10 @@ def mount_hidden_local_copies_on_top() -> None:
 
 
 def try_unshare_mount_namespace() -> bool:
-    """Give this process its own mount namespace. Return False if it lacks the privilege.
+    """Give this process its own mount namespace, or print a warning and return False if denied.
 
-    That is only a warning, because most commands also work while the local files stay hidden.
+    The caller needs the namespace to uncover this node's local copies of the shared directories.
+    Most commands also work without those copies, so a lack of privilege is not an error.
     """
     try:
         call_libc("unshare", CLONE_NEWNS)

@@ -70,9 +70,10 @@ def list_bind_mounts_from_disk() -> list[Mount]:
             mount.device == disk.device and mount.root.is_relative_to(disk.root)
             for disk in disk_mounts
         )
-        # If somebody has unmounted the disk itself, only the source path identifies a bind mount.
-        has_source_in_cluster_directory = SHARED_COPIES_NAME in mount.root.parts
-        if is_on_same_filesystem or has_source_in_cluster_directory:
+        # If somebody has unmounted the disk itself, its device is unknown. A bind mount can still
+        # be recognized by its source, which lies in the directory that holds all shared copies.
+        is_shared_copy = SHARED_COPIES_NAME in mount.root.parts
+        if is_on_same_filesystem or is_shared_copy:
             bind_mounts.append(mount)
     return bind_mounts
 

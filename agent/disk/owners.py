@@ -90,11 +90,10 @@ def find_owner_ids() -> set[tuple[OwnerKind, int]]:
 
 
 def record_file_owners(local_names: OwnerNames) -> set[tuple[OwnerKind, int]]:
-    """Save on the shared disk which user and group names belong to the IDs that own its files.
+    """Write the ID and name of each user and group that owns files on the shared disk to that disk.
 
     Another node compares these lists with its own accounts, to detect that an ID differs there.
-    `local_names` has the names that this node has looked up so far. Return the IDs that still have
-    no name, which the caller looks up before the next call.
+    Names come from the existing lists and from `local_names`. Return the IDs that are in neither.
     """
     recorded = read_file_owners()
     owner_ids = find_owner_ids()
@@ -104,7 +103,8 @@ def record_file_owners(local_names: OwnerNames) -> set[tuple[OwnerKind, int]]:
     for kind in (USERS, GROUPS):
         text = format_owners(owners, kind)
         if text != format_owners(recorded, kind):
-            # Keep this temporary name. Nodes take any unknown name on the disk for user data.
+            # The temporary file's name must begin like the final one. Nodes would mistake a file
+            # with any other name for the service's data.
             staged_path = Path(MOUNT_POINT, f"{kind.file_name}.new")
             staged_path.write_text(text, encoding="utf-8")
             staged_path.replace(Path(MOUNT_POINT, kind.file_name))

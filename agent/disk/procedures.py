@@ -23,7 +23,7 @@ from agent.disk.directories import (
 )
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.directories_conf_writer import update_directories_conf
-from agent.disk.empty_tmpfs import hide_only_stale_local_copies
+from agent.disk.empty_tmpfs import update_hidden_directories
 from agent.disk.filesystem import run_disk_command
 from agent.disk.layout import (
     DISK_COMMAND,
@@ -45,7 +45,7 @@ from agent.disk.life_cycle import (
     select_shared_paths,
     sync_shared_disk,
 )
-from agent.disk.local_copies import expose_local_copy
+from agent.disk.local_copies import enter_namespace_with_local_copy
 from agent.disk.locks import lock_directory
 from agent.disk.login_paths import find_hidden_login_path
 from agent.disk.mounts import (
@@ -122,32 +122,32 @@ def require_absent_from_disk(directory: Path) -> None:
     """Raise `RefusalError` if the directory is already on the shared disk."""
     if not os.path.lexists(get_shared_copy_path(directory)):
         return
-    if not shows_shared_copy(directory):
-        problem = describe_unmounted_directory(directory)
-        raise RefusalError(problem.code, str(problem))
-    raise RefusalError(
-        "already_shared",
-        f"{directory} is already on the shared disk and will not be overwritten. Nothing is left to"
-        " do",
-    )
+    is_copy_mounted = shows_shared_copy(directory)
+    if is_copy_mounted:
+        raise RefusalError(
+            "already_shared",
+            f"{directory} is already on the shared disk and will not be overwritten. Nothing is"
+            " left to do",
+        )
+    # An interrupted move has left a copy that is not mounted. Tell the operator how to go on.
+    problem = describe_unmounted_directory(directory)
+    raise RefusalError(problem.code, str(problem))
 
 
-def finish_interrupted_move(directory: Path) -> bool:
-    """Finish a move to the shared disk that was killed after the data had arrived there.
-
-    The remaining steps are to mount the shared copy, and to start the service again. Return False
-    if there is no such move to finish.
-    """
+def was_interrupted_after_copy(directory: Path) -> bool:
+    """Return whether a move to the shared disk was killed after the data had arrived there."""
     if read_data_directory(directory).state != DirectoryState.SHARED:
         return False
     needs_restart = shows_shared_copy(directory) and is_service_paused_for(directory)
-    # Until the shared copy is mounted, an empty read-only mount keeps writers out.
+    # Until the shared copy is mounted, an empty read-only tmpfs keeps writers out.
     needs_mount = shows_empty_tmpfs(directory)
-    if not needs_mount and not needs_restart:
-        return False
+    return needs_mount or needs_restart
+
+
+def finish_interrupted_move(directory: Path) -> None:
+    """Mount a directory's complete copy from the shared disk, and start the service again."""
     with pause_service(directory):  # The end of this block starts the service.
         mount_shared_copy(directory)
-    return True
 
 
 def require_current_local_copy(path: Path) -> None:
@@ -160,7 +160,9 @@ def require_current_local_copy(path: Path) -> None:
 def copy_directory(directory: Path) -> None:
     """Move a local directory to the shared disk, with the service stopped (`disk.py copy`)."""
     with validate_and_lock(directory):
-        if not finish_interrupted_move(directory):
+        if was_interrupted_after_copy(directory):
+            finish_interrupted_move(directory)
+        else:
             require_absent_from_disk(directory)
             require_local_directory(directory)
             require_current_local_copy(directory)
@@ -170,17 +172,22 @@ def copy_directory(directory: Path) -> None:
                 try:
                     copy_to_shared_disk(directory)
                 finally:
-                    # Keep the marker if a failure has hidden the local files and mounted nothing.
-                    if not shows_empty_tmpfs(directory):
+                    # Halfway through the move, an empty tmpfs covers the directory. It is no longer
+                    # visible once the move has either succeeded or been rolled back.
+                    is_move_over = not shows_empty_tmpfs(directory)
+                    if is_move_over:
                         remove_marker_files(directory, MarkerFile.MOVING)
     print(f"{directory} is now on the shared disk, and every node mounts it while it is active.")
 
 
 def require_adoptable(directory: Path, source: Path) -> None:
-    """Raise `RefusalError` unless `source`, on the shared disk, can supply a directory's data."""
-    # The cluster keeps its own copies in `SHARED_COPIES_DIR`, and links to the source from there.
+    """Raise `RefusalError` unless `source` is fit to be bind-mounted at `directory`.
+
+    `disk.py adopt` sets up that mount, for data that the operator has put on the shared disk.
+    """
     is_on_disk = Path(MOUNT_POINT) in source.parents
-    if not is_on_disk or source.is_relative_to(SHARED_COPIES_DIR) or not source.is_dir():
+    is_reserved_for_cluster = source.is_relative_to(SHARED_COPIES_DIR)
+    if not is_on_disk or is_reserved_for_cluster or not source.is_dir():
         raise RefusalError(
             "source_not_on_disk",
             f"Cannot adopt {source}. The source must be an existing directory inside"
@@ -204,10 +211,11 @@ def adopt_directory(directory: Path, source: Path) -> None:
     with validate_and_lock(directory):
         require_adoptable(directory, source)
         link = get_shared_copy_path(directory)
-        # An earlier run may have been killed after it had created the link.
-        is_finished = link.resolve() == source and finish_interrupted_move(directory)
-        if not is_finished:
+        if link.resolve() == source and was_interrupted_after_copy(directory):
+            finish_interrupted_move(directory)  # An earlier run has created the link.
+        else:
             require_absent_from_disk(directory)
+            # The switch hides the local files before the block, and mounts the link's target after.
             with pause_service(directory), switch_to_shared_copy(directory):
                 link.symlink_to(os.path.relpath(source, SHARED_COPIES_DIR))
     print(f"{directory} is now on the shared disk, and every node mounts it while it is active.")
@@ -219,7 +227,7 @@ def restore_local_copy_from_shared_disk(directory: Path) -> None:
     The outdated files are not deleted, but moved to a new directory next to the original one.
     """
     # Within this block, the path leads to the node's own disk, and not to what is mounted over it.
-    with expose_local_copy(directory):
+    with enter_namespace_with_local_copy(directory):
         if any(directory.iterdir()):
             # Other processes see the directory as a mount point, so it cannot simply be renamed.
             stale_dir = tempfile.mkdtemp(prefix=f"{directory.name}.stale-", dir=directory.parent)
@@ -239,11 +247,12 @@ def move_data_off_shared_disk(directory: Path) -> None:
         if shows_shared_copy(directory) and not retry_while_busy(lambda: try_unmount(directory)):
             message = f"{directory} is in use. Stop its users, and try again"
             raise RefusalError("directory_in_use", message)
-        # No other process may write to the local directory before it has the current data.
-        hide_only_stale_local_copies()
+        # Cover the stale local files with a read-only tmpfs, so that no other process writes to
+        # them. The restore gets around that tmpfs in a mount namespace of its own.
+        update_hidden_directories()
         times_before_copy = read_change_times(shared_copy)
         restore_local_copy_from_shared_disk(directory)
-        require_unchanged(directory, shared_copy, times_before_copy)
+        require_unchanged(shared_copy, times_before_copy, name_in_message=directory)
         require_active_with_disk()  # The node may have been demoted during the copy.
         # Once the shared copy is gone, this marker file keeps other nodes from using stale data.
         mark_as_moving_on_this_node(directory)
@@ -254,7 +263,8 @@ def move_data_off_shared_disk(directory: Path) -> None:
             shared_copy.rename(Path(old_dir, directory.name))
             print(f"The copy on the shared disk is now in {old_dir}.")
     finally:
-        if os.path.lexists(shared_copy) and is_active_with_disk():
+        has_failed = os.path.lexists(shared_copy)  # A successful move has taken this path away.
+        if has_failed and is_active_with_disk():
             mount_shared_copy(directory)
     sync_shared_disk()
 
@@ -263,19 +273,28 @@ def require_can_copy_back(directory: Path, state: DirectoryState) -> None:
     """Raise `RefusalError` unless a directory can be moved from the shared disk to this node.
 
     A move that was interrupted may be repeated, even though the data has already left the disk.
+    Halfway through a move, an empty read-only tmpfs covers the directory, to keep writers out.
     """
+    if state == DirectoryState.MOVING_ON_THIS_NODE:
+        return
     if state == DirectoryState.SHARED:
-        # If the local files are visible, the service may have written newer data to them.
-        shows_local_files = not shows_shared_copy(directory) and not shows_empty_tmpfs(directory)
-        if shows_local_files:
-            problem = describe_unmounted_directory(directory)
-            raise RefusalError(problem.code, str(problem))
-    elif state != DirectoryState.MOVING_ON_THIS_NODE:
-        # An interrupted move may have done everything except start the service again.
-        needs_only_restart = is_service_paused_for(directory) and not shows_empty_tmpfs(directory)
-        if not needs_only_restart:
-            message = f"{directory} is not on the shared disk. Nothing is left to do"
-            raise RefusalError("not_shared", message)
+        # Under either mount, the service cannot have written newer data to the local files.
+        if shows_shared_copy(directory) or shows_empty_tmpfs(directory):
+            return
+        problem = describe_unmounted_directory(directory)
+        raise RefusalError(problem.code, str(problem))
+    # An interrupted move may have removed the tmpfs already, and only has to start the service.
+    if is_service_paused_for(directory) and not shows_empty_tmpfs(directory):
+        return
+    raise RefusalError(
+        "not_shared", f"{directory} is not on the shared disk. Nothing is left to do"
+    )
+
+
+def switch_to_local_copy(directory: Path) -> None:
+    """Remove a directory from this node's configuration, and stop hiding its local files."""
+    update_directories_conf(remove=[directory])
+    update_hidden_directories()
 
 
 def copy_directory_back(directory: Path) -> None:
@@ -287,9 +306,7 @@ def copy_directory_back(directory: Path) -> None:
             if state == DirectoryState.SHARED:  # Otherwise an interrupted run has done this.
                 move_data_off_shared_disk(directory)
             with defer_signals():
-                # The local copy is current again, so stop treating it as stale, which reveals it.
-                update_directories_conf(remove=[directory])
-                hide_only_stale_local_copies()
+                switch_to_local_copy(directory)
                 # The marker files on the shared disk tell the other nodes the directory's state.
                 get_marker_path(directory, MarkerFile.COPIED_BACK).touch()
                 remove_marker_files(directory, MarkerFile.SHARED, MarkerFile.MOVING)
@@ -344,13 +361,12 @@ def unbind_directory(path: Path) -> None:
         if not path.is_absolute() or not path.is_dir():
             raise RefusalError("no_such_directory", message)
         print(f"{message}.")
-    update_directories_conf(remove=[path])
-    hide_only_stale_local_copies()  # This reveals the directory, which no longer counts as stale.
+    switch_to_local_copy(path)
 
 
 def has_local_files(directory: Path) -> bool:
     """Return whether the local copy of a directory exists and is not empty."""
-    with expose_local_copy(directory):
+    with enter_namespace_with_local_copy(directory):
         return directory.is_dir() and any(directory.iterdir())
 
 
@@ -396,16 +412,17 @@ def add_directories(directories: Iterable[Path]) -> None:
 
 
 def revoke_unsafe_initial_copies() -> None:
-    """Withdraw the permission to copy a directory to the shared disk if it now has data here.
+    """Undo `disk.py allow-fill` for each directory in which the active node now has local data.
 
-    An operator can allow any node to supply the initial content of an empty directory, which a
-    marker file on the shared disk records. If the service then writes to the active node's local
-    directory, because nobody has configured it as shared, another node's copy would hide that data.
+    That command declares a directory empty, so that the next active node may copy its own version
+    to the shared disk. Once the service has written data here, that copy would hide the data.
     """
     if not is_active_with_disk():
         return
     file_names = list_disk_directory(SHARED_COPIES_NAME)
     permitted = decode_directory_names(file_names, MarkerFile.INITIAL_COPY_ALLOWED)
-    for directory in permitted - read_directories_conf().directories:
+    # `allow-fill` configures no mount. Until something else does, the service writes locally.
+    still_local = permitted - read_directories_conf().directories
+    for directory in still_local:
         if has_local_files(directory):
             remove_marker_files(directory, MarkerFile.INITIAL_COPY_ALLOWED)

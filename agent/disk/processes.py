@@ -57,19 +57,20 @@ def read_process_unit(pid: int) -> str:
     return next((part for part in parts if part.endswith(".service")), "")
 
 
-def sees_same_parent(pid: int, directory: Path) -> bool:
-    """Return whether a process sees the same parent of a directory. In a container it does not."""
+def sees_same_directory(pid: int, directory: Path) -> bool:
+    """Return whether a path leads to the same directory for another process as for this one."""
     with contextlib.suppress(OSError):
-        return directory.parent.samefile(f"/proc/{pid}/root{directory.parent}")
+        return directory.samefile(f"/proc/{pid}/root{directory}")
     return False
 
 
 def list_open_files(pid: int, directory: Path) -> Iterator[Path]:
     """Yield the links in /proc to the files in a directory that a process has open or mapped."""
     process_dir = Path(f"/proc/{pid}")
+    # For a process in a container, the links show the container's paths, which are unrelated to
+    # ours. A chrooted process also sees other directories, but its links do show our paths.
     is_chrooted = (process_dir / "root").readlink() != Path("/")
-    # The links of a process in a container show the container's paths, which are unrelated to ours.
-    is_in_container = not is_chrooted and not sees_same_parent(pid, directory)
+    is_in_container = not is_chrooted and not sees_same_directory(pid, directory.parent)
     if is_in_container:
         return
     links = [process_dir / "cwd", process_dir / "root", *(process_dir / "fd").iterdir()]
@@ -92,7 +93,7 @@ def find_device_users(device: int) -> set[Process]:
     return find_processes(lambda pid: any(mount.device == device for mount in read_mounts(pid)))
 
 
-def list_stacked_trees(directory: Path) -> list[FilesystemTree]:
+def list_tmpfs_and_local_copy(directory: Path) -> list[FilesystemTree]:
     """Return the empty tmpfs that is mounted over a directory, and the local files that it hides.
 
     Each is given as a device and a path within that device's file system, which is how
@@ -111,10 +112,10 @@ def list_stacked_trees(directory: Path) -> list[FilesystemTree]:
 
 
 def can_reach_hidden_tree(pid: int, directory: Path, hidden: Collection[FilesystemTree]) -> bool:
-    """Return whether a process can still reach the trees that our mounts at `directory` hide.
+    """Return whether a process can still reach files that a mount at `directory` hides from us.
 
-    A process with its own mount namespace may have a bind mount of such a tree, such as a
-    container's volume. Its namespace may also lack our mounts at `directory` altogether.
+    `hidden` has the trees below that mount, such as the directory's stale local copy. A process in
+    another mount namespace may have a bind mount of such a tree, such as a container's volume.
     """
     paths_to_try = []
     for mount in read_mounts(pid):
@@ -123,7 +124,8 @@ def can_reach_hidden_tree(pid: int, directory: Path, hidden: Collection[Filesyst
             for tree in hidden
         ):
             paths_to_try.append(mount.mount_point)
-    if sees_same_parent(pid, directory):
+    # A sandboxed process uses the same paths as we do, but may lack our mount at `directory`.
+    if sees_same_directory(pid, directory.parent):
         paths_to_try.append(directory)
     # Another mount may lie on top of such a path, so check what the process really sees there.
     hidden_devices = {tree.device for tree in hidden}
@@ -138,10 +140,11 @@ def find_users_of_hidden_files(directory: Path) -> set[Process]:
     volume. The hidden files are recognized by being on another device than the visible ones.
     """
     visible_device = directory.stat().st_dev
-    hidden_trees = [tree for tree in list_stacked_trees(directory) if tree.device != visible_device]
-    # Installations run in mount namespaces that are meant to see the hidden files.
-    installations = find_processes(is_with_local_command)
-    exempt_namespaces = {read_mount_namespace(process.pid) for process in installations}
+    trees = list_tmpfs_and_local_copy(directory)
+    hidden_trees = [tree for tree in trees if tree.device != visible_device]
+    # Package installations get a mount namespace in which we show them the hidden files on purpose.
+    exempt_processes = find_processes(is_meant_to_see_local_copies)
+    exempt_namespaces = {read_mount_namespace(process.pid) for process in exempt_processes}
 
     def uses_hidden_files(pid: int) -> bool:
         devices = {read_device(link) for link in list_open_files(pid, directory)}
@@ -167,7 +170,7 @@ def read_mount_namespace(pid: int) -> Path | None:
     return None
 
 
-def is_with_local_command(pid: int) -> bool:
+def is_meant_to_see_local_copies(pid: int) -> bool:
     """Return whether a process is `disk.py with-local`, or apt's wrapper of dpkg."""
     command_line = Path(f"/proc/{pid}/cmdline").read_bytes()
     return any(command in command_line for command in WITH_LOCAL_COMMANDS)

@@ -95,12 +95,12 @@ def pause_service(directory: Path) -> Iterator[None]:
 def resume_service(directory: Path) -> None:
     """Start the systemd units that were stopped in order to move a directory.
 
-    If they cannot run yet, keep the file that lists them, so that the periodic check tries again.
+    If they cannot run yet, keep the file that lists them. The agent retries as long as it exists.
     """
     units = read_paused_units(directory)
-    # During a promotion, the agent has flag files that make systemd skip the stopped units.
+    # While the agent inhibits a unit, `systemctl start` reports success but starts nothing.
     is_start_inhibited = any((INHIBITED_UNITS_DIR / unit).exists() for unit in units)
-    # Halfway through a move, an empty read-only mount takes the place of the directory's data.
+    # Halfway through a move, an empty read-only tmpfs takes the place of the directory's data.
     if not is_active_with_disk() or shows_empty_tmpfs(directory) or is_start_inhibited:
         return
     call_systemctl("start", units)
@@ -114,11 +114,12 @@ def resume_after_killed_commands() -> None:
     """
     if not list_directories_pausing_service():
         return
-    # A command that is still running holds this lock, and will start the service itself.
+    # If the lock is taken, do nothing: the command is still alive, and will start the service.
     with contextlib.suppress(RefusalError), lock_directory(SHARED_COPIES_DIR, timeout_seconds=1):
         for directory in list_directories_pausing_service():
-            # The command may have died with the data on the shared disk, but not mounted.
-            is_unmounted = shows_empty_tmpfs(directory)
-            if is_unmounted and read_data_directory(directory).state == DirectoryState.SHARED:
+            # A move covers the directory with an empty tmpfs, and mounts the shared copy over that
+            # as its last step. The command may have died just before that step.
+            is_still_covered = shows_empty_tmpfs(directory)
+            if is_still_covered and read_data_directory(directory).state == DirectoryState.SHARED:
                 mount_shared_copy(directory)
             resume_service(directory)

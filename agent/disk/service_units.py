@@ -89,22 +89,23 @@ def find_dependency_units() -> frozenset[str]:
 def find_units_to_start_after_mounts() -> frozenset[str]:
     """Return the service's dependencies that may be ordered after the shared disk's systemd unit.
 
-    Units that start early in the boot, such as a DNS server, are left out. At a shutdown they stop
-    after the agent, which waits for the disk's unit to stop, so that order would be a deadlock.
+    Units that start early in the boot, such as a DNS server, are left out, because a shutdown would
+    deadlock: the disk's unit would wait for the early unit to stop, the early unit for the agent,
+    and the agent for the disk's unit.
     """
     late_units = set()
     for name, unit in query_units(find_dependency_units(), "DefaultDependencies", "Before").items():
-        # A unit is early if it precedes a target such as network.target, or the cluster's units.
+        # Any service may precede a late target such as multi-user.target, so that says nothing.
         later_units = set(unit.get("Before", "").split()).difference(LATE_TARGETS)
-        is_early = any(
-            later.endswith(".target") or is_needed_on_every_node(later) for later in later_units
-        )
+        precedes_early_target = any(later.endswith(".target") for later in later_units)
+        precedes_cluster_unit = any(is_needed_on_every_node(later) for later in later_units)
+        is_early = precedes_early_target or precedes_cluster_unit
         if unit.get("DefaultDependencies") == "yes" and not is_early:
             late_units.add(name)
     return frozenset(late_units)
 
 
-def stop_units_alone(units: Collection[str], timeout_seconds: float) -> None:
+def stop_units_ignoring_dependencies(units: Collection[str], timeout_seconds: float) -> None:
     """Stop units without waiting for any other, because the disk's own unit has a running job."""
     call_systemctl("stop --job-mode=ignore-dependencies", units, timeout_seconds)
 

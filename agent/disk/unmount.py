@@ -23,7 +23,7 @@ from agent.disk.mounts import (
 from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.processes import describe_processes, find_device_users, find_directory_users
 from agent.disk.reservation import DiskError
-from agent.disk.service_units import kill_service, stop_units_alone
+from agent.disk.service_units import kill_service, stop_units_ignoring_dependencies
 
 BUSY_WAIT_SECONDS = 2  # A request that a web server is still handling gets this long to finish.
 BUSY_POLL_SECONDS = 0.1
@@ -51,7 +51,7 @@ def stop_dependencies_using_disk() -> None:
     for directory in list_bind_mount_points():
         units_using_disk.update(process.unit for process in find_directory_users(directory))
     try:
-        stop_units_alone(units_using_disk & dependency_units, DISK_TIMEOUT_SECONDS)
+        stop_units_ignoring_dependencies(units_using_disk & dependency_units, DISK_TIMEOUT_SECONDS)
     except DiskError as error:  # Go on, because the caller must still flush the disk.
         print(f"{error}.", file=sys.stderr)
 
@@ -68,9 +68,9 @@ def unmount_shared_directory(directory: Path) -> None:
         unmount_empty_tmpfs(directory)
     if retry_while_busy(lambda: try_unmount(directory)):
         return
-    # Leave a bind mount alone if an administrator has made it, and not the cluster.
-    is_managed_by_cluster = directory in read_directories_conf().stale_local_copies
-    if is_managed_by_cluster:
+    # The mount is busy. Block it only if the cluster has made it, and not an administrator. The
+    # cluster lists a directory's local copy as stale before it mounts the shared copy there.
+    if directory in read_directories_conf().stale_local_copies:
         mount_empty_tmpfs(directory)
 
 
@@ -80,32 +80,41 @@ def flush_filesystem(path: Path) -> None:
     run_disk_command(*argv, max_exit_code=1, timeout_seconds=DISK_TIMEOUT_SECONDS)
 
 
-def unmount_disk() -> None:
-    """Unmount the directories that are bind-mounted from the shared disk, and then the disk.
+def save_device_number(device: int) -> None:
+    """Save the disk's device number, by which its mounts in other namespaces are found later."""
+    with contextlib.suppress(OSError):  # A full /run must not keep the disk from being released.
+        UNMOUNTING_FLAG_PATH.write_text(str(device), encoding="utf-8")
 
-    The disk is flushed even if a mount stays busy, because another node is about to take it over.
-    Raise `DiskError` if the disk stays in use or hangs.
+
+def unmount_disk() -> None:
+    """Stop the users of the shared disk, unmount its bind mounts, and flush and unmount the disk.
+
+    A busy mount does not end the procedure, because the disk must be flushed before another node
+    takes it over. Raise `DiskError` at the end if any mount is left, or at once if the disk hangs.
     """
     disk_mount = find_top_mount(Path(MOUNT_POINT))
     bind_mounts = list_bind_mounts_from_disk()
     if disk_mount or bind_mounts:
-        # Save the device number, so that mounts in other namespaces can be found afterwards.
-        device = (disk_mount or bind_mounts[0]).device
-        with contextlib.suppress(OSError):  # A full /run must not prevent the flush.
-            UNMOUNTING_FLAG_PATH.write_text(str(device), encoding="utf-8")
-    # The service may still be running after a disk failure, and would keep its directories busy.
-    is_service_stopped = not bind_mounts or kill_service()
+        save_device_number((disk_mount or bind_mounts[0]).device)
+
+    is_service_stopped = True
+    if bind_mounts:
+        # The service may still run after a disk failure, and would keep its directories busy.
+        is_service_stopped = kill_service()
     stop_dependencies_using_disk()
+
     if bind_mounts and not disk_mount:  # Somebody has unmounted the disk by hand.
         flush_filesystem(bind_mounts[0].mount_point)
     if is_service_stopped:
-        for directory in list_bind_mount_points():
-            unmount_shared_directory(directory)
+        for mount in list_bind_mounts_from_disk():
+            unmount_shared_directory(mount.mount_point)
     if disk_mount:
         # An unmount flushes nothing while another mount namespace still has the file system.
         flush_filesystem(disk_mount.mount_point)
         if not list_bind_mounts_from_disk():
             retry_while_busy(lambda: try_unmount(disk_mount.mount_point))
+
+    # Give other namespaces a moment to let go, and then check whether all of the above has worked.
     retry_while_busy(lambda: find_device_mounted_in_other_namespace() is None)
     if leftover_mount := find_leftover_mount():
         raise DiskError(f"Could not unmount the shared disk. {leftover_mount}")
@@ -134,19 +143,19 @@ def find_device_mounted_in_other_namespace() -> int | None:
 def find_leftover_mount() -> DiskFinding | None:
     """Return a warning if this passive node still has the shared disk mounted anywhere, or None.
 
-    Such a mount can make the node's next promotion fail, because a promotion unmounts it first.
+    The node's next promotion must first remove such a mount, and fails if the mount is busy.
     """
     mount_points = list_bind_mount_points()
     if os.path.ismount(MOUNT_POINT):
         mount_points.append(Path(MOUNT_POINT))
     if mount_points:
-        users = {process for path in mount_points for process in find_directory_users(path)}
+        processes = {process for path in mount_points for process in find_directory_users(path)}
         message = f"{mount_points[0]} is still mounted, although the node is passive"
-        if users:
-            message += f", and is in use by {describe_processes(users)}"
+        if processes:
+            message += f", and is in use by {describe_processes(processes)}"
         remedy = f"Stop the processes that use it, and run `{DISK_COMMAND} leave`"
-        # Without a known user, the next attempt to unmount might succeed.
-        failure = PromotionFailure.CERTAIN if users else PromotionFailure.LIKELY
+        # If no process was found, the next attempt to unmount might succeed.
+        failure = PromotionFailure.CERTAIN if processes else PromotionFailure.LIKELY
         return DiskFinding("disk_still_mounted", message, remedy, failure)
     if device := find_device_mounted_in_other_namespace():
         return DiskFinding(

@@ -19,7 +19,7 @@ from agent.disk.layout import (
 from agent.disk.life_cycle import (
     DataDirectory,
     DirectoryState,
-    list_foreign_names,
+    list_stray_files,
     read_data_directories,
     select_shared_paths,
 )
@@ -199,7 +199,7 @@ def read_disk_unit_state() -> str:
     return properties.get("ActiveState", "")
 
 
-def find_mount_problems(shared_directories: Collection[Path]) -> list[DiskFinding]:
+def find_mounts_not_matching_role(shared_directories: Collection[Path]) -> list[DiskFinding]:
     """Return warnings about mounts that do not match this node's role.
 
     The active node, on which the shared disk's systemd unit runs, must have all shared directories
@@ -221,7 +221,7 @@ def find_mount_problems(shared_directories: Collection[Path]) -> list[DiskFindin
     return findings if read_disk_unit_state() == unit_state else []
 
 
-def describe_foreign_name(name: str) -> DiskFinding:
+def describe_stray_file(name: str) -> DiskFinding:
     """Return the warning about a file that somebody has put among the cluster's directories."""
     printable_name = name.encode(errors="replace").decode()
     return DiskFinding(
@@ -240,7 +240,8 @@ def list_disk_findings() -> list[DiskFinding]:
         for directory in directories:
             if directory.state == DirectoryState.MOVING_ON_THIS_NODE:
                 findings.append(describe_unfinished_move(directory))
-        findings += map(describe_foreign_name, list_foreign_names())
-        # This node is already active, so none of these problems can make its promotion fail.
+        findings += map(describe_stray_file, list_stray_files())
+        # The findings so far cannot make a promotion fail, because this node is already active.
         findings = [finding._replace(failure=PromotionFailure.NONE) for finding in findings]
-    return findings + find_mount_problems(select_shared_paths(directories))
+    # This check looks up the node's role itself, and rates its findings accordingly.
+    return findings + find_mounts_not_matching_role(select_shared_paths(directories))

@@ -348,10 +348,10 @@ def test_sync_in_progress_flag_is_set_while_much_data_is_unwritten(
     monkeypatch.setattr(disk, "DELAY_HANDOVER_FLAG_PATH", tmp_path / "saves")
     fake_program("sync", f"ls {tmp_path}/saves >> {tmp_path}/seen; exit 0")
     seen = []
-    # In the last case the deadline has passed.
-    for limit, waits_until in ((-1, 1e12), (1 << 60, 1e12), (-1, 0)):
+    # In the last case, much data has been unwritten for too long.
+    for limit, caught_up_at in ((-1, 1e12), (1 << 60, 1e12), (-1, -1e12)):
         monkeypatch.setattr(disk, "MAX_DIRTY_BYTES", limit)
-        disk.flush_disks(waits_until)
+        disk.flush_disks(caught_up_at)
         seen.append(disk.DELAY_HANDOVER_FLAG_PATH.exists())
     assert seen == [True, False, False]
     # The flag existed during the first sync.
@@ -604,7 +604,7 @@ def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image
     directories = life_cycle.read_data_directories()
     shared_paths = life_cycle.select_shared_paths(directories)
     assert shared_paths == [Path("/var", name) for name in ("adopted", "broken", "my-app")]
-    assert life_cycle.list_foreign_names() == ["var-my%2dapp.bak"]
+    assert life_cycle.list_stray_files() == ["var-my%2dapp.bak"]
     broken, unfinished = validation.find_mount_obstacles(directories)
     assert_names(broken.message, "/var/broken")
     assert_names(unfinished.message, "/var/next", "node7")
