@@ -34,10 +34,20 @@ class Agent010:
     def old_observation(self, observation):
         return observation._replace(service=self.old_service(observation.service))
 
+    def old_context(self, context):
+        fields = get_fields(context.service)
+        fields["has_unflushed_data"] = fields.pop("delays_handover")
+        return context._replace(service=get(self.old, "LocalService")(**fields))
+
     def run_cycles(self, get_context, state, observation, deadline, **_):
         """Run the released agent's cycles, and yield each effect as the current agent's type."""
         run_cycles = get(self.old, "run_cycles")
-        steps = run_cycles(get_context, state, self.old_observation(observation), deadline)
+        steps = run_cycles(
+            lambda: self.old_context(get_context()),
+            state,
+            self.old_observation(observation),
+            deadline,
+        )
         try:
             effect = next(steps)
             while True:
