@@ -56,7 +56,10 @@ REMEDY_BY_CODE = {
     "azure_event": f"the node takes part again after the event. To follow that, {WATCH}",
     "drained": "to let it be active again, run `active-passive undrain {node}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
-    "health_check_failed": "to see the check's output, run `cat /run/bootstrap/health.said`",
+    "health_check_failed": (
+        "repair what that script in /etc/bootstrap/health.d tests, and the node recovers by itself."
+        " To see the script's output, run `cat /run/bootstrap/health.said`"
+    ),
     "health_checks_silent": "to see whether a check hangs, run `systemctl status health.service`",
     "installer_failed": PUBLISH_CORRECTION,
     "late_start": (

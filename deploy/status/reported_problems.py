@@ -33,7 +33,8 @@ FREE_SPACE_REMEDY = (
 )
 """A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
 REJECTED_RELEASE_REMEDY = (
-    "to upload the release again, run `active-passive publish`. If that does not help, see"
+    "if release.json is damaged or not yours, delete it from the release web site. Then upload the"
+    " release again with `active-passive publish`. For other causes, see"
     ' "A node rejects a release" in docs/troubleshoot.md'
 )
 BUSY_SERVICE_REMEDY = "If the service is only busy, set `silence_seconds = 60` in [service]"
