@@ -162,7 +162,7 @@ def crash_active_node(journey):
 
 
 def replace_leaked_key(journey):
-    """The whole state directory leaks after an interrupted replacement."""
+    """Replace the key after an interrupted replacement, whose new key has leaked too."""
     path = write_killing_ssh_keygen(journey.project.with_name("bin"))
     variables = [f"PATH={path.parent}:{os.environ['PATH']}"]
     journey.run("keys", "replace", code=-signal.SIGKILL, variables=variables)
@@ -175,7 +175,7 @@ def replace_leaked_key(journey):
 
 
 def publish_broken_version(journey):
-    """MariaDB refuses to start with an unknown option."""
+    """Misspell an option, with which MariaDB refuses to start."""
     with (journey.project / "cluster.cnf").open("a") as file:
         file.write("max_conections = 321\n")
 
@@ -189,7 +189,7 @@ def publish_broken_version(journey):
 
 
 def publish_good_version(journey):
-    """The user takes over the files of today's example, and corrects the option."""
+    """Take over the files of today's example, and correct the option."""
     example = journey.project.with_name("example")
     example.mkdir()
     journey.run("init", "mariadb", directory=example)
@@ -227,7 +227,7 @@ def list_status_problems(lab):
 
 def omit_kill(node):
     warnings = tuple(warning for warning in node.warnings if warning.code != "stop_killed")
-    return node._replace(killed_stop=None, warning=None, warnings=warnings)
+    return node._replace(warnings=warnings)
 
 
 def check_status(journey):
@@ -265,7 +265,7 @@ def test_mariadb_loses_no_write_through_upgrade_crash_and_updates(tmp_path, monk
             try:
                 step(journey)
                 journey.assert_no_write_is_lost()
-            except (AssertionError, subprocess.SubprocessError) as error:
+            except Exception as error:
                 raise AssertionError(f"The step {step.__name__} failed: {error}") from error
             print(f"== {step.__name__} took {time.monotonic() - started_at:.0f} s", flush=True)
     print(f"All {len(journey.client.confirmed)} confirmed writes were kept.")
