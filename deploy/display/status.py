@@ -78,18 +78,24 @@ class Screen:
             lines += [Text(), *self._wrap(f"{remedy}.")]
         if facts := list(_describe_running_service(view)):
             lines += [Text(), *self._wrap_sentences(facts)]
-        for problem in problems:
-            paragraph = [Text(), *self._render_problem(problem)]
-            # Unless this is the last problem, two lines must be left to say that there are more.
-            limit = MAX_SCREEN_LINES if problem is problems[-1] else MAX_SCREEN_LINES - 2
-            if self._count_rows(lines + paragraph) > limit and not self.is_verbose:
-                lines += self._wrap(SHOW_ALL, "dim")
-                break
-            lines += paragraph
+        lines += self._render_problems(problems, MAX_SCREEN_LINES - self._count_rows(lines))
         if self.is_verbose:
             for detail in _list_details(view):
                 lines += [Text(), *self._wrap(detail)]
         return Text("\n").join(lines)
+
+    def _render_problems(self, problems: list[Problem], free_rows: int) -> list[Text]:
+        """Return the problems that fit into the free rows, and say how to see any others."""
+        paragraphs = [[Text(), *self._render_problem(problem)] for problem in problems]
+        lines = [line for paragraph in paragraphs for line in paragraph]
+        if self.is_verbose or self._count_rows(lines) <= free_rows or not lines:
+            return lines
+        last_lines = self._wrap(SHOW_ALL, "dim")
+        lines = []
+        for paragraph in paragraphs:
+            if self._count_rows(lines + paragraph + last_lines) <= free_rows:
+                lines += paragraph
+        return lines + last_lines
 
     def _render_problem(self, problem: Problem) -> list[Text]:
         """Return the lines of a problem's message, followed by those of its remedy."""

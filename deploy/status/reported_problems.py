@@ -3,6 +3,7 @@
 They are shown as the nodes word them, so a new warning or reason needs no code here.
 """
 
+import shlex
 from collections.abc import Iterator, Sequence
 
 from agent.installer.description import CHECK_UNIT
@@ -333,4 +334,8 @@ def _explain_choice_of_active_node(node: NodeView) -> Iterator[Problem]:
     # A healthy active node says after a semicolon which job it waits for before it hands over.
     _, _, awaited_job = node.reason.partition("; ")
     if awaited_job and node.reason_code == "active" and not node.outage:
-        yield Problem(Priority.NOTE, awaited_job)
+        remedy = f"to follow the progress, {WATCH}"
+        if node.running_jobs:
+            command = shlex.join(["systemctl", "stop", *node.running_jobs])
+            remedy = f"wait for the job, or stop it so that the service moves now: `{command}`"
+        yield Problem(Priority.NOTE, awaited_job, remedy, (node.node,))

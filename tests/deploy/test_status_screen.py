@@ -147,6 +147,22 @@ def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
     assert_names(cluster.run_status("--verbose").output, *(f"job{n}" for n in range(9)))
 
 
+def test_problem_that_does_not_fit_leaves_its_room_to_a_shorter_one(cluster):
+    warnings = [
+        {"code": "new", "message": f"job{number} {'failed ' * 200}", "remedy": "do it " * 20}
+        for number in range(2)
+    ]
+    cluster.set_status("node2", "passive", warnings=warnings, prefer="node2")
+    assert list_commands(cluster)[-2:] == ["switchover off", "status --verbose"]
+
+
+def test_job_that_delays_planned_move_gets_command_to_stop_it(cluster):
+    reason = "node1 is active; the handover to node2 is waiting for the job a.service to finish"
+    codes = {"reason": {"code": "active"}}
+    cluster.set_status("node1", "active", reason=reason, codes=codes, jobs=["a.service"])
+    assert list_commands(cluster) == ["shell node1 -- systemctl stop a.service"]
+
+
 def test_long_command_is_not_wrapped(cluster):
     command = f"chmod 755 /etc/{'long/' * 20}check.sh"
     warning = {"code": "new", "message": "a file is wrong", "remedy": f"run `{command}`"}
