@@ -38,7 +38,7 @@ MAX_SCREEN_LINES = 24
 MIN_WRAP_COLUMNS = 20  # textwrap needs room for the mark of a shortened paragraph.
 MAX_PARAGRAPH_LINES = 5
 MAX_RECENT_CHANGES = 5
-SHOW_ALL = "To see the remaining problems, run `active-passive status --verbose`"
+SHOW_ALL_COMMAND = "active-passive status --verbose"
 ROLE_STYLES = {"active": "bold green", "passive": "", "unknown": "bold yellow"}
 SERVICE_STATE_BY_CODE = {
     "starting": "starting",
@@ -69,10 +69,8 @@ class Screen:
             problems = find_problems(self.cluster, view.nodes)
             remedy = ""
         else:
-            summary, remedy, problems = explain_outage(
-                self.cluster, view.nodes, view.frontend_error
-            )
-            lines = self._wrap(summary, "bold red")
+            _, remedy, problems = explain_outage(self.cluster, view.nodes, view.frontend_error)
+            lines = self._wrap(view.summary, "bold red")
         lines += [Text(), *_render_table(view)]
         if remedy:
             lines += [Text(), *self._wrap(f"{remedy}.")]
@@ -90,12 +88,19 @@ class Screen:
         lines = [line for paragraph in paragraphs for line in paragraph]
         if self.is_verbose or self._count_rows(lines) <= free_rows or not lines:
             return lines
-        last_lines = self._wrap(SHOW_ALL, "dim")
+        hidden_count = len(paragraphs)
+        free_rows -= self._count_rows(self._render_hidden_count(hidden_count))
         lines = []
         for paragraph in paragraphs:
-            if self._count_rows(lines + paragraph + last_lines) <= free_rows:
+            if self._count_rows(lines + paragraph) <= free_rows:
                 lines += paragraph
-        return lines + last_lines
+                hidden_count -= 1
+        return lines + self._render_hidden_count(hidden_count)
+
+    def _render_hidden_count(self, count: int) -> list[Text]:
+        """Return the lines that say how many problems did not fit, and how to see them."""
+        noun = "problem" if count == 1 else "problems"
+        return self._wrap(f"To see {count} more {noun}, run `{SHOW_ALL_COMMAND}`", "dim")
 
     def _render_problem(self, problem: Problem) -> list[Text]:
         """Return the lines of a problem's message, followed by those of its remedy."""
@@ -179,7 +184,9 @@ def _describe_service(node: NodeView) -> str:
             return state
     if node.role == "active":
         return "down" if node.outage else "running"
-    return "not ready" if node.unfit_reason or node.installation_problem else "ready"
+    if node.unfit_reason or node.installation_problem:
+        return "not ready"
+    return "last resort" if node.is_declining_role else "ready"
 
 
 def _describe_running_service(view: ClusterView) -> Iterator[str]:

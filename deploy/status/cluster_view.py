@@ -112,11 +112,12 @@ def fetch_cluster_view(
 
 
 def check_application_port(port_probe: PortProbe, nodes: Iterable[NodeView]) -> FetchResult:
-    """Return whether the application's port accepts connections, if the verdict depends on it."""
+    """Return whether the application's port accepts connections, if one node is active."""
     active_nodes = [node for node in nodes if node.role == "active"]
-    if len(active_nodes) != 1 or active_nodes[0].outage:
+    if len(active_nodes) != 1:
         return FetchResult()
-    return port_probe.check((active_nodes[0].node, active_nodes[0].term))
+    active = active_nodes[0]
+    return port_probe.check((active.node, active.term, active.reports_outage))
 
 
 def poll_cluster_views(cluster: ClusterEndpoints, seconds: float | None) -> Iterator[ClusterView]:
@@ -219,11 +220,9 @@ def build_cluster_view(
         verdict = Verdict.MULTIPLE_ACTIVE
     elif active is None:
         verdict = Verdict.NO_ACTIVE_NODE
-    elif active.outage or any(warning.code == "port_loopback_only" for warning in active.warnings):
-        verdict = Verdict.UNSERVED
     else:
         frontend_error = _find_frontend_error(cluster, active, served_node, balancer)
-        verdict = Verdict.UNSERVED if frontend_error else Verdict.SERVED
+        verdict = Verdict.UNSERVED if frontend_error or active.reports_outage else Verdict.SERVED
     if active and verdict == Verdict.SERVED:
         address = urlsplit(cluster.load_balancer).netloc
         summary = f"Clients are served by {active.node} at {address}."
@@ -237,7 +236,7 @@ def build_cluster_view(
         served_node=served_node,
         load_balancer=cluster.load_balancer,
         nodes=nodes,
-        frontend_error=frontend_error,
+        frontend_error="" if active and active.reports_outage else frontend_error,
     )
 
 

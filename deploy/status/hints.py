@@ -71,7 +71,7 @@ REMEDY_BY_CODE = {
     "not_set_up": READ_LOGS,
     "older_release": RUN_CHECK,
     "pages_unserved": RUN_CHECK,
-    "resting": f"this ends by itself. Only if the node must be active now, {MAKE_ACTIVE}",
+    "resting": "the backoff ends by itself. To see what failed, run `active-passive logs {node}`",
     "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",
     "service_ended": "to start it again, run `systemctl start {unit}`",
     "service_failed": RESET_FAILURE,

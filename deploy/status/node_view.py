@@ -165,6 +165,13 @@ class NodeView(NamedTuple):
         return self.probe_code == HTTPStatus.OK
 
     @property
+    def reports_outage(self) -> bool:
+        """Whether the node itself knows that the service, or a part of it, is unavailable."""
+        return bool(self.outage) or any(
+            warning.code == "port_loopback_only" for warning in self.warnings
+        )
+
+    @property
     def has_mounted_disk(self) -> bool:
         """Whether the node has mounted the shared disk. Only then does it report the usage."""
         return self.disk_used_percent is not None

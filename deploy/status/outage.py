@@ -4,12 +4,13 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import WATCH, capitalize, find_remedy, walk_causes, wrap_node_commands
+from deploy.status.hints import WATCH, capitalize, find_remedy, wrap_node_commands
 from deploy.status.node_view import NodeView
 from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems, reword_service_check_unit
 
 NOT_SERVED = "Clients are NOT served"
+PARTLY_DOWN = "A part of the service is down, so clients may not be served"
 AZURE_PROBE_SOURCE_IP = "168.63.129.16"
 """The source of Azure's health probes. A firewall that drops it does not affect our requests."""
 
@@ -28,11 +29,11 @@ def explain_outage(
     """Return the headline and remedy for a cluster that seems to be down, and its other problems.
 
     The headline says whether clients are served, why not, and what the nodes are doing about it.
-    `frontend_error` says why the load balancer does not reach a healthy active node, or is empty.
+    `frontend_error` says why the load balancer does not reach the active node, or is empty.
     """
     problems = find_problems(cluster, nodes)
     active = next((node for node in nodes if node.role == "active"), None)
-    if active and frontend_error:
+    if active and frontend_error and not active.reports_outage:
         summary = _join_sentences(NOT_SERVED, f"{active.node} is active, but {frontend_error}")
         return Outage(summary, _describe_frontend_remedy(cluster, active.node), problems)
 
@@ -42,7 +43,8 @@ def explain_outage(
     if _is_outage_uncertain(nodes):
         summary = _join_sentences("It is unknown whether clients are served", *messages)
     elif active:
-        verdict = "A part of the service is down" if _has_stopped_timer(active) else NOT_SERVED
+        # Clients may not need the unit that is down, such as a timer or a background worker.
+        verdict = NOT_SERVED if frontend_error else PARTLY_DOWN
         # If no problem explains why the active node does not serve, quote the node itself.
         summary = _join_sentences(verdict, *(messages or [active.outage or active.reason]))
     else:
@@ -55,12 +57,6 @@ def explain_outage(
         # The nodes' faults are then only consequences, and their remedies would not help.
         others = [problem for problem in others if problem.priority != Priority.NODE_FAULT]
     return Outage(reword_service_check_unit(summary), remedy, others)
-
-
-def _has_stopped_timer(node: NodeView) -> bool:
-    """Return whether a node reports an outage because of a timer, which clients do not need."""
-    causes = walk_causes(node.get_reason_fields("outage"))
-    return any(cause.get("unit", "").endswith(".timer") for cause in causes)
 
 
 def _join_sentences(*sentences: str) -> str:

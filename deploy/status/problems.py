@@ -13,6 +13,8 @@ from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Problem
 from deploy.status.reported_problems import find_quorum_problems, find_reported_problems
 
 UTC_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
+HANDOVER_CAVEAT = ", which makes an active node hand over"
+"""Nodes put this into a remedy whatever their role is."""
 
 
 def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:
@@ -62,9 +64,12 @@ def _finish_wording(problem: Problem, all_nodes: Sequence[NodeView]) -> Problem:
             message = message.replace(f"on {node_names}, the node ", f"{node_names} ")
     cluster_time = max(node.clock_seconds or 0 for node in all_nodes)
     message = _append_age_to_times(reword_service_check_unit(message), cluster_time)
+    remedy = problem.remedy
+    if not any(node.role == "active" and node.node in problem.nodes for node in all_nodes):
+        remedy = remedy.replace(HANDOVER_CAVEAT, "")
     return problem._replace(
         message=capitalize(wrap_node_commands(message, selectors)),
-        remedy=capitalize(wrap_node_commands(problem.remedy, selectors)),
+        remedy=capitalize(wrap_node_commands(remedy, selectors)),
     )
 
 

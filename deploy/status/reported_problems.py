@@ -3,6 +3,7 @@
 They are shown as the nodes word them, so a new warning or reason needs no code here.
 """
 
+import re
 import shlex
 from collections.abc import Iterator, Sequence
 
@@ -33,6 +34,11 @@ FREE_SPACE_REMEDY = (
     " that the service does not need with `active-passive shell active -- rm FILE`"
 )
 """A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
+FULL_DISK_REMEDY = (
+    f'{FREE_SPACE_REMEDY}. Here "active" is the node that has the disk, even if it is passive. A'
+    " failed service then starts by itself. Once it runs, clear the failures with"
+    " `active-passive shell all -- systemctl reset-failed`"
+)
 REJECTED_RELEASE_REMEDY = (
     "if release.json is damaged or not yours, delete it from the release web site. Then upload the"
     " release again with `active-passive publish`. For other causes, see"
@@ -113,7 +119,7 @@ def _convert_warnings(node: NodeView) -> Iterator[Problem]:
         warnings = [warning for warning in warnings if warning.code != "stopped_by_hand"]
     for warning in warnings:
         if warning.code == "disk_full":
-            yield Problem(Priority.CLUSTER_FAULT, warning.message, FREE_SPACE_REMEDY)
+            yield Problem(Priority.CLUSTER_FAULT, warning.message, FULL_DISK_REMEDY)
         elif warning.code == "disk_nearly_full":
             yield Problem(Priority.WARNING, warning.message, FREE_SPACE_REMEDY)
         else:
@@ -167,10 +173,13 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     check_nodes = [name for name, units in units_by_node.items() if units == [CHECK_UNIT]]
     service_nodes = [name for name in units_by_node if name not in disk_nodes + check_nodes]
     service_units = sorted({unit for name in service_nodes for unit in units_by_node[name]})
+    active_names = {node.node for node in nodes if node.role == "active"}
 
     def build_problem(failure: str, names: list[str], advice: str = "") -> Problem:
         message = f"{failure} on {NODE_NAMES_PLACEHOLDER}"
-        remedy = join_steps(RESET_FAILURE.format(node=names[0]), advice)
+        # The active node has made the latest attempt, so its log shows the present cause.
+        log_node = next((name for name in names if name in active_names), names[0])
+        remedy = join_steps(RESET_FAILURE.format(node=log_node), advice)
         return Problem(Priority.NODE_FAULT, message, remedy, tuple(names))
 
     if disk_nodes:
@@ -300,7 +309,9 @@ def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         if warning := release.unsigned_change_warning:
             yield _convert_reason(Priority.WARNING, node, warning, {}, OPEN_SHELL)
         if release.refused:
-            text = f"the agent rejected a release: {release.refused}"
+            # The release's number, which is "?" if it is unreadable, does not help the operator.
+            refusal = re.sub(r"^generation \S+: ", "", release.refused)
+            text = f"the agent rejected a release: {refusal}"
             reason = node.get_reason_fields("refused")
             yield _convert_reason(Priority.WARNING, node, text, reason, REJECTED_RELEASE_REMEDY)
         elif release.effective_generation < newest_generation:
@@ -313,7 +324,7 @@ def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
 
 
 def _explain_choice_of_active_node(node: NodeView) -> Iterator[Problem]:
-    """Yield a note for each reason why the most preferred node may not be the active one.
+    """Yield each reason why the most preferred node may not be the active one.
 
     That can be a switchover, maintenance mode, the `failback` setting, or a running job.
     """
@@ -338,4 +349,5 @@ def _explain_choice_of_active_node(node: NodeView) -> Iterator[Problem]:
         if node.running_jobs:
             command = shlex.join(["systemctl", "stop", *node.running_jobs])
             remedy = f"wait for the job, or stop it so that the service moves now: `{command}`"
-        yield Problem(Priority.NOTE, awaited_job, remedy, (node.node,))
+        # This comes before the note on the drain or switchover, whose remedy cancels the move.
+        yield Problem(Priority.WARNING, awaited_job, remedy, (node.node,))

@@ -6,6 +6,7 @@ import time
 import pytest
 from click.testing import CliRunner
 
+from agent.features.changed_installation import REPEAT_INSTALLATION
 from agent.installer.description import CHECK_UNIT
 from agent.service.diagnostics import describe_manual_stop
 from agent.util.clocks import format_utc
@@ -13,7 +14,7 @@ from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.cli.status import status_command
 from deploy.operations import node_access
-from deploy.status import cluster_view
+from deploy.status import cluster_view, port_probe
 from deploy.status.fetch import FetchResult, fetch_url, load_cluster_endpoints
 from deploy.status.hints import NEXT_STEP_BY_WARNING, REMEDY_BY_CODE, wrap_node_commands
 from deploy.status.node_view import NodeView
@@ -144,6 +145,8 @@ def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
     assert lines[-1] == "  active-passive status --verbose"
+    shown_count = len(re.findall(r"job\d", "".join(lines)))
+    assert lines[-2] == f"To see {9 - shown_count} more problems, run:"
     assert_names(cluster.run_status("--verbose").output, *(f"job{n}" for n in range(9)))
 
 
@@ -154,6 +157,7 @@ def test_problem_that_does_not_fit_leaves_its_room_to_a_shorter_one(cluster):
     ]
     cluster.set_status("node2", "passive", warnings=warnings, prefer="node2")
     assert list_commands(cluster)[-2:] == ["switchover off", "status --verbose"]
+    assert "To see 1 more problem, run" in read_status(cluster)
 
 
 def test_job_that_delays_planned_move_gets_command_to_stop_it(cluster):
@@ -161,6 +165,10 @@ def test_job_that_delays_planned_move_gets_command_to_stop_it(cluster):
     codes = {"reason": {"code": "active"}}
     cluster.set_status("node1", "active", reason=reason, codes=codes, jobs=["a.service"])
     assert list_commands(cluster) == ["shell node1 -- systemctl stop a.service"]
+    cluster.set_status(
+        "node1", "active", reason=reason, codes=codes, jobs=["a.service"], drained=True
+    )
+    assert list_commands(cluster) == ["shell node1 -- systemctl stop a.service", "undrain node1"]
 
 
 def test_long_command_is_not_wrapped(cluster):
@@ -253,7 +261,6 @@ def test_unknown_reason_is_shown_with_remedy_in_its_message(cluster):
 @pytest.mark.parametrize(
     ("cause", "command"),
     [
-        ({"code": "resting"}, "switchover --to node2"),
         ({"code": "late_start"}, "switchover --to node2"),
         ({"code": "stopped_by_hand", "unit": "a.service"}, "switchover --to node2"),
         (
@@ -272,6 +279,29 @@ def test_unknown_reason_is_shown_with_remedy_in_its_message(cluster):
 def test_node_that_avoids_active_role_gets_command_for_its_reason(cluster, cause, command):
     cluster.set_status("node2", "passive", **stay_passive("some text", **cause))
     assert command in list_commands(cluster)
+
+
+def test_node_in_backoff_is_not_called_ready_and_gets_no_clients(cluster):
+    cluster.set_status("node2", "passive", **stay_passive("it failed twice", code="resting"))
+    assert "node2 2 passive last resort" in read_status(cluster)
+    assert list_commands(cluster) == ["logs node2"]
+
+
+@pytest.mark.parametrize(("node", "role"), [("node1", "active"), ("node2", "passive")])
+def test_handover_is_mentioned_only_for_active_node(cluster, node, role):
+    remedy = f"to install it again, {REPEAT_INSTALLATION}"
+    warning = {"code": "package_removed", "message": "nginx was removed", "remedy": remedy}
+    cluster.set_status(node, role, warnings=[warning])
+    assert ("hand over" in read_status(cluster)) == (role == "active")
+    assert len(list_commands(cluster)) == 1
+
+
+@pytest.mark.parametrize("number", ["?", "7"])
+def test_rejected_release_is_shown_without_its_number(cluster, number):
+    refused = f"generation {number}: release.json: not JSON"
+    release = {"held": 1, "effective": 1, "waits_for": [], "proven": True, "refused": refused}
+    cluster.set_status("node2", "passive", release=release)
+    assert "rejected a release: release.json: not JSON." in read_status(cluster)
 
 
 def list_documented_codes(heading):
@@ -343,7 +373,9 @@ def test_full_shared_disk_comes_before_its_consequences(cluster, fields):
     assert [command[:18] for command in list_commands(cluster)] == [
         "shell active -- sh",
         "shell active -- rm",
+        "shell all -- syste",
     ]
+    assert_names(read_status(cluster), "the node that has the disk", "starts by itself")
     assert "start_seconds" not in read_status(cluster)
 
 
@@ -365,6 +397,13 @@ def test_service_that_fails_everywhere_is_reported_once(cluster):
         cluster.set_status(name, "passive", **fail_units(CHECK_UNIT, "shop.service"))
     assert read_headline(cluster) == "Clients are NOT served. shop.service failed on all nodes."
     assert list_commands(cluster) == ["logs node1", "shell all -- systemctl reset-failed"]
+
+
+def test_log_of_active_node_is_offered_if_unit_has_failed_there_too(cluster):
+    for name in NODES:
+        role = "active" if name == "node3" else "passive"
+        cluster.set_status(name, role, outage="some text", **fail_units("worker.service"))
+    assert list_commands(cluster)[0] == "logs node3"
 
 
 def test_failed_check_is_not_worded_as_unit_and_silence_is_suggested_after_second_node(cluster):
@@ -396,10 +435,28 @@ def test_manually_stopped_service_gets_one_start_command(cluster, is_old_agent):
     assert re.fullmatch(r"shell \w+ -- systemctl start mail.service .*shop.service", command)
 
 
-def test_stopped_timer_is_not_said_to_keep_clients_from_being_served(cluster):
-    stop_service(cluster, "nightly.timer")
-    assert read_headline(cluster).startswith("A part of the service is down.")
-    assert list_commands(cluster) == ["shell node1 -- systemctl start nightly.timer"]
+@pytest.mark.parametrize(
+    ("unit", "port", "headline"),
+    [
+        ("nightly.timer", 8080, "A part of the service is down, so clients may not be served."),
+        ("worker.service", 8080, "A part of the service is down, so clients may not be served."),
+        ("nginx.service", 8080, "Clients are NOT served."),
+        ("mariadb.service", 3306, "A part of the service is down, so clients may not be served."),
+    ],
+)
+def test_active_node_is_said_not_to_serve_only_if_its_port_fails(
+    cluster, monkeypatch, unit, port, headline
+):
+    """MySQL's port is never tested."""
+    cluster.set_endpoints(load_balancer=f"tcp://127.0.0.1:{port}")
+    connection = REFUSED if unit in ("nginx.service", "mariadb.service") else FetchResult()
+    monkeypatch.setattr(port_probe, "fetch_url", lambda *_, **__: connection)
+    stop_service(cluster, unit)
+    assert read_headline(cluster).startswith(headline)
+    assert list_commands(cluster) == [f"shell node1 -- systemctl start {unit}"]
+    view = cluster.fetch_view()
+    assert view["verdict"] == "unserved"
+    assert "frontend_error" not in view
     assert cluster.run_status().exit_code == 3
 
 
