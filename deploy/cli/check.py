@@ -3,6 +3,7 @@
 import subprocess
 import tempfile
 import textwrap
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -57,8 +58,8 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
     except CommandError as error:
         click.echo(str(error), err=True)
         has_failed = True
-    has_only_advice = all(each.is_advice for found in findings_by_node.values() for each in found)
-    if has_only_advice and not has_failed:
+    all_findings = chain.from_iterable(findings_by_node.values())
+    if not has_failed and not any(finding.needs_attention for finding in all_findings):
         click.echo(f"No problems were found on {format_name_list(list(findings_by_node))}.")
     click.get_current_context().exit(EXIT_CHECK_FAILED if has_failed else 0)
 

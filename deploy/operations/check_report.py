@@ -6,7 +6,7 @@ from typing import NamedTuple
 from deploy.status.fetch import sanitize_text
 
 PROBLEM_PREFIX = "loader.py: "
-WARNING_PREFIX = "Warning: "
+PULLED_IN_SUFFIX = "pulls it in."
 SUCCESS_SUFFIX = "No problems were found on this node."
 """Agents up to 0.10.0 end with this even after a warning, so the verdict is made here."""
 
@@ -18,9 +18,9 @@ class CheckFinding(NamedTuple):
     is_problem: bool
 
     @property
-    def is_advice(self) -> bool:
-        """Whether this is neither a problem nor a warning."""
-        return not self.is_problem and not self.text.startswith(WARNING_PREFIX)
+    def needs_attention(self) -> bool:
+        """Whether this says more than that a unit runs because another one pulls it in."""
+        return self.is_problem or not self.text.endswith(PULLED_IN_SUFFIX)
 
 
 def parse_findings(output: str, *, are_problems: bool) -> list[CheckFinding]:

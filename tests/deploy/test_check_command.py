@@ -10,7 +10,7 @@ from tests.deploy.support import fake_nodes
 cluster = fake_nodes.cluster
 
 SUCCESS = "echo 'it is passive. No problems were found on this node.'"
-PULLED_IN = "worker.service runs only on the active node."
+PULLED_IN = "worker.service runs only on the active node, because shop.service pulls it in."
 
 
 @pytest.fixture
@@ -36,10 +36,11 @@ def test_line_that_holds_for_all_nodes_is_printed_once(run_check):
     ]
 
 
-def test_success_is_not_claimed_below_a_warning_even_of_an_old_agent(run_check):
-    result = run_check(SUCCESS, f"echo 'Warning: it stops slowly'; {SUCCESS}", SUCCESS)
+@pytest.mark.parametrize("line", ["Warning: it stops slowly", "/var/lib/app is not shared"])
+def test_success_is_not_claimed_below_a_warning_or_advice(run_check, line):
+    result = run_check(SUCCESS, f"echo '{line}'; {SUCCESS}", SUCCESS)
     assert result.exit_code == 0
-    assert result.output.splitlines() == ["node2:", "  Warning: it stops slowly"]
+    assert result.output.splitlines() == ["node2:", f"  {line}"]
 
 
 def test_each_problem_is_listed_with_the_nodes_that_have_it(run_check):

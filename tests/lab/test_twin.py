@@ -20,6 +20,7 @@ from agent.config.timing import compute_max_failover_seconds
 from agent.rules import role
 from deploy.cli.check import NODE_CHECK_ARGV
 from deploy.lab.state import require_lab
+from deploy.operations.check_report import parse_findings
 from deploy.operations.lab import wait_for_application
 from deploy.operations.lab_advice import fetch_local_data_advice
 from tests.lab.support.cluster import list_test_suites, repeat_in_background, run_cli, run_lab
@@ -45,7 +46,6 @@ TWIN_IDLE_SECONDS = 10
 IS_SYSTEMD_IDLE = """
 test -z "$(systemctl list-jobs --no-legend; systemctl list-units --state=activating --no-legend)"
 """
-PULLED_IN_NOTE = "pulls it in."  # With this, `check` states a fact, and advises nothing.
 LOST_LEASE_REASONS = (
     role.LEASE_EXPIRED_REASON,
     role.PROBE_GONE_REASON,
@@ -125,14 +125,16 @@ class Pair:
         return complaints
 
     def list_advice(self):
-        """Return all warnings and tips. Without any, `check` prints one line on each node."""
+        """Return all warnings and tips of `status`, `lab up` and `check`."""
         advice = [
             *map(str, list_complaints(fetch_status())),
             *fetch_local_data_advice(require_lab()),
         ]
         for machine in self.cluster.machines:
-            advice += run_on(machine, shlex.join(NODE_CHECK_ARGV)).splitlines()[:-1]
-        return [line for line in advice if not line.endswith(PULLED_IN_NOTE)]
+            output = run_on(machine, shlex.join(NODE_CHECK_ARGV))
+            findings = parse_findings(output, are_problems=False)
+            advice += [finding.text for finding in findings if finding.needs_attention]
+        return advice
 
     def has_lost_lease(self, since):
         """Return whether the host was so busy that a node could not renew its lease."""
