@@ -116,6 +116,14 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
     assert list_messages(node) == [f"lab: {node.read_status()['outage']}."] * (not alerted)
 
 
+def test_hanging_webhook_does_not_delay_next_run(world):
+    configure_webhook(world, SILENT)
+    for _ in range(3):
+        world.advance_to_phase(0)
+        assert world.run().seconds < world.period
+    assert list_messages(world)
+
+
 def test_notification_is_resent_after_hanging_webhook_recovers(world):
     configure_webhook(world, SILENT)
     run_periods(world, 3)

@@ -28,4 +28,3 @@ def run_periods(world, times=1):
         world.advance_to_phase(0)
         result = world.run()
         assert result.code == 0, result
-        assert result.seconds < world.period, result
