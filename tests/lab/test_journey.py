@@ -15,6 +15,8 @@ import sys
 import time
 from functools import partial
 
+import pytest
+
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.status.cluster_view import Verdict, fetch_cluster_view
@@ -135,10 +137,19 @@ def start_released_version(journey):
 
 
 def upgrade_agent(journey):
-    old_builds = journey.list_status_values("generation")
-    publish_from(journey.current)
+    change_agent(journey, journey.current)
 
-    def is_upgraded():
+
+def downgrade_agent(journey):
+    change_agent(journey, journey.released)
+
+
+def change_agent(journey, checkout):
+    """Publish the agent of a checkout, and wait until it has passed its trial on all nodes."""
+    old_builds = journey.list_status_values("generation")
+    publish_from(checkout)
+
+    def is_changed():
         releases = [release or {} for release in journey.list_status_values("release")]
         if any(release.get("refused") for release in releases):
             # On a busy host, the new agent's self-check can time out. A node would repeat it only
@@ -148,7 +159,7 @@ def upgrade_agent(journey):
         is_proven = all(release.get("proven") for release in releases)
         return is_proven and builds.isdisjoint([None, *old_builds])
 
-    journey.wait_for("the new agent on all nodes", is_upgraded)
+    journey.wait_for("the published agent on all nodes", is_changed)
 
 
 def crash_active_node(journey):
@@ -251,16 +262,36 @@ STEPS = (
     install_good_package_update,
     check_status,
 )
+DOWNGRADE_STEPS = (
+    start_released_version,
+    upgrade_agent,
+    publish_good_version,
+    downgrade_agent,
+    crash_active_node,
+    check_status,
+)
 
 
 @skip_without_commit(RELEASED)
 @with_no_lab
 def test_mariadb_loses_no_write_through_upgrade_crash_and_updates(tmp_path, monkeypatch):
+    run_journey(STEPS, tmp_path, monkeypatch)
+
+
+@pytest.mark.long
+@skip_without_commit(RELEASED)
+@with_no_lab
+def test_mariadb_loses_no_write_when_it_goes_back_to_released_version(tmp_path, monkeypatch):
+    run_journey(DOWNGRADE_STEPS, tmp_path, monkeypatch)
+
+
+def run_journey(steps, tmp_path, monkeypatch):
+    """Take the steps in a new lab, and assert after each that no confirmed write is lost."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))  # Hide the user's own clusters.
     journey = Journey(tmp_path)
     monkeypatch.chdir(journey.project)  # The client reads its password there.
     with journey.lab.run(journey.released), repeat_in_background(journey.client.write, 0.5):
-        for step in STEPS:
+        for step in steps:
             started_at = time.monotonic()
             try:
                 step(journey)
