@@ -153,7 +153,7 @@ def test_bind_that_is_published_before_the_copy_waits_without_an_outage(tmp_path
         started_at = time.time()
         publish = [sys.executable, "-m", "deploy", "lab", "up", f"--setup={tmp_path}/setup.sh"]
         with subprocess.Popen(["timeout", str(3 * SLOW_SECONDS), *publish]) as rollout:
-            advice = "disk.py copy /var/lib/ledger"
+            advice = "disk.py add /var/lib/archive /var/lib/ledger"
             cluster.wait_for(
                 "advice in the status",
                 lambda: advice in cluster.fetch_status("node2").get("warning", ""),

@@ -1,9 +1,10 @@
 """Boot a lab with a shared disk and a setup script, and run commands on its nodes."""
 
+import sys
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from tests.lab.support.cluster import CHECKOUT, BootedLab, boot_lock, run_cli
+from tests.lab.support.cluster import CHECKOUT, BootedLab, boot_lock, run_and_check, run_cli
 
 DISK = "python3 /etc/bootstrap/disk.py"
 FAST_TIMING = ("--period-seconds=6", "--look-seconds=2")
@@ -18,7 +19,8 @@ def boot_with_setup(directory, script, *options, disk_gib=1, checkout=CHECKOUT):
     (directory / "setup.sh").write_text(script)
     options = f"--disk-gib={disk_gib}", f"--setup={directory}/setup.sh", *FAST_TIMING, *options
     with boot_lock():
-        run_cli("lab", "up", *options, checkout=checkout)
+        command = [sys.executable, "-m", "deploy", "lab", "up", *options]
+        run_and_check(command, checkout=checkout, timeout_seconds=2 * SLOW_SECONDS)
     cluster = BootedLab(3, 6, 2, demo=True)
     cluster.start_sampling()
     try:
