@@ -40,7 +40,8 @@ EXIT_DRILL_FAILED = 1
 def drill_command(session: ClusterSession, report_file: Path | None, *, crash: bool) -> None:
     """Fail over and back, and measure the outage for clients.
 
-    The result is saved as an HTML report. The cluster is restored afterwards, even after Ctrl-C.
+    Each move interrupts clients, so even a drill that passes reports failed requests. The result is
+    saved as an HTML report. The cluster is restored afterwards, even after Ctrl-C.
 
     The exit code is 0 if the outages were within the cluster's worst-case limits, 1 if not, and 2
     on an error or if no other node could take over.

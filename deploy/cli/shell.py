@@ -28,8 +28,9 @@ def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> N
     NODE is a node's name, or `active` for the active node. With `all`, COMMAND runs on one node
     after another, without input.
 
-    No shell interprets COMMAND on the node. For a pipe or a wildcard, ask for one, as in
-    `shell node1 -- sh -c 'ps ax | head'`.
+    No shell interprets COMMAND on the node, so pass a pipe or a wildcard to `sh -c`:
+
+    `active-passive shell node1 -- sh -c 'ps ax | head'`
 
     `shell` uses your own `ssh` and ~/.ssh/config, and then `sudo`. On a cluster that `azure up`
     created, the default user is azureuser. The exit code is that of COMMAND, the highest one for

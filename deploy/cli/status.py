@@ -50,8 +50,8 @@ def create_screen(console: Console, state_dir: Path, *, verbose: bool) -> Screen
 def status_command(context: click.Context, state_dir: Path, as_json: bool, verbose: bool) -> None:
     """Show whether clients are served, and what to do if not.
 
-    The exit code is 0 if exactly one node is active and the load balancer sends clients to it, 3 if
-    not, and 2 on an error.
+    The exit code is 0 if exactly one node is active and clients reach its service, 3 if not, and 2
+    on an error.
     """
     console = Console()
     screen = create_screen(console, state_dir, verbose=verbose)

@@ -46,8 +46,8 @@ list, repeat the option.
 `publish --config` delivers the settings that apply at once or by a rollout, in which one node at a
 time tries the new value. The command warns about any other setting that you have changed, and
 [Change a setting later](azure.md#change-a-setting-later) explains the steps for those. If you
-delete `notify` or `patch_window` from the file, the nodes keep the previous value, so set it to
-`""` instead.
+delete a line such as `notify`, `patch_window` or `stop_seconds`, the nodes keep the previous value.
+Write the default instead, as in `notify = ""`.
 
 | Setting | Default | A change applies | Purpose |
 |---|---|---|---|"""
