@@ -28,7 +28,7 @@ def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> N
     NODE is a node's name, or `active` for the active node. With `all`, COMMAND runs on one node
     after another, without input.
 
-    No shell interprets COMMAND on the node, so pass a pipe or a wildcard to `sh -c`:
+    No shell interprets COMMAND on the node. A pipe or a wildcard needs `sh -c`:
 
     `active-passive shell node1 -- sh -c 'ps ax | head'`
 

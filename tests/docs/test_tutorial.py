@@ -25,7 +25,7 @@ from tests.docs.support.tutorial import (
 )
 
 PAGE = "docs/tutorial.md"
-CLI_ARGUMENTS = re.compile(r"(?:^|until )active-passive ([^|]+)")
+CLI_ARGUMENTS = re.compile(r"(?:^|until )active-passive ((?:'[^']*'|[^|])+)")
 
 
 @pytest.fixture(scope="module")
