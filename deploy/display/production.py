@@ -6,7 +6,7 @@ from agent.config.release import Release
 from agent.config.settings import format_setting_value
 from deploy.cluster.plan import Plan
 from deploy.cluster.ports import Port, format_ports
-from deploy.cluster.settings import INTERNET, Settings
+from deploy.cluster.settings import INTERNET
 
 PERMANENT_SETTINGS = (
     "name",
@@ -16,19 +16,20 @@ PERMANENT_SETTINGS = (
     "cluster_port",
     "subnet",
     "public_ips",
-    "web_site",
 )
 EVERYBODY = (INTERNET, "0.0.0.0/0")
 PLACEHOLDER_RANGE = "192.0.2.0/24"
 """The `http_from` of `init` and the examples. RFC 5737 reserves it, so no client is in it."""
 
 
-def describe_permanent_settings(settings: Settings) -> str:
+def describe_permanent_settings(plan: Plan) -> str:
     """Return a sentence with the value of each setting that only a new cluster can change."""
-    values = (
-        f"{name} = {format_setting_value(getattr(settings, name)) or 'none'}"
+    values = [
+        f"{name} = {format_setting_value(getattr(plan.settings, name)) or 'none'}"
         for name in PERMANENT_SETTINGS
-    )
+    ]
+    if plan.web_server_url:  # A storage account can still be made private.
+        values.append(f"web_site = {plan.web_server_url}")
     return f"These settings cannot be changed later: {', '.join(values)}."
 
 

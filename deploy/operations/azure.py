@@ -465,7 +465,7 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
 def print_production_review(cluster: AzureCluster, console: Console) -> None:
     """Print what a new cluster cannot change later, and what any cluster lacks for production."""
     if not cluster.latest_release:
-        console.print(describe_permanent_settings(cluster.settings))
+        console.print(describe_permanent_settings(cluster.plan))
     draft = cluster.build_next_release()
     for line in describe_production_gaps(cluster.plan, draft.release if draft else None):
         console.print(line)

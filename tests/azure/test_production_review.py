@@ -26,6 +26,7 @@ def test_permanent_settings_and_gaps_are_listed_before_confirmation_and_not_refu
     output = operator.run("up", typed="y\n").expect_success()
     review = output.partition("Apply these changes?")[0]
     assert_names(review, "region = swedencentral", "cluster_port = 80", "nodes = 3")
+    assert "web_site =" not in review  # A public storage account can be made private.
     assert_names(review, "`notify`", "`check`", "`patch_window`", "`http_from`")
 
 

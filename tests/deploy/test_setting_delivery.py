@@ -96,7 +96,7 @@ def test_setting_that_no_release_carries_is_named_until_deployed(name, is_saved,
     assert list(describe_undelivered_settings(changed, SHOP_RELEASE, state)) == []
 
 
-@pytest.mark.parametrize("name", sorted({*PERMANENT_SETTINGS} - {"name", "web_site"}))
+@pytest.mark.parametrize("name", sorted({*PERMANENT_SETTINGS} - {"name"}))
 def test_publish_does_not_recommend_azure_up_for_setting_that_it_refuses(name, tmp_path):
     """`name` selects the cluster, and `azure up` can make a public storage account private."""
     changed = load_settings_text(tmp_path, make_non_default_line(name))
