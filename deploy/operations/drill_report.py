@@ -122,11 +122,8 @@ def format_time_of_day(timestamp: str) -> str:
 
 
 def format_gap(gap: AvailabilityGap) -> str:
-    """Describe an outage by its number of failed requests and its duration."""
-    return (
-        f"{gap.failed_requests} of {gap.total_requests} client requests failed within"
-        f" {gap.seconds:.1f} s"
-    )
+    """Describe an outage by its duration and its number of failed requests."""
+    return f"{gap.failed_requests} client requests failed in an outage of {gap.seconds:.1f} s"
 
 
 def list_anomalies(report: DrillReport) -> list[str]:
