@@ -18,7 +18,6 @@ from functools import partial
 import pytest
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
-from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.status.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.problems import find_problems
@@ -37,6 +36,7 @@ from tests.lab.support.upgrades import (
     copy_checkout_with_short_trial,
     extract_release_with_lab,
     publish_from,
+    repeat_slow_self_checks,
     skip_without_commit,
 )
 
@@ -150,11 +150,8 @@ def change_agent(journey, checkout):
     publish_from(checkout)
 
     def is_changed():
+        repeat_slow_self_checks(journey.lab)
         releases = [release or {} for release in journey.list_status_values("release")]
-        if any(release.get("refused") for release in releases):
-            # On a busy host, the new agent's self-check can time out. A node would repeat it only
-            # after ten minutes, unless the file seems to have changed.
-            (LAB_SITE_DIR / "bootstrap/release.json").touch()
         builds = set(journey.list_status_values("generation"))
         is_proven = all(release.get("proven") for release in releases)
         return is_proven and builds.isdisjoint([None, *old_builds])

@@ -11,6 +11,7 @@ from agent.config.timing import compute_max_failover_seconds
 from deploy.lab import packages
 from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
+from tests.lab.prepare import UNATTENDED_UPGRADES
 from tests.lab.support.cluster import CHECKOUT, list_test_suites, run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
@@ -20,7 +21,6 @@ from tests.lab.support.upgrades import extract_release_with_lab, publish_from
 pytestmark = pytest.mark.long
 
 RELEASED_COMMIT = "4db22674"
-UNATTENDED_UPGRADES = ("unattended-upgrades",)
 INSTALL = "apt-get install --yes --allow-downgrades"
 # This package takes as long to unpack as the test wants, as a kernel might.
 SLOW_PACKAGE_SCRIPT = """

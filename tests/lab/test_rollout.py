@@ -100,7 +100,7 @@ class Rollout:
         output = run_cli(
             "lab", "up", "--config", config, *options, code=code, checkout=self.checkout
         )
-        match = re.search(r"^application: .* -> (.*):", output, re.MULTILINE)
+        match = re.search(r"application: .* -> (.*)", output)
         return match and match[1]
 
     def publish_new_agent(self):

@@ -89,7 +89,7 @@ def run_and_check(command, code=0, checkout=CHECKOUT, timeout_seconds=COMMAND_TI
         timeout=timeout_seconds,
         check=False,
     )
-    assert result.returncode == code, f"{' '.join(command)}: {result.returncode}: {result.stdout}"
+    assert result.returncode == code, f"{command}: {result.returncode}: {result.stdout}"
     return result.stdout
 
 

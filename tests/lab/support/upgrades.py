@@ -9,6 +9,7 @@ import pytest
 
 from agent.protocol import rollout
 from deploy.lab import LAB_STATE_DIR
+from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.variants.old_release import extract_commit
 from deploy.release.edit import build_agent
@@ -79,6 +80,16 @@ def publish_from(checkout):
     """
     command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION]
     subprocess.run(command, cwd=checkout, timeout=UPGRADE_TIMEOUT_SECONDS, check=False)
+
+
+def repeat_slow_self_checks(cluster):
+    """Make the nodes fetch the release again if a busy host has made a self-check time out.
+
+    A node would do that only after ten minutes, unless the file seems to have changed.
+    """
+    releases = [cluster.fetch_status(name).get("release") or {} for name in cluster.nodes]
+    if any(release.get("refused") for release in releases):
+        (LAB_SITE_DIR / "bootstrap/release.json").touch()
 
 
 def assert_only_switchover_starts_service(cluster, stopped):
