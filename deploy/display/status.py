@@ -123,7 +123,7 @@ class Screen:
         for prose, command in zip_longest(parts[::2], parts[1::2]):
             if prose.strip():
                 wrapped = textwrap.wrap(
-                    prose.strip() + (":" if command else ""),
+                    f"{prose.strip().rstrip(',')}:" if command else prose.strip(),
                     max(self.width, MIN_WRAP_COLUMNS),
                     break_long_words=False,
                     break_on_hyphens=False,

@@ -13,7 +13,6 @@ from deploy.status.compat_0_10 import list_all_warnings
 from deploy.status.hints import (
     OPEN_SHELL,
     READ_LOGS,
-    REMEDY_BY_CODE,
     RESET_FAILURE,
     RUN_CHECK,
     WATCH,
@@ -31,7 +30,8 @@ from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem, bui
 FREE_SPACE_REMEDY = (
     "enlarge the disk (docs/disk.md), or list the largest files with"
     " `active-passive shell active -- sh -c 'du -axh /srv/active | sort -h | tail'` and delete one"
-    " that the service does not need with `active-passive shell active -- rm FILE`"
+    " that the service does not need with `active-passive shell active -- rm FILE`. If the sizes"
+    " are small, the disk is out of inodes: add --inodes to du to find the many files"
 )
 """A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
 FULL_DISK_REMEDY = (
@@ -106,7 +106,7 @@ def find_quorum_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         if node.reason_code == "no_majority":
             remedy = RUN_CHECK.format(node=node.node)
             yield Problem(Priority.LOST_CONTACT, node.reason, remedy, (node.node,))
-        elif node.no_failover:
+        elif node.no_failover and not all(peer.drained for peer in nodes if peer is not node):
             remedy = "to see why, run `active-passive check`"
             yield Problem(Priority.WARNING, node.no_failover, remedy)
 
@@ -192,14 +192,13 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
 
 
 def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
-    """Yield a note for each drained node, or a fault if no other node is left to serve."""
+    """Yield a note about the drained nodes, or a fault if no other node is left to serve."""
     can_serve = any(node.role == "active" or node.can_take_over for node in nodes)
     priority = Priority.NOTE if can_serve else Priority.NODE_FAULT
-    for node in nodes:
-        if node.drained:
-            message = f"an operator has drained {NODE_NAMES_PLACEHOLDER}"
-            remedy = REMEDY_BY_CODE["drained"].format(node=node.node)
-            yield Problem(priority, message, remedy, (node.node,))
+    if names := tuple(node.node for node in nodes if node.drained):
+        message = f"an operator has drained {NODE_NAMES_PLACEHOLDER}"
+        commands = " ".join(f"`active-passive undrain {name}`" for name in names)
+        yield Problem(priority, message, f"to let a node be active again, run {commands}", names)
 
 
 def _find_nodes_that_avoid_serving(nodes: Sequence[NodeView]) -> Iterator[Problem]:

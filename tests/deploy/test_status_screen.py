@@ -359,6 +359,20 @@ def test_drained_node_is_named_once_and_explains_outage_only_if_no_other_is_left
     assert "drained all nodes" in read_headline(cluster)
 
 
+def test_drained_standbys_explain_missing_failover_and_each_gets_a_command(cluster):
+    cluster.set_status("node1", "active", no_failover="At risk")
+    for name in ("node2", "node3"):
+        cluster.set_status(name, "passive", drained=True)
+    assert "would stop the service" in read_headline(cluster)
+    assert list_commands(cluster) == ["undrain node2", "undrain node3"]
+
+
+def test_comma_before_command_gives_way_to_colon(cluster):
+    warning = {"code": "new", "message": "it is wrong", "remedy": "until then, `ls /` shows it"}
+    cluster.set_status("node2", "passive", warnings=[warning])
+    assert "Until then:\n" in read_screen(cluster)
+
+
 # ---- The service
 
 
@@ -376,6 +390,7 @@ def test_full_shared_disk_comes_before_its_consequences(cluster, fields):
         "shell all -- syste",
     ]
     assert_names(read_status(cluster), "the node that has the disk", "starts by itself")
+    assert "add --inodes to du" in read_status(cluster)
     assert "start_seconds" not in read_status(cluster)
 
 
@@ -521,7 +536,7 @@ def test_failed_updates_get_command_to_repeat_them(cluster):
 
 def test_node_that_is_down_gets_command_to_start_it(cluster, silence):
     silence("node3")
-    assert list_commands(cluster) == ["lab on node3"]
+    assert list_commands(cluster) == ["lab on node3", "lab thaw node3"]
     cluster.set_endpoints(load_balancer_stats=None)
     assert "Azure portal" in read_status(cluster)
 
