@@ -105,9 +105,8 @@ def _find_nodes_with_unknown_role(
 def _describe_how_to_start(cluster: ClusterEndpoints, node_names: list[str]) -> str:
     """Return the remedy for nodes that may be powered off."""
     if cluster.is_lab:
-        power_on = " ".join(f"`active-passive lab on {name}`" for name in node_names)
-        thaw = " ".join(f"`active-passive lab thaw {name}`" for name in node_names)
-        return f"if the power is off, run {power_on}. If a node is frozen, run {thaw}"
+        commands = " ".join(f"`active-passive lab on {name}`" for name in node_names)
+        return f"if the power is off, run {commands}"
     return f"start or restart {format_name_list(node_names)}, for example in the Azure portal"
 
 

@@ -536,7 +536,7 @@ def test_failed_updates_get_command_to_repeat_them(cluster):
 
 def test_node_that_is_down_gets_command_to_start_it(cluster, silence):
     silence("node3")
-    assert list_commands(cluster) == ["lab on node3", "lab thaw node3"]
+    assert list_commands(cluster) == ["lab on node3"]
     cluster.set_endpoints(load_balancer_stats=None)
     assert "Azure portal" in read_status(cluster)
 
