@@ -185,7 +185,10 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     if disk_nodes:
         yield build_problem("the shared disk could not be mounted or stopped working", disk_nodes)
     if service_nodes:
-        yield build_problem(f"{format_name_list(service_units)} failed", service_nodes)
+        # A unit that systemd cannot load counts as failed too, but writes nothing to the log.
+        command = shlex.join(["systemctl", "status", service_units[0]])
+        advice = f"if the log has no error, see whether the unit is masked or missing: `{command}`"
+        yield build_problem(f"{format_name_list(service_units)} failed", service_nodes, advice)
     if check_nodes:
         advice = BUSY_SERVICE_REMEDY if len(check_nodes) > 1 else ""
         yield build_problem("the service stopped answering its check", check_nodes, advice)

@@ -411,7 +411,11 @@ def test_service_that_fails_everywhere_is_reported_once(cluster):
     for name in NODES:
         cluster.set_status(name, "passive", **fail_units(CHECK_UNIT, "shop.service"))
     assert read_headline(cluster) == "Clients are NOT served. shop.service failed on all nodes."
-    assert list_commands(cluster) == ["logs node1", "shell all -- systemctl reset-failed"]
+    assert list_commands(cluster) == [
+        "logs node1",
+        "shell all -- systemctl reset-failed",
+        "shell all -- systemctl status shop.service",
+    ]
 
 
 def test_log_of_active_node_is_offered_if_unit_has_failed_there_too(cluster):
