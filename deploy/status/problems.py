@@ -100,6 +100,7 @@ def reword_service_check_unit(message: str) -> str:
     The unit is left out of a list of units. If it stands alone, it is called the service check.
     """
     unit = re.escape(CHECK_UNIT)
-    message = re.sub(rf", {unit}|{unit}, ", "", message)
+    # Only after another unit's suffix is a comma part of a list, unlike that in "on node2, ".
+    message = re.sub(rf"(\.[a-z]+), {unit}|{unit}, ", r"\1", message)
     message = message.replace(f"the service failed: {CHECK_UNIT}", "the service check failed")
     return message.replace(CHECK_UNIT, "the service check")

@@ -435,6 +435,12 @@ def test_failed_check_is_not_worded_as_unit_and_silence_is_suggested_after_secon
     assert CHECK_UNIT not in read_status(cluster)
 
 
+def test_warning_that_begins_with_the_check_keeps_its_subject(cluster):
+    warning = {"code": "unit_skipped", "message": f"{CHECK_UNIT} was not started", "remedy": "look"}
+    cluster.set_status("node2", "passive", warnings=[warning])
+    assert "On node2, the service check was not started." in read_status(cluster)
+
+
 def test_service_that_ended_gets_start_command_and_no_firewall_advice(cluster):
     stop_service(cluster)
     cluster.set_endpoints(load_balancer_stats=None)
