@@ -10,7 +10,7 @@ from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems, reword_service_check_unit
 
 NOT_SERVED = "Clients are NOT served"
-PARTLY_DOWN = "A part of the service is down, so clients may not be served"
+POSSIBLY_NOT_SERVED = "Clients might not be served"
 AZURE_PROBE_SOURCE_IP = "168.63.129.16"
 """The source of Azure's health probes. A firewall that drops it does not affect our requests."""
 
@@ -44,7 +44,7 @@ def explain_outage(
         summary = _join_sentences("It is unknown whether clients are served", *messages)
     elif active:
         # Clients may not need the unit that is down, such as a timer or a background worker.
-        verdict = NOT_SERVED if frontend_error else PARTLY_DOWN
+        verdict = NOT_SERVED if frontend_error else POSSIBLY_NOT_SERVED
         # If no problem explains why the active node does not serve, quote the node itself.
         summary = _join_sentences(verdict, *(messages or [active.outage or active.reason]))
     else:

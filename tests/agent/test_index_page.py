@@ -160,6 +160,11 @@ KNOWN_ROLES = {
             "node1", "active", outage="node1 is active, but its service failed"
         )
     },
+    "with a failed unit": {
+        "status.json": make_status_page(
+            "node1", "active", outage="a unit has failed", codes={"outage": {"code": "unserved"}}
+        )
+    },
     "behind the load balancer": {"status.json": make_status_page("node2", "active")},
     "markup": {
         "status.json": make_status_page(
@@ -222,6 +227,8 @@ def test_index_page_shows_role_reason_and_peers(rendered):
     assert find_text(page, "reason") == "node1 is active, but its service failed"
     assert find_text(page, "verdict") == "Clients are NOT served."
     assert 'id="now" aria-label="Summary" class="outage"' in page
+
+    assert find_text(pages["with a failed unit"], "verdict") == "Clients might not be served."
 
     page = pages["behind the load balancer"]  # The page names the node that responds.
     assert "<h1>node2</h1>" in page

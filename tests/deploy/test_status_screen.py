@@ -463,10 +463,10 @@ def test_manually_stopped_service_gets_one_start_command(cluster, is_old_agent):
 @pytest.mark.parametrize(
     ("unit", "port", "headline"),
     [
-        ("nightly.timer", 8080, "A part of the service is down, so clients may not be served."),
-        ("worker.service", 8080, "A part of the service is down, so clients may not be served."),
+        ("nightly.timer", 8080, "Clients might not be served."),
+        ("worker.service", 8080, "Clients might not be served."),
         ("nginx.service", 8080, "Clients are NOT served."),
-        ("mariadb.service", 3306, "A part of the service is down, so clients may not be served."),
+        ("mariadb.service", 3306, "Clients might not be served."),
     ],
 )
 def test_active_node_is_said_not_to_serve_only_if_its_port_fails(
