@@ -89,8 +89,8 @@ def save_snapshots(paths: SetupPaths) -> None:
     """
     # Use the snapshots of an interrupted attempt, if there are any, before they are overwritten.
     record_changes_since_snapshots(paths)
-    is_active_node = paths.probe.exists()  # The load balancer's health probe asks for this file.
-    if is_active_node:
+    # The directories show the service's live data until a node has finished its handover.
+    if os.path.ismount(paths.shared_disk):
         return
     snapshots = {str(path): take_snapshot(path) for path in list_shared_directories(paths.root)}
     if snapshots:

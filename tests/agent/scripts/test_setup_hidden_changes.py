@@ -124,6 +124,14 @@ def test_change_of_an_interrupted_attempt_is_found_by_the_next_one(shared):
     assert shared.list_reported_files() == ["apps/shop"]
 
 
+def test_unmount_of_the_disk_during_the_script_is_not_a_change(shared, monkeypatch):
+    """A node that installs the service again hands over meanwhile, and its probe goes first."""
+    mount_points = {shared.paths.shared_disk}
+    monkeypatch.setattr("os.path.ismount", mount_points.__contains__)
+    shared.install("echo 'the local copy' > database")
+    assert shared.list_reported_files() == []
+
+
 def test_directory_that_takes_too_long_to_scan_is_skipped(shared, monkeypatch, capsys):
     monkeypatch.setattr(snapshots, "MAX_SNAPSHOT_SECONDS", -1)
     shared.install(SECOND_VERSION)
