@@ -19,6 +19,8 @@ import pytest
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.rootfs import get_host_codename
+from deploy.status.cluster_view import Verdict, fetch_cluster_view
+from deploy.status.fetch import load_cluster_endpoints
 from tests.lab.support.cluster import run_cli
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
@@ -121,6 +123,8 @@ def fail_trial(lab, service):
         if warning["code"] == "update_trial_failed"
     )
     assert_names(warning["message"], package)
+    endpoints = load_cluster_endpoints(LAB_STATE_DIR)
+    lab.wait_for("clients served", lambda: fetch_cluster_view(endpoints).verdict == Verdict.SERVED)
     output = run_cli("status", CLUSTER_OPTION)
     print(output, flush=True)
     assert package in output
