@@ -78,9 +78,10 @@ def describe_trial_failure(node_name: str, failure: PatchTrialFailure) -> NodeWa
         f" {node_name} keeps its old packages and the active role"
     )
     remedy = (
-        f"when a corrected update is out, run `active-passive patch`; or else replace {nodes}, or"
-        " downgrade there (`apt-get install PACKAGE=OLD_VERSION`, a reboot, and `apt-mark hold"
-        " PACKAGE` on every node), and then try the repair with"
+        f"when a corrected update is out, run `active-passive patch`. Or else replace {nodes}, or"
+        " reboot each after running `active-passive shell NODE -- apt-get install"
+        " PACKAGE=OLD_VERSION`. To keep that version, run `active-passive shell all -- apt-mark"
+        " hold PACKAGE`. Then try the repair with"
         f" `active-passive switchover --to {failure.updated_nodes[0]}`"
     )
     return NodeWarning("update_trial_failed", message, remedy)

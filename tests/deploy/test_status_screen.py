@@ -7,7 +7,9 @@ import pytest
 from click.testing import CliRunner
 
 from agent.features.changed_installation import REPEAT_INSTALLATION
+from agent.features.patch_trial import describe_trial_failure
 from agent.installer.description import CHECK_UNIT
+from agent.protocol.patch_trial import PatchTrialFailure
 from agent.service.diagnostics import describe_manual_stop
 from agent.util.clocks import format_utc
 from agent.util.json_codec import to_json
@@ -532,6 +534,19 @@ def test_failed_version_is_reported_once_and_after_its_cause(cluster):
     assert output.count("failed on node2") == 1
     assert output.index("the disk hides /a") < output.index("v2 failed")
     assert list_commands(cluster) == ["shell node3", "logs node2", "publish --config cluster.toml"]
+
+
+def test_failed_trial_of_updates_gets_each_way_forward(cluster):
+    cause = "on node2, the service crashed and was restarted"
+    failure = PatchTrialFailure(1, cause, ("node2", "node3"), ("redis-server",))
+    warning = describe_trial_failure("node1", failure)
+    cluster.set_status("node1", "active", warnings=[to_json(warning)])
+    assert list_commands(cluster) == [
+        "patch",
+        "shell NODE -- apt-get install PACKAGE=OLD_VERSION",
+        "shell all -- apt-mark hold PACKAGE",
+        "switchover --to node2",
+    ]
 
 
 def test_failed_updates_get_command_to_repeat_them(cluster):
