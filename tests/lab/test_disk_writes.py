@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -320,8 +321,9 @@ def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, st
             assert clients.assert_nothing_lost() == "node1"
             assert cluster.list_role_holders(started_at) == ["node1"]
             wait_until_covered(cluster, RECORDS, "node2", "node3")
-            for name in cluster.nodes:
-                run_script(cluster, name, "ls /etc/systemd/system/active.*/active-disk.service")
+            is_enabled = "ls /etc/systemd/system/active.*/active-disk.service"
+            for name in cluster.nodes:  # Each peer's agent enables the unit in its next pass.
+                cluster.wait_for(name, partial(succeeds, cluster, name, is_enabled))
             with clients.writing(*list_apache_urls(cluster)):
                 for _ in range(steps):
                     operator.take_step()
