@@ -3,7 +3,6 @@
 They are shown as the nodes word them, so a new warning or reason needs no code here.
 """
 
-import re
 import shlex
 from collections.abc import Iterator, Sequence
 
@@ -311,8 +310,7 @@ def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         if warning := release.unsigned_change_warning:
             yield _convert_reason(Priority.WARNING, node, warning, {}, OPEN_SHELL)
         if release.refused:
-            # The release's number, which is "?" if it is unreadable, does not help the operator.
-            refusal = re.sub(r"^generation \S+: ", "", release.refused)
+            refusal = release.refused.removeprefix("generation ?: ")  # The number is unreadable.
             text = f"the agent rejected a release: {refusal}"
             reason = node.get_reason_fields("refused")
             yield _convert_reason(Priority.WARNING, node, text, reason, REJECTED_RELEASE_REMEDY)
