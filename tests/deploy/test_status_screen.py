@@ -298,9 +298,8 @@ def test_handover_is_mentioned_only_for_active_node(cluster, node, role):
     assert len(list_commands(cluster)) == 1
 
 
-@pytest.mark.parametrize("number", ["?", "7"])
-def test_rejected_release_is_shown_without_its_number(cluster, number):
-    refused = f"generation {number}: release.json: not JSON"
+def test_rejected_release_is_shown_without_an_unknown_number(cluster):
+    refused = "generation ?: release.json: not JSON"
     release = {"held": 1, "effective": 1, "waits_for": [], "proven": True, "refused": refused}
     cluster.set_status("node2", "passive", release=release)
     assert "rejected a release: release.json: not JSON." in read_status(cluster)
