@@ -98,7 +98,7 @@ def test_setting_that_no_release_carries_is_named_until_deployed(name, is_saved,
 
 @pytest.mark.parametrize("name", sorted({*PERMANENT_SETTINGS} - {"name"}))
 def test_publish_does_not_recommend_azure_up_for_setting_that_it_refuses(name, tmp_path):
-    """`name` selects the cluster, and `azure up` can make a public storage account private."""
+    """`name` is left out, because it selects the cluster."""
     changed = load_settings_text(tmp_path, make_non_default_line(name))
     (warning,) = describe_undelivered_settings(changed, SHOP_RELEASE, StateDir(tmp_path / "state"))
     assert "azure up" not in warning
