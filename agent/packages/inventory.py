@@ -61,7 +61,7 @@ def find_service_packages(
     """
     paths = Paths(root)
     installed = read_installed_packages(paths)
-    names = {*listed_names, *find_packages_shipping_units(root, units)}
+    names = {*listed_names, *find_packages_shipping_units(paths, units)}
     pending = [installed[name] for name in names if name in installed]
     found = {}
     while pending:
@@ -72,11 +72,10 @@ def find_service_packages(
     return dict(sorted(found.items()))
 
 
-@functools.lru_cache(maxsize=1)
-def find_packages_shipping_units(root: str, units: tuple[str, ...]) -> set[str]:
+def find_packages_shipping_units(paths: Paths, units: tuple[str, ...]) -> set[str]:
     """Return the packages that ship one of the units. The search reads hundreds of files."""
     unit_files = {path for unit in units for path in iter_packaged_unit_paths(unit)}
-    return find_packages_with_files(Paths(root), unit_files)
+    return find_packages_with_files(paths, unit_files)
 
 
 def iter_packaged_unit_paths(unit: str) -> Iterator[str]:

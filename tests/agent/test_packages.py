@@ -69,6 +69,15 @@ def test_service_includes_packages_behind_a_metapackage_and_those_of_its_units(t
     assert names == ["libpq5", "postgresql", "postgresql-15", "shop"]
 
 
+def test_running_agent_notices_that_a_new_package_ships_the_unit(tmp_path):
+    paths = Paths(str(tmp_path))
+    write_files(tmp_path, {"etc/systemd/system/active.target.wants/shop@eu.service": ""})
+    write_packages(tmp_path, {format_package("libc6"): ["/lib/libc.so"]})
+    assert not read_service_packages(paths)
+    install_postgresql(tmp_path)
+    assert list(read_service_packages(paths)) == ["shop"]
+
+
 def test_step_that_dpkg_has_only_journaled_counts(tmp_path):
     paths = Paths(str(tmp_path))
     describe_service(tmp_path, "postgresql")
