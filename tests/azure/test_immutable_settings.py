@@ -1,18 +1,15 @@
 """Tests that clusters created by earlier releases keep their settings when defaults change."""
 
-import io
 import json
 import os
-import subprocess
-import tarfile
 
 import pytest
 
-from tests.azure.support.fake_azure.operator import CHECKOUT
 from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
 from tests.azure.support.scenarios import PRIVATE_SETTINGS
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
+from tests.support.released import extract_release
 
 OLD_COMMITS = ("771115e", "d55b3de")
 # These releases create VMs in threads, where the SDK's models race. Avoid thread switches.
@@ -24,12 +21,7 @@ runpy.run_module("deploy", run_name="__main__", alter_sys=True)"""
 @pytest.fixture(params=OLD_COMMITS)
 def old_cluster(operator, request):
     """Return an operator whose cluster an earlier release created in its default region."""
-    argv = ["git", "-C", str(CHECKOUT), "archive", request.param, "agent", "deploy", "systemd"]
-    archive = subprocess.run(argv, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"needs the repository's history: {request.param}")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(operator.folder / "released", filter="data")
+    extract_release(request.param, operator.folder / "released")
     operator.write_settings(**PRIVATE_SETTINGS)
     azure = operator.azure
     current_environment = operator.environment

@@ -14,3 +14,14 @@ def read_released_file(commit, path):
     if result.returncode:
         pytest.skip(f"needs the repository's history: {commit}")
     return result.stdout
+
+
+def extract_release(commit, directory):
+    """Extract the product's files of a commit. Skip the test in a checkout without that commit."""
+    command = ["git", "-c", "safe.directory=*", "archive", commit, "agent", "deploy", "systemd"]
+    result = subprocess.run(command, cwd=CHECKOUT_DIR, capture_output=True, check=False)
+    if result.returncode:
+        pytest.skip(f"needs the repository's history: {commit}")
+    directory.mkdir(exist_ok=True)
+    # In Debian 12's Python, `tarfile` rejects the `filter` that later versions ask for.
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=result.stdout, check=True)

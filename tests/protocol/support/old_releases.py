@@ -6,20 +6,15 @@ The adapters convert in both directions, and the simulator sees only the current
 """
 
 import functools
-import io
 import runpy
-import subprocess
-import tarfile
 import tempfile
 import types
 from dataclasses import dataclass, is_dataclass, replace
 from pathlib import Path
 
-import pytest
-
-from tests.protocol.simulator.agents import CHECKOUT
 from tests.protocol.simulator.simulation import Simulation
 from tests.support.contexts import with_status
+from tests.support.released import extract_release
 
 COMMIT_0_2 = "fa09a4c"
 COMMIT_0_3 = "eed2489"
@@ -33,15 +28,10 @@ DEFAULT = object()  # Stands for the default of a field that has no current coun
 @functools.cache
 def load_released_agent(commit):
     """Load the bundled agent of a commit. Skip the test if the git history lacks it."""
-    argv = ["git", "-C", str(CHECKOUT), "archive", commit, "agent", "deploy", "systemd"]
-    archive = subprocess.run(argv, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"needs the repository's history: {commit}")
     module = types.ModuleType(f"loader_{commit}")
-    files = tarfile.open(fileobj=io.BytesIO(archive.stdout))  # noqa: SIM115 - in memory
     with tempfile.TemporaryDirectory() as directory:
-        files.extractall(directory, filter="data")
         checkout = Path(directory)
+        extract_release(commit, checkout)
         join = checkout / "deploy/release/join.py"
         bundler = checkout / "deploy/release/one_file.py"
         if (checkout / "deploy/release/bundle.py").exists():
