@@ -40,7 +40,10 @@ until [ -b /root/dev/sda ]; do sleep 0.1; done
 ln -s /dev/sda /root/dev/disk/azure/scsi1/lun{LUN}
 echo '{{"disk_lun": "{LUN}"}}' > /root/run/bootstrap/identity.json
 echo GUEST-READY > /root/dev/console
-while :; do chroot /root setsid sh -c 'exec sh < /dev/ttyS0 > /dev/ttyS0 2>&1'; done
+# Put the guest's root on top of the initramfs, because `setns` leaves an ordinary chroot.
+cd /root
+mount --move . /
+while :; do chroot . setsid sh -c 'exec sh < /dev/ttyS0 > /dev/ttyS0 2>&1'; done
 """
 
 
