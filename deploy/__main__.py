@@ -58,8 +58,8 @@ def main() -> int:
         return EXIT_BROKEN_PIPE
     except CommandError as error:
         return report_error(expand_hint_commands(str(error)))
-    except KeyboardInterrupt:
-        report_error("The command was interrupted.")
+    except KeyboardInterrupt:  # The operator has pressed Ctrl-C, or declined a confirmation.
+        report_error("The command was cancelled.")
         return EXIT_INTERRUPTED
     except (OSError, subprocess.SubprocessError, UnicodeError, RecursionError) as error:
         return report_error(format_error(error))

@@ -25,7 +25,7 @@ for unit in {enabled}; do
     systemctl is-enabled --quiet $unit || systemctl enable $unit
 done
 """
-CONFIG = 'name = "shop"\nsetup = ["setup.sh", "units.tar"]\n'
+CONFIG = 'name = "shop"\ncluster_port = 8001\nsetup = ["setup.sh", "units.tar"]\n'
 QUICK = ("--nodes=3", "--period-seconds=6", "--look-seconds=2")
 SLOW_TO_STOP = "[Service]\nExecStop=/bin/sleep 60\nTimeoutStopSec=infinity\n"
 
