@@ -89,5 +89,5 @@ def test_unit_killed_for_stopping_too_slowly_is_shown_in_status_and_history(tmp_
     assert re.search(r"store\.service .* infinity", checked)
     for command in (("switchover", "--to", "node2"), ("status",), ("history",)):
         output = " ".join(run_cli(*command).split())
-        assert "node1: store.service " in output
+        assert re.search(r"node1[:,] store\.service ", output)
         assert re.search(r" 3 s\b\D*`stop_seconds`", output)
