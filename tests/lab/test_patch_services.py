@@ -106,6 +106,13 @@ def write_continuously(lab, prefix):
     )
 
 
+def is_served_only_by(name):
+    """Return whether clients are served, and the load balancer has dropped the former node."""
+    view = fetch_cluster_view(load_cluster_endpoints(LAB_STATE_DIR))
+    backends = [node.name for node in view.nodes if node.health_check == "up"]
+    return view.verdict == Verdict.SERVED and backends == [name]
+
+
 def fail_trial(lab, service):
     """Run `patch` with a bad update, and check that node1 is spared and serves."""
     package = BAD_UPDATES[service].package
@@ -123,8 +130,7 @@ def fail_trial(lab, service):
         if warning["code"] == "update_trial_failed"
     )
     assert_names(warning["message"], package)
-    endpoints = load_cluster_endpoints(LAB_STATE_DIR)
-    lab.wait_for("clients served", lambda: fetch_cluster_view(endpoints).verdict == Verdict.SERVED)
+    lab.wait_for("clients served by node1 alone", partial(is_served_only_by, "node1"))
     output = run_cli("status", CLUSTER_OPTION)
     print(output, flush=True)
     assert package in output

@@ -16,6 +16,12 @@ from tests.support.messages import names
 __all__ = ["make_rollout_cluster"]  # Makes the fixture available here.
 
 
+def find_other_versions(simulation, version):
+    """Return the installed version of each node that does not have `version`."""
+    installed = {name: simulation.installed_version(name) for name in simulation.order}
+    return {name: text for name, text in installed.items() if text != version}
+
+
 @seeds(1, 40)
 def test_new_version_is_tested_on_one_node_before_others_install_it(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
@@ -122,15 +128,11 @@ def test_rollout_skips_offline_node_unless_it_is_the_canary(seed, make_rollout_c
     simulation.run_for(60)
     simulation.publish_all(2, "two")
     simulation.run_for(500)
-    assert [simulation.installed_version(name) for name in simulation.order] == [
-        "two",
-        "one",
-        "two",
-    ]
+    assert find_other_versions(simulation, "two") == {"node2": "one"}
     assert simulation.active() == ["node1"]
     simulation.boot("node2")
     simulation.run_for(200)
-    assert simulation.installed_versions() == ["two"] * 3
+    assert not find_other_versions(simulation, "two")
     assert simulation.active() == ["node1"]
     simulation.publish_all(3, "bad")  # This version takes its VM down.
     while simulation.active() != ["node2"]:
@@ -138,10 +140,10 @@ def test_rollout_skips_offline_node_unless_it_is_the_canary(seed, make_rollout_c
     simulation.run_for(20)
     simulation.crash("node2")
     simulation.run_for(700)
-    assert simulation.installed_versions() == ["two", "bad", "two"], simulation.rollout_log
+    assert find_other_versions(simulation, "two") == {"node2": "bad"}, simulation.rollout_log
     simulation.boot("node2")
     simulation.run_for(100)
-    assert simulation.installed_versions() == ["two", "bad", "two"], simulation.rollout_log
+    assert find_other_versions(simulation, "two") == {"node2": "bad"}, simulation.rollout_log
     assert simulation.active() == ["node1"]
 
 
@@ -170,7 +172,7 @@ def test_first_application_version_is_tested_on_one_node_only(seed, make_rollout
     simulation.publish_all(2, "two")
     simulation.run_for(300)
     assert simulation.active() == ["node1"], simulation.rollout_log
-    assert simulation.installed_versions() == ["one", "two", "one"]
+    assert find_other_versions(simulation, "one") == {"node2": "two"}
 
 
 class RandomOperator:
@@ -232,7 +234,9 @@ def test_latest_version_reaches_all_nodes_after_random_faults(seed, make_rollout
     operators.enabled = False
     operators.text = "last"
     operators.publish()
-    simulation.run_for(1500)
+    for node in simulation.nodes.values():
+        node.job_started_at = None  # The rollout would wait up to an hour for a job.
+    simulation.run_for(500 * len(simulation.order))  # The nodes install OS updates in turn.
     assert simulation.installed_versions() == ["last"] * len(simulation.order), (
         simulation.rollout_log
     )

@@ -20,6 +20,7 @@ class LivenessChecks(Executor):
         # The nodes that could serve throughout the current measurement.
         self.able_nodes = set()
         self.owed_seconds = 0.0  # The unserved time, minus a tenth of the served time.
+        self.allowed_seconds = 0.0  # The highest bound since the last time that nothing was owed.
         self.at(0.5, self._check_liveness)
 
     def _do_report(self, process, cycle_result):
@@ -75,7 +76,10 @@ class LivenessChecks(Executor):
         served = any(self.serves_clients(node) for node in self.nodes.values()) or not able
         served = served or any(map(self.is_starting_canary, self.nodes.values()))
         self.owed_seconds = max(0.0, self.owed_seconds + (-0.05 if served else 0.5))
-        if self.owed_seconds > self.compute_allowed_outage_seconds():
+        # The time that was granted for a retry stays granted when that retry succeeds.
+        granted_seconds = self.allowed_seconds if self.owed_seconds > 0.5 else 0.0
+        self.allowed_seconds = max(granted_seconds, self.compute_allowed_outage_seconds())
+        if self.owed_seconds > self.allowed_seconds:
             names = " and ".join(sorted(self.able_nodes))
             seconds = self.owed_seconds
             raise NotServed(
