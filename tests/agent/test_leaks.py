@@ -76,9 +76,12 @@ def test_passive_agents_restart_periodically_one_at_a_time(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("runs", [100, pytest.param(2000, marks=pytest.mark.long)])
-def test_long_running_agent_leaks_no_threads_files_or_memory(world, runs):
+@pytest.mark.parametrize(
+    ("runs", "allowed_kb"), [(100, 1024), pytest.param(2000, 3072, marks=pytest.mark.long)]
+)
+def test_long_running_agent_leaks_no_threads_files_or_memory(world, runs, allowed_kb):
+    """A long run includes one step of about 2 MB, in which the number of objects does not grow."""
     (threads, files, memory), later = measure_growth(world, runs)
     assert later[0] <= threads + 3  # Requests may be in flight.
     assert later[1] <= files + 3
-    assert later[2] <= memory + 1024
+    assert later[2] <= memory + allowed_kb

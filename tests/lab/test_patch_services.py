@@ -109,7 +109,7 @@ def write_continuously(lab, prefix):
 def is_served_only_by(name):
     """Return whether clients are served, and the load balancer has dropped the former node."""
     view = fetch_cluster_view(load_cluster_endpoints(LAB_STATE_DIR))
-    backends = [node.name for node in view.nodes if node.health_check == "up"]
+    backends = [node.node for node in view.nodes if node.health_check == "up"]
     return view.verdict == Verdict.SERVED and backends == [name]
 
 
