@@ -175,11 +175,14 @@ def test_health_probe_failing_on_all_nodes_causes_few_failovers():
     assert len(simulation.losses) < 16
 
 
-@seeds(1, 10)
-def test_active_role_ends_up_on_the_one_node_whose_service_works(seed, request):
-    if seed == 10:
-        reason = "a node loses its turn if a peer is the first to see the active node step down"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+@seeds(
+    1,
+    10,
+    known_failures={
+        10: "a node loses its turn if a peer is the first to see the active node step down",
+    },
+)
+def test_active_role_ends_up_on_the_one_node_whose_service_works(seed):
     simulation = start_cluster(seed=seed)
     simulation.set_service_fault(simulation.order, "ends")
     simulation.run_for(simulation.random.uniform(0, HOUR / 3))

@@ -21,10 +21,18 @@ BOTH_PACES = pytest.mark.parametrize(
 )
 
 
-def seeds(quick, total):
-    """Parametrize a test with the seeds 1 to `total`. Those above `quick` are marked `long`."""
-    later = (pytest.param(seed, marks=pytest.mark.long) for seed in range(quick + 1, total + 1))
-    return pytest.mark.parametrize("seed", [*range(1, quick + 1), *later])
+def seeds(quick, total, known_failures=None):
+    """Parametrize a test with the seeds 1 to `total`. Those above `quick` are marked `long`.
+
+    `known_failures` gives the reason for each seed that is expected to fail.
+    """
+    params = []
+    for seed in range(1, total + 1):
+        marks = [pytest.mark.long] if seed > quick else []
+        if known_failures and seed in known_failures:
+            marks.append(pytest.mark.xfail(reason=known_failures[seed], strict=True))
+        params.append(pytest.param(seed, marks=marks))
+    return pytest.mark.parametrize("seed", params)
 
 
 def patch_clock_and_systemd(monkeypatch, simulation, agents=(AGENT,)):
