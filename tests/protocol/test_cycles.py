@@ -17,6 +17,7 @@ from tests.protocol.support.clusters import (
     BOTH_PACES,
     DEFAULT_PACE,
     ONE_CYCLE_PER_RUN,
+    known_failure,
     seeds,
     start_cluster,
 )
@@ -318,7 +319,7 @@ def test_failover_after_crash_stays_within_documented_time(pace, crashes, reques
     """Most crashes fall into the last cycle of a period, which is the worst case."""
     if (pace, crashes) == ((10, 5), 300):
         reason = "with this timing, crash 277 takes 10.1 s instead of at most 8.7 s"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+        request.applymarker(known_failure(reason))
     period, cycle_seconds = pace
     spread = [0.618034 * number % 1 for number in range(crashes)]
     moments = [period - cycle_seconds * x if n % 3 else period * x for n, x in enumerate(spread)]

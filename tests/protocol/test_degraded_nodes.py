@@ -87,21 +87,24 @@ def run_degraded_cluster(name, count, running, hours):
     return simulation.outage_samples / simulation.samples, moves
 
 
-@pytest.mark.parametrize(
-    ("count", "cases", "hours"),
-    [
-        pytest.param(3, QUICK_CASES, [0.25], id="three"),
-        pytest.param(3, ALL_CASES, [1, 1, 1], id="three, all", marks=LONG),
-        pytest.param(5, ALL_CASES, [1], id="five, all", marks=LONG),
-    ],
-)
-def test_unreliable_preferred_node_causes_little_downtime(count, cases, hours):
+def assert_little_downtime(name, count, running, hours):
     """A node that keeps losing the active role is preferred only once per hour."""
-    for name, running in cases:
-        share, (first, *later) = run_degraded_cluster(name, count, running, hours)
-        assert share <= 0.07, (name, running, share)
-        assert first <= 6, (name, running, first)
-        assert max(later, default=0) <= 2, (name, running, later)
+    share, (first, *later) = run_degraded_cluster(name, count, running, hours)
+    assert share <= 0.07
+    assert first <= 6
+    assert max(later, default=0) <= 2
+
+
+@pytest.mark.parametrize(("name", "running"), QUICK_CASES)
+def test_unreliable_preferred_node_causes_little_downtime(name, running):
+    assert_little_downtime(name, 3, running, [0.25])
+
+
+@LONG
+@pytest.mark.parametrize(("name", "running"), ALL_CASES)
+@pytest.mark.parametrize(("count", "hours"), [(3, 3), (5, 1)])
+def test_unreliable_minority_causes_little_downtime_for_hours(count, hours, name, running):
+    assert_little_downtime(name, count, running, [1] * hours)
 
 
 def test_failback_delay_grows_with_repeated_failures():

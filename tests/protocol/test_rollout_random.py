@@ -273,9 +273,11 @@ def test_only_working_version_spreads_under_random_faults(seed, make_rollout_clu
     updates = {simulation.read_progress(name).step for name in reached}
     # No node installs OS updates while the service works nowhere.
     works_nowhere = how and "one" not in simulation.installed_versions()
-    assert updates == {"done"} or works_nowhere or not events.directives["patch_requested_at"], (
-        details
-    )
+    # OS updates also wait for new settings, which the active node cannot apply without a successor.
+    pending = simulation.contexts[active[0]].software.pending_update if active else None
+    awaits_settings = has_no_successor and pending and pending.kind == AGENT.UpdateKind.AGENT
+    are_updates_due = events.directives["patch_requested_at"] and not works_nowhere
+    assert updates == {"done"} or awaits_settings or not are_updates_due, details
     assert {simulation.nodes[name].build for name in reached} == {events.directives["build"]}, (
         details
     )

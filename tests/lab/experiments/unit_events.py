@@ -315,8 +315,23 @@ class Case:
             self.expect_exit(name, 1)
         if event == "is updated":
             self.expect_start(name)
+        main_pid = self.read_main_pid(name)
         self.machine.run(EVENTS[event].format(name))
+        self.wait_for_exit(name, main_pid)
         self.wait_for_expected_states({"changing", *before.values()})
+
+    def read_main_pid(self, name):
+        return self.machine.run(f"systemctl show --value --property=MainPID {name}")
+
+    def wait_for_exit(self, name, main_pid):
+        """Wait until systemd has noticed that a unit's process has ended.
+
+        Until then, a unit that is going to restart looks as if it had done so. If `repair` ran
+        during the crash, `reset-failed` would turn it into a clean exit, and prevent the restart.
+        """
+        deadline = time.monotonic() + 30
+        while self.read_main_pid(name) == main_pid:
+            assert time.monotonic() < deadline, f"{self.history}: the process did not end"
 
     def repair(self):
         """Start all units that are down, as an operator would."""

@@ -1,6 +1,9 @@
 """Check liveness: while some node could serve, clients are served nine tenths of the time."""
 
 from tests.protocol.simulator.executor import Executor
+from tests.protocol.simulator.network import list_reachable_nodes
+
+SAMPLE_SECONDS = 0.5
 
 
 class NotServed(AssertionError):  # noqa: N818 - named after the violation
@@ -21,7 +24,7 @@ class LivenessChecks(Executor):
         self.able_nodes = set()
         self.owed_seconds = 0.0  # The unserved time, minus a tenth of the served time.
         self.allowed_seconds = 0.0  # The highest bound since the last time that nothing was owed.
-        self.at(0.5, self._check_liveness)
+        self.at(SAMPLE_SECONDS, self._check_liveness)
 
     def _do_report(self, process, cycle_result):
         self._record_service(process.node, cycle_result)
@@ -59,9 +62,16 @@ class LivenessChecks(Executor):
             return False
         if self.get_service_fault(node) or self.now < node.refuses_until:
             return False
-        healthy = [peer for peer in self.order if self.is_healthy(peer)]
-        seen = [peer for peer in healthy if not {(name, peer), (peer, name)} & self.cuts]
-        return name in healthy and len(seen) > len(self.order) // 2
+        return name in self.list_working_nodes()
+
+    def list_working_nodes(self):
+        """Return the nodes that are healthy, and are in contact with a majority of such nodes."""
+        healthy = [name for name in self.order if self.is_healthy(name)]
+        return [
+            name
+            for name in healthy
+            if len(list_reachable_nodes(name, healthy, self.cuts)) > len(self.order) // 2
+        ]
 
     def _check_liveness(self):
         """Raise `NotServed` after too long an outage. Clusters with older agents are exempt."""
@@ -75,9 +85,10 @@ class LivenessChecks(Executor):
         self.able_nodes &= able
         served = any(self.serves_clients(node) for node in self.nodes.values()) or not able
         served = served or any(map(self.is_starting_canary, self.nodes.values()))
-        self.owed_seconds = max(0.0, self.owed_seconds + (-0.05 if served else 0.5))
+        change_seconds = -SAMPLE_SECONDS / 10 if served else SAMPLE_SECONDS
+        self.owed_seconds = max(0.0, self.owed_seconds + change_seconds)
         # The time that was granted for a retry stays granted when that retry succeeds.
-        granted_seconds = self.allowed_seconds if self.owed_seconds > 0.5 else 0.0
+        granted_seconds = self.allowed_seconds if self.owed_seconds > SAMPLE_SECONDS else 0.0
         self.allowed_seconds = max(granted_seconds, self.compute_allowed_outage_seconds())
         if self.owed_seconds > self.allowed_seconds:
             names = " and ".join(sorted(self.able_nodes))
@@ -85,7 +96,7 @@ class LivenessChecks(Executor):
             raise NotServed(
                 f"{names} could serve: clients lack {seconds:.0f} s at {self.now:.0f} s"
             )
-        self.at(self.now + 0.5, self._check_liveness)
+        self.at(self.now + SAMPLE_SECONDS, self._check_liveness)
 
     def is_starting_canary(self, node):
         """Return whether the node is starting a new version, which may be migrating data."""

@@ -98,22 +98,11 @@ class Webhook:
                 return node.name
         return None
 
-    def list_working_nodes(self):
-        """Return the nodes that work, and are in contact with a majority of such nodes."""
-        simulation = self.simulation
-        healthy = [name for name in simulation.order if simulation.is_healthy(name)]
-        return [
-            name
-            for name in healthy
-            if sum(not {(name, peer), (peer, name)} & simulation.cuts for peer in healthy)
-            > len(simulation.order) // 2
-        ]
-
     def is_last_message_true(self, serving):
         if not self.story:
             return False
         last = self.story[-1]
-        if last.is_hedged and last.sender not in self.list_working_nodes():
+        if last.is_hedged and last.sender not in self.simulation.list_working_nodes():
             return True
         return last.serving_node == serving
 
@@ -123,11 +112,11 @@ class Webhook:
         serving = self.find_serving_node()
         if not serving and self.unserved_since is None:
             self.unserved_since = now
-            self.witnesses[now] = self.list_working_nodes()
+            self.witnesses[now] = self.simulation.list_working_nodes()
         elif serving and self.unserved_since is not None:
             self.outages.append((self.unserved_since, now))
             self.unserved_since = None
-        can_tell = set(self.list_working_nodes()) - self.refused_nodes - self.lost_nodes
+        can_tell = set(self.simulation.list_working_nodes()) - self.refused_nodes - self.lost_nodes
         if self.is_last_message_true(serving) or not can_tell:
             self.outdated_since = None
         elif self.outdated_since is None:
