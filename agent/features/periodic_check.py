@@ -1,6 +1,7 @@
 """Run a check of the node at intervals in the background, and publish its warnings."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.context import ClusterContext
@@ -24,6 +25,10 @@ class CheckState(NamedTuple):
     hanging_since: Annotated[float | None, "hanging"] = None
 
 
+UNSAVED_CHECK_RESULTS: dict[Path, CheckState] = {}
+"""Finished checks, by state file. A slow check ends only after the pass that has started it."""
+
+
 class PeriodicCheck(Feature):
     """A feature that only finds warnings. A subclass overrides `find_warnings`.
 
@@ -40,7 +45,7 @@ class PeriodicCheck(Feature):
         """Load the result of the last check."""
         path = self.paths.runtime_dir / f"{type(self).__name__}.json"
         self.saved = StateFile(path, CheckState())
-        self.checker: BackgroundWorker[tuple[NodeWarning, ...]] = self.create_worker()
+        self.checker: BackgroundWorker[None] = self.create_worker()
         self.has_started = False
 
     def is_due(self, result: CycleResult) -> bool:
@@ -56,11 +61,11 @@ class PeriodicCheck(Feature):
         return add_takeover_blocker(context, self.saved.value.warnings)
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Start the check if it is due, and save its result once it has finished."""
+        """Save the result of a finished check, and start the check if it is due."""
+        self._collect_result(0)
         if not self.has_started and self.is_due(result):
             self.has_started = True
-            self.checker.submit(lambda _: tuple(self.find_warnings()))
-        self._collect_result(0)
+            self.checker.submit(lambda _: self._run_check())
         return {}
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
@@ -85,8 +90,13 @@ class PeriodicCheck(Feature):
         """Run the check immediately, and return its warnings."""
         return self.find_warnings()
 
+    def _run_check(self) -> None:
+        """Check the node, and leave the result for the main thread to save."""
+        warnings = tuple(self.find_warnings())
+        UNSAVED_CHECK_RESULTS[self.saved.path] = CheckState(read_raw_clock(), warnings)
+
     def _collect_result(self, timeout_seconds: float) -> None:
         """Save the result of a running check. After an error, the check stays due."""
-        found = self.checker.result(timeout_seconds)
-        if isinstance(found, tuple):
-            self.saved.save(CheckState(read_raw_clock(), found))
+        self.checker.result(timeout_seconds)
+        if state := UNSAVED_CHECK_RESULTS.pop(self.saved.path, None):
+            self.saved.save(state)

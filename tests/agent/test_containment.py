@@ -2,7 +2,9 @@
 
 import json
 import os
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -107,6 +109,37 @@ def test_check_that_hangs_causes_warning(world):
     world.advance_clock(loader.MAX_CHECK_SECONDS)
     run_periods(world)
     assert "RequiredFilesFeature" in read_warnings(world)["task_hangs"]["message"]
+
+
+def test_check_that_outlasts_its_pass_counts_in_the_next_one(world):
+    """With one cycle per period, a pass ends right after it has started the checks."""
+    warning = loader.NodeWarning("example", "the check has found something", "repair it")
+    may_finish = threading.Event()
+
+    class SlowCheck(loader.PeriodicCheck):
+        def find_warnings(self):
+            may_finish.wait(60)
+            return [warning]
+
+    settings = SimpleNamespace(timing=SimpleNamespace(optional_wait_seconds=0))
+    node = SimpleNamespace(paths=world.paths, settings=settings)
+    result = SimpleNamespace(context=SimpleNamespace(software=loader.SoftwareStatus()))
+    world.paths.runtime_dir.mkdir(parents=True, exist_ok=True)
+    background = loader.BackgroundTasks()
+    first_pass = SlowCheck(node, background, 0)
+    first_pass.after_cycle(result)
+    first_pass.finish_run()
+    may_finish.set()
+    first_pass.checker.result(60)
+
+    may_finish.clear()
+    world.advance_clock(loader.MAX_CHECK_SECONDS + 1)
+    second_pass = SlowCheck(node, background, 0)
+    second_pass.after_cycle(result)
+    warnings = [*second_pass.list_warnings(result)]
+    may_finish.set()
+    background.shutdown()
+    assert warnings == [warning]
 
 
 # ---- A service whose state is unknown
