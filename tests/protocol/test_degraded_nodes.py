@@ -91,7 +91,8 @@ def assert_little_downtime(name, count, running, hours):
     """A node that keeps losing the active role is preferred only once per hour."""
     share, (first, *later) = run_degraded_cluster(name, count, running, hours)
     assert share <= 0.07
-    assert first <= 6
+    # Each degraded node gains and loses the role three times before its backoff reaches an hour.
+    assert first <= 6 * (count // 2)
     assert max(later, default=0) <= 2
 
 
