@@ -1,7 +1,9 @@
 """Read the journals of several nodes at once, and merge their entries by time."""
 
 import json
+import math
 import queue
+import re
 import subprocess
 import tempfile
 import time
@@ -10,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from datetime import datetime, timezone
 from functools import partial
+from itertools import zip_longest
 from threading import Thread
 from typing import IO, NamedTuple
 
@@ -32,6 +35,15 @@ READ_TIMEOUT_SECONDS = 120
 MERGE_SECONDS = 0.5
 """With --follow, entries are held back this long, so that those of other nodes can be sorted in."""
 
+SCREEN_COLUMNS = 80
+SCREEN_ROWS = 21  # This leaves room for a heading and the prompt.
+INCIDENT_SECONDS = 300
+ERROR_PATTERN = re.compile(
+    r"error\b|exception\b|fatal|panic|emerg|invalid|denied|no such|no space|not found|^E: ",
+    re.IGNORECASE,
+)
+"""Most programs write to standard error, whose lines all get the same priority in the journal."""
+
 PROMPT_HINT = (
     " To confirm the nodes' host keys, run `active-passive shell all -- true`. To use a key that"
     " has a passphrase, run `ssh-add`."
@@ -46,6 +58,7 @@ class JournalEntry(NamedTuple):
     source: str
     message: str
     cursor: str
+    failed_unit: str = ""  # In this entry, systemd reports that the unit has failed.
 
 
 class JournalEnd(NamedTuple):
@@ -62,10 +75,15 @@ def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow
     """
     since = f"--since=-{seconds}s"
     entries_by_node = read_past_entries(access, names, since)
-    print_entries([entry for entries in entries_by_node.values() for entry in entries])
+    past_entries = [entry for entries in entries_by_node.values() for entry in entries]
+    print_entries(past_entries)
     if not entries_by_node:
         raise CommandError("The journal of no node could be read.")
     if not follow:
+        errors = select_latest_errors(past_entries)
+        if errors and sum(map(count_rows, past_entries)) > SCREEN_ROWS:
+            click.echo("\nThe latest errors, repeated from above:")
+            print_entries(errors)
         return
     options = {}
     for name, entries in entries_by_node.items():
@@ -77,6 +95,46 @@ def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow
             if isinstance(event, JournalEnd):
                 click.echo(event.error or f"The journal of {event.node} has ended.", err=True)
     raise CommandError("No node's journal is left to follow.")
+
+
+def find_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return the entries that look like errors, and each failed unit's last words, oldest first."""
+    errors = []
+    last_entries: dict[tuple[str, str], JournalEntry] = {}
+    for entry in entries:
+        last_entries[entry.node, entry.source] = entry
+        if entry.failed_unit:
+            errors += [last_entries.get((entry.node, entry.failed_unit), entry), entry]
+        elif ERROR_PATTERN.search(entry.message):
+            errors.append(entry)
+    return sorted(errors, key=lambda entry: entry.time)
+
+
+def select_latest_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return as many different errors of the latest incident as fit on one screen.
+
+    The units take turns, because the one that fails as a consequence often says the most.
+    """
+    errors = find_errors(entries)
+    errors_by_source: dict[str, dict[str, JournalEntry]] = {}
+    for error in reversed(errors):
+        distinct = errors_by_source.setdefault(error.source, {})
+        newest = next(iter(distinct.values()), error)
+        if (newest.time - error.time).total_seconds() <= INCIDENT_SECONDS:
+            distinct.setdefault(re.sub(r"\d+", "", error.message), error)
+    selected = []
+    free_rows = SCREEN_ROWS
+    for turn in zip_longest(*(distinct.values() for distinct in errors_by_source.values())):
+        for error in filter(None, turn):
+            if count_rows(error) <= free_rows:
+                selected.append(error)
+                free_rows -= count_rows(error)
+    return selected[::-1]
+
+
+def count_rows(entry: JournalEntry) -> int:
+    """Return how many rows of a small terminal an entry takes."""
+    return sum(math.ceil(len(line) / SCREEN_COLUMNS) for line in format_entry(entry).splitlines())
 
 
 def read_past_entries(
@@ -180,6 +238,7 @@ def parse_entry(node: str, line: bytes) -> JournalEntry:
         str(source),
         str(message),
         str(fields["__CURSOR"]),
+        str(fields.get("UNIT", "")) if "UNIT_RESULT" in fields else "",
     )
 
 

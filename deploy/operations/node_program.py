@@ -117,6 +117,6 @@ def list_units() -> list[str]:
 def print_journal(options: list[str]) -> None:
     """Replace this process with a `journalctl` that prints the units' entries as JSON lines."""
     argv = ["journalctl", "--output=json", "--all", "--no-pager", "--quiet", *options]
-    argv.append("--output-fields=MESSAGE,SYSLOG_IDENTIFIER,_SYSTEMD_UNIT")
+    argv.append("--output-fields=MESSAGE,SYSLOG_IDENTIFIER,_SYSTEMD_UNIT,UNIT,UNIT_RESULT")
     argv.extend(f"--unit={unit}" for unit in list_units())
     os.execvp(argv[0], argv)  # noqa: S606
