@@ -1,6 +1,8 @@
 """Implement the agent's read-only commands: `--dry-run`, `--self-check` and `check`."""
 
+import json
 import logging
+import os
 import sys
 import time
 from collections.abc import Iterable
@@ -121,16 +123,22 @@ def check_node(
     warning_texts += describe_long_stop_timeouts(paths, settings.stop_seconds)
     warning_texts += describe_slow_relative_timers(paths)
     errors = [*map(str, problems), *verify_unit_files(paths)]
-    for unit, pulled_in_by in read_managed_units(paths):
-        if pulled_in_by:
-            print(f"{unit} runs only on the active node, because {pulled_in_by} pulls it in.")
+    notes = [
+        f"{unit} runs only on the active node, because {pulled_in_by} pulls it in."
+        for unit, pulled_in_by in read_managed_units(paths)
+        if pulled_in_by
+    ]
+    # `active-passive check` gives the verdict for all nodes, so it has to tell notes from advice.
+    is_merged = "MERGED_CHECK" in os.environ
+    for note in notes:
+        print(json.dumps({"note": note}) if is_merged else note)
     for warning in warning_texts:
         print(f"Warning: {warning}")
     for line in (*describe_package_jobs(paths), *advise_on_local_data(paths)):
         print(line)
     if errors:
         raise ConfigError("\nloader.py: ".join(errors))
-    if not warning_texts:
+    if not warning_texts and not is_merged:
         print(f"{result.reason}. No problems were found on this node.")
 
 

@@ -59,7 +59,7 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
         click.echo(str(error), err=True)
         has_failed = True
     all_findings = chain.from_iterable(findings_by_node.values())
-    if not has_failed and not any(finding.needs_attention for finding in all_findings):
+    if not has_failed and all(finding.is_note for finding in all_findings):
         click.echo(f"No problems were found on {format_name_list(list(findings_by_node))}.")
     click.get_current_context().exit(EXIT_CHECK_FAILED if has_failed else 0)
 
@@ -70,7 +70,7 @@ def run_node_check(access: NodeAccess, name: str) -> tuple[bool, list[CheckFindi
         try:
             exit_code = access.run(
                 name,
-                NODE_CHECK_ARGV,
+                ("env", "MERGED_CHECK=1", *NODE_CHECK_ARGV),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,

@@ -1,14 +1,12 @@
 """Merge the output of `loader.py check` on several nodes, so that nothing is said twice."""
 
+import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from deploy.status.fetch import sanitize_text
+from deploy.status.fetch import PARSE_ERRORS, sanitize_text
 
 PROBLEM_PREFIX = "loader.py: "
-PULLED_IN_SUFFIX = "pulls it in."
-SUCCESS_SUFFIX = "No problems were found on this node."
-"""Agents up to 0.10.0 end with this even after a warning, so the verdict is made here."""
 
 
 class CheckFinding(NamedTuple):
@@ -16,11 +14,7 @@ class CheckFinding(NamedTuple):
 
     text: str
     is_problem: bool
-
-    @property
-    def needs_attention(self) -> bool:
-        """Whether this says more than that a unit runs because another one pulls it in."""
-        return self.is_problem or not self.text.endswith(PULLED_IN_SUFFIX)
+    is_note: bool = False  # The finding only informs, and needs no action.
 
 
 def parse_findings(output: str, *, are_problems: bool) -> list[CheckFinding]:
@@ -34,9 +28,17 @@ def parse_findings(output: str, *, are_problems: bool) -> list[CheckFinding]:
         text = sanitize_text(line).removeprefix(PROBLEM_PREFIX)
         if text.startswith(" ") and texts:
             texts[-1] += f"\n{text}"
-        elif text and not text.endswith(SUCCESS_SUFFIX):
+        elif text:
             texts.append(text)
-    return [CheckFinding(text, are_problems) for text in texts]
+    return [_parse_note(text) or CheckFinding(text, are_problems) for text in texts]
+
+
+def _parse_note(line: str) -> CheckFinding | None:
+    """Return the finding in a line of the form {"note": TEXT}, or None for any other line."""
+    try:
+        return CheckFinding(sanitize_text(json.loads(line)["note"]), is_problem=False, is_note=True)
+    except PARSE_ERRORS:
+        return None
 
 
 def group_findings(

@@ -1,5 +1,6 @@
 """Test how `check` merges the output of the nodes, which a fake `ssh` provides."""
 
+import json
 import shlex
 
 import pytest
@@ -9,7 +10,7 @@ from tests.deploy.support import fake_nodes
 
 cluster = fake_nodes.cluster
 
-SUCCESS = "echo 'it is passive. No problems were found on this node.'"
+SUCCESS = "true"
 PULLED_IN = "worker.service runs only on the active node, because shop.service pulls it in."
 
 
@@ -27,7 +28,7 @@ def run_check(cluster, fake_program, tmp_path):
 
 
 def test_line_that_holds_for_all_nodes_is_printed_once(run_check):
-    result = run_check(*[f"echo {PULLED_IN}; {SUCCESS}"] * 3)
+    result = run_check(*[shlex.join(["echo", json.dumps({"note": PULLED_IN})])] * 3)
     assert result.exit_code == 0
     assert result.output.splitlines() == [
         "node1, node2 and node3:",
@@ -36,7 +37,7 @@ def test_line_that_holds_for_all_nodes_is_printed_once(run_check):
     ]
 
 
-@pytest.mark.parametrize("line", ["Warning: it stops slowly", "/var/lib/app is not shared"])
+@pytest.mark.parametrize("line", ["Warning: it stops slowly", "/var/lib/app is not shared", "1"])
 def test_success_is_not_claimed_below_a_warning_or_advice(run_check, line):
     result = run_check(SUCCESS, f"echo '{line}'; {SUCCESS}", SUCCESS)
     assert result.exit_code == 0
