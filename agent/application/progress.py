@@ -32,7 +32,8 @@ def describe_rollout_progress(
     if step.state == RolloutState.WAITING or not has_turn:
         return Reason("application_waits", describe_rollout_wait(version, step, context))
     if is_version_installed(paths, state):
-        return Reason("application_on_trial", describe_application_trial(version, result))
+        message = describe_application_trial(version, result)
+        return Reason("application_on_trial", message, version=version)
     return describe_application_setup(version, find_version_setup_problem(paths, state))
 
 

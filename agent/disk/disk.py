@@ -389,7 +389,7 @@ def check_disk_and_save_findings(prepare: Callable[[], None] | None = None) -> N
             findings = list_disk_findings()
         except (DiskError, RefusalError, OSError) as error:
             message = f"Could not check the shared disk: {error}"
-            remedy = f"To repeat the check, run `{DISK_COMMAND} check` on the node"
+            remedy = f"To repeat the check, run `{DISK_COMMAND} check`"
             findings = [DiskFinding("disk_check_failed", message, remedy, PromotionFailure.LIKELY)]
         save_findings(findings)
     conf = read_directories_conf()

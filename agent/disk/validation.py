@@ -65,7 +65,7 @@ def describe_unfinished_move(directory: DataDirectory) -> DiskFinding:
         "disk_copy_unfinished",
         f"{directory.path} is being moved onto or off the shared disk, and only {node} has its"
         " data",
-        f"If `disk.py copy` or `disk.py copy-back` was interrupted on {node}, run it there again",
+        f"If disk.py was interrupted on {node}, run it there again",
         PromotionFailure.CERTAIN,
     )
 
@@ -81,14 +81,13 @@ def describe_stale_local_copy(directory: DataDirectory) -> DiskFinding | None:
         return None
     path = directory.path
     if directory.state == DirectoryState.COPIED_BACK:
-        undo = f"To undo `copy-back`, run `{DISK_COMMAND} copy {path}` where that ran"
+        undo = f"To undo `copy-back`, use disk.py to `copy` {path} on the node where that ran"
     else:
         undo = f"If {get_shared_copy_path(path)} was moved by mistake, move it back"
     return DiskFinding(
         "disk_directory_gone",
         f"{path} is no longer on the shared disk, and the node's local copy is stale",
-        f"{undo}. If the service may run with the stale copy, run"
-        f" `{DISK_COMMAND} unbind {path}` on the node",
+        f"{undo}. If the service may run with the stale copy, run `{DISK_COMMAND} unbind {path}`",
         PromotionFailure.CERTAIN,
     )
 
@@ -106,9 +105,9 @@ def describe_missing_shared_copy(path: Path, directories: Collection[DataDirecto
     return DiskFinding(
         "disk_directory_missing",
         f"{path} is not on the shared disk yet, and the node's local copy may be stale",
-        f"Run `{DISK_COMMAND} add {' '.join(sorted(missing))}` on the active node. If the"
-        f" data is already in {MOUNT_POINT}, use `adopt` instead. If the directory was a mistake,"
-        " use `unbind` (see docs/disk.md)",
+        f"Run `active-passive shell active -- {DISK_COMMAND} add {' '.join(sorted(missing))}`. If"
+        f" the data is already in {MOUNT_POINT}, use `adopt` instead. If the directory was a"
+        " mistake, use `unbind` (see docs/disk.md)",
         PromotionFailure.CERTAIN,
     )
 
@@ -122,7 +121,7 @@ def describe_broken_shared_copy(directory: Path) -> DiskFinding | None:
         "disk_entry_broken",
         f"Cannot mount {directory}, because {shared_copy} does not point to a directory on the"
         " shared disk",
-        "If you moved the data after `disk.py adopt`, move the data back",
+        "If you moved the data after `adopt`, move the data back",
         PromotionFailure.CERTAIN,
     )
 

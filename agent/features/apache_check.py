@@ -31,7 +31,7 @@ LEASE_IGNORED_WARNING = NodeWarning(
     "lease_ignored",
     "Apache would keep passing the health probe after the lease has expired",
     "check that the cluster's apache.conf is installed and not overridden, and that Apache's time"
-    " zone is UTC",
+    " zone is UTC. Then run `active-passive check`",
 )
 LEASE_IGNORED_REASON = Reason("lease_ignored", str(LEASE_IGNORED_WARNING))
 
@@ -40,7 +40,7 @@ APACHE_HINT_BY_STATUS = {
     301: "check for a rule that redirects all paths",
     302: "check for a rule that redirects all paths",
     403: "check for a rule that denies this file or requests by IP address, and that Apache's time"
-    " zone is UTC",
+    " zone is UTC. Then run `active-passive check`",
     404: "check for a site with a different DocumentRoot",
 }
 

@@ -24,8 +24,8 @@ from agent.util.state_file import StateFile
 
 MAX_EDITED_FILES = 3
 REPEAT_INSTALLATION = (
-    "which makes an active node hand over, run"
-    " `rm /etc/bootstrap/setup.done; systemctl start setup`"
+    "run `rm /etc/bootstrap/setup.done; systemctl start setup`. If the node is active, that moves"
+    " the service"
 )
 
 

@@ -43,15 +43,12 @@ class KilledStop(NamedTuple):
 
 
 def describe_exceeded_limit(limit: str, stop_seconds: float) -> str:
-    """Return why a unit was killed and what to do about it, given the limit that stop.sh names."""
+    """Return why a unit was killed, given the limit that stop.sh names."""
     if limit == "lease":
         return "the node was cut off or stalled, and had to make way for another node at once"
     if limit == "TimeoutStopSec":
-        return (
-            "the stop took longer than the unit's own TimeoutStopSec=. Raise that setting, and"
-            f" `stop_seconds` ({stop_seconds:g}) if necessary"
-        )
-    return f"the stop took longer than {stop_seconds:g} s. Raise `stop_seconds`"
+        return "the stop took longer than the unit's own TimeoutStopSec="
+    return f"the stop took longer than `stop_seconds` ({stop_seconds:g} s)"
 
 
 def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledStop | None:
@@ -114,7 +111,7 @@ class KilledStopFeature(Feature):
                 "this is like a power cut, and the warning ends after an hour. To see whether the"
                 " service has recovered its data, run `active-passive logs`"
             )
-            yield NodeWarning("stop_killed", report.message, remedy)
+            yield NodeWarning("stop_killed", report.message, remedy, happened_at=report.killed_at)
 
     def collect_report(self) -> None:
         """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""

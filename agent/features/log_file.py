@@ -33,5 +33,5 @@ class LogFileFeature(PeriodicCheck):
                 "log_unwritable",
                 f"the agent cannot write its log file {path} ({problem})",
                 "remove what is in the way, or make the directory writable. Until then,"
-                " `journalctl -u loader.service` on the node shows the log",
+                " `journalctl -u loader.service` shows the log",
             )

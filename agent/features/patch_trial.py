@@ -135,7 +135,10 @@ class PatchTrialFeature(Feature):
             self.trial.commit(trial)  # This syncs, because a failure must survive a power cut.
         if trial.failure:
             self.mark_updates_failed(trial.failure.due_at)
-        return {}  # This feature adds no keys to status.json.
+        software = result.context.software
+        pending = software.pending_update
+        is_judging = software.awaits_trial and pending and pending.target == trial.due_at
+        return {"updates_on_trial": trial.peers_on_trial} if is_judging else {}
 
     def observe_updated_peers(self, result: CycleResult) -> PatchTrial:
         """Return the record of whether the service works on the peers that have the OS updates."""

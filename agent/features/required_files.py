@@ -31,7 +31,6 @@ CREDENTIAL_STORES = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
 MAX_REPORTED_FILES = 3
 REINSTALL_SECRETS = (
     "while the node is passive, run `rm /etc/bootstrap/setup.done; systemctl start setup.service`"
-    " on it"
 )
 OUTDATED_SECRETS_WARNING = NodeWarning(
     "secrets_outdated", "the service's secrets are not installed", REINSTALL_SECRETS

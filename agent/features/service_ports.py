@@ -16,7 +16,7 @@ from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.listeners import Listener, iter_socket_inodes, query_listeners
-from agent.util.node_warning import NodeWarning
+from agent.util.node_warning import PUBLISH_COMMAND, NodeWarning
 from agent.util.state_file import StateFile
 
 MAX_SERVICE_PORTS = 32
@@ -51,7 +51,7 @@ def find_port_conflicts(
         yield NodeWarning(
             "port_in_use",
             f"another program listens on port {port}, which the service uses on the active node",
-            "stop that program. To find it, run this on the node:"
+            "stop that program. To find it, run"
             f" `ss --listening --processes --{protocol} sport = :{number}`",
             blocks_takeover=takes_all and protocol == "tcp",
         )
@@ -68,7 +68,8 @@ def find_loopback_ports(
             "port_loopback_only",
             f"clients cannot reach port {port}, because the service listens there only on the"
             " loopback address",
-            "configure the service to listen on 0.0.0.0, or remove the port from `ports`",
+            "configure the service to listen on 0.0.0.0, or remove the port from `ports`. Then run"
+            f" {PUBLISH_COMMAND}",
         )
 
 

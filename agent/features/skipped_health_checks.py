@@ -29,5 +29,5 @@ class SkippedHealthChecksFeature(PeriodicCheck):
                 yield NodeWarning(
                     "health_check_not_run",
                     f"the health check {path.name} is not executable",
-                    f"run this on the node: `chmod 755 {shlex.quote(str(path))}`",
+                    f"run `chmod 755 {shlex.quote(str(path))}`",
                 )

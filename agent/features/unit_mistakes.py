@@ -15,7 +15,7 @@ from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
 from agent.util.commands import run_command
 from agent.util.files import read_optional_text
 from agent.util.http_types import RequestError
-from agent.util.node_warning import NodeWarning
+from agent.util.node_warning import PUBLISH_COMMAND, NodeWarning
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 from agent.util.unit_properties import parse_show_output
@@ -87,7 +87,7 @@ def find_docker_restart_policies(paths: Paths) -> Iterator[NodeWarning]:
                 "container_restarts",
                 f"Docker would restart the container of {unit_name} after a crash, even on a"
                 " passive node",
-                'set restart: "no" for the container',
+                f'set restart: "no" for the container, and run {PUBLISH_COMMAND}',
             )
 
 

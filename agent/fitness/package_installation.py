@@ -22,7 +22,7 @@ MAX_DPKG_STEP_SECONDS = 600  # After this time, dpkg hangs, or waits for an answ
 MAX_DPKG_PAUSE_SECONDS = 10  # Without apt, nothing holds the lock between two calls of dpkg.
 PACKAGE_REPAIR_REMEDY = (
     "let apt finish if it still runs. Otherwise run"
-    " `dpkg --configure -a; apt-get install --fix-broken --yes` on the node"
+    " `dpkg --configure -a; apt-get install --fix-broken --yes`"
 )
 
 

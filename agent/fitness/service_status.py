@@ -22,8 +22,7 @@ SERVICE_UNKNOWN_REASON = Reason(
 SERVICE_UNKNOWN_WARNING = NodeWarning(
     "service_unknown",
     SERVICE_UNKNOWN_REASON.message,
-    "check that `systemctl status active.target` responds on the node, and read"
-    " /var/log/bootstrap/logfile.log there",
+    "to see whether systemd responds, run `systemctl status active.target`",
     blocks_takeover=True,  # A node asks for votes only if it knows that its service is stopped.
 )
 

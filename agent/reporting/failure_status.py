@@ -70,12 +70,11 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
     node_name = status["node"]
     reason = Reason("run_failed", f"the agent on {node_name} cannot run: {cause}")
     outage = f"No node is active, as far as {node_name} can see: {reason}"
-    unfit = f"{cause}; run `journalctl -u loader -n 5` on the node for details"
     status |= {
         "role": "passive",
         "reason": reason,
         "outage": Reason("nobody_active", outage, cause=reason),
-        "unfit": Reason("run_failed", unfit),
+        "unfit": Reason("run_failed", cause),
         "reachable": [],
         "lease_seconds": None,
         # Readers trust the status for this long after `at`, so they will treat it as stale.

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,11 +12,12 @@ from agent.config.timing import (
     compute_max_failover_seconds,
     timing_settings,
 )
-from agent.protocol.state import RolePhase
+from agent.protocol.state import STARTING_OR_SERVING, RolePhase
 from agent.reporting.outages import find_serving_node
 from agent.reporting.trace_log import list_reachable_nodes
 from agent.rules.effects import CycleResult, find_unfit_reason
 from agent.rules.explain import find_no_failover_reason
+from agent.rules.role import detect_active_outage
 from agent.rules.votes import compute_lease_expiry
 from agent.runtime.executor import EffectExecutor
 from agent.update.os_patching import describe_patch_status
@@ -27,6 +29,7 @@ from agent.util.files import overwrite_in_place, read_optional_text, write_atomi
 from agent.util.json_codec import read_json, to_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason, collect_reason_fields, parse_reason
+from agent.util.state_file import StateFile
 
 MAX_STATUS_BYTES = 65_536  # All versions of the operator's command refuse a larger page.
 TEXT_LIMITS = (2000, 300, 60)
@@ -113,6 +116,23 @@ def build_peer_status(executor: EffectExecutor, result: CycleResult, name: str) 
     }
 
 
+def track_serving_seconds(paths: Paths, result: CycleResult) -> float:
+    """Return for how long this node has been serving without an outage, or 0 if it is not."""
+    now = result.view.observation.now_seconds
+    since = StateFile(paths.runtime_dir / "serving_since.json", 0.0)
+    is_serving = result.state.role == RolePhase.SERVING and not result.state.node_outage
+    since.save((since.value or now) if is_serving else 0.0)
+    return round(now - since.value, 1) if is_serving else 0.0
+
+
+def compute_step_down_seconds(result: CycleResult) -> float | None:
+    """Return how soon this node steps down if its outage continues, or None if it would not."""
+    if result.state.role not in STARTING_OR_SERVING:
+        return None
+    demote_at = detect_active_outage(result.context, result.state, result.view).demote_at
+    return round(demote_at - result.view.observation.now_seconds) if demote_at < math.inf else None
+
+
 def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str, Any]:
     """Return the content of `status.json`. Remaining times count from the timestamp in `at`."""
     context = result.context
@@ -123,9 +143,8 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
     now = observation.now_seconds
     vote = state.vote.to_grant(now) if state.vote else None
     lease_seconds = compute_lease_expiry(context, state) - now
-    backoff_seconds = compute_backoff_seconds(state.backoff.failures) - (
-        now - state.backoff.last_failed_at
-    )
+    failure_age_seconds = now - state.backoff.last_failed_at
+    backoff_seconds = compute_backoff_seconds(state.backoff.failures) - failure_age_seconds
     updates = describe_patch_status(executor.paths, result)
     disk_used_percent = None
     with contain("disk_usage"):
@@ -167,6 +186,9 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "holding_seconds": round(max(0.0, state.holdoff_ends_at - now), 1) or None,
         # After a failure, the node ranks last in elections for this much longer.
         "resting_seconds": round(backoff_seconds, 1) if backoff_seconds > 0 else None,
+        "failure_age_seconds": round(failure_age_seconds) if state.backoff.failures else None,
+        "serving_seconds": track_serving_seconds(executor.paths, result),
+        "step_down_seconds": compute_step_down_seconds(result),
         "worst_case_failover_seconds": round(compute_max_failover_seconds(timing), 1),
         # This is the time that the service gets to start, or 0 if there is no service.
         "start_seconds": executor.node.settings.start_seconds if context.service.units else 0,

@@ -67,19 +67,19 @@ def explain_active_role(context: ClusterContext, decision: Decision) -> Reason:
         cause = None
         message = f"{node_name} is active and has quorum"
     successor = decision.preferred_candidate
-    if successor and state.job_wait:
-        message += describe_awaited_job(state.job_wait, successor)
+    wait = state.job_wait
+    if successor and wait and (awaited_units := wait.jobs or wait.due_timers):
+        message += describe_awaited_job(wait, successor)
+        return Reason("active", message, cause=cause, job=awaited_units[0])
     return Reason("active", message, cause=cause)
 
 
 def describe_awaited_job(wait: JobWait, successor: str) -> str:
-    """Return the ending of a message that names the job that delays a handover, or ""."""
+    """Return the ending of a message that names the job that delays a handover."""
     move = f"the {'failback' if wait.is_failback else 'handover'} to {successor}"
     if wait.jobs:
         return f"; {move} is waiting for the job {wait.jobs[0]} to finish"
-    if wait.due_timers:
-        return f"; {move} is waiting for the job of {wait.due_timers[0]}, which is about to be due"
-    return ""
+    return f"; {move} is waiting for the job of {wait.due_timers[0]}, which is about to be due"
 
 
 def collect_visible_votes(state: ElectionState, view: CycleView) -> list[Grant]:

@@ -165,7 +165,7 @@ def find_apache_config_error(settings: AgentSettings, config_dir: str = "") -> s
     if exit_code == 0:
         return None
     test_command = template.format(installed_dir)
-    return f"the Apache configuration is invalid; run `env {test_command}` for details"
+    return f"the Apache configuration is invalid; to see why, run `env {test_command}`"
 
 
 def find_staged_apache_error(

@@ -44,7 +44,7 @@ PATCH_STEP_DESCRIPTIONS: Mapping[str, str] = {
 }
 """The status message for each step in which the node is busy."""
 
-PATCH_JOURNAL_HINT = "run `journalctl -u patch` on the node for details"
+PATCH_JOURNAL_HINT = "to see why, run `journalctl -u patch`. Then run `active-passive patch`"
 TRIAL_FAILED_DETAIL = "the service did not work on an updated node"
 
 

@@ -87,7 +87,7 @@ class TaskErrorLog:
             NodeWarning(
                 "task_failed",
                 f"the agent's task {task} failed: {error.description}",
-                "read the error in /var/log/bootstrap/logfile.log on the node, and fix its cause"
+                "read the error with `tail -n 50 /var/log/bootstrap/logfile.log`, and fix its cause"
                 " or publish another version of the agent",
             )
             for task, error in sorted(self.recent.items())

@@ -53,7 +53,11 @@ def find_full_disk(paths: Paths) -> str | None:
 
 def list_shared_disk_warnings(used_percent: int | None) -> list[NodeWarning]:
     """Return a warning if the shared disk is full or nearly full."""
-    remedy = "free some space in /srv/active, or enlarge the disk"
+    remedy = (
+        "enlarge the disk, as docs/disk.md describes. Never delete a database's files, not even its"
+        " logs. To see what takes the space, run"
+        " `active-passive shell active -- du -xh -d 2 /srv/active`"
+    )
     if used_percent is None or used_percent < NEARLY_FULL_DISK_PERCENT:
         return []
     if used_percent < FULL_DISK_PERCENT:
@@ -64,7 +68,10 @@ def list_shared_disk_warnings(used_percent: int | None) -> list[NodeWarning]:
 def list_system_disk_warnings(paths: Paths) -> list[NodeWarning]:
     """Return a warning if the node's system disk is full or nearly full."""
     used_percent = measure_system_disk_percent(paths)
-    remedy = "free some space. To find the largest directories, run `du -xh -t 100M -d 3 /`"
+    remedy = (
+        "free some space, but never delete a database's files. To find the largest directories, run"
+        " `du -xh -t 100M -d 3 /`"
+    )
     if used_percent is None or used_percent < NEARLY_FULL_DISK_PERCENT:
         return []
     if used_percent < FULL_DISK_PERCENT:

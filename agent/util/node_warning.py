@@ -4,6 +4,8 @@ from typing import Annotated, NamedTuple
 
 from agent.util.json_codec import OMIT_IF_DEFAULT
 
+PUBLISH_COMMAND = "`active-passive publish --config cluster.toml`"
+
 
 class NodeWarning(NamedTuple):
     """A problem with which the node keeps running. docs/codes.md lists all codes.
@@ -13,7 +15,7 @@ class NodeWarning(NamedTuple):
     the problem does, because the web hook gets each distinct message once.
 
     A command in the remedy stands in backticks. It runs as root on the node, unless it begins with
-    `active-passive`.
+    `active-passive`. `status` turns it into a `shell` command, so do not say where to type it.
     """
 
     code: Annotated[str, "code"]
@@ -23,6 +25,8 @@ class NodeWarning(NamedTuple):
     should_notify: Annotated[bool, "notify"] = True
     # This is True if a promotion of the node is certain to fail because of the problem.
     blocks_takeover: Annotated[bool, "blocks_takeover", OMIT_IF_DEFAULT] = False
+    unit: Annotated[str | None, "unit", OMIT_IF_DEFAULT] = None
+    happened_at: Annotated[int | None, "at", OMIT_IF_DEFAULT] = None  # The Unix time of an event.
 
     def __str__(self) -> str:
         return f"{self.message}; {self.remedy}" if self.remedy else self.message

@@ -33,12 +33,14 @@ from deploy.status.port_probe import is_untestable_port
 from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems
 from deploy.status.reported_problems import list_failed_units
+from deploy.status.trial import describe_trial
 
 MAX_SCREEN_LINES = 24
 MIN_WRAP_COLUMNS = 20  # textwrap needs room for the mark of a shortened paragraph.
 MAX_PARAGRAPH_LINES = 5
 MAX_RECENT_CHANGES = 5
 SHOW_ALL_COMMAND = "active-passive status --verbose"
+PAST_EVENTS_HEADING = "Earlier events, which `status --verbose` explains:"
 ROLE_STYLES = {"active": "bold green", "passive": "", "unknown": "bold yellow"}
 SERVICE_STATE_BY_CODE = {
     "starting": "starting",
@@ -65,8 +67,13 @@ class Screen:
     def render(self, view: ClusterView) -> Text:
         """Return whether clients are served, the table of nodes, and the problems."""
         if view.verdict == Verdict.SERVED:
-            lines = self._wrap_sentences([view.summary, _describe_redundancy(view)], "bold green")
             problems = find_problems(self.cluster, view.nodes)
+            if problems and problems[0].priority == Priority.CLUSTER_FAULT:  # No failover helps.
+                lines = self._wrap(view.summary, "bold yellow")
+            else:
+                sentences = [view.summary, _describe_redundancy(view)]
+                lines = self._wrap_sentences(sentences, "bold green")
+            lines += self._wrap(describe_trial(view.nodes), "bold")
             remedy = ""
         else:
             _, remedy, problems = explain_outage(self.cluster, view.nodes, view.frontend_error)
@@ -84,7 +91,15 @@ class Screen:
 
     def _render_problems(self, problems: list[Problem], free_rows: int) -> list[Text]:
         """Return the problems that fit into the free rows, and say how to see any others."""
-        paragraphs = [[Text(), *self._render_problem(problem)] for problem in problems]
+        events = [problem for problem in problems if problem.brief and not self.is_verbose]
+        paragraphs = [
+            [Text(), *self._render_problem(problem)]
+            for problem in problems
+            if problem not in events
+        ]
+        if events:
+            texts = [PAST_EVENTS_HEADING, *(f"{event.brief}." for event in events)]
+            paragraphs.append([Text(), *map(Text, texts)])
         lines = [line for paragraph in paragraphs for line in paragraph]
         if self.is_verbose or self._count_rows(lines) <= free_rows or not lines:
             return lines
@@ -104,7 +119,7 @@ class Screen:
 
     def _render_problem(self, problem: Problem) -> list[Text]:
         """Return the lines of a problem's message, followed by those of its remedy."""
-        style = "" if problem.priority == Priority.NOTE else "yellow"
+        style = "" if problem.priority >= Priority.NOTE else "yellow"
         lines = self._wrap(f"{problem.message}.", style)
         if problem.remedy:
             lines += self._wrap(f"{problem.remedy}.")

@@ -8,7 +8,7 @@ from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
-from deploy.status.hints import SHELL_COMMAND, format_hint
+from deploy.status.hints import format_hint
 from deploy.status.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
@@ -151,11 +151,9 @@ def describe_missing_directories(view: ClusterView) -> str:
     for node in view.nodes:
         for warning in node.warnings:
             if warning.code == "disk_directory_missing":
-                shell = SHELL_COMMAND.format(view.active or "NODE").removesuffix(" --")
                 minutes = ROLLOUT_ABSENCE_TIMEOUT_SECONDS / 60
                 return (
-                    f"{warning}. To get there, run `{shell}` in another terminal. The rollout"
-                    f" waits for {minutes:g} minutes."
+                    f"{warning}. Use another terminal. The rollout waits for {minutes:g} minutes."
                 )
     return ""
 

@@ -17,6 +17,7 @@ from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json
+from deploy.status.compat_0_10 import list_all_warnings
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import (
     FETCH_TIMEOUT_SECONDS,
@@ -226,6 +227,11 @@ def build_cluster_view(
     if active and verdict == Verdict.SERVED:
         address = urlsplit(cluster.load_balancer).netloc
         summary = f"Clients are served by {active.node} at {address}."
+        if any(warning.code == "disk_full" for warning in list_all_warnings(active)):
+            summary = (
+                f"Clients reach {active.node} at {address}, but the shared disk is full, so writes"
+                " may fail."
+            )
     else:
         summary = explain_outage(cluster, nodes, frontend_error).summary
     return ClusterView(

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from agent.util.disk_usage import FULL_DISK_PERCENT
+from agent.reporting.legacy_status import OVERDUE_CODES
+from agent.util.disk_usage import FULL_DISK_PERCENT, list_shared_disk_warnings
 from agent.util.node_warning import NodeWarning
-from deploy.status.hints import split_remedy
 from deploy.status.node_view import NodeView
 
 
@@ -14,9 +14,9 @@ def list_all_warnings(node: NodeView) -> Iterator[NodeWarning]:
     Such an agent gives only the shared disk's usage, and has separate texts for overdue tasks.
     """
     yield from node.warnings
-    has_disk_warning = any(warning.code == "disk_full" for warning in node.warnings)
-    if not has_disk_warning and (node.disk_used_percent or 0) >= FULL_DISK_PERCENT:
-        yield NodeWarning("disk_full", "the shared disk is full", remedy="")
-    for text in node.overdue.values():
-        if text and not any(warning.message in text for warning in node.warnings):
-            yield NodeWarning("unknown", *split_remedy(text))
+    codes = {warning.code for warning in node.warnings}
+    if "disk_full" not in codes and (node.disk_used_percent or 0) >= FULL_DISK_PERCENT:
+        yield from list_shared_disk_warnings(FULL_DISK_PERCENT)
+    for task, text in node.overdue.items():
+        if text and OVERDUE_CODES.get(task) not in codes:
+            yield NodeWarning("unknown", text, remedy="")

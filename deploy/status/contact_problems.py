@@ -4,16 +4,10 @@ import math
 import statistics
 from collections.abc import Iterator, Sequence
 
+from agent.util.node_warning import PUBLISH_COMMAND
 from deploy.cluster.ports import HTTP_PORT
 from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
-from deploy.status.hints import (
-    PUBLISH_CHANGE,
-    READ_LOGS,
-    WATCH,
-    format_name_list,
-    join_steps,
-    split_remedy,
-)
+from deploy.status.hints import READ_LOGS, WATCH, capitalize, format_name_list
 from deploy.status.latency import describe_high_latency
 from deploy.status.node_view import PEER_RESPONDS, NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
@@ -34,7 +28,9 @@ def find_contact_problems(
     yield from _find_wrong_clocks(nodes)
     if latency := describe_high_latency(nodes):
         message, remedy = latency
-        yield Problem(Priority.WARNING, message, join_steps(remedy, PUBLISH_CHANGE))
+        yield Problem(
+            Priority.WARNING, capitalize(message), f"{remedy}. Then run {PUBLISH_COMMAND}"
+        )
 
 
 def _find_probe_conflict(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -55,13 +51,13 @@ def _explain_silent_cluster(cluster: ClusterEndpoints, nodes: Sequence[NodeView]
         return None
     has_only_private_addresses = all(node.public_ip == node.private_ip for node in nodes)
     if has_only_private_addresses and not cluster.is_lab:
-        message = "no node responds, and the nodes can be reached only from inside their network"
+        message = "No node responds, and the nodes can be reached only from inside their network"
         remedy = "run this command there. If you do, check that the VMs and their Apache run"
         return Problem(Priority.LOST_CONTACT, message, remedy)
     # Only a running machine refuses a connection. At a private address, it may be a stranger's.
     if any(node.is_refusing_connections for node in nodes):
         return None
-    message = "all nodes are down, or this computer cannot reach any of them"
+    message = "All nodes are down, or this computer cannot reach any of them"
     remedy = (
         "if the Azure portal shows the VMs as stopped, start them. Otherwise, add this computer's"
         " address to `ssh_from` or `http_from` in cluster.toml, and run `active-passive azure up`"
@@ -85,7 +81,7 @@ def _find_nodes_with_unknown_role(
         elif any(peer.peer_responses.get(node.node) == PEER_RESPONDS for peer in nodes):
             # The peers may have written their status before the node crashed.
             message = (
-                f"this computer gets no response from {NODE_NAMES_PLACEHOLDER}, which the other"
+                f"This computer gets no response from {NODE_NAMES_PLACEHOLDER}, which the other"
                 " nodes reached a moment ago"
             )
             remedy = (
@@ -117,27 +113,24 @@ def _explain_missing_status(cluster: ClusterEndpoints, node: NodeView) -> tuple[
     if node.is_refusing_connections:
         unit = "apache2" if cluster.cluster_port == HTTP_PORT else "apache2@bootstrap"
         return (
-            f"connections to {NODE_NAMES_PLACEHOLDER} are refused, so the cluster's Apache is not"
-            " running there",
+            f"Connections to {NODE_NAMES_PLACEHOLDER} are refused, so the cluster's Apache is"
+            " stopped or blocked there",
             f"unless the node is rebooting, run `systemctl restart {unit}`. If that fails,"
             f" {run_check}",
         )
     if not node.is_stale:
         # The status is unreadable, or contradicts the probe, which changes first when a role moves.
-        # `reason` says which, followed by a semicolon and by whether the peers reach the node.
-        own_reason, _, _ = node.reason.partition("; ")
         return (
-            f"on {NODE_NAMES_PLACEHOLDER}, {own_reason}",
-            f"this is normal for a few seconds while the service moves. If it lasts, {run_check}",
+            f"On {NODE_NAMES_PLACEHOLDER}, {node.reason}",
+            f"this is normal for a few seconds after a boot or a move. If it lasts, {run_check}",
         )
     # Apache still serves an old status, so the agent has stopped. That status may say why.
-    agent = f"the agent on {NODE_NAMES_PLACEHOLDER}"
+    agent = f"The agent on {NODE_NAMES_PLACEHOLDER}"
     for warning in node.warnings:
         if warning.code in SYSTEM_DISK_CODES:
             return f"{agent} has stopped, and last reported that {warning.message}", warning.remedy
     if node.get_reason_fields("unfit").get("code") == "run_failed":
-        error, _ = split_remedy(node.unfit_reason or "")
-        return f"{agent} cannot run: {error}", read_logs
+        return f"{agent} cannot run: {node.unfit_reason}", read_logs
     return (
         f"{agent} has stopped or hangs",
         f"if it was stopped, run `systemctl start loader.timer`. Otherwise, {read_logs}",
@@ -146,7 +139,10 @@ def _explain_missing_status(cluster: ClusterEndpoints, node: NodeView) -> tuple[
 
 def _find_broken_links(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield one problem for all pairs of running nodes in which one cannot reach the other."""
-    running = {node.node: node for node in nodes if node.has_fresh_status}
+    # The peers of a node that has just booted may not have tried to reach it yet.
+    running = {
+        node.node: node for node in nodes if node.has_fresh_status and not node.vote_holdoff_seconds
+    }
     links = {
         tuple(sorted((name, peer)))
         for name, node in running.items()
@@ -159,8 +155,8 @@ def _find_broken_links(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> 
         pairs = "all nodes"
     remedy = "check the firewalls and routes. To see the errors, run `active-passive check`"
     if cluster.is_lab:
-        remedy = "to restore the lab's network, run `active-passive lab heal`"
-    yield Problem(Priority.LOST_CONTACT, f"the network is down between {pairs}", remedy)
+        remedy = "check the firewalls, or restore the lab's network with `active-passive lab heal`"
+    yield Problem(Priority.LOST_CONTACT, f"The network is down between {pairs}", remedy)
 
 
 def _find_wrong_clocks(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -171,7 +167,7 @@ def _find_wrong_clocks(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         if abs(skew_seconds) > CLOCK_SKEW_WARNING_SECONDS:
             direction = "ahead of" if skew_seconds > 0 else "behind"
             message = (
-                f"the clock of {name} is {abs(skew_seconds):.0f} s {direction} the other nodes"
+                f"The clock of {name} is {abs(skew_seconds):.0f} s {direction} the other nodes"
             )
             remedy = "to check its time synchronization, run `timedatectl status`"
             yield Problem(Priority.WARNING, message, remedy, (name,))

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.util.node_warning import NodeWarning
+from agent.util.node_warning import PUBLISH_COMMAND
 
 ReasonFields = Mapping[str, Any]
 """A machine-readable reason: a "code", its string fields, and optionally a nested "cause"."""
@@ -28,37 +28,29 @@ LONG_TERM_PASSIVE_CODES = {
 SHELL_COMMAND = "active-passive shell {} --"
 COMMAND_PATTERN = re.compile(r"`(?P<command>[a-z/][\w/-]* [^=`][^`]*)`")
 """A command has arguments. This tells it from the name of a setting and from `key = value`."""
-NODE_COMMAND_PATTERN = re.compile(
-    rf"(?: this on the (?:active )?node)?(?P<colon>:)? {COMMAND_PATTERN.pattern}"
-    r"(?: on (?:it\b|the (?:active )?node\b))?(?: for details)?"
-)
-"""A command, with the words that say on which node to type it."""
 
 READ_LOGS = "to see why, run `active-passive logs {node}`"
 FOLLOW_START = "to see what the service is doing, run `active-passive logs {node}`"
 RUN_CHECK = "to see why, run `active-passive check {node}`"
-OPEN_SHELL = "to work on the node, run `active-passive shell {node}`"
 WATCH = "run `active-passive watch`"
 MAKE_ACTIVE = "run `active-passive switchover --to {node}`"
-RESET_FAILURE = (
-    f"{READ_LOGS}. When the cause is fixed, clear the failure with `systemctl reset-failed`"
-)
-PUBLISH = "`active-passive publish --config cluster.toml`"
-PUBLISH_CORRECTION = f"{READ_LOGS}. Correct or restore your files, and run {PUBLISH}"
-PUBLISH_CHANGE = f"to apply the change from your own files, run {PUBLISH}"
+PUBLISH_CORRECTION = f"{READ_LOGS}. Correct or restore your files, and run {PUBLISH_COMMAND}"
+IN_MESSAGE = ""
+"""Marks a code whose remedy depends on details, so that the agent puts it into the message."""
 
 REMEDY_BY_CODE = {
     "application_failed": PUBLISH_CORRECTION,
     "application_unreadable": (
         "check that {node} is not overloaded and has the same cluster key as this computer,"
-        f" and run {PUBLISH}"
+        f" and run {PUBLISH_COMMAND}"
     ),
     "azure_event": f"the node takes part again after the event. To follow that, {WATCH}",
     "drained": "to let it be active again, run `active-passive undrain {node}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
     "health_check_failed": (
         "repair what that script in /etc/bootstrap/health.d tests, and the node recovers by itself."
-        " To see the script's output, run `cat /run/bootstrap/health.said`"
+        " It must not query your service, which passive nodes do not run. To see its output, run"
+        " `cat /run/bootstrap/health.said`"
     ),
     "health_checks_silent": "to see whether a check hangs, run `systemctl status health.service`",
     "installer_failed": PUBLISH_CORRECTION,
@@ -66,15 +58,17 @@ REMEDY_BY_CODE = {
         "to see what the start waited for, run `active-passive logs {node}`. If the service was"
         f" only slow, raise `start_seconds`. To try the node again, {MAKE_ACTIVE}"
     ),
-    "lease_ignored": RUN_CHECK,
+    "lease_ignored": IN_MESSAGE,
     "leaving": "if the node is not shutting down, run `systemctl start loader.timer`",
     "not_set_up": READ_LOGS,
     "older_release": RUN_CHECK,
     "pages_unserved": RUN_CHECK,
     "resting": "the backoff ends by itself. To see what failed, run `active-passive logs {node}`",
     "self_check_failed": "to see the error, run `cat /run/bootstrap/self-check.said`",
-    "service_ended": "to start it again, run `systemctl start {unit}`",
-    "service_failed": RESET_FAILURE,
+    "service_ended": IN_MESSAGE,
+    "service_failed": (
+        f"{READ_LOGS}. When the cause is fixed, clear the failure with `systemctl reset-failed`"
+    ),
     "service_late": FOLLOW_START,
     "service_not_started": READ_LOGS,
     "service_starting": FOLLOW_START,
@@ -86,24 +80,11 @@ REMEDY_BY_CODE = {
     "unit_not_enabled": (
         "if it belongs to your service, run `systemctl add-wants active.target {unit}`"
     ),
-    "unit_unguarded": RUN_CHECK,
-    "updates_called_off": "to start the updates again, run `active-passive patch`",
+    "unit_unguarded": IN_MESSAGE,
+    "updates_called_off": IN_MESSAGE,
+    "updates_failed": IN_MESSAGE,
 }
-"""The remedy for each reason whose message has none. `{node}` is the node that has the problem."""
-
-NEXT_STEP_BY_WARNING = {
-    "container_restarts": PUBLISH_CHANGE,
-    "disk_copy_unfinished": f"to follow the copy, {WATCH}",
-    "lease_ignored": RUN_CHECK,
-    "port_loopback_only": PUBLISH_CHANGE,
-    "task_failed": "to read that log, run `tail -n 50 /var/log/bootstrap/logfile.log`",
-    "timer_never_due": PUBLISH_CHANGE,
-    "unit_failed_early": PUBLISH_CHANGE,
-    "unit_runs_on_passive": READ_LOGS,
-    "unit_shared": PUBLISH_CHANGE,
-    "unit_unsupervised": PUBLISH_CHANGE,
-}
-"""The command for a warning that has none of its own. Any other such warning gets `OPEN_SHELL`."""
+"""The remedy for each reason, whereas a warning brings its own. `{node}` has the problem."""
 
 
 def walk_causes(reason: ReasonFields) -> Iterator[ReasonFields]:
@@ -129,67 +110,40 @@ def collect_reason_codes(reason: ReasonFields) -> set[str]:
     return {cause["code"] for cause in walk_causes(reason)}
 
 
-def find_remedy(reason: ReasonFields, node_name: str) -> str:
-    """Return the remedy for a reason of the named node, or "" if there is none.
+def find_remedy(reason: ReasonFields, node_name: str, default: str = "") -> str:
+    """Return the remedy for a reason of the named node, or `default` if its code is not listed.
 
     The innermost cause that has a remedy decides, because it is the most specific one.
     """
     for cause in reversed(list(walk_causes(reason))):
-        if remedy := REMEDY_BY_CODE.get(cause["code"]):
-            return remedy.format(node=node_name, unit=shlex.quote(cause.get("unit", "UNIT")))
-    return ""
+        if cause["code"] in REMEDY_BY_CODE:
+            unit = shlex.quote(cause.get("unit", "UNIT"))
+            return REMEDY_BY_CODE[cause["code"]].format(node=node_name, unit=unit)
+    return default.format(node=node_name)
 
 
-def find_next_step(warning: NodeWarning, node_name: str) -> str:
-    """Return a command to go with a warning of the named node, or "" if it has one already."""
-    if COMMAND_PATTERN.search(str(warning)):
-        return ""
-    return NEXT_STEP_BY_WARNING.get(warning.code, OPEN_SHELL).format(node=node_name)
+def wrap_node_commands(text: str, selectors: Sequence[str]) -> str:
+    """Rewrite the commands in a text that run on a node, so that they run from this computer.
 
-
-def split_remedy(text: str) -> tuple[str, str]:
-    """Split "MESSAGE; REMEDY" at the last semicolon before a command. The remedy may be ""."""
-    command = COMMAND_PATTERN.search(text)
-    position = text.rfind("; ", 0, command.start()) if command else -1
-    if position < 0:
-        return text, ""
-    return text[:position], text[position + 2 :]
-
-
-def wrap_node_commands(remedy: str, selectors: Sequence[str]) -> str:
-    """Rewrite the commands in a remedy that run on a node, so that they run from this computer.
-
-    For example, "run `df -h` on the node" becomes "run `active-passive shell node2 -- df -h`".
-    There is one such command for each of `selectors`, which are node names or "all". A command
-    "on the active node" gets the selector "active" instead.
+    For example, `df -h` becomes `active-passive shell node2 -- df -h`. There is one such command
+    for each of `selectors`, which are node names or "all".
     """
 
     def wrap_command(match: re.Match[str]) -> str:
-        """Replace a command and the words around it that say on which node to type it."""
-        command = match["command"].removeprefix("sudo ")
+        command = match["command"]
         if command.startswith("active-passive "):
             return match[0]
         if re.search(r"[;|&<>$*]", re.sub(r"'[^']*'", "", command)):
             # The operator's own shell must not interpret these characters.
             command = shlex.join(["sh", "-c", command])
-        targets = ["active"] if "on the active node" in match[0] else selectors
-        commands = [f"`{SHELL_COMMAND.format(target)} {command}`" for target in targets]
-        introduction = match["colon"] or ""  # Keep the colon of "run this on the node: ...".
-        return f"{introduction} {' '.join(commands)}"
+        return " ".join(f"`{SHELL_COMMAND.format(selector)} {command}`" for selector in selectors)
 
-    return NODE_COMMAND_PATTERN.sub(wrap_command, remedy)
+    return COMMAND_PATTERN.sub(wrap_command, text)
 
 
 def capitalize(text: str) -> str:
-    """Begin a text with a capital, unless its first word is the name of a node, unit or file."""
-    if re.match(r"(?!systemd|apt)[a-z]+[ ,]", text):
-        return text[0].upper() + text[1:]
-    return text
-
-
-def join_steps(*steps: str) -> str:
-    """Return one remedy that has a sentence for each step that is not empty."""
-    return ". ".join(capitalize(step) for step in steps if step)
+    """Begin a text with a capital. Its first word must not be the name of a node or a unit."""
+    return text[:1].upper() + text[1:]
 
 
 def format_hint(reason: ReasonFields, node_name: str = "NODE") -> str:

@@ -21,7 +21,7 @@ from deploy.status.hints import (
     is_valid_reason,
 )
 
-COUNTDOWN_FIELDS = ("lease_seconds", "holding_seconds", "resting_seconds")
+COUNTDOWN_FIELDS = ("lease_seconds", "holding_seconds", "resting_seconds", "step_down_seconds")
 """The keys in `status.json` whose values count down from the time at which it was written."""
 MIN_STATUS_AGE_SECONDS = -2
 """A Date header has whole seconds, so a slightly negative age is normal."""
@@ -141,6 +141,14 @@ class NodeView(NamedTuple):
     cause: Annotated[str | None, "cause", OMIT_IF_DEFAULT] = None
     units: Annotated[tuple[str, ...], "units", OMIT_IF_DEFAULT] = ()
     failed_units: Annotated[tuple[str, ...], "failed_units", OMIT_IF_DEFAULT] = ()
+    # Agents up to 0.11.0 do not report the next fields. The first is 0 unless the node serves.
+    serving_seconds: Annotated[float | None, "serving_seconds", OMIT_IF_DEFAULT] = None
+    # How soon the node gives up the active role if its outage continues.
+    step_down_seconds: Annotated[float | None, "step_down_seconds", OMIT_IF_DEFAULT] = None
+    # How long ago the node last failed while it was active.
+    failure_age_seconds: Annotated[float | None, "failure_age_seconds", OMIT_IF_DEFAULT] = None
+    # The updated peers, one of which has to serve before this node installs the OS updates too.
+    peers_on_trial: Annotated[tuple[str, ...], "updates_on_trial", OMIT_IF_DEFAULT] = ()
     # The reason code and fields of each message above, by JSON key. See docs/codes.md.
     codes: Annotated[Mapping[str, Any], "codes"] = {}
 
@@ -153,6 +161,11 @@ class NodeView(NamedTuple):
     def reason_code(self) -> str:
         """The code of `reason`, or "" if it has none."""
         return str(self.get_reason_fields("reason").get("code", ""))
+
+    @property
+    def is_elected(self) -> bool:
+        """Whether the node is active, or is starting the service."""
+        return self.role == "active" or self.reason_code == "starting"
 
     @property
     def responds_to_probe(self) -> bool:

@@ -7,7 +7,8 @@ from deploy.status.fetch import ClusterEndpoints
 from deploy.status.hints import WATCH, capitalize, find_remedy, wrap_node_commands
 from deploy.status.node_view import NodeView
 from deploy.status.problem import Priority, Problem
-from deploy.status.problems import find_problems, reword_service_check_unit
+from deploy.status.problems import find_problems
+from deploy.status.trial import describe_trial
 
 NOT_SERVED = "Clients are NOT served"
 POSSIBLY_NOT_SERVED = "Clients might not be served"
@@ -33,11 +34,12 @@ def explain_outage(
     """
     problems = find_problems(cluster, nodes)
     active = next((node for node in nodes if node.role == "active"), None)
+    trial = describe_trial(nodes)
     if active and frontend_error and not active.reports_outage:
-        summary = _join_sentences(NOT_SERVED, f"{active.node} is active, but {frontend_error}")
-        return Outage(summary, _describe_frontend_remedy(cluster, active.node), problems)
+        cause, remedy = _explain_frontend_error(cluster, active, frontend_error)
+        return Outage(_join_sentences(NOT_SERVED, trial, cause), remedy, problems)
 
-    causes = _select_causes(problems, nodes)
+    causes = _select_causes(problems, nodes, is_trial=bool(trial))
     messages = [cause.message for cause in causes]
     remedy = causes[0].remedy if causes else _find_remedy_in_outage_reports(nodes)
     if _is_outage_uncertain(nodes):
@@ -46,17 +48,18 @@ def explain_outage(
         # Clients may not need the unit that is down, such as a timer or a background worker.
         verdict = NOT_SERVED if frontend_error else POSSIBLY_NOT_SERVED
         # If no problem explains why the active node does not serve, quote the node itself.
-        summary = _join_sentences(verdict, *(messages or [active.outage or active.reason]))
+        summary = _join_sentences(verdict, trial, *(messages or [active.outage or active.reason]))
     else:
         election = _describe_election(nodes, is_cause_known=bool(causes))
-        summary = _join_sentences(NOT_SERVED, *messages, election)
+        summary = _join_sentences(NOT_SERVED, trial, *messages, election)
         remedy = remedy or f"To follow the failover, {WATCH}"
+    remedy = ". ".join(filter(None, [remedy, _describe_lengthened_turn(nodes)]))
 
     others = [problem for problem in problems if problem not in causes]
     if causes and causes[0].priority == Priority.CLUSTER_FAULT:
         # The nodes' faults are then only consequences, and their remedies would not help.
         others = [problem for problem in others if problem.priority != Priority.NODE_FAULT]
-    return Outage(reword_service_check_unit(summary), remedy, others)
+    return Outage(summary, remedy, others)
 
 
 def _join_sentences(*sentences: str) -> str:
@@ -64,7 +67,9 @@ def _join_sentences(*sentences: str) -> str:
     return " ".join(f"{sentence.rstrip('.')}." for sentence in sentences if sentence)
 
 
-def _select_causes(problems: list[Problem], nodes: Sequence[NodeView]) -> list[Problem]:
+def _select_causes(
+    problems: list[Problem], nodes: Sequence[NodeView], *, is_trial: bool
+) -> list[Problem]:
     """Return the problems for the headline of an outage, given all problems in order of priority.
 
     The list has the most likely cause, if there is one. If that is a fault of the whole cluster,
@@ -74,8 +79,9 @@ def _select_causes(problems: list[Problem], nodes: Sequence[NodeView]) -> list[P
     lost_contacts = [problem for problem in suspects if problem.priority == Priority.LOST_CONTACT]
     faults = [problem for problem in suspects if problem not in lost_contacts]
     active_names = {node.node for node in nodes if node.role == "active"}
-    if active_names:
+    if active_names or (is_trial and _has_quorum(nodes)):
         # An active node has a quorum, so what is wrong with the other nodes does not stop it.
+        # Nor is that why a trial has moved the service.
         suspects = [
             fault
             for fault in faults
@@ -104,6 +110,20 @@ def _find_remedy_in_outage_reports(nodes: Sequence[NodeView]) -> str:
         remedy = find_remedy(outage_reason, blamed_node)
         if remedy and node.has_fresh_status:
             return capitalize(wrap_node_commands(remedy, [blamed_node]))
+    return ""
+
+
+def _describe_lengthened_turn(nodes: Sequence[NodeView]) -> str:
+    """Return when a start that has got more than `start_seconds` ends, and how to end it, or ""."""
+    for node in nodes:
+        cause = node.get_reason_fields("outage").get("cause", {})
+        if node.step_down_seconds and "extended_seconds" in cause:
+            return (
+                f"Earlier starts have timed out, so {node.node} gets more time. Its turn ends in"
+                f" {node.step_down_seconds:.0f} s. To end it now, which makes any recovery of data"
+                f" start over, run `active-passive drain {node.node}`"
+                f" `active-passive undrain {node.node}`"
+            )
     return ""
 
 
@@ -155,18 +175,24 @@ def _describe_election(nodes: Sequence[NodeView], *, is_cause_known: bool) -> st
     return reporter.outage or reporter.reason
 
 
-def _describe_frontend_remedy(cluster: ClusterEndpoints, active: str) -> str:
-    """Return what to do if the active node is healthy, but clients do not reach it."""
-    remedy = f"This is normal for {cluster.frontend_delay_seconds} s after a failover."
-    if cluster.is_internal:
-        # From elsewhere, the load balancer's private address leads nowhere or to another machine.
-        remedy += " The load balancer is internal, so run `status` from inside its virtual network."
+def _explain_frontend_error(
+    cluster: ClusterEndpoints, active: NodeView, error: str
+) -> tuple[str, str]:
+    """Return a cause and a remedy if the active node is healthy, but clients do not reach it."""
+    name = active.node
+    delay_seconds = cluster.frontend_delay_seconds
+    if active.serving_seconds is not None and active.serving_seconds <= delay_seconds:
+        cause = f"{name} has just begun to serve, and clients need {delay_seconds} s to follow"
+        return cause, f"To see when they do, {WATCH}"
     blocked = "clients"
     has_azure_load_balancer = not cluster.is_lab and not cluster.is_dns_frontend
     if has_azure_load_balancer:
         blocked += f" or the health probes from {AZURE_PROBE_SOURCE_IP}"
-    remedy += (
-        f" If it lasts, check that no firewall on {active} blocks {blocked}, and that the service"
-        " listens on all addresses: `ss -ltnp`"
+    remedy = (
+        f"If this lasts for more than {delay_seconds} s, check that no firewall on {name} blocks"
+        f" {blocked}, and that the service listens on all addresses: `ss -ltnp`"
     )
-    return wrap_node_commands(remedy, [active])
+    if cluster.is_internal:
+        # From elsewhere, the load balancer's private address leads nowhere or to another machine.
+        remedy += ". The load balancer is internal, so run `status` from inside its virtual network"
+    return f"{name} is active, but {error}", wrap_node_commands(remedy, [name])

@@ -15,23 +15,25 @@ class Priority(IntEnum):
     POSSIBLE_CAUSE = 2  # This warning may explain a node's fault.
     NODE_FAULT = 3  # A node does not serve, or avoids the active role.
     WARNING = 4
-    NOTE = 5  # The operator has asked for this, or it ends by itself.
+    NOTE = 5  # The operator has asked for this.
+    PROGRESS = 6  # This ends by itself.
+    PAST = 7  # The event is over.
 
 
 class Problem(NamedTuple):
-    """Something that the operator should know. The texts have no final period."""
+    """Something that the operator should know. The texts have no final period.
+
+    The message is capitalized already, because it may begin with a name.
+    """
 
     priority: Priority
     message: str
     remedy: str = ""  # Commands stand in backticks.
     nodes: tuple[str, ...] = ()
+    is_verbatim: bool = False  # The texts say themselves on which node to type their commands.
+    brief: str = ""  # This one line replaces both texts, except with `--verbose`.
 
     @property
     def can_cause_outage(self) -> bool:
         """Whether this is more serious than a warning."""
         return self.priority < Priority.WARNING
-
-
-def build_node_problem(priority: Priority, node_name: str, message: str, remedy: str) -> Problem:
-    """Return a problem whose message begins with "on node1", once the names are filled in."""
-    return Problem(priority, f"on {NODE_NAMES_PLACEHOLDER}, {message}", remedy, (node_name,))

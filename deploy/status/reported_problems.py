@@ -8,36 +8,22 @@ from collections.abc import Iterator, Sequence
 
 from agent.installer.description import CHECK_UNIT
 from agent.service.systemd import DISK_UNIT
+from agent.util.node_warning import NodeWarning
 from deploy.status.compat_0_10 import list_all_warnings
+from deploy.status.compat_0_11 import has_legacy_remedy, may_await_job
 from deploy.status.hints import (
-    OPEN_SHELL,
     READ_LOGS,
-    RESET_FAILURE,
     RUN_CHECK,
     WATCH,
     ReasonFields,
+    capitalize,
     collect_reason_codes,
-    find_next_step,
     find_remedy,
     format_name_list,
-    join_steps,
-    split_remedy,
 )
 from deploy.status.node_view import NodeView
-from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem, build_node_problem
+from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
 
-FREE_SPACE_REMEDY = (
-    "enlarge the disk (docs/disk.md), or list the largest files with"
-    " `active-passive shell active -- sh -c 'du -axh /srv/active | sort -h | tail'` and delete one"
-    " that the service does not need with `active-passive shell active -- rm FILE`. If the sizes"
-    " are small, the disk is out of inodes: add --inodes to du to find the many files"
-)
-"""A failing service keeps moving, so each command finds the disk anew and leaves no shell on it."""
-FULL_DISK_REMEDY = (
-    f'{FREE_SPACE_REMEDY}. Here "active" is the node that has the disk, even if it is passive. A'
-    " failed service then starts by itself. Once it runs, clear the failures with"
-    " `active-passive shell all -- systemctl reset-failed`"
-)
 REJECTED_RELEASE_REMEDY = (
     "if release.json is damaged or not yours, delete it from the release web site. Then upload the"
     " release again with `active-passive publish`. For other causes, see"
@@ -55,9 +41,16 @@ OUTAGE_WARNING_CODES = {
     "setup_changes_hidden",
     "stopped_by_hand",
     "system_disk_full",
+    "unit_file_invalid",
     "update_trial_failed",
 }
 """The warnings that may explain an outage, besides those that block a takeover."""
+PAST_EVENT_BY_CODE = {
+    "job_interrupted": "a run of {unit} began that may have been interrupted",
+    "job_missed": "a run of {unit} may have been missed",
+    "stop_killed": "the service was killed on {node}, and may have lost data",
+}
+"""The one line for each warning about an event that is over."""
 BACKOFF_CODE = "resting"
 TEMPORARY_REASON_CODES = {
     "application_heard_of",
@@ -90,7 +83,6 @@ def find_reported_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     yield from _find_failed_units(nodes)
     yield from _find_drained_nodes(nodes)
     yield from _find_nodes_that_avoid_serving(nodes)
-    yield from _find_health_check_that_needs_service(nodes)
     yield from _find_rollout_problems(nodes)
     for node in nodes:
         yield from _find_os_update_problems(node)
@@ -117,16 +109,34 @@ def _convert_warnings(node: NodeView) -> Iterator[Problem]:
         # disk.py stops the service during a copy, which looks like an operator's stop.
         warnings = [warning for warning in warnings if warning.code != "stopped_by_hand"]
     for warning in warnings:
+        message = f"On {NODE_NAMES_PLACEHOLDER}, {warning.message}"
+        priority = Priority.WARNING
         if warning.code == "disk_full":
-            yield Problem(Priority.CLUSTER_FAULT, warning.message, FULL_DISK_REMEDY)
-        elif warning.code == "disk_nearly_full":
-            yield Problem(Priority.WARNING, warning.message, FREE_SPACE_REMEDY)
-        else:
-            may_cause_outage = warning.blocks_takeover or warning.code in OUTAGE_WARNING_CODES
-            priority = Priority.POSSIBLE_CAUSE if may_cause_outage else Priority.WARNING
-            message, advice = split_remedy(warning.message)
-            remedy = join_steps(advice, warning.remedy, find_next_step(warning, node.node))
-            yield build_node_problem(priority, node.node, message, remedy)
+            message = capitalize(warning.message)
+            priority = Priority.CLUSTER_FAULT
+        elif warning.code in PAST_EVENT_BY_CODE:
+            priority = Priority.PAST
+        elif warning.blocks_takeover or warning.code in OUTAGE_WARNING_CODES:
+            priority = Priority.POSSIBLE_CAUSE
+        is_verbatim = has_legacy_remedy(node, str(warning))
+        brief = _summarize_past_event(node, warning)
+        yield Problem(priority, message, warning.remedy, (node.node,), is_verbatim, brief)
+
+
+def _summarize_past_event(node: NodeView, warning: NodeWarning) -> str:
+    """Return one line for a warning about an event that is over, or "" for any other warning."""
+    if not (warning.code in PAST_EVENT_BY_CODE and warning.happened_at and node.clock_seconds):
+        return ""
+    event = PAST_EVENT_BY_CODE[warning.code].format(node=node.node, unit=warning.unit)
+    return f"{_format_age(max(0, node.clock_seconds - warning.happened_at))} ago, {event}"
+
+
+def _format_age(seconds: float) -> str:
+    """Return a duration in the largest unit of which it has at least two, such as "90 min"."""
+    for unit, unit_seconds in (("days", 86_400), ("hours", 3600), ("min", 60)):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds // unit_seconds:.0f} {unit}"
+    return f"{seconds:.0f} s"
 
 
 def _convert_reason(
@@ -139,17 +149,18 @@ def _convert_reason(
     """Return a problem for a message in a node's status.
 
     `reason` is the machine-readable form of `text`: a code, and the codes of its causes. The remedy
-    is the one in the text, or else the one for those codes, or else `default_remedy`.
+    is the one for those codes, or else `default_remedy`.
     """
     codes = collect_reason_codes(reason)
     # An installation in progress is temporary, but not if its setup script keeps failing.
     ends_by_itself = bool(codes & TEMPORARY_REASON_CODES) and "setup_failed" not in codes
-    if ends_by_itself or priority == Priority.NOTE:
-        priority = Priority.NOTE
+    if ends_by_itself or priority == Priority.PROGRESS:
+        priority = Priority.PROGRESS
         default_remedy = f"to follow the progress, {WATCH}"  # There is nothing to repair.
-    message, remedy = split_remedy(text)
-    remedy = remedy or find_remedy(reason, node.node) or default_remedy.format(node=node.node)
-    return build_node_problem(priority, node.node, message, remedy)
+    message = f"On {NODE_NAMES_PLACEHOLDER}, {text}"
+    if has_legacy_remedy(node, text):
+        return Problem(priority, message, nodes=(node.node,), is_verbatim=True)
+    return Problem(priority, message, find_remedy(reason, node.node, default_remedy), (node.node,))
 
 
 def list_failed_units(node: NodeView) -> list[str]:
@@ -158,7 +169,10 @@ def list_failed_units(node: NodeView) -> list[str]:
     unfit = node.get_reason_fields("unfit")
     if not units and unfit.get("code") == "service_failed" and "unit" in unfit:
         units = [unfit["unit"]]  # Agents up to 0.10.0 name only the first.
-    return [unit for unit in units if unit != CHECK_UNIT] or units
+    units = [unit for unit in units if unit != CHECK_UNIT] or units
+    # A unit that systemd cannot load has never run. Its warning says what is wrong.
+    unloadable = {warning.unit for warning in node.warnings if warning.code == "unit_file_invalid"}
+    return [unit for unit in units if unit not in unloadable]
 
 
 def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -178,19 +192,18 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         message = f"{failure} on {NODE_NAMES_PLACEHOLDER}"
         # The active node has made the latest attempt, so its log shows the present cause.
         log_node = next((name for name in names if name in active_names), names[0])
-        remedy = join_steps(RESET_FAILURE.format(node=log_node), advice)
+        remedy = find_remedy({"code": "service_failed"}, log_node)
+        if advice:
+            remedy += f". {advice}"
         return Problem(Priority.NODE_FAULT, message, remedy, tuple(names))
 
     if disk_nodes:
-        yield build_problem("the shared disk could not be mounted or stopped working", disk_nodes)
+        yield build_problem("The shared disk could not be mounted or stopped working", disk_nodes)
     if service_nodes:
-        # A unit that systemd cannot load counts as failed too, but writes nothing to the log.
-        command = shlex.join(["systemctl", "status", service_units[0]])
-        advice = f"if the log has no error, see whether the unit is masked or missing: `{command}`"
-        yield build_problem(f"{format_name_list(service_units)} failed", service_nodes, advice)
+        yield build_problem(f"{format_name_list(service_units)} failed", service_nodes)
     if check_nodes:
         advice = BUSY_SERVICE_REMEDY if len(check_nodes) > 1 else ""
-        yield build_problem("the service stopped answering its check", check_nodes, advice)
+        yield build_problem("The service stopped answering its check", check_nodes, advice)
 
 
 def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -198,7 +211,7 @@ def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     can_serve = any(node.role == "active" or node.can_take_over for node in nodes)
     priority = Priority.NOTE if can_serve else Priority.NODE_FAULT
     if names := tuple(node.node for node in nodes if node.drained):
-        message = f"an operator has drained {NODE_NAMES_PLACEHOLDER}"
+        message = f"An operator has drained {NODE_NAMES_PLACEHOLDER}"
         commands = " ".join(f"`active-passive undrain {name}`" for name in names)
         yield Problem(priority, message, f"to let a node be active again, run {commands}", names)
 
@@ -217,7 +230,7 @@ def _find_nodes_that_avoid_serving(nodes: Sequence[NodeView]) -> Iterator[Proble
         has_start_timed_out = reason.get("code") == "late_start"
         if has_start_timed_out and has_any_failed_unit:
             continue  # The start has probably waited for the unit that failed on another node.
-        if not _is_duplicate_of_other_problem(node, text, reason):
+        if not _is_duplicate_of_other_problem(node, reason):
             yield _convert_reason(Priority.NODE_FAULT, node, text, reason)
 
 
@@ -236,13 +249,13 @@ def _get_obstacle_to_serving(node: NodeView) -> tuple[str, ReasonFields] | None:
     return None
 
 
-def _is_duplicate_of_other_problem(node: NodeView, text: str, reason: ReasonFields) -> bool:
+def _is_duplicate_of_other_problem(node: NodeView, reason: ReasonFields) -> bool:
     """Return whether `status` already shows, in other words, why a node avoids the active role."""
     code = reason.get("code")
     # These are shown as a drained node, as a new agent's trial, and as the warning behind it.
     if code in ("drained", "agent_on_trial", "promotion_would_fail"):
         return True
-    if code == "service_failed" and list_failed_units(node):
+    if code == "service_failed" and (node.failed_units or list_failed_units(node)):
         return True
     # The progress of a rollout explains why a node waits, but not a backoff after a failure.
     waiting_codes = (collect_reason_codes(reason) & TEMPORARY_REASON_CODES) - {BACKOFF_CODE}
@@ -251,19 +264,7 @@ def _is_duplicate_of_other_problem(node: NodeView, text: str, reason: ReasonFiel
     # An active node reports an operator's stop of the service as a warning too.
     if code in ("service_ended", "stopped_by_hand") and node.role == "active":
         return any(warning.code == "stopped_by_hand" for warning in node.warnings)
-    return any(warning.message in text for warning in node.warnings)
-
-
-def _find_health_check_that_needs_service(nodes: Sequence[NodeView]) -> Iterator[Problem]:
-    """Yield a problem if one health check fails on all passive nodes, and only on them."""
-    if not any(node.role == "active" and not node.unfit_reason for node in nodes):
-        return
-    passive_nodes = [node for node in nodes if node.role != "active"]
-    failing_checks = {node.get_reason_fields("unfit").get("check") for node in passive_nodes}
-    if len(failing_checks) == 1 and (check := failing_checks.pop()):
-        message = f"the health check {check} fails on all passive nodes"
-        remedy = "a health check must not query your service, because passive nodes do not run it"
-        yield Problem(Priority.WARNING, message, remedy)
+    return any(warning.code == code for warning in node.warnings)
 
 
 def _find_rollout_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -277,7 +278,7 @@ def _find_rollout_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         if failed_node:
             # Every node repeats the failure, and old agents use other words, so show only one.
             reported_failures.add(failed_node)
-            message = f"the rollout has stopped, because {node.rollout_message}"
+            message = f"The rollout has stopped, because {node.rollout_message}"
             remedy = find_remedy(reason, failed_node)
             yield Problem(Priority.NODE_FAULT, message, remedy, (failed_node,))
         else:
@@ -290,12 +291,7 @@ def _find_os_update_problems(node: NodeView) -> Iterator[Problem]:
     has_warning = any(warning.code == "update_trial_failed" for warning in node.warnings)
     if not message or has_warning:  # That warning says the same, with a better remedy.
         return
-    reason = node.get_reason_fields("updates")
-    problem = _convert_reason(Priority.WARNING, node, message, reason)
-    if reason.get("code") == "updates_failed" and "active-passive patch" not in message:
-        retry = "once the cause is fixed, run `active-passive patch`"
-        problem = problem._replace(remedy=join_steps(problem.remedy, retry))
-    yield problem
+    yield _convert_reason(Priority.WARNING, node, message, node.get_reason_fields("updates"))
 
 
 def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -308,19 +304,18 @@ def _find_release_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     newest_generation = max((release.current_generation for _, release in releases), default=0)
     for node, release in releases:
         if warning := release.unsigned_change_warning:
-            yield _convert_reason(Priority.WARNING, node, warning, {}, OPEN_SHELL)
+            yield _convert_reason(Priority.WARNING, node, warning, {}, default_remedy="")
         if release.refused:
-            refusal = release.refused.removeprefix("generation ?: ")  # The number is unreadable.
-            text = f"the agent rejected a release: {refusal}"
+            text = f"the agent rejected a release: {release.refused}"
             reason = node.get_reason_fields("refused")
             yield _convert_reason(Priority.WARNING, node, text, reason, REJECTED_RELEASE_REMEDY)
         elif release.effective_generation < newest_generation:
             text = "the newest release is not in effect yet"
-            yield _convert_reason(Priority.NOTE, node, text, {})
+            yield _convert_reason(Priority.PROGRESS, node, text, {})
         # Operating system updates also put the agent on trial, and are shown separately.
         if not release.has_agent_passed_trial and not node.os_update_message:
             text = "there is a new agent version, which is still in its trial period"
-            yield _convert_reason(Priority.NOTE, node, text, {})
+            yield _convert_reason(Priority.PROGRESS, node, text, {})
 
 
 def _explain_choice_of_active_node(node: NodeView) -> Iterator[Problem]:
@@ -330,24 +325,22 @@ def _explain_choice_of_active_node(node: NodeView) -> Iterator[Problem]:
     """
     if node.prefer:
         remedy = "to end it, run `active-passive switchover off`"
-        yield Problem(Priority.NOTE, f"a switchover to {node.prefer} is in effect", remedy)
+        yield Problem(Priority.NOTE, f"A switchover to {node.prefer} is in effect", remedy)
     if node.role_pin_reason:  # Maintenance mode or `failback never` rules out a failback.
         commands = []
         if node.maintenance_until:
             commands.append("`active-passive maintenance off`")
         if node.failback == "never":
             commands.append("`active-passive failback auto`")
-        message = f"a healthy active node stays active: {node.role_pin_reason}"
+        message = f"A healthy active node stays active: {node.role_pin_reason}"
         remedy = f"to end this, run {' '.join(commands)}" if commands else ""
         yield Problem(Priority.NOTE, message, remedy)
     if node.failback not in ("auto", "never", None):  # It is a delay, such as "after 600 s".
-        yield Problem(Priority.NOTE, f"a recovered preferred node becomes active {node.failback}")
-    # A healthy active node says after a semicolon which job it waits for before it hands over.
-    _, _, awaited_job = node.reason.partition("; ")
-    if awaited_job and node.reason_code == "active" and not node.outage:
+        yield Problem(Priority.NOTE, f"A recovered preferred node becomes active {node.failback}")
+    if ("job" in node.get_reason_fields("reason") or may_await_job(node)) and not node.outage:
         remedy = f"to follow the progress, {WATCH}"
         if node.running_jobs:
             command = shlex.join(["systemctl", "stop", *node.running_jobs])
             remedy = f"wait for the job, or stop it so that the service moves now: `{command}`"
         # This comes before the note on the drain or switchover, whose remedy cancels the move.
-        yield Problem(Priority.WARNING, awaited_job, remedy, (node.node,))
+        yield Problem(Priority.WARNING, node.reason, remedy, (node.node,))

@@ -29,6 +29,7 @@ def report_kill(node):
     os.utime(node.paths.overrun_units, (now, now))
     message = loader.parse_killed_stop(KILLED_REDIS, now, 10).message
     assert_names(message, "redis.service", loader.format_utc(now), "10 s", "`stop_seconds`")
+    assert "raise" not in message.lower()  # No timeout is long enough for a server that hangs.
     return message
 
 
@@ -75,7 +76,7 @@ def test_webhook_is_notified_once_per_killed_unit(node):
         ("active.slice lease\n", ["active.slice", loader.describe_exceeded_limit("lease", 10)]),
         (
             "a.service stop_seconds\nb.service TimeoutStopSec\n",
-            ["`stop_seconds`; b.service", "TimeoutStopSec="],
+            ["(10 s); b.service", "TimeoutStopSec="],
         ),
     ],
 )

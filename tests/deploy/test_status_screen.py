@@ -6,19 +6,22 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from agent.features.changed_installation import REPEAT_INSTALLATION
 from agent.features.patch_trial import describe_trial_failure
 from agent.installer.description import CHECK_UNIT
 from agent.protocol.patch_trial import PatchTrialFailure
-from agent.service.diagnostics import describe_manual_stop
-from agent.util.clocks import format_utc
+from agent.service.diagnostics import describe_manual_stop, find_unit_warning
+from agent.service.records import ServiceRecord
+from agent.service.systemd import Unit
+from agent.service.unit_state import UnitState
+from agent.update.os_patching import PatchProgress, PatchStep
+from agent.util.disk_usage import list_shared_disk_warnings
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.cli.status import status_command
 from deploy.operations import node_access
 from deploy.status import cluster_view, port_probe
 from deploy.status.fetch import FetchResult, fetch_url, load_cluster_endpoints
-from deploy.status.hints import NEXT_STEP_BY_WARNING, REMEDY_BY_CODE, wrap_node_commands
+from deploy.status.hints import IN_MESSAGE, REMEDY_BY_CODE, wrap_node_commands
 from deploy.status.node_view import NodeView
 from deploy.status.problems import find_problems
 from deploy.util.checkout import CHECKOUT_DIR
@@ -30,7 +33,7 @@ from tests.support.messages import assert_names, names
 
 cluster = fake_nodes.cluster
 
-DISK_FULL = {"code": "disk_full", "message": "the shared disk is full", "remedy": "free space"}
+DISK_FULL = to_json(list_shared_disk_warnings(100)[0])
 TIMEOUT = FetchResult(error="no response within 2 s")
 REFUSED = FetchResult(error="connection refused", is_refused=True)
 
@@ -74,6 +77,7 @@ def stop_service(cluster, unit="shop.service", **fields):
         "reason": {"code": "active", "cause": cause},
     }
     text = f"the service was stopped manually: {unit}"
+    fields.setdefault("warnings", [to_json(describe_manual_stop([unit]))])
     cluster.set_status("node1", "active", outage=text, cause=text, codes=codes, **fields)
 
 
@@ -154,7 +158,7 @@ def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
 
 def test_problem_that_does_not_fit_leaves_its_room_to_a_shorter_one(cluster):
     warnings = [
-        {"code": "new", "message": f"job{number} {'failed ' * 200}", "remedy": "do it " * 20}
+        {"code": "new", "message": f"job{number} {'failed ' * 200}", "remedy": "do it " * 40}
         for number in range(2)
     ]
     cluster.set_status("node2", "passive", warnings=warnings, prefer="node2")
@@ -164,7 +168,7 @@ def test_problem_that_does_not_fit_leaves_its_room_to_a_shorter_one(cluster):
 
 def test_job_that_delays_planned_move_gets_command_to_stop_it(cluster):
     reason = "node1 is active; the handover to node2 is waiting for the job a.service to finish"
-    codes = {"reason": {"code": "active"}}
+    codes = {"reason": {"code": "active", "job": "a.service"}}
     cluster.set_status("node1", "active", reason=reason, codes=codes, jobs=["a.service"])
     assert list_commands(cluster) == ["shell node1 -- systemctl stop a.service"]
     cluster.set_status(
@@ -205,11 +209,9 @@ def test_no_failover_time_is_promised_during_outage_or_without_standby(cluster):
 @pytest.mark.parametrize(
     ("remedy", "converted"),
     [
-        ("run `sudo systemctl daemon-reload` on the node", "run `{} systemctl daemon-reload`"),
-        ("run this on the node: `ss -l sport = :80`", "run: `{} ss -l sport = :80`"),
-        ("run `rm a; ls b` on it", "run `{} sh -c 'rm a; ls b'`"),
+        ("run `ss -l sport = :80`", "run `{} ss -l sport = :80`"),
+        ("run `rm a; ls b`", "run `{} sh -c 'rm a; ls b'`"),
         ("run `journalctl -u 'loader.*'`", "run `{} journalctl -u 'loader.*'`"),
-        ("run `ls /` on the active node", "run `active-passive shell active -- ls /`"),
         ("run `active-passive patch`", "run `active-passive patch`"),
         ("set `ports` or `look_seconds = 4`", "set `ports` or `look_seconds = 4`"),
     ],
@@ -220,7 +222,7 @@ def test_command_for_node_becomes_command_for_operators_computer(remedy, convert
 
 
 def test_unknown_warning_appears_once_with_all_its_nodes(cluster):
-    warning = {"code": "new", "message": "a package is broken", "remedy": "run `sudo dpkg -a`"}
+    warning = {"code": "new", "message": "a package is broken", "remedy": "run `dpkg -a`"}
     for name in ("node2", "node3"):
         cluster.set_status(name, "passive", warning="as one text", warnings=[warning])
     assert read_status(cluster).count("a package is broken") == 1
@@ -230,20 +232,18 @@ def test_unknown_warning_appears_once_with_all_its_nodes(cluster):
     assert list_commands(cluster) == ["shell all -- dpkg -a"]
 
 
-def test_warnings_that_differ_only_in_their_time_appear_once(cluster):
-    times = {"node2": "2026-01-01T10:00:00Z", "node3": "2026-01-01T10:05:00Z"}
-    for name, at in times.items():
-        warning = {"code": "stop_killed", "message": f"a unit was killed at {at}", "remedy": "look"}
-        cluster.set_status(name, "passive", warnings=[warning])
-    assert read_status(cluster).count("was killed") == 1
-    assert_names(read_status(cluster), "node2 and node3", *times.values())
+def test_texts_of_older_agent_are_printed_as_they_are(cluster):
+    warning = {"code": "new", "message": "/a is new", "remedy": "run `ls /a` on the active node"}
+    fields = stay_passive("it hangs; run `ls /b` on the node", code="late_start")
+    cluster.set_status("node2", "passive", serving_seconds=None, warnings=[warning], **fields)
+    assert_names(read_status(cluster), "`ls /a` on the active node", fields["cause"])
+    assert list_commands(cluster) == []
 
 
-def test_command_in_message_of_warning_comes_before_its_remedy(cluster):
-    message = "the configuration is invalid; run `apache2ctl configtest` for details"
-    warning = {"code": "new", "message": message, "remedy": "correct it"}
-    cluster.set_status("node2", "passive", warnings=[warning])
-    assert read_screen(cluster).endswith("node2 -- apache2ctl configtest\nCorrect it.\n")
+def test_name_at_start_of_sentence_keeps_its_case(cluster):
+    codes = {"reason": {"code": "no_majority"}}
+    cluster.set_status("node3", "passive", reason="alpha has no quorum", codes=codes)
+    assert "alpha has no quorum" in read_status(cluster)
 
 
 def test_trial_of_new_agent_is_named_once(cluster):
@@ -251,13 +251,6 @@ def test_trial_of_new_agent_is_named_once(cluster):
     on_trial = stay_passive("an update is in its trial period", code="agent_on_trial")
     cluster.set_status("node2", "passive", release=release, **on_trial)
     assert read_status(cluster).count("trial") == 1
-
-
-def test_unknown_reason_is_shown_with_remedy_in_its_message(cluster):
-    fields = stay_passive("the moon is full; run `sudo reboot now` on the node", code="new")
-    cluster.set_status("node2", "passive", **fields)
-    assert "node2, the moon is full." in read_status(cluster)
-    assert list_commands(cluster) == ["shell node2 -- reboot now"]
 
 
 @pytest.mark.parametrize(
@@ -289,22 +282,6 @@ def test_node_in_backoff_is_not_called_ready_and_gets_no_clients(cluster):
     assert list_commands(cluster) == ["logs node2"]
 
 
-@pytest.mark.parametrize(("node", "role"), [("node1", "active"), ("node2", "passive")])
-def test_handover_is_mentioned_only_for_active_node(cluster, node, role):
-    remedy = f"to install it again, {REPEAT_INSTALLATION}"
-    warning = {"code": "package_removed", "message": "nginx was removed", "remedy": remedy}
-    cluster.set_status(node, role, warnings=[warning])
-    assert ("hand over" in read_status(cluster)) == (role == "active")
-    assert len(list_commands(cluster)) == 1
-
-
-def test_rejected_release_is_shown_without_an_unknown_number(cluster):
-    refused = "generation ?: release.json: not JSON"
-    release = {"held": 1, "effective": 1, "waits_for": [], "proven": True, "refused": refused}
-    cluster.set_status("node2", "passive", release=release)
-    assert "rejected a release: release.json: not JSON." in read_status(cluster)
-
-
 def list_documented_codes(heading):
     manual = (CHECKOUT_DIR / "docs/codes.md").read_text()
     section = manual.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
@@ -318,16 +295,9 @@ def find_remedies(cluster, **fields):
     return " ".join(problem.remedy for problem in find_problems(endpoints, [node]))
 
 
-def test_every_warning_gets_a_command_even_if_its_remedy_has_none(cluster):
-    codes = list_documented_codes("Warnings")
-    assert set(NEXT_STEP_BY_WARNING) < set(codes)
-    for code in codes:
-        warning = NodeWarning(code, "something is wrong", "repair it")
-        assert "`active-passive " in find_remedies(cluster, warnings=(warning,)), code
-
-
 def test_every_reason_of_unfit_node_gets_a_command(cluster):
     reported_otherwise = {"agent_on_trial", "drained", "promotion_would_fail"}
+    reported_otherwise |= {code for code, text in REMEDY_BY_CODE.items() if text == IN_MESSAGE}
     for code in {*list_documented_codes("Reason codes"), "new"} - reported_otherwise:
         remedies = find_remedies(
             cluster, unfit_reason="it is unfit", codes={"unfit": {"code": code}}
@@ -335,11 +305,20 @@ def test_every_reason_of_unfit_node_gets_a_command(cluster):
         assert "`active-passive " in remedies, code
 
 
-def test_time_in_message_is_followed_by_its_age(cluster):
-    at = format_utc(time.time() - 630)
-    warning = {"code": "stop_killed", "message": f"a unit was killed at {at}", "remedy": "look"}
-    cluster.set_status("node2", "passive", warnings=[warning])
-    assert f"killed at {at} (10 min ago)." in read_status(cluster)
+def test_event_that_is_over_gets_one_line_at_the_end(cluster):
+    killed = NodeWarning("stop_killed", "a long story", "look", happened_at=int(time.time()) - 630)
+    cluster.set_status("node2", "passive", warnings=[to_json(killed)])
+    cluster.set_status("node3", "passive", drained=True)
+    assert_names(read_screen(cluster).splitlines()[-1], "10 min ago", "node2", "lost data")
+    assert killed.message not in read_status(cluster)
+    assert killed.message in cluster.run_status("--verbose").output
+
+
+def test_logs_command_reaches_back_to_failure_of_last_night(cluster):
+    cluster.set_status(
+        "node2", "passive", failure_age_seconds=7.5 * 3600, **fail_units("a.service")
+    )
+    assert list_commands(cluster)[0] == "logs node2 --since 8h"
 
 
 def test_every_remedy_is_for_a_documented_code_and_uses_its_documented_fields():
@@ -385,14 +364,59 @@ def test_full_shared_disk_comes_before_its_consequences(cluster, fields):
     cluster.set_status("node3", "passive", **stay_passive("it timed out", code="late_start"))
     assert read_headline(cluster).startswith("Clients are NOT served. The shared disk is full. ")
     assert "shop.service and worker.service" in read_headline(cluster)
-    assert [command[:18] for command in list_commands(cluster)] == [
-        "shell active -- sh",
-        "shell active -- rm",
-        "shell all -- syste",
-    ]
-    assert_names(read_status(cluster), "the node that has the disk", "starts by itself")
-    assert "add --inodes to du" in read_status(cluster)
+    assert list_commands(cluster) == ["shell active -- du -xh -d 2 /srv/active"]
     assert "start_seconds" not in read_status(cluster)
+
+
+def test_full_shared_disk_is_in_headline_although_the_check_passes(cluster):
+    cluster.set_status("node1", "active", warnings=[DISK_FULL], worst_case_failover_seconds=12.8)
+    assert "shared disk is full" in read_headline(cluster)
+    assert not re.search(r"are served|12\.8 s| rm ", read_status(cluster))
+    assert cluster.run_status().exit_code == 0
+
+
+def test_masked_unit_is_not_called_failed(cluster):
+    unit = Unit({"Id": "db.service", "LoadState": "masked"})
+    warning = find_unit_warning(unit, UnitState.FAILED, ServiceRecord())
+    cluster.set_status("node2", "passive", warnings=[to_json(warning)], **fail_units("db.service"))
+    assert "failed" not in read_status(cluster)
+    assert "node2 2 passive not ready" in read_status(cluster)
+    assert list_commands(cluster) == ["shell node2 -- systemctl unmask db.service"]
+
+
+@pytest.mark.parametrize(("seconds", "is_suspect"), [(1, False), (600, True)])
+def test_firewall_is_suspected_only_once_load_balancer_has_had_time(cluster, seconds, is_suspect):
+    cluster.set_status("node1", "active", serving_seconds=seconds)
+    cluster.balancer.pages.clear()
+    assert ("firewall" in read_status(cluster)) == is_suspect
+
+
+@pytest.mark.parametrize("subject", ["Version v2", "OS updates"])
+def test_trial_and_its_end_are_in_headline_instead_of_older_fault(cluster, subject):
+    codes = {"reason": {"code": "starting"}}
+    if subject == "OS updates":
+        cluster.set_status("node1", "passive", updates_on_trial=["node2", "node3"])
+    else:
+        cluster.set_status("node1", "passive", application="v1")
+        codes["application_due"] = {"code": "application_on_trial", "version": "v2"}
+    cluster.set_status("node2", "passive", codes=codes, step_down_seconds=48)
+    cluster.set_status("node3", "passive", **fail_units("old.service"))
+    assert re.search(
+        rf"{subject} \w+ on trial on node2.* 4\d s.* goes back", read_headline(cluster)
+    )
+    assert "old.service" not in read_headline(cluster)
+    cluster.set_status("node2", "active", codes=codes | {"reason": {"code": "active"}})
+    cluster.balancer.pages["/status.json"] = make_status_page("node2", "active")
+    assert_names(read_headline(cluster), "are served", subject, "100 s")
+
+
+def test_lengthened_turn_is_shown_with_its_end_and_how_to_end_it_now(cluster):
+    cause = {"code": "service_late", "extended_seconds": "480"}
+    codes = {"reason": {"code": "starting"}, "outage": {"code": "nobody_active", "cause": cause}}
+    cluster.set_status("node1", "passive", codes=codes, step_down_seconds=408)
+    cluster.set_status("node2", "passive", **stay_passive("it timed out", code="late_start"))
+    assert re.search(r"ends in 40\d s", read_status(cluster))
+    assert {"drain node1", "undrain node1"} < set(list_commands(cluster))
 
 
 def test_shell_waits_for_node_that_has_the_full_disk(cluster, monkeypatch):
@@ -415,7 +439,6 @@ def test_service_that_fails_everywhere_is_reported_once(cluster):
     assert list_commands(cluster) == [
         "logs node1",
         "shell all -- systemctl reset-failed",
-        "shell all -- systemctl status shop.service",
     ]
 
 
@@ -436,26 +459,17 @@ def test_failed_check_is_not_worded_as_unit_and_silence_is_suggested_after_secon
     assert CHECK_UNIT not in read_status(cluster)
 
 
-def test_warning_that_begins_with_the_check_keeps_its_subject(cluster):
-    warning = {"code": "unit_skipped", "message": f"{CHECK_UNIT} was not started", "remedy": "look"}
-    cluster.set_status("node2", "passive", warnings=[warning])
-    assert "On node2, the service check was not started." in read_status(cluster)
-
-
 def test_service_that_ended_gets_start_command_and_no_firewall_advice(cluster):
     stop_service(cluster)
     cluster.set_endpoints(load_balancer_stats=None)
     cluster.balancer.pages.clear()
-    assert list_commands(cluster) == ["shell node1 -- systemctl start shop.service"]
+    assert list_commands(cluster) == ["shell active -- systemctl start shop.service"]
     assert "168.63.129.16" not in read_status(cluster)
 
 
-@pytest.mark.parametrize("is_old_agent", [False, True])
-def test_manually_stopped_service_gets_one_start_command(cluster, is_old_agent):
+def test_manually_stopped_service_gets_one_start_command(cluster):
     warning = describe_manual_stop(["mail.service", CHECK_UNIT, "shop.service"])
-    old_text = str(warning).replace("`systemctl", "`sudo systemctl")
-    fields = {"warning": old_text} if is_old_agent else {"warnings": [to_json(warning)]}
-    stop_service(cluster, **fields)
+    stop_service(cluster, warnings=[to_json(warning)])
     assert "an operator stopped mail.service, shop.service." in read_headline(cluster)
     (command,) = list_commands(cluster)
     assert re.fullmatch(r"shell \w+ -- systemctl start mail.service .*shop.service", command)
@@ -479,7 +493,7 @@ def test_active_node_is_said_not_to_serve_only_if_its_port_fails(
     monkeypatch.setattr(port_probe, "fetch_url", lambda *_, **__: connection)
     stop_service(cluster, unit)
     assert read_headline(cluster).startswith(headline)
-    assert list_commands(cluster) == [f"shell node1 -- systemctl start {unit}"]
+    assert list_commands(cluster) == [f"shell active -- systemctl start {unit}"]
     view = cluster.fetch_view()
     assert view["verdict"] == "unserved"
     assert "frontend_error" not in view
@@ -502,7 +516,7 @@ def test_ordinary_start_gets_no_advice_on_start_seconds(cluster):
     reason = f"node1 was elected and is starting the service (4 s so far): {CHECK_UNIT}"
     cluster.set_status("node1", "passive", reason=reason, outage="some text", codes=codes)
     assert "is starting the service (4 s so far)" in read_headline(cluster)
-    assert not re.search(f"start_seconds|{CHECK_UNIT}", read_status(cluster))
+    assert "start_seconds" not in read_status(cluster)
 
 
 def test_refused_disk_is_not_blamed_on_start_seconds(cluster):
@@ -532,7 +546,7 @@ def test_failed_version_is_reported_once_and_after_its_cause(cluster):
     output = read_status(cluster)
     assert output.count("failed on node2") == 1
     assert output.index("the disk hides /a") < output.index("v2 failed")
-    assert list_commands(cluster) == ["shell node3", "logs node2", "publish --config cluster.toml"]
+    assert list_commands(cluster) == ["logs node2", "publish --config cluster.toml"]
 
 
 def test_failed_trial_of_updates_gets_each_way_forward(cluster):
@@ -550,7 +564,7 @@ def test_failed_trial_of_updates_gets_each_way_forward(cluster):
 
 def test_failed_updates_get_command_to_repeat_them(cluster):
     codes = {"updates": {"code": "updates_failed"}}
-    text = "OS updates failed; run `sudo journalctl -u patch` on the node for details"
+    text = PatchProgress(1, PatchStep.FAILED, "apt").describe_failure(drained=False)
     cluster.set_status("node2", "passive", updates=text, codes=codes)
     assert list_commands(cluster) == ["shell node2 -- journalctl -u patch", "patch"]
 

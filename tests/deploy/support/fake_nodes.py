@@ -44,6 +44,7 @@ class FakeNodes:
     def set_status(self, node, role, **fields):
         """Make a node serve this status, and the probe only if it is active."""
         pages = self.nodes[node].pages
+        fields.setdefault("serving_seconds", 600 if role == "active" else 0)
         pages["/status.json"] = make_status_page(node, role, **fields)
         pages.pop("/probe.html", None)
         if role == "active":
