@@ -39,9 +39,11 @@ PACKAGES = [
     "procps",
     "openssh-server",
     "locales",
-    "needrestart",
+    "unattended-upgrades",
     "e2fsprogs",  # Cloud images have it, but the minimal system of Debian 13 does not.
 ]
+UBUNTU_PACKAGES = ["needrestart"]
+"""Azure's images of Ubuntu have these packages too, but its images of Debian do not."""
 
 APT_SOURCE_FILES = (
     Path("/etc/apt/sources.list.d/debian.sources"),
@@ -62,8 +64,6 @@ cloud_final_modules: [package-update-upgrade-install, scripts-user, final-messag
 # Most of these units need a network that the lab lacks. HAProxy runs only in the load balancer's
 # container, and VMs start sshd from a unit of their own.
 MASKED_UNITS = [
-    "apt-daily.timer",
-    "apt-daily-upgrade.timer",
     "dpkg-db-backup.timer",
     "motd-news.timer",
     "systemd-networkd.service",
@@ -109,13 +109,19 @@ BUILD_TIMEOUT_SECONDS = 3600  # A build takes about a minute on an idle host.
 CACHE_RETENTION_SECONDS = 7 * 24 * 3600
 
 
+def list_packages(suite: str) -> list[str]:
+    """Return the packages that a suite's root file system is built from."""
+    return PACKAGES if suite in DEBIAN_SUITES else PACKAGES + UBUNTU_PACKAGES
+
+
 def get_cache_path(suite: str) -> Path:
     """Return the cache directory of a suite's root file system, which may not exist yet.
 
     The name includes a hash of all build inputs, so that changing one causes a rebuild.
     """
+    packages = list_packages(suite)
     recipe = "\0".join(
-        [suite, platform.machine(), render_apt_sources(suite), *PACKAGES, *CUSTOMIZE_HOOKS]
+        [suite, platform.machine(), render_apt_sources(suite), *packages, *CUSTOMIZE_HOOKS]
     )
     return LAB_CACHE_DIR / f"rootfs-{suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
 
@@ -125,7 +131,7 @@ def ensure_built(suite: str) -> None:
     hooks = (f"--customize-hook={hook}" for hook in CUSTOMIZE_HOOKS)
     build_once(
         get_cache_path(suite),
-        lambda directory: run_mmdebstrap(suite, directory, "minbase", PACKAGES, *hooks),
+        lambda directory: run_mmdebstrap(suite, directory, "minbase", list_packages(suite), *hooks),
     )
 
 

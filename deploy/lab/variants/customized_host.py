@@ -46,7 +46,7 @@ WantedBy=multi-user.target
 HARDENED = "hardened mounts (/proc with hidepid=2 and /tmp with noexec)"
 STRICT_UMASK = "umask 027"
 GERMAN_LOCALE = "German locale"
-NEEDRESTART = "automatic service restarts by needrestart"
+NEEDRESTART = "automatic service restarts if needrestart is installed"
 GOLDEN_IMAGE = "first boot without /etc/machine-id"
 PROXIED = "mandatory outbound HTTP proxy"
 MONITORED = "monitoring agent"
