@@ -208,6 +208,9 @@ def compute_max_failover_seconds(timing: Timing) -> float:
     # again `freed_seconds` after the crash.
     round_seconds = timing.request_timeout_seconds + timing.poll_interval_seconds
     freed_seconds = timing.promise_seconds + round_seconds
+    if timing.look_seconds < timing.period_seconds:
+        # A response that arrives between two cycles makes the node seem present for the second.
+        freed_seconds = max(freed_seconds, 2 * timing.look_seconds + round_seconds)
     # The election takes two rounds if a request is lost. At worst, the voters become free in a
     # period's last cycle, which is shorter than the others. If two rounds no longer fit into that
     # cycle, the election waits for the next one.

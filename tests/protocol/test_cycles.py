@@ -17,7 +17,6 @@ from tests.protocol.support.clusters import (
     BOTH_PACES,
     DEFAULT_PACE,
     ONE_CYCLE_PER_RUN,
-    known_failure,
     seeds,
     start_cluster,
 )
@@ -315,11 +314,8 @@ def measure_failover(seed, pace, phase):
 
 @pytest.mark.parametrize("crashes", [8, pytest.param(300, marks=pytest.mark.long)])
 @pytest.mark.parametrize("pace", [(20, 2), (20, 20), (2, 2), (10, 5)])
-def test_failover_after_crash_stays_within_documented_time(pace, crashes, request):
+def test_failover_after_crash_stays_within_documented_time(pace, crashes):
     """Most crashes fall into the last cycle of a period, which is the worst case."""
-    if (pace, crashes) == ((10, 5), 300):
-        reason = "with this timing, crash 277 takes 10.1 s instead of at most 8.7 s"
-        request.applymarker(known_failure(reason))
     period, cycle_seconds = pace
     spread = [0.618034 * number % 1 for number in range(crashes)]
     moments = [period - cycle_seconds * x if n % 3 else period * x for n, x in enumerate(spread)]
