@@ -123,7 +123,7 @@ class ScheduledEventsFeature(Feature):
         self.collect_events(0)
         if context.problems.avoid_reason or not self.event_types:
             return context
-        # "azure_event" is in `URGENT_AVOID_CODES`, so the handover does not wait for running jobs.
+        # `is_vm_interruption_due` knows this code, so the handover does not wait for running jobs.
         message = f"Azure has scheduled a {self.event_types} event for the VM"
         reason = Reason("azure_event", message, event=self.event_types)
         return context._replace(problems=context.problems._replace(avoid_reason=reason))

@@ -74,7 +74,7 @@ class ServiceReadinessFeature(FitnessCheck):
         if service.managed_units is not None:
             with contextlib.suppress(OSError):  # The next cycle tries again.
                 self.save_managed_units(service.managed_units)
-                self.save_manually_stopped_units(list(service.manually_stopped_units), result)
+                self.save_manually_stopped_units(result)
         return {"setup": find_setup_problem(self.paths) or ""}
 
     def finish_run(self) -> bool:
@@ -101,11 +101,11 @@ class ServiceReadinessFeature(FitnessCheck):
             self.has_reloaded = True
             self.reloader.submit(lambda _: try_systemctl("daemon-reload"))
 
-    def save_manually_stopped_units(self, names: list[str], result: CycleResult) -> None:
+    def save_manually_stopped_units(self, result: CycleResult) -> None:
         """Save which units an operator has stopped, so that they stay stopped after a reboot.
 
-        A unit leaves the list when it is started again. A switchover to this node (the operator's
-        request to make it active) clears the list, unless the node is active already.
+        forget-stop@.service removes a unit that is started again. A switchover to this node
+        clears the list, unless the node is active already.
         """
         context = result.context
         release = self.node.release
@@ -118,11 +118,11 @@ class ServiceReadinessFeature(FitnessCheck):
         is_new_switchover = (
             context.preferred_node == context.node_name and str(switchover_until) != saved_until
         )
-        if not result.state.has_role:
-            # Every unit is stopped on a passive node, so the list can only shrink there.
-            names = [name for name in names if name in saved_names]
-            if is_new_switchover:
-                names = []
+        has_role = result.state.has_role
+        service = result.view.observation.service
+        names = service.select_stops_to_record(saved_names, has_role=has_role)
+        if is_new_switchover and not has_role:
+            names = []
         if names != saved_names or (names and is_new_switchover):
             text = " ".join([str(switchover_until), *names]) if names else ""
             write_atomic(self.paths.manually_stopped_units, text, sync=True)

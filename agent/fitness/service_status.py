@@ -9,6 +9,7 @@ from agent.runtime.feature import FitnessCheck
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import read_service_record
 from agent.service.status import ServiceState
+from agent.service.systemd import TRIGGER_SUFFIXES
 from agent.util.clocks import read_raw_clock
 from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason
@@ -52,7 +53,9 @@ class ServiceStatusFeature(FitnessCheck):
             return context
         context = add_takeover_blocker(context, [SERVICE_UNKNOWN_WARNING])
         # An operator who has stopped the service may be restoring its data.
-        if context.problems.avoid_reason or read_service_record(self.paths).manually_stopped_units:
+        stopped_units = read_service_record(self.paths).manually_stopped_units
+        is_held = any(not name.endswith(TRIGGER_SUFFIXES) for name in stopped_units)
+        if context.problems.avoid_reason or is_held:
             return context
         problems = context.problems._replace(avoid_reason=SERVICE_UNKNOWN_REASON)
         return context._replace(problems=problems)

@@ -97,6 +97,8 @@ class Marker(NamedTuple):
     restart_count: Annotated[int | None, "restarts", OMIT_IF_DEFAULT] = None
     # The sender serves, but its start succeeded only after the start timeout had grown.
     needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
+    # How many starts had been late in this outage when the sender's own last one was.
+    start_doublings: Annotated[int, "doublings", OMIT_IF_DEFAULT] = 0
 
     # Patching, units and recurring tasks. local_status.py describes these fields.
     patch_level: Annotated[int, "patched"] = 0

@@ -5,6 +5,9 @@ from typing import Annotated, NamedTuple
 
 from agent.util.json_codec import json_array
 
+LAST_TURN = 10**11  # This is above any term, and below the largest number that agents accept.
+"""The `last_active_term` of a node that would hold the role without serving."""
+
 
 class Tier(IntEnum):
     """The first and most significant part of a rank. The numbers are sent in markers."""

@@ -72,12 +72,14 @@ class Backoff(NamedTuple):
     last_fault: Annotated[Reason | None, "trouble", OPTIONAL_REASON] = None
     # The term in which it was last active. Nodes that rank last take turns in this order.
     last_active_term: Annotated[int, "turn"] = 0
-    # Consecutive starts in which the service did not get ready in time, though no unit failed.
+    # Consecutive starts in which the service did not get ready in time.
     late_starts: Annotated[int, "late_starts"] = 0
     # The release in which being preferred last ended this node's backoff.
     reset_generation: Annotated[int, "forgiven"] = 0
     # This node serves, but its start succeeded only after the start timeout had grown.
     needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
+    # How often the limit for this node's next start is doubled. See start_limit.py.
+    start_doublings: Annotated[int, "doublings", OMIT_IF_DEFAULT] = 0
 
 
 class JobWait(NamedTuple):
@@ -185,6 +187,8 @@ class ElectionState(SafetyState):
     # Cycles since this node was known to have the newest release. The count starts high, because
     # the node may have missed a release while it was off.
     outdated_cycles: Annotated[int, "behind_looks"] = 1000
+    # Since when this node has been waiting for a better peer to ask for votes.
+    yielding_since: Annotated[float | None, "yields", OMIT_IF_DEFAULT] = None
 
     backoff: Annotated[Backoff, EMBEDDED] = field(default_factory=Backoff)
     job_wait: Annotated[JobWait | None, "job_wait", OMIT_IF_DEFAULT] = None

@@ -14,7 +14,6 @@ from agent.config.timing import (
     compute_max_marker_age_seconds,
     compute_probe_grace_seconds,
     compute_remaining_run_seconds,
-    compute_start_timeout_seconds,
 )
 from agent.protocol.compat_0_2 import build_legacy_marker_fields
 from agent.protocol.context import ClusterContext
@@ -94,7 +93,10 @@ def build_outgoing_markers(
     )
     extra_fields["at"] = format_utc(observation.wall_seconds)
     template = build_local_marker(context, state, observation.now_seconds)
-    template = template._replace(needed_longer_start=state.backoff.needed_longer_start)
+    template = template._replace(
+        needed_longer_start=state.backoff.needed_longer_start,
+        start_doublings=state.backoff.start_doublings,
+    )
     if observation.service.state == ServiceState.RUNNING:
         template = template._replace(restart_count=observation.service.restart_count)
     if state.node_outage:
@@ -136,11 +138,8 @@ def process_poll_responses(
     marker_errors = dict(view.marker_errors)
     acked_ms = dict(state.acked_ms)
     grants = dict(state.grants)
-    start_seconds = compute_start_timeout_seconds(
-        context.start_timeout_seconds, state.backoff.late_starts
-    )
     observation = observation._replace(
-        service=observation.service.with_start_timeout(start_seconds)
+        service=observation.service.with_start_timeout(context.start_timeout_seconds)
     )
     responses = observation.effect_result.responses
     for name, response in responses.items():
@@ -149,7 +148,7 @@ def process_poll_responses(
         except ConfigError as error:
             markers.pop(name, None)
             # The peer answered without a valid marker. Its earlier vote is dropped only the second
-            # time, because after a VM pause the peer may not have noticed this node again yet.
+            # time, because agents up to 0.11.0 withdraw their marker while this VM is paused.
             if name in marker_errors:
                 grants.pop(name, None)
             marker_errors[name] = str(error)
@@ -410,8 +409,8 @@ def finish_cycle(
 ) -> EffectSteps[ElectionState]:
     """Save the results of an election cycle, and return the final state.
 
-    A node that is shutting down is demoted here. `acked_ms` is reduced to the peers that responded
-    during the cycle, which withdraws this node's markers (heartbeat pages) for the others.
+    A node that is shutting down is demoted here. Peers that were silent during the cycle are
+    dropped from `acked_ms`, which withdraws this node's markers (heartbeat pages) for them.
     """
     succeeded = not view.fault
     must_leave = context.is_leaving and state.role in STARTING_OR_SERVING
@@ -419,11 +418,13 @@ def finish_cycle(
         state = step_down(context, state, view.observation.now_seconds)
     # Without a quorum, this node cannot tell whether the cluster has a newer release.
     is_up_to_date = view.had_quorum and not find_peer_with_newer_release(context, view.markers)
+    receivers = set(view.responding_peers)
+    # A silent candidate's VM may only be paused, and must still find this node's vote afterwards.
+    if state.vote and view.observation.now_seconds < state.vote.expires_at:
+        receivers.add(state.vote.candidate)
     final_state = replace(
         state,
-        acked_ms={
-            name: acked for name, acked in state.acked_ms.items() if name in view.responding_peers
-        },
+        acked_ms={name: acked for name, acked in state.acked_ms.items() if name in receivers},
         cycle_finished=succeeded,
         # The active node hands over to a candidate that is the best in two cycles in a row.
         previous_preferred_candidate=better_candidate,

@@ -11,8 +11,8 @@ from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, JobWait, RolePhase
 from agent.rules.job_tracking import advance_due_times
 from agent.rules.observation import CycleView, Observation
-from agent.rules.ranking import find_local_fault
-from agent.service.status import ServiceState, ServiceStatus
+from agent.rules.ranking import is_handover_urgent, is_vm_interruption_due
+from agent.service.status import ServiceState
 
 MAX_JOB_WAIT_SECONDS = 3600.0
 """After this time, a requested move interrupts the running jobs, and a failback warns."""
@@ -22,19 +22,6 @@ JOB_WAIT_GRACE_SECONDS = 30.0
 
 TIMER_HANDOVER_SECONDS = 20.0
 """Besides `stop_seconds`, a handover may take this long until the successor's timers run."""
-
-URGENT_AVOID_CODES = ("azure_event",)
-"""The codes of `avoid_reason` for which a handover does not wait for a running job.
-
-`ScheduledEventsFeature` sets `azure_event` when Azure is about to interrupt the machine anyway.
-"""
-
-
-def is_handover_urgent(context: ClusterContext, service: ServiceStatus) -> bool:
-    """Return whether this node is shutting down or has any fault, whatever else lowers its rank."""
-    return bool(
-        context.is_leaving or context.problems.unfit_reason or find_local_fault(context, service)
-    )
 
 
 def update_job_wait(
@@ -93,12 +80,10 @@ def update_requested_wait(
 ) -> JobWait:
     """Return the wait of any other move, with the jobs that run unless the move is urgent."""
     service = observation.service
-    avoid_reason = context.problems.avoid_reason
-    is_vm_interruption_due = avoid_reason is not None and avoid_reason.code in URGENT_AVOID_CODES
     has_timed_out = observation.now_seconds - wait.started_at >= MAX_JOB_WAIT_SECONDS
     if (
         has_outage
-        or is_vm_interruption_due
+        or is_vm_interruption_due(context)
         or has_timed_out
         or is_handover_urgent(context, service)
     ):

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from agent.protocol.local_status import SoftwareStatus, UpdateKind
 from agent.protocol.marker import Marker
 from agent.protocol.rank import Tier
-from agent.rules.ranking import is_manually_stopped
+from agent.rules.ranking import is_role_held
 from agent.rules.rollout_context import RolloutContext
 
 
@@ -62,8 +62,8 @@ def find_rollout_blocker(rollout: RolloutContext, canary: str | None) -> str | N
 def find_operator_hold(rollout: RolloutContext, canary: str) -> str | None:
     """Return the operator's action that prevents the canary node from becoming active, or None."""
     cluster = rollout.cluster
-    if is_manually_stopped(cluster, rollout.cycle_result.state, rollout.local_service):
-        return "the service was stopped manually on the active node"
+    if is_role_held(cluster, rollout.cycle_result.state, rollout.local_service):
+        return "a unit of the service was stopped manually on the active node"
     preferred_node = cluster.preferred_node
     if preferred_node is not None and preferred_node != canary:
         return f"a switchover to {preferred_node} is in effect (run `switchover off` to end it)"

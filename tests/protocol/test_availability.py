@@ -154,14 +154,12 @@ def test_failovers_cease_if_a_unit_hangs_at_startup_on_all_nodes():
 def test_start_timeout_grows_until_slow_service_starts(start_seconds):
     slow = replace(SERVICE, service_starts_seconds=(start_seconds, start_seconds))
     simulation = Simulation(slow, 1, AGENT)
-    simulation.compute_allowed_outage_seconds = lambda: float("inf")
     assert measure_recovery(simulation, 5 * start_seconds) < 5 * start_seconds
 
 
 def test_no_node_is_blamed_for_recovery_that_was_slow_everywhere():
     slow = replace(SERVICE, service_starts_seconds=(200, 200))
     simulation = Simulation(slow, 1, AGENT)
-    simulation.compute_allowed_outage_seconds = lambda: float("inf")
     measure_recovery(simulation, 1000)
     states = [node.state for node in simulation.nodes.values()]
     assert [state.backoff.failures for state in states] == [1, 1, 1]
@@ -175,13 +173,7 @@ def test_health_probe_failing_on_all_nodes_causes_few_failovers():
     assert len(simulation.losses) < 16
 
 
-@seeds(
-    1,
-    10,
-    known_failures={
-        10: "a node loses its turn if a peer is the first to see the active node step down",
-    },
-)
+@seeds(1, 10)
 def test_active_role_ends_up_on_the_one_node_whose_service_works(seed):
     simulation = start_cluster(seed=seed)
     simulation.set_service_fault(simulation.order, "ends")

@@ -6,6 +6,7 @@ node1 is active, and node2 is the canary. test_rollout_steps.py covers the singl
 import pytest
 
 from tests.protocol.simulator import services
+from tests.protocol.simulator.units import MAIN
 from tests.protocol.support.clusters import AGENT
 from tests.protocol.support.patching import is_fully_patched
 from tests.protocol.support.releases import NEW_BUILD, make_release, publish
@@ -48,7 +49,7 @@ class ServiceExits(RolloutCluster):
             def ends():
                 if node.service == "running":
                     super(ServiceExits, self)._set_service_state(node, "stopped")
-                    node.manually_stopped = True
+                    node.stopped_units[MAIN] = 0
 
             self.at(self.now + 2, ends, node)
 

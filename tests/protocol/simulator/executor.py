@@ -116,10 +116,16 @@ class Executor(SystemdQueries):
         yield self._draw_write_seconds()
         return True
 
-    def _do_retry(self, process, _):
+    def _do_retry(self, process, effect):
+        node = process.node
+        (units,) = effect
         yield self._draw_write_seconds()
-        if process.node.may_start:
-            process.node.part_failed = self.get_service_fault(process.node) == "lacks a part"
+        # The controller retries once per run.
+        if node.may_start and not getattr(process.service, "retried_units", ()):
+            process.service.retried_units = units
+            node.service_starts.clear()
+            for unit in units:
+                self.start_unit(node.name, unit)
         yield self._draw_write_seconds()
 
     def _do_pause_triggers(self, process, _):
@@ -150,6 +156,5 @@ class Executor(SystemdQueries):
             raise OSError("too late to start")
         yield self._draw_write_seconds()
         if node.may_start:  # Otherwise the fence has already revoked the permission.
-            node.service_starts.clear()
-            self._start_service(node)
+            self._start_target(node)
         yield self._draw_write_seconds()

@@ -46,6 +46,10 @@ class Faults:
             # In every cluster, these would leave too little time with an active node.
             if self.random.random() < 0.5:
                 self.kinds += [self.break_service, self.break_service_everywhere]
+        if simulation.conditions.extra_units:
+            # These matter only on the active node, and mostly in combination.
+            self.kinds += 4 * [self.stop_any_unit, simulation.fail_service, self.break_service]
+            self.kinds += 2 * [self.break_service_everywhere]
         if simulation.conditions.paces:
             self.kinds += [self.change_pace, self.change_pace, self.restart_as_planned]
         if simulation.timing.look_seconds < simulation.timing.period_seconds:
@@ -74,7 +78,7 @@ class Faults:
         self.simulation.at(self.simulation.now + wait, action)
 
     def stop(self):
-        """Stop injecting faults and repair everything except broken services."""
+        """Stop injecting faults and repair everything except broken services and stopped units."""
         self.enabled = False
         simulation = self.simulation
         simulation.refuse_probe(simulation.order, 0)
@@ -264,6 +268,14 @@ class Faults:
         """Stop the service manually for a while."""
         longest = 3 * self.simulation.timing.period_seconds
         self.simulation.stop_service_manually(name, self.random.uniform(1, longest))
+
+    def stop_any_unit(self, _):
+        """Stop one unit on the active node. The operator forgets the first such stop."""
+        simulation = self.simulation
+        has_stop = any(node.stopped_units for node in simulation.nodes.values())
+        seconds = self.random.uniform(1, 60) if has_stop else float("inf")
+        for name in simulation.active():
+            simulation.stop_unit(name, self.random.choice(simulation.list_units()), seconds)
 
     def slow_down_systemd(self, name):
         """Slow down systemd on one node or on all, as a package upgrade does."""

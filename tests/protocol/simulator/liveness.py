@@ -1,9 +1,25 @@
-"""Check liveness: while some node could serve, clients are served nine tenths of the time."""
+"""Check that an outage beside a healthy node ends, as docs/service.md promises.
+
+If an undrained node reaches a majority and could start the service within `start_seconds`, clients
+are served within 240 seconds. That is the time for three nodes with the default settings. Short
+moments of service do not restart it, and no formula of the agent goes into it.
+"""
 
 from tests.protocol.simulator.executor import Executor
 from tests.protocol.simulator.network import list_reachable_nodes
+from tests.protocol.simulator.stops import has_stopped_server
 
 SAMPLE_SECONDS = 0.5
+MAX_OUTAGE_SECONDS = 240
+SETTLED_SECONDS = 10  # After this time without a fault, a node is known to its peers.
+
+EXCEPTIONS = {
+    "A manual stop holds the role": "is_held_by_manual_stop",
+    "A package is half installed": None,  # The simulator has no dpkg.
+    "A new version migrates data": "is_starting_canary",
+    "A turn was lengthened": "has_lengthened_turn",
+}
+"""The times that do not count, each with the method that detects it on the active node."""
 
 
 class NotServed(AssertionError):  # noqa: N818 - named after the violation
@@ -23,12 +39,30 @@ class LivenessChecks(Executor):
         # The nodes that could serve throughout the current measurement.
         self.able_nodes = set()
         self.owed_seconds = 0.0  # The unserved time, minus a tenth of the served time.
-        self.allowed_seconds = 0.0  # The highest bound since the last time that nothing was owed.
+        self.disturbed_at = dict.fromkeys(self.order, 0.0)  # When a node last missed elections.
+        self.promoted_at = dict.fromkeys(self.order, 0.0)
+        # The nodes that were promoted with a stopped server, although a peer would have started it.
+        self.usurpers = set()
+        # The turns in this outage that were not ready in time, and those with a refused probe.
+        self.late_turns = set()
+        self.refused_turns = set()
         self.at(SAMPLE_SECONDS, self._check_liveness)
 
     def _do_report(self, process, cycle_result):
         self._record_service(process.node, cycle_result)
         yield from super()._do_report(process, cycle_result)
+
+    def _start_target(self, node):
+        super()._start_target(node)
+        self.promoted_at[node.name] = self.now
+        self.usurpers.discard(node.name)
+        if has_stopped_server(node) and any(map(self.would_start_service, self.order)):
+            self.usurpers.add(node.name)
+
+    def would_start_service(self, name):
+        """Return whether a node stands ready to start the whole service, even if that may fail."""
+        is_settled = self.now - self.disturbed_at[name] > SETTLED_SECONDS
+        return is_settled and self.is_eligible(name)
 
     def serves_clients(self, node):
         """Return whether the node answers the probe and its service works."""
@@ -49,20 +83,23 @@ class LivenessChecks(Executor):
         node.probe_checked_in = probe_checked_in
         return "its Apache answers 403 for /probe.html" if node.refused_cycles > 1 else ""
 
-    def could_serve(self, name):
-        """Return whether the node is healthy, eligible and connected to a healthy majority."""
-        node = self.nodes[name]
+    def is_eligible(self, name):
+        """Return whether the node may become active, and would then start all servers."""
         context = self.contexts[name]
-        reasons = (self.unfit, self.unhealthy, self.stopped_timers, self.failing_under_load)
-        if (
-            any(name in nodes_with_reason for nodes_with_reason in reasons)
-            or name in context.drained
-            or context.problems.unfit_reason
-        ):
+        is_unfit = (
+            name in self.unfit or name in self.stopped_timers or context.problems.unfit_reason
+        )
+        return not (is_unfit or name in context.drained or has_stopped_server(self.nodes[name]))
+
+    def could_serve(self, name):
+        """Return whether the service would work on the node, if a majority elected it."""
+        node = self.nodes[name]
+        if name in self.unhealthy or name in self.failing_under_load:
             return False
         if self.get_service_fault(node) or self.now < node.refuses_until:
             return False
-        return name in self.list_working_nodes()
+        is_fast = self.conditions.service_starts_seconds[1] <= self.get_start_seconds()
+        return is_fast and self.is_eligible(name)
 
     def list_working_nodes(self):
         """Return the nodes that are healthy, and are in contact with a majority of such nodes."""
@@ -76,21 +113,19 @@ class LivenessChecks(Executor):
     def _check_liveness(self):
         """Raise `NotServed` after too long an outage. Clusters with older agents are exempt."""
         must_serve = {*self.agents.values()} == {self.agent}
-        if any(node.manually_stopped for node in self.nodes.values()):
-            must_serve = False  # The operator has stopped the service on purpose.
-        able = {name for name in self.order if must_serve and self.could_serve(name)}
+        able = {name for name in self.list_working_nodes() if must_serve and self.could_serve(name)}
         if not self.able_nodes & able:
             self.able_nodes = able
             self.owed_seconds = 0.0
         self.able_nodes &= able
-        served = any(self.serves_clients(node) for node in self.nodes.values()) or not able
-        served = served or any(map(self.is_starting_canary, self.nodes.values()))
-        change_seconds = -SAMPLE_SECONDS / 10 if served else SAMPLE_SECONDS
-        self.owed_seconds = max(0.0, self.owed_seconds + change_seconds)
-        # The time that was granted for a retry stays granted when that retry succeeds.
-        granted_seconds = self.allowed_seconds if self.owed_seconds > SAMPLE_SECONDS else 0.0
-        self.allowed_seconds = max(granted_seconds, self.compute_allowed_outage_seconds())
-        if self.owed_seconds > self.allowed_seconds:
+        is_served = any(map(self.serves_clients, self.nodes.values()))
+        for node in self.nodes.values():
+            self._track_turn(node)
+        if is_served or not able:
+            self.owed_seconds = max(0.0, self.owed_seconds - SAMPLE_SECONDS / 10)
+        elif not any(map(self.is_excepted, self.nodes.values())):
+            self.owed_seconds += SAMPLE_SECONDS
+        if self.owed_seconds > self.compute_allowed_outage_seconds():
             names = " and ".join(sorted(self.able_nodes))
             seconds = self.owed_seconds
             raise NotServed(
@@ -98,24 +133,60 @@ class LivenessChecks(Executor):
             )
         self.at(self.now + SAMPLE_SECONDS, self._check_liveness)
 
+    def _track_turn(self, node):
+        """Note what the exceptions need to know about a node's past."""
+        if self.cuts or not node.run or not self.is_healthy(node.name):
+            self.disturbed_at[node.name] = self.now
+        if not node.up or not node.state:
+            return
+        turn = node.name, node.state.term
+        turn_seconds = self.now - self.promoted_at[node.name]
+        is_starting = node.target_reached and not node.probe
+        if is_starting and turn_seconds > 0.9 * self.get_start_seconds():
+            self.late_turns.add(turn)
+        if node.refused_cycles and node.probe:
+            self.refused_turns.add(turn)
+        if self.serves_clients(node) and self.now - node.service_changed_at > SETTLED_SECONDS:
+            self.late_turns.clear()
+
+    def is_excepted(self, node):
+        """Return whether the node has the role, and may keep it without serving clients."""
+        if not (node.up and node.state and node.state.role):
+            return False
+        return any(getattr(self, method)(node) for method in EXCEPTIONS.values() if method)
+
+    def is_held_by_manual_stop(self, node):
+        """Return whether an operator may be restoring data on the node."""
+        return has_stopped_server(node) and node.name not in self.usurpers
+
     def is_starting_canary(self, node):
         """Return whether the node is starting a new version, which may be migrating data."""
-        is_canary = self.contexts[node.name].application.is_canary
-        return is_canary and bool(node.state) and node.state.role == "starting"
+        return self.contexts[node.name].application.is_canary and node.state.role == "starting"
+
+    def has_lengthened_turn(self, node):
+        """Return whether the node has had a turn like this one before, and so gets more time.
+
+        The time for a start may double once for each start that was late in this outage.
+        """
+        turns = self.refused_turns if node.refused_cycles else self.late_turns
+        earlier_turns = turns - {(node.name, node.state.term)}
+        if not any(name == node.name for name, _ in earlier_turns):
+            return False
+        if node.refused_cycles:
+            return True
+        limit_seconds = self.get_start_seconds() * 2 ** len(earlier_turns)
+        is_within_limit = self.now - self.promoted_at[node.name] < limit_seconds
+        return node.state.role == "starting" and is_within_limit
+
+    def get_start_seconds(self):
+        """Return the setting `start_seconds`."""
+        return max(context.service.start_seconds for context in self.contexts.values())
 
     def compute_allowed_outage_seconds(self):
-        """Return the outage bound that `plan` prints, plus the time granted for retries."""
-        start = max(context.service.start_seconds for context in self.contexts.values())
-        start = start if self.conditions.stop_seconds else 0.0
-        longest = self.agent.compute_max_outage_seconds(self.slowest_timing, len(self.order), start)
-        nodes = [node for node in self.nodes.values() if node.state]
-        wrong = (
-            self.agent.compute_failure_grace_seconds(n.state.backoff.failures)
-            for n in nodes
-            if n.refused_cycles
-        )
-        late = [node.state.backoff.late_starts * len(self.order) for node in nodes]
-        longer = (
-            self.agent.compute_start_timeout_seconds(start, number) for number in late if number
-        )
-        return longest + sum(wrong) + sum(longer)
+        """Return the limit. Further nodes and slower settings add their time to each turn."""
+        timing = self.slowest_timing
+        slower_seconds = max(0, self.get_start_seconds() - 60) + max(0, timing.stop_seconds - 10)
+        slower_seconds += 3 * (timing.look_seconds - 2) + max(0, timing.pause_seconds - 5)
+        turns = len(self.order)
+        seconds = turns * (MAX_OUTAGE_SECONDS / 3 + slower_seconds)
+        return seconds if self.conditions.stop_seconds else seconds - self.get_start_seconds()

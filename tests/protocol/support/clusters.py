@@ -11,12 +11,16 @@ from tests.protocol.simulator.agents import load_agent
 from tests.protocol.simulator.conditions import Conditions
 from tests.protocol.simulator.safety import TwoActive, WrongTerm, WrongUnits
 from tests.protocol.simulator.simulation import Simulation
+from tests.protocol.simulator.units import SHOP_UNITS
 from tests.support.patching import ExistingGlobals
 
 AGENT = load_agent()
 # Neither of these has slow or lost requests.
 ONE_CYCLE_PER_RUN = Conditions(slow_share=0, lost_share=0)
 DEFAULT_PACE = replace(ONE_CYCLE_PER_RUN, look_seconds=2)
+SHOP = replace(
+    DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_seconds=0.1, extra_units=SHOP_UNITS
+)
 BOTH_PACES = pytest.mark.parametrize(
     "calm", [DEFAULT_PACE, ONE_CYCLE_PER_RUN], ids=["ten cycles per run", "one cycle per run"]
 )

@@ -504,8 +504,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "detect_active_outage",
-        "since + compute_failure_grace_seconds(2 * state.backoff.failures)",
-        "since",
+        "compute_failure_grace_seconds(2 * state.backoff.failures)",
+        "0",
         name="a failing Apache demotes the node without a grace period",
     ),
     Mutation(
@@ -607,7 +607,7 @@ ROLLOUT_STEPS = by_name(
     ),
     Mutation(
         "find_operator_hold",
-        "is_manually_stopped(cluster, rollout.cycle_result.state, rollout.local_service)",
+        "is_role_held(cluster, rollout.cycle_result.state, rollout.local_service)",
         "False",
         name="a rollout ignores a manually stopped service",
     ),

@@ -1,0 +1,42 @@
+"""Count the starts that were late, so that a long recovery gets enough time in the end.
+
+Each node's first start in an outage has `start_seconds`. A node whose start was late gets more time
+in its next turn: the limit doubles once for each late start so far, on any node. Three nodes that
+are always late thus get 1, 1, 1, 2, 4, 8, 16, ... times `start_seconds`.
+"""
+
+from dataclasses import replace
+
+from agent.protocol.marker import Markers
+from agent.protocol.state import Backoff, ElectionState, RolePhase
+
+
+def record_late_start(backoff: Backoff, markers: Markers) -> Backoff:
+    """Return the backoff after one more late start. `markers` are the heartbeats of the peers."""
+    counts = [backoff.start_doublings, *(peer.start_doublings for peer in markers.values())]
+    return backoff._replace(late_starts=backoff.late_starts + 1, start_doublings=max(counts) + 1)
+
+
+def record_successful_start(backoff: Backoff) -> Backoff:
+    """Return the backoff of a node that serves clients."""
+    if backoff.late_starts:
+        backoff = backoff._replace(late_starts=0, needed_longer_start=True)
+    return backoff._replace(start_doublings=0)
+
+
+def excuse_late_starts(state: ElectionState, markers: Markers) -> ElectionState:
+    """Return the state without the late starts that a peer's success has made irrelevant.
+
+    Once a peer serves, the limit is `start_seconds` again. If that peer had been late too, the
+    cause was common to all nodes, such as the recovery of a database after a crash, and this node's
+    late starts no longer count against it.
+    """
+    if state.role == RolePhase.SERVING:
+        return state
+    # A node reports `needed_longer_start` only while it serves, so this one withdraws its report.
+    backoff = state.backoff._replace(needed_longer_start=False)
+    if any(peer.is_active and peer.is_serving for peer in markers.values()):
+        backoff = backoff._replace(start_doublings=0)
+    if any(peer.needed_longer_start and not peer.node_outage for peer in markers.values()):
+        backoff = backoff._replace(late_starts=0)
+    return replace(state, backoff=backoff)
