@@ -119,7 +119,7 @@ class Screen:
 
     def _render_problem(self, problem: Problem) -> list[Text]:
         """Return the lines of a problem's message, followed by those of its remedy."""
-        style = "" if problem.priority >= Priority.NOTE else "yellow"
+        style = "" if problem.priority > Priority.WARNING else "yellow"
         lines = self._wrap(f"{problem.message}.", style)
         if problem.remedy:
             lines += self._wrap(f"{problem.remedy}.")
@@ -179,14 +179,14 @@ def _render_table(view: ClusterView) -> Iterator[Text]:
         version = (node.has_fresh_status and node.application) or ("-" if versions else "")
         if len(versions) == 1:
             version = re.sub(r" [0-9a-f]{8}$", "", version)  # The hash only tells versions apart.
-        rows.append([node.node, node.zone, node.role, _describe_service(node), version])
+        rows.append([node.node, node.zone, node.role, _describe_service(node, view), version])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     styles = ["dim", *(ROLE_STYLES[node.role] for node in view.nodes)]
     for row, style in zip(rows, styles, strict=True):
         yield Text("   ".join(map(str.ljust, row, widths)).rstrip(), style)
 
 
-def _describe_service(node: NodeView) -> str:
+def _describe_service(node: NodeView, view: ClusterView) -> str:
     """Return the table's entry for the service on a node, such as "running" or "failed"."""
     if node.role == "unknown":
         return "-"
@@ -199,7 +199,9 @@ def _describe_service(node: NodeView) -> str:
             return state
     if node.role == "active":
         return "down" if node.outage else "running"
-    if node.unfit_reason or node.installation_problem:
+    successors = next((peer.successors for peer in view.nodes if peer.node == view.active), None)
+    is_ruled_out = successors is not None and node.node not in successors
+    if is_ruled_out or node.unfit_reason or node.installation_problem:
         return "not ready"
     return "last resort" if node.is_declining_role else "ready"
 

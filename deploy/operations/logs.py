@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from functools import partial
 from itertools import zip_longest
 from threading import Thread
@@ -18,6 +18,7 @@ from typing import IO, NamedTuple
 
 import click
 
+from agent.installer.description import CHECK_UNIT
 from deploy import CommandError
 from deploy.operations import node_program
 from deploy.operations.node_access import (
@@ -37,9 +38,13 @@ MERGE_SECONDS = 0.5
 
 SCREEN_COLUMNS = 80
 SCREEN_ROWS = 21  # This leaves room for a heading and the prompt.
-INCIDENT_SECONDS = 300
+INCIDENT_DURATION = timedelta(minutes=5)
+MAX_EXIT_DELAY = timedelta(seconds=5)  # An older error does not explain why a unit has failed.
+TALKATIVE_UNITS = {"loader.service", "patch.service", "setup.service"}
+"""These units mention errors even when all is well, so they count only if they have failed."""
 ERROR_PATTERN = re.compile(
-    r"error\b|exception\b|fatal|panic|emerg|invalid|denied|no such|no space|not found|^E: ",
+    r"error\b|exception\b|fatal|panic|emerg|^E: "
+    r"|invalid\b|unrecognized|denied|no such|no space|not found|already in use",
     re.IGNORECASE,
 )
 """Most programs write to standard error, whose lines all get the same priority in the journal."""
@@ -98,14 +103,23 @@ def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow
 
 
 def find_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
-    """Return the entries that look like errors, and each failed unit's last words, oldest first."""
+    """Return the entries that look like errors, oldest first.
+
+    If a unit fails without such an entry, its last entry counts as one.
+    """
+    ignored_units = TALKATIVE_UNITS - {entry.failed_unit for entry in entries}
     errors = []
     last_entries: dict[tuple[str, str], JournalEntry] = {}
+    last_errors: dict[tuple[str, str], JournalEntry] = {}
     for entry in entries:
         last_entries[entry.node, entry.source] = entry
         if entry.failed_unit:
-            errors += [last_entries.get((entry.node, entry.failed_unit), entry), entry]
-        elif ERROR_PATTERN.search(entry.message):
+            last_error = last_errors.get((entry.node, entry.failed_unit))
+            if not last_error or entry.time - last_error.time > MAX_EXIT_DELAY:
+                errors.append(last_entries.get((entry.node, entry.failed_unit), entry))
+            errors.append(entry)
+        elif entry.source not in ignored_units and ERROR_PATTERN.search(entry.message):
+            last_errors[entry.node, entry.source] = entry
             errors.append(entry)
     return sorted(errors, key=lambda entry: entry.time)
 
@@ -116,12 +130,14 @@ def select_latest_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
     The units take turns, because the one that fails as a consequence often says the most.
     """
     errors = find_errors(entries)
+    failures = [error for error in errors if error.failed_unit] or errors
     errors_by_source: dict[str, dict[str, JournalEntry]] = {}
     for error in reversed(errors):
-        distinct = errors_by_source.setdefault(error.source, {})
-        newest = next(iter(distinct.values()), error)
-        if (newest.time - error.time).total_seconds() <= INCIDENT_SECONDS:
-            distinct.setdefault(re.sub(r"\d+", "", error.message), error)
+        if error.time >= failures[-1].time - INCIDENT_DURATION:
+            # One line each is enough from systemd and the check, which report consequences.
+            is_consequence = error.failed_unit or error.source == CHECK_UNIT
+            kind = "" if is_consequence else re.sub(r"\d+", "", error.message)
+            errors_by_source.setdefault(error.source, {}).setdefault(kind, error)
     selected = []
     free_rows = SCREEN_ROWS
     for turn in zip_longest(*(distinct.values() for distinct in errors_by_source.values())):

@@ -147,6 +147,8 @@ class NodeView(NamedTuple):
     step_down_seconds: Annotated[float | None, "step_down_seconds", OMIT_IF_DEFAULT] = None
     # How long ago the node last failed while it was active.
     failure_age_seconds: Annotated[float | None, "failure_age_seconds", OMIT_IF_DEFAULT] = None
+    # The peers that could take over, if this node is active.
+    successors: Annotated[tuple[str, ...] | None, "successors", OMIT_IF_DEFAULT] = None
     # The updated peers, one of which has to serve before this node installs the OS updates too.
     peers_on_trial: Annotated[tuple[str, ...], "updates_on_trial", OMIT_IF_DEFAULT] = ()
     # The reason code and fields of each message above, by JSON key. See docs/codes.md.

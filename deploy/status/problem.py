@@ -15,8 +15,8 @@ class Priority(IntEnum):
     POSSIBLE_CAUSE = 2  # This warning may explain a node's fault.
     NODE_FAULT = 3  # A node does not serve, or avoids the active role.
     WARNING = 4
-    NOTE = 5  # The operator has asked for this.
-    PROGRESS = 6  # This ends by itself.
+    PROGRESS = 5  # This ends by itself.
+    NOTE = 6  # The operator has asked for this.
     PAST = 7  # The event is over.
 
 

@@ -39,7 +39,6 @@ OUTAGE_WARNING_CODES = {
     "port_in_use",
     "port_loopback_only",
     "setup_changes_hidden",
-    "stopped_by_hand",
     "system_disk_full",
     "unit_file_invalid",
     "update_trial_failed",
@@ -116,11 +115,18 @@ def _convert_warnings(node: NodeView) -> Iterator[Problem]:
             priority = Priority.CLUSTER_FAULT
         elif warning.code in PAST_EVENT_BY_CODE:
             priority = Priority.PAST
-        elif warning.blocks_takeover or warning.code in OUTAGE_WARNING_CODES:
+        elif _may_cause_outage(node, warning):
             priority = Priority.POSSIBLE_CAUSE
         is_verbatim = has_legacy_remedy(node, str(warning))
         brief = _summarize_past_event(node, warning)
         yield Problem(priority, message, warning.remedy, (node.node,), is_verbatim, brief)
+
+
+def _may_cause_outage(node: NodeView, warning: NodeWarning) -> bool:
+    """Return whether a warning may explain why its node does not serve."""
+    if warning.code == "stopped_by_hand":  # A stopped timer beside a server ends no service.
+        return "service_ended" in collect_reason_codes(node.get_reason_fields("reason"))
+    return warning.blocks_takeover or warning.code in OUTAGE_WARNING_CODES
 
 
 def _summarize_past_event(node: NodeView, warning: NodeWarning) -> str:

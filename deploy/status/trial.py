@@ -29,7 +29,7 @@ def describe_trial(nodes: Sequence[NodeView]) -> str:
 
 def _describe_way_back(node: NodeView, fallback: str) -> str:
     """Return when the cluster ends the trial on a node by itself."""
-    condition = f"If the service fails in its first {APPLICATION_TRIAL_SECONDS:.0f} s"
+    way_back = f"the cluster goes back to {fallback}"
     if node.step_down_seconds:
-        condition = f"Unless the service is ready within {node.step_down_seconds:.0f} s"
-    return f"{condition}, the cluster goes back to {fallback}."
+        return f"If the service stays down, {way_back} in at most {node.step_down_seconds:.0f} s."
+    return f"Unless the service runs well for {APPLICATION_TRIAL_SECONDS:.0f} s, {way_back}."

@@ -691,8 +691,7 @@ def test_status_command_warns_if_health_check_fails_on_all_passive_nodes(cluster
         role = "passive" if unfit else "active"
         cluster.sites.set_status(name, role, unfit=unfit, warning="its clock is slow")
     output = cluster.sites.run_status().output
-    # One line is about the health check as such, and not about a node.
-    assert [line for line in find_lines(output, "web.sh") if not re.search(r"node\d", line)]
+    assert_names(" ".join(output.split()), "node1 and node3", "web.sh", "must not query")
     assert "all nodes, its clock is slow." in output
 
 

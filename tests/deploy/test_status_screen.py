@@ -9,7 +9,11 @@ from click.testing import CliRunner
 from agent.features.patch_trial import describe_trial_failure
 from agent.installer.description import CHECK_UNIT
 from agent.protocol.patch_trial import PatchTrialFailure
-from agent.service.diagnostics import describe_manual_stop, find_unit_warning
+from agent.service.diagnostics import (
+    describe_manual_stop,
+    describe_stopped_triggers,
+    find_unit_warning,
+)
 from agent.service.records import ServiceRecord
 from agent.service.systemd import Unit
 from agent.service.unit_state import UnitState
@@ -375,6 +379,20 @@ def test_full_shared_disk_is_in_headline_although_the_check_passes(cluster):
     assert cluster.run_status().exit_code == 0
 
 
+def test_node_that_is_no_successor_is_not_called_ready(cluster):
+    cluster.set_status("node1", "active", successors=["node2"])
+    assert "node2 2 passive ready node3 3 passive not ready" in read_status(cluster)
+
+
+def test_stopped_timer_is_no_outage_and_is_not_blamed_for_one(cluster):
+    warnings = [to_json(describe_stopped_triggers(["nightly.timer"]))]
+    cluster.set_status("node1", "active", warnings=warnings)
+    assert cluster.run_status().exit_code == 0
+    assert_names(read_status(cluster), "nightly.timer", "successor")
+    cluster.set_status("node1", "active", warnings=warnings, outage="x", **fail_units("a.service"))
+    assert "a.service failed" in read_headline(cluster)
+
+
 def test_masked_unit_is_not_called_failed(cluster):
     unit = Unit({"Id": "db.service", "LoadState": "masked"})
     warning = find_unit_warning(unit, UnitState.FAILED, ServiceRecord())
@@ -402,7 +420,7 @@ def test_trial_and_its_end_are_in_headline_instead_of_older_fault(cluster, subje
     cluster.set_status("node2", "passive", codes=codes, step_down_seconds=48)
     cluster.set_status("node3", "passive", **fail_units("old.service"))
     assert re.search(
-        rf"{subject} \w+ on trial on node2.* 4\d s.* goes back", read_headline(cluster)
+        rf"{subject} \w+ on trial on node2.* goes back.* 4\d s", read_headline(cluster)
     )
     assert "old.service" not in read_headline(cluster)
     cluster.set_status("node2", "active", codes=codes | {"reason": {"code": "active"}})
@@ -470,7 +488,7 @@ def test_service_that_ended_gets_start_command_and_no_firewall_advice(cluster):
 def test_manually_stopped_service_gets_one_start_command(cluster):
     warning = describe_manual_stop(["mail.service", CHECK_UNIT, "shop.service"])
     stop_service(cluster, warnings=[to_json(warning)])
-    assert "an operator stopped mail.service, shop.service." in read_headline(cluster)
+    assert_names(read_headline(cluster), "stopped mail.service, shop.service", "no failover")
     (command,) = list_commands(cluster)
     assert re.fullmatch(r"shell \w+ -- systemctl start mail.service .*shop.service", command)
 
@@ -478,7 +496,6 @@ def test_manually_stopped_service_gets_one_start_command(cluster):
 @pytest.mark.parametrize(
     ("unit", "port", "headline"),
     [
-        ("nightly.timer", 8080, "Clients might not be served."),
         ("worker.service", 8080, "Clients might not be served."),
         ("nginx.service", 8080, "Clients are NOT served."),
         ("mariadb.service", 3306, "Clients might not be served."),

@@ -63,7 +63,7 @@ def test_forgotten_timer_and_broken_peers_do_not_prolong_an_outage(tmp_path):
         assert run_script(lab, "node1", "systemctl is-active nightly.timer || :") == "inactive"
 
         stop_unit(lab, "node1", "db.service")
-        assert_names(" ".join(run_cli("status", code=1).split()), "db.service", "no failover")
+        assert_names(" ".join(run_cli("status", code=3).split()), "db.service", "no failover")
 
         # The agent never sees these starts.
         suspend_agent = "systemctl kill --signal=STOP loader"

@@ -143,7 +143,7 @@ def test_shell_logs_and_check_work_over_ssh_with_one_node_down(tmp_path):
             assert "\033" not in output
             assert output.index(": first ?]0") < output.index(": second") < output.index(": third")
             assert "billing.service" in output
-        lines = alice.run("logs", "node2", "--since=5m").splitlines()
+        lines = alice.run("logs", "node2", "--since=5m").partition("\n\n")[0].splitlines()
         assert {line.split()[1] for line in lines} == {"node2"}
 
         cluster.power_off("node3")

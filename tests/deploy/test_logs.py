@@ -1,0 +1,49 @@
+"""Test that `logs` ends with the error, given a journal that a fake `ssh` provides."""
+
+import json
+import textwrap
+
+import pytest
+
+from deploy.cli.shell import logs_command
+from tests.deploy.support import fake_nodes
+
+cluster = fake_nodes.cluster
+
+
+def say(unit, message):
+    return {"_SYSTEMD_UNIT": unit, "MESSAGE": message}
+
+
+def fail(unit):
+    return say("init.scope", f"{unit}: Failed.") | {"UNIT": unit, "UNIT_RESULT": "exit-code"}
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["SyntaxError: shared_bufers", "Goodbye."],
+        ["I do not know shared_bufers."],
+        [
+            'LOG:  unrecognized configuration parameter "shared_bufers"',
+            'FATAL:  configuration file "x.conf" contains errors',
+            "pg_ctl: could not start server",
+            "Examine the log output.",
+        ],
+    ],
+)
+def test_cause_is_on_last_screen_despite_its_consequences(cluster, fake_program, tmp_path, lines):
+    entries = [say("setup.service", "policy-rc.d denied execution of start.")]
+    entries += [*(say("db.service", line) for line in lines), fail("db.service")]
+    for attempt in range(100):
+        entries += [say("web.service", f"error {attempt}: no database"), fail("web.service")]
+    journal = tmp_path / "journal"
+    with journal.open("w") as file:
+        for index, entry in enumerate(entries):
+            print(json.dumps(entry | {"__REALTIME_TIMESTAMP": index, "__CURSOR": index}), file=file)
+    fake_program("ssh", f"cat '{journal}'")
+    output = cluster.run(logs_command, "node2").output
+    rows = [row for line in output.splitlines() for row in textwrap.wrap(line, 80)]
+    last_screen = " ".join(rows[-23:])
+    assert "shared_bufers" in last_screen
+    assert "policy-rc.d" not in last_screen
