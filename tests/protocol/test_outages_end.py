@@ -136,6 +136,18 @@ def test_mounted_disk_does_not_keep_role_on_node_whose_server_has_failed(units):
     assert measure_recovery(simulation, 60) < 40
 
 
+@pytest.mark.parametrize("how", ["waits", "ends"], ids=["restart hangs", "crash loop"])
+def test_second_server_does_not_keep_role_on_node_whose_main_server_is_broken(how):
+    """The only other node has failed before, so it is a last resort."""
+    simulation = start_cluster(SHOP)
+    change_contexts(simulation, drained=("node3",))
+    simulation.set_service_fault(["node1"], "fails", 30)
+    simulation.run_for(60)
+    simulation.set_service_fault(["node2"], how)
+    assert measure_recovery(simulation, 120) < 80
+    assert list_serving_nodes(simulation) == ["node1"]
+
+
 @seeds(3, 12)
 def test_failing_nodes_take_turns_in_order(seed):
     simulation = start_cluster(DATABASE, seed=seed)

@@ -140,9 +140,10 @@ class LivenessChecks(Executor):
         if not node.up or not node.state:
             return
         turn = node.name, node.state.term
-        turn_seconds = self.now - self.promoted_at[node.name]
-        is_starting = node.target_reached and not node.probe
-        if is_starting and turn_seconds > 0.9 * self.get_start_seconds():
+        is_restarting = node.service == "changing" or node.check == "queued"
+        is_starting = node.target_reached and (is_restarting or not node.probe)
+        began_at = node.service_changed_at if node.probe else self.promoted_at[node.name]
+        if is_starting and self.now - began_at > 0.9 * self.get_start_seconds():
             self.late_turns.add(turn)
         if node.refused_cycles and node.probe:
             self.refused_turns.add(turn)
