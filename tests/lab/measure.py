@@ -98,7 +98,7 @@ def measure_drills(count):
 
 # ---- CPU use
 
-UNITS = ("loader.service", "apache2.service", "init.scope")
+UNITS = ("loader.service", "apache2@bootstrap.service", "init.scope")
 """The units whose CPU time counts. init.scope is systemd itself."""
 
 IMPORT_REQUESTS_SCRIPT = "import requests, time; print(time.process_time())"

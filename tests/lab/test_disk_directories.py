@@ -103,7 +103,8 @@ def read_ledger(cluster, name):
 def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
     packages = [f"--package={name}" for name in DISK_USERS]
     options = "--ports=25", *packages
-    with boot_with_setup(tmp_path, PACKAGES_SETUP, *options) as cluster:
+    boot_seconds = 480  # Samba takes minutes to install.
+    with boot_with_setup(tmp_path, PACKAGES_SETUP, *options, boot_seconds=boot_seconds) as cluster:
 
         def send_mail():
             with suppress(OSError), smtplib.SMTP(LOAD_BALANCER_IP, 25, "a.example", 5) as client:

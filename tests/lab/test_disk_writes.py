@@ -174,7 +174,7 @@ def test_cluster_without_covers_upgrades_and_goes_back_without_losing_data(tmp_p
         cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
         clients.assert_nothing_lost()
 
-    with boot_with_setup(tmp_path, SETUP + BIND_LINE, *OPTIONS, checkout=old) as cluster:
+    with boot_with_setup(tmp_path, SETUP + BIND_LINE, *OPTIONS, checkout=old, port=80) as cluster:
         clients = Clients(cluster)
         offer_updates(cluster, "netbase", POSTINST)
         with clients.writing(SERVICE_URL):

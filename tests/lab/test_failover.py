@@ -1,4 +1,4 @@
-"""Failover and first boot on real nodes.
+"""The scenarios of the original design on real nodes, whose heartbeats use port 80.
 
 The `cluster` fixture asserts after each test that two nodes were never active at once.
 """
@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from tests.lab.support.marks import fast_lab
+from tests.lab.support.marks import port_80_lab
 
 pytestmark = pytest.mark.lab
 
@@ -23,7 +23,7 @@ def find_first_active_run(cluster, name):
 
 
 @pytest.mark.wording
-@fast_lab
+@port_80_lab
 def test_highest_priority_node_is_active_only_while_quorum_exists(cluster):
     cluster.power_off("node1")
     failed = time.time()
@@ -41,7 +41,7 @@ def test_highest_priority_node_is_active_only_while_quorum_exists(cluster):
     cluster.wait_until_settled("node1")
 
 
-@fast_lab
+@port_80_lab
 def test_node_frozen_past_its_lease_stays_passive_after_thaw(cluster):
     cluster.freeze("node1")
     cluster.wait_until_settled("node2")

@@ -12,6 +12,7 @@ import pytest
 from agent.rules.ranking import LEAVING_REASON
 from deploy.lab import demo
 from tests.conftest import select_cases_for_run
+from tests.lab.prepare import NEEDRESTART
 from tests.lab.support.cluster import run_cli, run_lab
 from tests.lab.support.maintenance import (
     deploy_web_site,
@@ -20,12 +21,13 @@ from tests.lab.support.maintenance import (
     reload_systemd,
     upgrade_libc,
 )
-from tests.lab.support.marks import demo_lab
+from tests.lab.support.marks import demo_lab, make_lab_spec, parametrize_lab
 from tests.lab.support.slow_service import (
     install_slow_service,
     list_writers,
     wait_for_preferred_writer,
 )
+from tests.lab.support.upgrades import OLDEST
 from tests.lab.support.writes import describe_overlaps
 
 pytestmark = pytest.mark.lab
@@ -100,7 +102,10 @@ def force_start_on_passive_node_and_expect_stop(cluster):
 
 
 def restart_services_by_libc_upgrade(cluster):
+    show_start = ("systemctl", "show", "--property=InvocationID", "apache2")
+    before = cluster.shell("node1", *show_start)
     upgrade_libc(cluster, "node1")
+    assert cluster.shell("node1", *show_start) != before, "needrestart has not restarted Apache"
 
 
 def deploy_site_into_shared_document_root(cluster):
@@ -140,11 +145,14 @@ EXPECTED_OUTCOMES = {
     kill_service_and_expect_reason_in_status: MOVES,
     restart_service_and_expect_passive_node_to_refuse_start: STAYS,
     force_start_on_passive_node_and_expect_stop: STAYS,
-    restart_services_by_libc_upgrade: STAYS,
-    deploy_site_into_shared_document_root: STAYS,
     reload_systemd_slowly: STAYS,
     freeze_disk_of_active_node: MOVES,
     shut_down_active_node_and_expect_handover: MOVES,
+}
+OUTCOMES_ON_PORT_80 = {
+    restart_services_by_libc_upgrade: STAYS,
+    deploy_site_into_shared_document_root: STAYS,
+    crash_and_restart_active_node: MOVES,
 }
 
 
@@ -159,6 +167,23 @@ def test_service_never_runs_on_two_nodes_through_sequence_of_faults(scenario, re
         move_to_own_disk(cluster, "node1")
     else:
         faults.pop(freeze_disk_of_active_node, None)
+    run_faults(scenario, faults)
+
+
+@parametrize_lab(
+    make_lab_spec(20, demo=True, suite=OLDEST, port=80, packages=NEEDRESTART), "port 80"
+)
+def test_service_on_port_80_survives_needrestart_deployment_and_crash(scenario):
+    """Debian 12 with needrestart stands in for Ubuntu."""
+    cluster = scenario.cluster
+    cluster.shell("node1", "sh", "-ec", "apt-get update -qq; apt-get install -qq needrestart")
+    install_slow_service(cluster, stubborn="node2")
+    run_faults(scenario, OUTCOMES_ON_PORT_80)
+
+
+def run_faults(scenario, faults):
+    """Inject each fault, and assert its outcome and that the service never ran on two nodes."""
+    cluster = scenario.cluster
     wait_for_preferred_writer(cluster)
     since = time.time()
     for fault, outcome in faults.items():

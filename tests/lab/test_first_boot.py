@@ -16,13 +16,14 @@ def test_failed_agent_installation_at_first_boot_is_retried(cluster):
     for path in ("installed", "install.sh", "loader.py", "loader.conf"):
         (root / "etc/bootstrap" / path).unlink(missing_ok=True)
     (root / "etc/systemd/system/install.service").write_text("")
-    fault = root / "etc/apache2/conf-enabled/fault.conf"
-    fault.write_text("NoSuchDirective on\n")
+    module = root / "usr/lib/apache2/modules/mod_dir.so"
+    hidden_module = module.rename(module.with_suffix(".hidden"))
     cluster.power_on("node3")
     journal = ("journalctl", "--no-pager", "--boot", "-u", "install.service")
-    cause = "Invalid command 'NoSuchDirective'"
+    cause = module.name
     cluster.wait_for("the cause in the journal", lambda: cause in cluster.shell("node3", *journal))
-    fault.unlink()
+    hidden_module.rename(module)
+    cluster.shell("node3", "systemctl", "restart", "apache2")  # The clients' Apache needs it too.
     cluster.wait_for("healed", (root / "etc/bootstrap/installed").exists)
     since = time.time()
     cluster.wait_for("running", lambda: cluster.has_cycled_since(since, ["node3"]))

@@ -13,8 +13,8 @@ from deploy.lab.variants.old_release import extract_commit
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.upgrades import CLUSTER_OPTION, publish_from
 from tests.lab.test_secrets import FAST_LAB, SecretRollout
+from tests.support.released import COMMIT_0_9
 
-RELEASED = "8edd5820"
 TIMEOUT_SECONDS = 600
 GATE = """\
 touch /root/waiting
@@ -83,7 +83,7 @@ class GatedRollout(SecretRollout):
 def test_rollout_survives_power_cut_and_going_back_to_the_released_agent(tmp_path):
     released = tmp_path / "released"
     released.mkdir()
-    extract_commit(RELEASED, released)
+    extract_commit(COMMIT_0_9, released)
     rollout = GatedRollout(tmp_path)
     cluster = rollout.cluster
     rollout.publish_password("right", *FAST_LAB)

@@ -10,6 +10,7 @@ import pytest
 from deploy.lab import LAB_STATE_DIR
 from tests.lab.prepare import DATABASE, PACEMAKER
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
+from tests.lab.support.defaults import INIT_OPTIONS
 from tests.lab.support.joining import (
     ADDRESSES,
     BILLING,
@@ -60,7 +61,7 @@ def machines(no_lab, tmp_path, monkeypatch, packages):  # noqa: ARG001 - a lab
     """Boot three machines with Apache on port 80 and a service's unit, but without the agent."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     options = [f"--package={name}" for name in packages]
-    run_lab("up", "--bare", "--ports=8080", "--cluster-port=8001", "--period-seconds=6", *options)
+    run_lab("up", "--bare", "--ports=8080", *INIT_OPTIONS, "--period-seconds=6", *options)
     for name in ADDRESSES:
         root = LAB_STATE_DIR / "containers" / name / "root"
         shutil.copytree(BILLING, root / "opt/billing")

@@ -39,13 +39,12 @@ from tests.lab.support.upgrades import (
     repeat_slow_self_checks,
     skip_without_commit,
 )
+from tests.support.released import PREVIOUS_RELEASE
 
-RELEASED = "4db22674"
 PACKAGE = "mariadb-server"
 PERIOD_SECONDS = 6
 TRIAL_SECONDS = 20  # Every bad version here fails at its start.
 WAIT_SECONDS = 600
-MAX_ATTEMPTS = 3
 
 
 class Journey:
@@ -55,14 +54,11 @@ class Journey:
         self.project = directory / "project"
         self.project.mkdir()
         self.released = directory / "released"
-        extract_release_with_lab(RELEASED, self.released)
+        extract_release_with_lab(PREVIOUS_RELEASE, self.released)
         self.current = copy_checkout_with_short_trial(directory / "current", TRIAL_SECONDS)
         self.client = Client("mariadb")
 
         self.run("init", "mariadb", checkout=self.released)
-        config = self.project / "cluster.toml"
-        if "cluster_port" not in config.read_text():  # Today's example sets it, and it is fixed.
-            config.write_text(f"cluster_port = 8001\n{config.read_text()}")
         self.lab = ServiceLab(self.project, choose_example_suite("mariadb"), PERIOD_SECONDS)
 
     def run(self, *args, code=0, checkout=None, directory=None, variables=()):
@@ -75,22 +71,6 @@ class Journey:
 
     def wait_for(self, description, condition):
         self.lab.wait_for(description, condition, WAIT_SECONDS)
-
-    def repeat_if_lease_expires(self, action):
-        """Call `action`, and repeat it if it has failed while the host cost a node its lease.
-
-        The cluster rightly ends a trial after that, and the user would try again.
-        """
-        for _ in range(MAX_ATTEMPTS - 1):
-            started_at = time.time()
-            try:
-                return action()
-            except AssertionError as error:
-                if not self.lab.find_expired_leases(started_at):
-                    raise
-                print(f"A lease has expired, so this is repeated: {error}", flush=True)
-            self.wait_for("node1 active", self.lab.try_fail_back)
-        return action()
 
     def query(self, statement):
         """Return the words of a query's result. A failover only delays it."""
@@ -133,6 +113,7 @@ class Journey:
 
 
 def start_released_version(journey):
+    journey.lab.set_patch_window()
     journey.wait_for("node1 active", journey.lab.try_fail_back)
 
 
@@ -190,7 +171,7 @@ def publish_broken_version(journey):
     def publish():
         assert "mariadb.service" in journey.run("publish", "--config=cluster.toml", code=1)
 
-    journey.repeat_if_lease_expires(publish)
+    journey.lab.repeat_if_lease_expires(publish)
     path = "etc/mysql/mariadb.conf.d/90-cluster.cnf"
     files = [journey.lab.get_root(name) / path for name in journey.lab.nodes]
     assert sum("max_conections" in file.read_text() for file in files) <= 1, "it has spread"
@@ -205,8 +186,13 @@ def publish_good_version(journey):
     shutil.copytree(example, journey.project, dirs_exist_ok=True)
     with (journey.project / "cluster.cnf").open("a") as file:
         file.write("max_connections = 321\n")
-    journey.repeat_if_lease_expires(partial(journey.run, "publish", "--config=cluster.toml"))
+    journey.lab.repeat_if_lease_expires(partial(journey.run, "publish", "--config=cluster.toml"))
     assert journey.query("SELECT @@max_connections") == ["321"]
+
+
+def preview_package_update(journey):
+    offer_service_update(journey.lab, PACKAGE, "+preview", {})
+    assert journey.run("patch", "--dry-run").count("+preview") == len(journey.lab.nodes)
 
 
 def install_broken_package_update(journey):
@@ -219,7 +205,7 @@ def install_good_package_update(journey):
     def update_all_nodes():
         assert journey.patch("+good", {}) == list(journey.lab.nodes)
 
-    journey.repeat_if_lease_expires(update_all_nodes)
+    journey.lab.repeat_if_lease_expires(update_all_nodes)
 
 
 def list_status_problems(lab):
@@ -245,12 +231,13 @@ def check_status(journey):
         assert time.monotonic() < deadline, f"`status` is not clean: {problems}"
         time.sleep(1)
         journey.lab.clear_backoff(*(name for _, name in journey.lab.find_expired_leases(since=0)))
-    journey.repeat_if_lease_expires(partial(journey.run, "status"))
+    journey.lab.repeat_if_lease_expires(partial(journey.run, "status"))
 
 
 STEPS = (
     start_released_version,
     upgrade_agent,
+    preview_package_update,
     crash_active_node,
     replace_leaked_key,
     publish_broken_version,
@@ -269,14 +256,14 @@ DOWNGRADE_STEPS = (
 )
 
 
-@skip_without_commit(RELEASED)
+@skip_without_commit(PREVIOUS_RELEASE)
 @with_no_lab
 def test_mariadb_loses_no_write_through_upgrade_crash_and_updates(tmp_path, monkeypatch):
     run_journey(STEPS, tmp_path, monkeypatch)
 
 
 @pytest.mark.long
-@skip_without_commit(RELEASED)
+@skip_without_commit(PREVIOUS_RELEASE)
 @with_no_lab
 def test_mariadb_loses_no_write_when_it_goes_back_to_released_version(tmp_path, monkeypatch):
     run_journey(DOWNGRADE_STEPS, tmp_path, monkeypatch)

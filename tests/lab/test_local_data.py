@@ -10,6 +10,7 @@ import pytest
 from deploy.cli.lab import lab_command
 from tests.lab.prepare import DATABASE_SERVERS
 from tests.lab.support.cluster import BootedLab, boot_lock, run_cli
+from tests.lab.support.defaults import INIT_OPTIONS
 from tests.lab.support.marks import with_no_lab
 
 SETTINGS = f"""\
@@ -24,7 +25,7 @@ ADVICE = '  directories = ["/var/lib/mysql", "/var/lib/postgresql", "/var/lib/re
 @with_no_lab
 def test_lab_up_and_check_name_the_data_directories_that_are_left_out(tmp_path, capsys):
     (tmp_path / "cluster.toml").write_text(SETTINGS)
-    arguments = ["up", f"--config={tmp_path / 'cluster.toml'}"]
+    arguments = ["up", *INIT_OPTIONS, f"--config={tmp_path / 'cluster.toml'}"]
     with boot_lock():
         assert not lab_command.main(arguments, standalone_mode=False)
     output = capsys.readouterr().out
@@ -34,6 +35,7 @@ def test_lab_up_and_check_name_the_data_directories_that_are_left_out(tmp_path, 
     cluster = BootedLab(3, 20, 2, demo=True)
     cluster.start_sampling()
     try:
+        cluster.set_patch_window()
         cluster.wait_for("node1 active", cluster.try_fail_back)
     finally:
         cluster.stop_sampling()

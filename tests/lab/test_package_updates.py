@@ -11,16 +11,15 @@ from agent.config.timing import compute_max_failover_seconds
 from deploy.lab import packages
 from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
-from tests.lab.prepare import UNATTENDED_UPGRADES
 from tests.lab.support.cluster import CHECKOUT, list_test_suites, run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import copy_service, list_packages, run_slow_command
 from tests.lab.support.upgrades import extract_release_with_lab, publish_from
+from tests.support.released import COMMIT_0_10
 
 pytestmark = pytest.mark.long
 
-RELEASED_COMMIT = "4db22674"
 INSTALL = "apt-get install --yes --allow-downgrades"
 # This package takes as long to unpack as the test wants, as a kernel might.
 SLOW_PACKAGE_SCRIPT = """
@@ -30,13 +29,12 @@ printf '#!/bin/sh\\ntouch /run/unpacking; timeout 600 sh -c "%s"\\n' \\
     'while [ -e /run/unpacking ]; do sleep 1; done' > preinst
 chmod 755 . preinst; dpkg-deb --build .. /srv/zz-slow.deb
 """
-UNATTENDED_UPGRADE_SCRIPT = f"""
-{INSTALL} --no-install-recommends unattended-upgrades
+UNATTENDED_UPGRADE_SCRIPT = """
 cd /srv
-{{ dpkg-deb --field $0; echo "Filename: ./$0"; echo "Size: $(stat -c %s $0)"
-  echo "SHA256: $(sha256sum < $0 | cut -c -64)"; }} > Packages
+{ dpkg-deb --field $0; echo "Filename: ./$0"; echo "Size: $(stat -c %s $0)"
+  echo "SHA256: $(sha256sum < $0 | cut -c -64)"; } > Packages
 echo 'deb [trusted=yes] file:/srv ./' >> /etc/apt/lab.list
-echo 'Unattended-Upgrade::Origins-Pattern {{ "site=*"; }};' > /etc/apt/apt.conf.d/51all
+echo 'Unattended-Upgrade::Origins-Pattern { "site=*"; };' > /etc/apt/apt.conf.d/51all
 apt-get update; unattended-upgrade
 """
 
@@ -108,7 +106,7 @@ def test_failover_during_upgrade_keeps_the_shared_database(tmp_path):
 
 @with_no_lab
 def test_planned_move_waits_for_upgrade_and_interrupted_upgrade_is_repaired(tmp_path):
-    lab = copy_service("postgresql", tmp_path, list_test_suites()[0])
+    lab = copy_service("postgresql", tmp_path)
     with lab.run(), ThreadPoolExecutor() as pool:
         lab.store("node1", "first")
         (server,) = re.findall(r"postgresql-\d+", lab.shell("node1", "dpkg", "--get-selections"))
@@ -128,7 +126,7 @@ def test_planned_move_waits_for_upgrade_and_interrupted_upgrade_is_repaired(tmp_
         assert lab.load("node1") == {"first"}
 
 
-@pytest.mark.parametrize("commit", ["", RELEASED_COMMIT], ids=["new", "upgraded"])
+@pytest.mark.parametrize("commit", ["", COMMIT_0_10], ids=["new", "upgraded"])
 @with_no_lab
 def test_update_leaves_each_server_as_it_was(tmp_path, commit):
     """slapd has an init script and is in `units`. Redis is only in `packages`."""
@@ -173,8 +171,8 @@ def test_update_leaves_each_server_as_it_was(tmp_path, commit):
 
 @with_no_lab
 def test_changes_on_one_node_are_reported_and_repaired_as_printed(tmp_path):
-    lab = copy_service("redis", tmp_path, list_test_suites()[0])
-    with lab.run(options=("--package", *UNATTENDED_UPGRADES)):
+    lab = copy_service("redis", tmp_path)
+    with lab.run():
         lab.store("node1", "first")
         repack(lab, "node2", "redis-server", r"\1+update1", "echo '#' >> etc/redis/redis.conf")
         run_on_node("node2", UNATTENDED_UPGRADE_SCRIPT, "redis-server.deb")

@@ -5,9 +5,8 @@ import time
 import pytest
 
 from deploy.cluster.settings import load_settings
-from tests.lab.support.cluster import list_test_suites
 from tests.lab.support.marks import with_no_lab
-from tests.lab.support.service_lab import SERVICE_IN_CI, copy_service, list_services
+from tests.lab.support.service_lab import SERVICE_IN_CI, SERVICES_DIR, copy_service, list_services
 
 MAX_CONFIG_LINES = 12
 FREEZE_SERVERS_SCRIPT = """
@@ -17,23 +16,17 @@ find /sys/fs/cgroup/active.slice -name cgroup.procs ! -path '*/service-check.ser
 
 
 def list_cases():
-    """Return each service on the newest distribution, and one on the oldest for CI.
-
-    test_twin.py has the other services on the oldest distribution.
-    """
-    suites = list_test_suites()
-    cases = [(SERVICE_IN_CI, suites[0])]
-    for name in list_services():
-        if (name, suites[-1]) != cases[0]:
-            cases.append(pytest.param(name, suites[-1], marks=pytest.mark.long))
-    return cases
+    return [
+        name if name == SERVICE_IN_CI else pytest.param(name, marks=pytest.mark.long)
+        for name in list_services()
+    ]
 
 
 @with_no_lab
-@pytest.mark.parametrize(("name", "suite"), list_cases())
-def test_service_keeps_its_data_through_crash_planned_move_and_hang(tmp_path, name, suite):
-    lab = copy_service(name, tmp_path, suite)
-    assert len(lab.config.read_text().splitlines()) <= MAX_CONFIG_LINES
+@pytest.mark.parametrize("name", list_cases())
+def test_service_keeps_its_data_through_crash_planned_move_and_hang(tmp_path, name):
+    lab = copy_service(name, tmp_path)
+    assert len((SERVICES_DIR / name / "cluster.toml").read_text().splitlines()) <= MAX_CONFIG_LINES
     with lab.run():
         lab.store("node1", "first")
         lab.power_off("node1")
@@ -51,5 +44,5 @@ def test_service_keeps_its_data_through_crash_planned_move_and_hang(tmp_path, na
         frozen_at = time.monotonic()
         successor = lab.wait_until_active("node2", "node3")
         hang_seconds = time.monotonic() - frozen_at
-        print(f"{name} on {suite}: {successor} was active {hang_seconds:.0f} s after the hang.")
+        print(f"{name}: {successor} was active {hang_seconds:.0f} s after the hang.")
         assert lab.load(successor) == {"first", "second"}

@@ -18,10 +18,10 @@ import pytest
 
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
-from deploy.lab.rootfs import get_host_codename
 from deploy.status.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.fetch import load_cluster_endpoints
 from tests.lab.support.cluster import run_cli
+from tests.lab.support.defaults import SUITE
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.os_updates import (
@@ -39,7 +39,6 @@ from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.long
 
-SUITE = get_host_codename()
 CLUSTER_OPTION = f"--cluster={LAB_STATE_DIR}"
 ENDS_SOON = "RuntimeMaxSec=30"
 
@@ -162,7 +161,7 @@ def downgrade_as_printed(lab, service):
 @pytest.mark.parametrize("service", BAD_UPDATES)
 @with_no_lab
 def test_bad_update_spares_last_node_and_newer_update_reaches_all(tmp_path, service):
-    with copy_service(service, tmp_path, SUITE).run() as lab:
+    with copy_service(service, tmp_path).run() as lab:
         fail_trial(lab, service)
         if service == "postgresql":  # The other services go straight to the newer update.
             downgrade_as_printed(lab, service)

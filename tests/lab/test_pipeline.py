@@ -10,6 +10,7 @@ from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
 from tests.lab.support.cluster import CHECKOUT, run_cli
+from tests.lab.support.defaults import PATCH_WINDOW
 from tests.lab.support.marks import fast_lab
 
 pytestmark = pytest.mark.lab
@@ -32,8 +33,9 @@ def test_documented_pipeline_commands_reproduce_config_of_running_cluster(
     """Given the lab's keys, name and timing, the output is identical."""
     monkeypatch.setenv("HOME", str(tmp_path))
     document, site = COMMANDS.findall((CHECKOUT / "docs/pipeline.md").read_text())
-    times = {"period_seconds": cluster.period_seconds, "look_seconds": cluster.look_seconds}
-    options = [f"--{key.replace('_', '-')}={value}" for key, value in times.items()]
+    numbers = {"period_seconds": cluster.period_seconds, "look_seconds": cluster.look_seconds}
+    numbers["cluster_port"] = cluster.port
+    options = [f"--{key.replace('_', '-')}={value}" for key, value in numbers.items()]
     options += [f"--name={LAB_CLUSTER_NAME}", f"--cluster-key={LAB_STATE_DIR / 'cluster.key'}"]
     signed = f"--key={LAB_STATE_DIR / GENERATED_KEY_NAME}"
     for name in cluster.nodes:
@@ -41,7 +43,11 @@ def test_documented_pipeline_commands_reproduce_config_of_running_cluster(
         seed = cluster.get_root(name) / "var/lib/cloud/seed/nocloud/user-data"
         assert IDENTITY.sub("", output) == IDENTITY.sub("", seed.read_text())
     config = tmp_path / "cluster.toml"
-    lines = [f'name = "{LAB_CLUSTER_NAME}"', *(f"{key} = {value}" for key, value in times.items())]
+    lines = [
+        f'name = "{LAB_CLUSTER_NAME}"',
+        *(f"{key} = {value}" for key, value in numbers.items()),
+    ]
+    lines.append(f'patch_window = "{PATCH_WINDOW}"')
     config.write_text("\n".join(lines))
     run_cli(*site.replace("DIR", str(tmp_path / "site")).split(), f"--config={config}", signed)
     assert read_comparable_release(tmp_path / "site") == read_comparable_release(LAB_SITE_DIR)

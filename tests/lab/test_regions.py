@@ -16,6 +16,7 @@ from deploy.cli.status import status_command
 from deploy.lab import LAB_STATE_DIR
 from deploy.status.fetch import fetch_url
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
+from tests.lab.support.defaults import INIT_OPTIONS
 from tests.lab.support.host import fetch_cluster_status
 from tests.lab.support.joining import ADDRESSES, BILLING, join_machines, run_on_node
 from tests.lab.support.latency import add_latency
@@ -99,7 +100,7 @@ def measure_wait(condition, limit_seconds):
 @pytest.mark.long
 def test_clients_are_served_again_after_region_outage(tmp_path, monkeypatch, hosts):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    run_lab("up", "--bare", "--ports=8080", "--cluster-port=8001")
+    run_lab("up", "--bare", "--ports=8080", *INIT_OPTIONS)
     add_latency(100)
     for name in ADDRESSES:
         root = LAB_STATE_DIR / "containers" / name / "root"

@@ -86,7 +86,7 @@ class Rollout:
             "\n\nclass",
             "\nimport time\nBEGAN = time.monotonic()\n\nclass",
         )
-        self.cluster = BootedLab(3, 6, 2, demo=True, port=8001)
+        self.cluster = BootedLab(3, 6, 2, demo=True)
         self.client = Client()
 
     def edit(self, path, old, changed):
@@ -169,6 +169,7 @@ def test_faulty_application_version_does_not_spread_beyond_canary_node(tmp_path)
     rollout.publish("--nodes=3", "--period-seconds=6", "--look-seconds=2")
     cluster.start_sampling()
     try:
+        cluster.set_patch_window()
         with rollout.client.polling():
             cluster.wait_for("served", lambda: rollout.client.find_stable_start(0, 5), 120)
             for description, (changes, max_seconds) in BAD_VERSIONS.items():

@@ -11,6 +11,7 @@ from deploy.lab import LAB_STATE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
 from tests.lab.experiments import unit_events
 from tests.lab.support.cluster import CHECKOUT, compute_build_id, list_test_suites, run_cli, run_lab
+from tests.lab.support.defaults import CLUSTER_PORT, INIT_OPTIONS
 from tests.lab.support.host import fetch_cluster_status, wait_for
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.upgrades import (
@@ -59,7 +60,7 @@ exec sleep infinity
 """
 """Replaces the podman binary, so no container is needed. The unit generator is the real one."""
 NODES = ("node1", "node2", "node3")
-UP = ("up", "--lived-in", "--nodes", "3", "--period-seconds", "6", "--look-seconds", "2")
+UP = ("up", "--lived-in", *INIT_OPTIONS, "--period-seconds", "6", "--look-seconds", "2")
 
 STUBBORN_SETUP = """#!/bin/sh
 set -e
@@ -111,7 +112,7 @@ def test_packaged_service_runs_only_on_active_node_despite_restarts(tmp_path, pa
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     setup = [arg for name in files for arg in ("--setup", str(tmp_path / name))]
-    run_lab("up", "--nodes", "3", "--suite", suite, "--package", package, *setup)
+    run_lab("up", f"--cluster-port={CLUSTER_PORT}", "--suite", suite, "--package", package, *setup)
 
     def is_served_by(active):
         shell = (sys.executable, "-m", "deploy", "lab", "shell")
@@ -159,6 +160,8 @@ def test_manually_stopped_service_stays_stopped_after_agent_upgrade(cluster):
 def test_internal_load_balancer_is_reachable_only_from_node_network():
     """The nodes have no public addresses, and reach the web site through a gateway."""
     run_lab(*UP, "--frontend", "internal", "--public-ips", "false")
+    for name in NODES:
+        run_lab("shell", name, "ln", "-s", "/var/www/bootstrap/status.json", "/var/www/html")
     curl = ("curl", "--silent", "--max-time", "2", "http://10.0.0.254/status.json")
     shell = (sys.executable, "-m", "deploy", "lab", "shell", "node3", *curl)
 

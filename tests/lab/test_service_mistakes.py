@@ -6,7 +6,6 @@ tests/agent, and tests/deploy/test_service_table.py.
 
 import pytest
 
-from deploy.lab.rootfs import get_host_codename
 from tests.lab.support.cluster import boot_lock
 from tests.lab.support.disk_lab import run_script, switch_over
 from tests.lab.support.marks import with_no_lab
@@ -23,7 +22,7 @@ def bring_up(lab, code=0):
 
 @with_no_lab
 def test_stock_mosquitto_is_told_that_it_listens_on_loopback(tmp_path):
-    lab = copy_service("mosquitto", tmp_path, get_host_codename())
+    lab = copy_service("mosquitto", tmp_path)
     lab.edit("\ncheck =", "\n# check =")
     lab.edit("\nfiles =", "\n# files =")
     assert_names(bring_up(lab, code=1), "1883/tcp", "0.0.0.0")
@@ -31,7 +30,7 @@ def test_stock_mosquitto_is_told_that_it_listens_on_loopback(tmp_path):
 
 @with_no_lab
 def test_loopback_port_and_binary_log_of_mariadb_are_named(tmp_path):
-    lab = copy_service("mariadb", tmp_path, get_host_codename())
+    lab = copy_service("mariadb", tmp_path)
     settings = lab.config.with_name("cluster.cnf")
     correct_settings = settings.read_text()
     settings.write_text("[mysqld]\n")
@@ -44,7 +43,7 @@ def test_loopback_port_and_binary_log_of_mariadb_are_named(tmp_path):
 
 @with_no_lab
 def test_nginx_serves_the_default_document_root_after_home_was_refused(tmp_path):
-    lab = copy_service("nginx", tmp_path, get_host_codename())
+    lab = copy_service("nginx", tmp_path)
     lab.config.with_name("page").write_text("hello\n")
     lab.edit(
         '"/etc/nginx/sites-available/default" = "site.conf"', '"/var/www/html/index.html" = "page"'

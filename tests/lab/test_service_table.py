@@ -8,7 +8,6 @@ import pytest
 
 from agent.installer.accounts import derive_id
 from deploy.lab import LAB_STATE_DIR
-from deploy.lab.rootfs import get_host_codename
 from tests.lab.prepare import DATABASE_SERVERS
 from tests.lab.support.applications import Client
 from tests.lab.support.cluster import CHECKOUT, boot_lock, repeat_in_background, run_cli, run_lab
@@ -24,10 +23,10 @@ from tests.lab.support.service_lab import (
 )
 from tests.lab.support.upgrades import extract_release_with_lab
 from tests.support.messages import assert_names
+from tests.support.released import COMMIT_0_9
 
 pytestmark = pytest.mark.long
 
-RELEASED = "8edd5820"
 FAST_PERIOD_SECONDS = 6
 NOTES_FILES = {
     "cluster.toml": """\
@@ -141,7 +140,7 @@ def test_mistakes_are_named_and_later_version_adds_package_and_drops_files(tmp_p
 @with_no_lab
 def test_released_mariadb_example_converts_by_one_publish_and_goes_back(tmp_path, monkeypatch):
     old = tmp_path / "released"
-    extract_release_with_lab(RELEASED, old)
+    extract_release_with_lab(COMMIT_0_9, old)
     example = "docs/applications/mariadb"
     converted = shutil.copytree(CHECKOUT / example, tmp_path / "converted")
     assert "[service]" in (converted / "cluster.toml").read_text()
@@ -180,7 +179,7 @@ def test_joined_machines_install_the_same_table(tmp_path, monkeypatch):
     lab = copy_service("redis", tmp_path)
     options = ("--ports=6379", "--cluster-port=8001", "--disk-gib=4", "--package=redis-server")
     run_lab("up", "--bare", *options, f"--suite={lab.suite}")
-    settings = 'name = "billing"\ncluster_port = 8001\nweb_site = "https://releases.example.com"\n'
+    settings = 'name = "billing"\nweb_site = "https://releases.example.com"\n'
     lab.edit("ports", f"{settings}period_seconds = {FAST_PERIOD_SECONDS}\nports")
     state, key = join_machines(lab.config.parent)
     with start_command("publish", f"--cluster={state}", key, f"--config={lab.config}") as process:
@@ -198,7 +197,7 @@ def test_joined_machines_install_the_same_table(tmp_path, monkeypatch):
 
 @with_no_lab
 def test_wrong_directory_is_refused_and_unlisted_server_never_starts(tmp_path):
-    lab = copy_service("mariadb", tmp_path, get_host_codename())
+    lab = copy_service("mariadb", tmp_path)
     lab.edit('["mariadb-server"]', json.dumps(DATABASE_SERVERS))
     lab.edit("/var/lib/mysql", "/var/lib/mariadb")
     with boot_lock():

@@ -23,7 +23,7 @@ from deploy.lab.state import require_lab
 from deploy.operations.check_report import parse_findings
 from deploy.operations.lab import wait_for_application
 from deploy.operations.lab_advice import fetch_local_data_advice
-from tests.lab.support.cluster import list_test_suites, repeat_in_background, run_cli, run_lab
+from tests.lab.support.cluster import repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import NO_LAB, parametrize_lab
 from tests.lab.support.service_lab import ServiceLab
@@ -61,8 +61,7 @@ class Pair:
 
     def __init__(self, service, directory):
         self.service = service
-        # The examples name the newest distribution, but only an older one has an init script.
-        self.lab = ServiceLab(directory, list_test_suites()[-1 if service.is_example else 0])
+        self.lab = ServiceLab(directory, service.suite)
         self.cluster = ClusterSite(self.lab)
         self.twin = TwinSite(self.lab)
         self.cluster_client = Client(self.cluster)
@@ -77,6 +76,7 @@ class Pair:
         run_cli("failback", "never")  # A failback would disturb the next event.
         self.lab.start_sampling()
         stack.callback(self.lab.stop_sampling)
+        self.lab.set_patch_window()
         stack.enter_context(repeat_in_background(self.cluster_client.write, 1))
         stack.enter_context(repeat_in_background(self.twin_client.write, 1))
         stack.enter_context(repeat_in_background(self.status.read, 3))
@@ -136,9 +136,13 @@ class Pair:
             advice += [finding.text for finding in findings if finding.needs_attention]
         return advice
 
-    def has_lost_lease(self, since):
-        """Return whether the host was so busy that a node could not renew its lease."""
-        return any(self.lab.find_log_lines(reason.message, since) for reason in LOST_LEASE_REASONS)
+    def find_lost_leases(self, since):
+        """Return the nodes that could not renew their leases, as on a busy host."""
+        return {
+            name
+            for reason in LOST_LEASE_REASONS
+            for _, name in self.lab.find_log_lines(reason.message, since)
+        }
 
     def format_journals(self, since):
         """Return the status, and what each machine has logged, for a failure message."""
@@ -176,13 +180,29 @@ def list_cases():
 @pytest.mark.parametrize(("service", "event_name"), list_cases())
 def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_name):
     """The cluster must serve again even where the twin needs help, as after a crash."""
-    event = EVENTS[event_name]
-    case = f"{service.name} after {event_name.replace('_', ' ')}"
     pair = get_pair(service)
     pair.repair()
     accepted = list_complaints(fetch_status())
-    if event.may_kill:
+    if EVENTS[event_name].may_kill:
         accepted |= {Complaint("stop_killed", name) for name in pair.lab.nodes}
+    started_at = time.time()
+    problems = compare_sites(pair, event_name, accepted)
+    if problems and (fenced_nodes := pair.find_lost_leases(started_at)):
+        print("A node has lost its lease, so the event is repeated once.", flush=True)
+        pair.repair()
+        accepted |= {Complaint("stop_killed", name) for name in fenced_nodes}
+        problems = compare_sites(pair, event_name, accepted)
+    assert not problems
+
+
+def compare_sites(pair, event_name, accepted):
+    """Apply an event, and return the cluster's problems other than the `accepted` complaints.
+
+    Two active nodes or a lost write fail the test at once, because no busy host excuses them.
+    """
+    service = pair.service
+    event = EVENTS[event_name]
+    case = f"{service.name} after {event_name.replace('_', ' ')}"
     started_at = time.time()
     problems = pair.apply(event)
     ended_at = time.time()
@@ -222,6 +242,4 @@ def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_na
         print(pair.format_journals(started_at), flush=True)
     pair.lab.assert_never_two()
     assert len(cluster_losses) <= len(twin_losses), f"the cluster has lost {cluster_losses}"
-    if problems and pair.has_lost_lease(started_at):
-        pytest.skip("a node has lost its lease, so the host was too busy for a comparison")
-    assert not problems
+    return problems

@@ -6,6 +6,7 @@ import tarfile
 import pytest
 
 from tests.lab.support.cluster import run_cli
+from tests.lab.support.defaults import CLUSTER_PORT, INIT_SETTINGS
 from tests.lab.support.host import wait_for
 from tests.lab.support.marks import with_no_lab
 from tests.lab.test_rollout import Rollout
@@ -25,7 +26,12 @@ for unit in {enabled}; do
     systemctl is-enabled --quiet $unit || systemctl enable $unit
 done
 """
-CONFIG = 'name = "shop"\ncluster_port = 8001\nsetup = ["setup.sh", "units.tar"]\n'
+CONFIG = f"""\
+name = "shop"
+image = "{INIT_SETTINGS["image"]}"
+cluster_port = {CLUSTER_PORT}
+setup = ["setup.sh", "units.tar"]
+"""
 QUICK = ("--nodes=3", "--period-seconds=6", "--look-seconds=2")
 SLOW_TO_STOP = "[Service]\nExecStop=/bin/sleep 60\nTimeoutStopSec=infinity\n"
 

@@ -6,6 +6,11 @@ import pytest
 
 from deploy.util.checkout import CHECKOUT_DIR
 
+PREVIOUS_RELEASE = "93eab3dd"
+"""The commit of the latest release, from which users upgrade to this checkout."""
+COMMIT_0_10 = "4db22674"
+COMMIT_0_9 = "8edd5820"
+
 
 def read_released_file(commit, path):
     """Return a file as a commit had it. Skip the test in a checkout without that commit."""

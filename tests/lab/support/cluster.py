@@ -41,6 +41,7 @@ from deploy.release.publish import (
 )
 from deploy.release.signing import find_signing_key
 from deploy.status.fetch import fetch_url
+from tests.lab.support.defaults import CLUSTER_PORT, PATCH_WINDOW, SUITE
 from tests.lab.support.sampler import (
     LOAD_BALANCER,
     Sampler,
@@ -50,6 +51,7 @@ from tests.lab.support.sampler import (
 
 CHECKOUT = Path(__file__).parents[3]
 COMMAND_TIMEOUT_SECONDS = 180
+RECOVERY_TIMEOUT_SECONDS = 600
 CLEAR_BACKOFF_SCRIPT = """
 systemctl stop loader.service
 rm -f /run/bootstrap/state.json /var/www/html/status.json
@@ -183,19 +185,18 @@ class BootedLab:
     pause_seconds: int = Settings.pause_seconds
     machines: tuple[str, ...] = ()  # the nodes that are virtual machines
     demo: bool = False  # run the demo service and the collector of its writes
-    suite: str = ""  # the nodes' distribution; chosen automatically if empty
+    suite: str = ""  # the nodes' distribution; the one that `init` writes if empty
     commit: str = ""  # the commit that creates the nodes; the checkout if empty
+    port: int = CLUSTER_PORT  # where the nodes serve the probe
+    packages: tuple[str, ...] = ()  # what the nodes can install
     lived_in: bool = True  # give the nodes realistic local customizations
-    port: int = 80  # where the nodes serve the probe
     poll_seconds: float = 0.1  # the pause between two samples, and between two checks of a wait
     _scheduler_times: tuple[int, int] = (0, 0)  # scheduler statistics at the start of the test
     _hung: set[str] = field(default_factory=set)
     _sampler: Sampler | None = None
 
     def __post_init__(self):
-        """Spread the labs over the distributions, so that few tests have to run on both."""
-        is_newest = self.period_seconds == Settings.period_seconds and not self.machines
-        self.suite = self.suite or list_test_suites()[-1 if is_newest else 0]
+        self.suite = self.suite or SUITE
         self.lived_in = self.lived_in and not self.commit  # old releases fail on such hosts
 
     @property
@@ -244,8 +245,9 @@ class BootedLab:
         options += ["--pause-seconds", str(self.pause_seconds)]
         for name in self.machines:
             options += ["--vm", name]
-        if self.suite:
-            options += ["--suite", self.suite]
+        for name in self.packages:
+            options += ["--package", name]
+        options += ["--suite", self.suite, "--cluster-port", str(self.port)]
         if self.commit:
             options += ["--commit", self.commit]
         if self.demo:
@@ -273,14 +275,32 @@ class BootedLab:
         run_lab("up", *self.up_options)
         self.start_sampling()
         self.wait_for("an active node", lambda: bool(self.get_active_nodes()))
+        if self.port != 80:  # A cluster on port 80 stands for one without a cluster.toml.
+            self.show_probe_to_clients()
+            self.set_patch_window()
         self.stop_sampling()
         if self.machines:  # A VM boots late, and ranks last until it has the current release.
             timeout = self.settle_timeout_seconds + 4 * self.period_seconds
             self.wait_for("the first release on all nodes", self.all_nodes_have_release, timeout)
 
-    def all_nodes_have_release(self):
+    def show_probe_to_clients(self):
+        """Make the application's Apache name the active node to clients of the load balancer."""
+        for name in self.nodes:
+            self.shell(name, "ln", "-s", "/var/www/bootstrap/probe.html", "/var/www/html")
+
+    def set_patch_window(self, window=PATCH_WINDOW):
+        """Publish a `patch_window`, which `lab up` leaves out, and wait until it is in effect."""
+
+        def change(release):
+            return release._replace(settings=release.settings._replace(patch_window=window))
+
+        generation = publish_release_change(change)
+        timeout = self.settle_timeout_seconds + 4 * self.period_seconds
+        self.wait_for("the patch window", lambda: self.all_nodes_have_release(generation), timeout)
+
+    def all_nodes_have_release(self, generation=1):
         releases = [self.fetch_status(name).get("release", {}) for name in self.nodes]
-        return all(release.get("effective") for release in releases)
+        return all((release.get("effective") or 0) >= generation for release in releases)
 
     def power_off(self, *names):
         for name in names:
@@ -475,6 +495,18 @@ class BootedLab:
         return [
             line for text in LEASE_EXPIRED_MESSAGES for line in self.find_log_lines(text, since)
         ]
+
+    def repeat_if_lease_expires(self, action):
+        """Call `action`, and repeat it once if it failed while the host cost a node its lease."""
+        started_at = time.time()
+        try:
+            return action()
+        except AssertionError as error:
+            if not self.find_expired_leases(started_at):
+                raise
+            print(f"A lease has expired, so this is repeated: {error}", flush=True)
+        self.wait_for("node1 active", self.try_fail_back, RECOVERY_TIMEOUT_SECONDS)
+        return action()
 
     def count_handovers(self, name):
         """Return how often the node has stepped down because another node was preferred."""

@@ -4,7 +4,15 @@ import sys
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from tests.lab.support.cluster import CHECKOUT, BootedLab, boot_lock, run_and_check, run_cli
+from tests.lab.support.cluster import (
+    CHECKOUT,
+    COMMAND_TIMEOUT_SECONDS,
+    BootedLab,
+    boot_lock,
+    run_and_check,
+    run_cli,
+)
+from tests.lab.support.defaults import CLUSTER_PORT
 
 DISK = "python3 /etc/bootstrap/disk.py"
 FAST_TIMING = ("--period-seconds=6", "--look-seconds=2")
@@ -14,16 +22,27 @@ WRITER_OPTIONS = tuple(f"--package={name}" for name in WRITER_PACKAGES)
 
 
 @contextmanager
-def boot_with_setup(directory, script, *options, disk_gib=1, checkout=CHECKOUT):
+def boot_with_setup(
+    directory,
+    script,
+    *options,
+    disk_gib=1,
+    checkout=CHECKOUT,
+    port=CLUSTER_PORT,
+    boot_seconds=COMMAND_TIMEOUT_SECONDS,
+):
     """Boot a lab with a shared disk and this setup script, and yield it once node1 is active."""
     (directory / "setup.sh").write_text(script)
     options = f"--disk-gib={disk_gib}", f"--setup={directory}/setup.sh", *FAST_TIMING, *options
+    cluster = BootedLab(3, 6, 2, demo=True, port=port)
+    options += (f"--suite={cluster.suite}", f"--cluster-port={port}")
     with boot_lock():
         command = [sys.executable, "-m", "deploy", "lab", "up", *options]
-        run_and_check(command, checkout=checkout, timeout_seconds=2 * SLOW_SECONDS)
-    cluster = BootedLab(3, 6, 2, demo=True)
+        run_and_check(command, checkout=checkout, timeout_seconds=boot_seconds)
     cluster.start_sampling()
     try:
+        if port != 80:
+            cluster.set_patch_window()
         cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
         yield cluster
     finally:

@@ -60,7 +60,7 @@ def rotate_logs(cluster):
 
 
 def upgrade_libc(cluster, *names):
-    """Reinstall libc6, which makes needrestart restart every service that it is allowed to."""
+    """Reinstall libc6, after which needrestart, if installed, restarts every service it may."""
     run_on_nodes(
         cluster,
         f"apt-get install -qq -y --reinstall {rootfs.UPGRADE_PACKAGE_DIR}/libc6.deb",

@@ -28,7 +28,9 @@ systemctl enable --now ssh.service
 def start_sshd(cluster):
     """Install sudo on all nodes, add a login that may use it, and start sshd."""
     for node in cluster.nodes:
-        cluster.shell(node, "sh", "-ec", "apt-get update -qq; apt-get install -qq sudo")
+        # Only units know the proxy that a node may need.
+        install = "apt-get update -qq; apt-get install -qq sudo"
+        cluster.shell(node, "systemd-run", "--wait", "--pipe", "sh", "-ec", install)
         cluster.shell(node, "sh", "-ec", START_SSHD_SCRIPT)
 
 
@@ -82,10 +84,10 @@ class Computer:
     def read_release(self):
         return json.loads((self.state / "release.json").read_text())
 
-    def start(self, *args, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE):
+    def start(self, *args, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, prefix=()):
         """Start a command, and return its process."""
         return subprocess.Popen(
-            [sys.executable, "-m", "deploy", *map(str, args)],
+            [*prefix, sys.executable, "-m", "deploy", *map(str, args)],
             cwd=self.folder,
             env=self.environment,
             stdin=stdin,

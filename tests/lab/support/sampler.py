@@ -75,8 +75,9 @@ class Sampler:
         return {sample.status for sample in list(self.samples[target]) if sample.started_at > since}
 
     def _watch(self, target, address):
+        port = 80 if target == LOAD_BALANCER else self.port  # It forwards no other cluster port.
         while not self._stopping.wait(self.interval_seconds):
-            self.samples[target].append(sample_probe(target, address, self.port))
+            self.samples[target].append(sample_probe(target, address, port))
 
 
 def sample_probe(target, address, port=80):

@@ -13,6 +13,7 @@ from pathlib import Path
 from deploy.cluster.settings import load_settings
 from deploy.lab import LAB_STATE_DIR
 from tests.lab.support.cluster import CHECKOUT, BootedLab, boot_lock, run_and_check
+from tests.lab.support.defaults import add_init_settings
 from tests.lab.support.disk_lab import SLOW_SECONDS
 
 SERVICES_DIR = Path(__file__).parents[1] / "services"
@@ -54,6 +55,7 @@ class ServiceLab(BootedLab):
 
     def __init__(self, directory, suite="", period_seconds=20):
         self.config = directory / "cluster.toml"
+        add_init_settings(self.config)
         port = load_settings(self.config, {}).cluster_port
         super().__init__(3, period_seconds, 2, demo=True, suite=suite, port=port, poll_seconds=0.3)
 
@@ -65,6 +67,8 @@ class ServiceLab(BootedLab):
             run_slow_command("lab", "up", f"--config={self.config}", *options, checkout=checkout)
         self.start_sampling()
         try:
+            if checkout == CHECKOUT:  # An old cluster must have only releases of its own version.
+                self.set_patch_window()
             self.fail_back()
             yield self
         finally:

@@ -48,7 +48,10 @@ def with_old_nodes(*origins):
         if not has_commit(commit):
             return skip_without_commit(commit)
     # Only the first lab runs by default, since tests/agent covers the other releases too.
-    specs = [make_lab_spec(6, demo=True, suite=suite, commit=commit) for suite, commit in origins]
+    specs = [
+        make_lab_spec(6, demo=True, suite=suite, commit=commit, port=80)
+        for suite, commit in origins
+    ]
     labs = [specs[0], *(pytest.param(spec, marks=pytest.mark.long) for spec in specs[1:])]
     return pytest.mark.parametrize("machine", labs, indirect=True, ids=map("-".join, origins))
 

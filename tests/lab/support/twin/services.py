@@ -10,12 +10,15 @@ from typing import NamedTuple
 
 from tests.lab.support import applications
 from tests.lab.support.applications.container import build_image
+from tests.lab.support.cluster import list_test_suites
+from tests.lab.support.defaults import SUITE
 from tests.lab.support.service_lab import SERVICES_DIR
 
 CLIENTS_DIR = Path(__file__).with_name("clients")
 START_SECONDS = 20
 """Replaces each service's `start_seconds`, so that a recovery can take several times as long."""
 
+POSTFIX_UNIT = "postfix.service" if SUITE == "trixie" else "postfix@-.service"
 BASIC_EVENTS = ("clean_exit", "power_cut", "package_update")
 EXAMPLE_EVENTS = (
     "nothing",
@@ -46,6 +49,7 @@ class TwinService(NamedTuple):
     events: tuple[str, ...] | None = None  # None stands for all events.
     password_script: str = "echo root:new | chpasswd"  # noqa: S105
     is_example: bool = False
+    suite: str = SUITE
 
     def copy_files(self, destination):
         """Copy cluster.toml with its files and its `client`, and return the new directory."""
@@ -75,7 +79,13 @@ def include_image(directory):
 
 SERVICES = (
     # All events happen to an init script, a forking server, a database and a web application.
-    TwinService("openldap", "slapd.service", "slapd", password_script=CHANGE_LDAP_LOGIN),
+    TwinService(
+        "openldap",
+        "slapd.service",
+        "slapd",
+        password_script=CHANGE_LDAP_LOGIN,
+        suite=list_test_suites()[0],  # In Debian 13, slapd no longer has only an init script.
+    ),
     TwinService("nginx", "nginx.service", "nginx nginx-common"),
     TwinService(
         "mariadb",
@@ -109,7 +119,7 @@ SERVICES = (
     ),
     TwinService("beanstalkd", "beanstalkd.service", "beanstalkd", BASIC_EVENTS),
     TwinService("mosquitto", "mosquitto.service", "mosquitto", BASIC_EVENTS),
-    TwinService("postfix", "postfix@-.service", "postfix", BASIC_EVENTS),
+    TwinService("postfix", POSTFIX_UNIT, "postfix", BASIC_EVENTS),
     TwinService("redis", "redis-server.service", "redis-server", BASIC_EVENTS),
     TwinService("samba", "smbd.service", "samba", BASIC_EVENTS),
 )
