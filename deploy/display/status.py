@@ -194,9 +194,11 @@ def _describe_service(node: NodeView, view: ClusterView) -> str:
         return "failed"
     # The reason for the node's role shows states such as "starting", "stopped" and "drained".
     role_codes = collect_reason_codes(node.get_reason_fields("reason"))
+    cause = node.get_reason_fields("reason").get("cause", {})
     for code, state in SERVICE_STATE_BY_CODE.items():
         if code in role_codes:
-            return state
+            is_only_check_stopped = code == "service_ended" and cause.get("unit") == CHECK_UNIT
+            return "unchecked" if is_only_check_stopped else state
     if node.role == "active":
         return "down" if node.outage else "running"
     successors = next((peer.successors for peer in view.nodes if peer.node == view.active), None)
@@ -215,7 +217,7 @@ def _describe_running_service(view: ClusterView) -> Iterator[str]:
     units = [
         unit
         for unit in active.units
-        if unit not in (CHECK_UNIT, DISK_UNIT)
+        if unit not in (CHECK_UNIT, DISK_UNIT, *active.stopped_triggers)
         and not ("@" in unit and re.sub(r"@.*\.", ".", unit) in active.units)
     ]
     if units:

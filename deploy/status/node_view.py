@@ -147,6 +147,8 @@ class NodeView(NamedTuple):
     step_down_seconds: Annotated[float | None, "step_down_seconds", OMIT_IF_DEFAULT] = None
     # How long ago the node last failed while it was active.
     failure_age_seconds: Annotated[float | None, "failure_age_seconds", OMIT_IF_DEFAULT] = None
+    # The timers and path units that an operator has stopped, although a server runs.
+    stopped_triggers: Annotated[tuple[str, ...], "stopped_triggers", OMIT_IF_DEFAULT] = ()
     # The peers that could take over, if this node is active.
     successors: Annotated[tuple[str, ...] | None, "successors", OMIT_IF_DEFAULT] = None
     # The updated peers, one of which has to serve before this node installs the OS updates too.

@@ -386,11 +386,19 @@ def test_node_that_is_no_successor_is_not_called_ready(cluster):
 
 def test_stopped_timer_is_no_outage_and_is_not_blamed_for_one(cluster):
     warnings = [to_json(describe_stopped_triggers(["nightly.timer"]))]
-    cluster.set_status("node1", "active", warnings=warnings)
+    units = {"units": ["a.service", "nightly.timer"], "stopped_triggers": ["nightly.timer"]}
+    cluster.set_status("node1", "active", warnings=warnings, **units)
     assert cluster.run_status().exit_code == 0
+    assert "Running: a." in read_status(cluster)
     assert_names(read_status(cluster), "nightly.timer", "successor")
     cluster.set_status("node1", "active", warnings=warnings, outage="x", **fail_units("a.service"))
     assert "a.service failed" in read_headline(cluster)
+
+
+def test_service_is_not_called_stopped_if_only_its_check_is(cluster):
+    stop_service(cluster, CHECK_UNIT)
+    assert "active unchecked" in read_status(cluster)
+    assert "no failover" in read_headline(cluster)
 
 
 def test_masked_unit_is_not_called_failed(cluster):
