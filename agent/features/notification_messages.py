@@ -10,8 +10,8 @@ from itertools import chain
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Markers
 from agent.reporting.legacy_status import OVERDUE_CODES
+from agent.reporting.successors import find_no_failover_reason
 from agent.rules.effects import CycleResult
-from agent.rules.explain import find_no_failover_reason
 from agent.util.node_warning import NodeWarning
 
 # Topics are stored in the state file, so their values must not change.
@@ -40,14 +40,17 @@ def describe_takeover(node_name: str, previous_active_node: str) -> str:
 
 
 def describe_unpatched_nodes(context: ClusterContext, heartbeats: Markers) -> str | None:
-    """Return a message that names the nodes whose OS updates failed, or None if there are none."""
+    """Return a message that names the nodes that lack their OS updates, or None."""
     unpatched = {name for name, peer in heartbeats.items() if peer.patch_failed}
-    if context.software.patch_failed:
+    # A failed trial has a warning of its own.
+    if context.software.patch_failed and not context.software.failed_trial:
         unpatched.add(context.node_name)
     node_names = " and ".join(name for name in context.order if name in unpatched)
     if not node_names:
         return None
-    return f"OS updates failed on {node_names}. Run `active-passive status` for details."
+    return (
+        f"OS updates are incomplete on {node_names}. Run `active-passive status` for details."
+    )
 
 
 def describe_overdue_tasks(context: ClusterContext, heartbeats: Markers) -> MessagesByTopic:

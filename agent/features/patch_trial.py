@@ -105,7 +105,7 @@ class PatchTrialFeature(Feature):
         """
         trial = self.trial.value
         # If the updates have failed on a peer, the election prefers this node, which lacks them.
-        software = context.software._replace(has_last_good_packages=bool(trial.failure))
+        software = context.software._replace(failed_trial=trial.failure)
         pending = software.pending_update
         release = self.node.release
         if not release or not pending or pending.kind != UpdateKind.OS_PATCH:

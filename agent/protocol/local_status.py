@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from agent.protocol.job_schedule import JobSchedule
+from agent.protocol.patch_trial import PatchTrialFailure
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
 from agent.protocol.sent_notification import SentNotification
@@ -41,7 +42,12 @@ class SoftwareStatus(NamedTuple):
     is_patching: bool = False  # Patching has begun, and the node has yet to prove healthy.
     patch_failed: bool = False  # The last patching failed or never finished.
     awaits_trial: bool = False  # The pending OS patches need a peer that has served for a while.
-    has_last_good_packages: bool = False  # OS patches that this node lacks have failed on a peer.
+    failed_trial: PatchTrialFailure | None = None
+
+    @property
+    def has_last_good_packages(self) -> bool:
+        """Whether OS patches that this node lacks have failed on a peer."""
+        return self.failed_trial is not None
 
 
 class ApplicationStatus(NamedTuple):

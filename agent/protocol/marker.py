@@ -99,6 +99,8 @@ class Marker(NamedTuple):
     needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
     # How many starts had been late in this outage when the sender's own last one was.
     start_doublings: Annotated[int, "doublings", OMIT_IF_DEFAULT] = 0
+    # The peers that do not answer the sender. Agents up to 0.11.0 do not say.
+    silent_peers: Annotated[tuple[str, ...], "silent", SPACE_SEPARATED, OMIT_IF_DEFAULT] = ()
 
     # Patching, units and recurring tasks. local_status.py describes these fields.
     patch_level: Annotated[int, "patched"] = 0

@@ -14,9 +14,9 @@ from agent.config.timing import (
 )
 from agent.protocol.state import STARTING_OR_SERVING, RolePhase
 from agent.reporting.outages import find_serving_node
+from agent.reporting.successors import find_no_failover_reason, list_successors
 from agent.reporting.trace_log import list_reachable_nodes
 from agent.rules.effects import CycleResult, find_unfit_reason
-from agent.rules.explain import find_no_failover_reason
 from agent.rules.role import detect_active_outage
 from agent.rules.votes import compute_lease_expiry
 from agent.runtime.executor import EffectExecutor
@@ -152,8 +152,10 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
             disk_used_percent = measure_shared_disk_percent(executor.paths)
     serving = find_serving_node(result)
     no_failover = None
+    successors = None
     if state.role == RolePhase.SERVING:
         no_failover = find_no_failover_reason(context, result.view.markers)
+        successors = list_successors(context, result.view.markers)
     return {
         "node": context.node_name,
         "zone": identity.zone,
@@ -175,6 +177,7 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "unfit": find_unfit_reason(result) or "",
         "outage": result.cluster_outage or "",
         "no_failover": no_failover or "",
+        "successors": successors,
         "disk_used_percent": disk_used_percent,
         "private_ip": identity.private_ip,
         "public_ip": identity.public_ip,

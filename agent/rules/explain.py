@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from agent.protocol.context import ClusterContext
-from agent.protocol.marker import Grant, Markers
+from agent.protocol.marker import Grant
 from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, JobWait, RolePhase
 from agent.rules.observation import CycleView
@@ -151,32 +151,6 @@ def format_node_outages(outages: Mapping[str, Reason | None]) -> str:
     return "; ".join(
         f"on {' and '.join(names)}, {outage}" for outage, names in nodes_by_outage.items()
     )
-
-
-def describe_lost_redundancy(context: ClusterContext, heartbeats: Markers) -> str | None:
-    """Return why no node could take over if this node failed, or None if one could.
-
-    `heartbeats` has an entry for each reachable peer. These peers must form a majority by
-    themselves, and one of them must be fit to serve.
-    """
-    if len(heartbeats) < context.majority:
-        unreachable_nodes = " and ".join(name for name in context.peers if name not in heartbeats)
-        return f"{context.node_name} cannot reach {unreachable_nodes}"
-    if any(peer.rank.tier < Tier.UNFIT and not peer.node_outage for peer in heartbeats.values()):
-        return None
-    outages = format_node_outages({name: peer.node_outage for name, peer in heartbeats.items()})
-    return outages or "no other node is able to become active"
-
-
-def find_no_failover_reason(context: ClusterContext, heartbeats: Markers) -> Reason | None:
-    """Return the active node's warning that no peer could take over from it, or None if one could.
-
-    The status page, the metrics and the notifications all use this one definition.
-    """
-    cause = describe_lost_redundancy(context, heartbeats)
-    if cause is None:
-        return None
-    return Reason("no_failover", f"The cluster would not survive another failure: {cause}")
 
 
 def explain_passive_role(context: ClusterContext, view: CycleView, decision: Decision) -> Reason:
