@@ -56,6 +56,7 @@ class Paths:
         self.status = self.document_root / "status.json"
         self.metrics = self.document_root / "metrics"
         self.history_page = self.document_root / "history.jsonl"
+        self.updates_page = self.document_root / "updates"  # patch.sh writes this in a dry run.
 
         # The load balancer's health probe requests this page, which only the active node has.
         self.probe = self.document_root / "probe.html"

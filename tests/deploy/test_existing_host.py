@@ -180,6 +180,7 @@ def test_installing_and_removing_agent_preserves_existing_files_on_host(machine)
 def test_uninstalling_agent_deletes_its_config_directory(machine):
     assert machine.join().returncode == 0
     (machine.root / "etc/bootstrap/health.d").mkdir()  # systemd creates this for health.path.
+    (machine.root / "var/www/bootstrap/updates").touch()  # `patch --dry-run` leaves this page.
     removal = machine.loader("remove")
     assert removal.returncode == 0, removal.stdout
     for directory in ("/etc/bootstrap", "/var/www", "/var/log/bootstrap"):
