@@ -47,7 +47,7 @@ COMMANDS = {
     f"failback after 1 {CHANGE}": HAS_GENERATION,
     f"maintenance on --for=10m {CHANGE}": HAS_GENERATION,
     f"maintenance off {CHANGE}": HAS_GENERATION,
-    f"publish --config=../cluster.toml --installed {CHANGE}": HAS_GENERATION,
+    f"publish --config=../cluster.toml {CHANGE}": HAS_GENERATION,
     f"publish --nodes-info={LAB_STATE_DIR}/nodes_info.json {CHANGE}": HAS_GENERATION,
     f"keys add .ssh/id_ed25519.pub {CHANGE}": HAS_GENERATION,
     f"keys remove .ssh/id_ed25519.pub {CHANGE}": HAS_GENERATION,
@@ -65,6 +65,8 @@ COMMANDS = {
 NOT_RUN = {
     # These read nothing from nodes.
     *("agent", "init", "plan", "publish --to", "user-data"),
+    # This is refused for a [service] table, which `init` writes.
+    "publish --installed",
     # This needs machines without the agent, and test_join.py has it.
     "join",
     # These need Azure, and tests/azure has them.

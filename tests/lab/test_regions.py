@@ -147,7 +147,7 @@ def test_local_cluster_simulates_network_latency_if_kernel_supports_it():
 @with_no_lab
 @pytest.mark.long
 def test_status_recommends_longer_election_interval_when_latency_is_high():
-    run_lab("up")
+    run_lab("up", *INIT_OPTIONS)
     measure_wait(lambda: fetch_cluster_status()["active"], 120)
     assert "look_seconds" not in read_status_output()
     add_latency(260)
