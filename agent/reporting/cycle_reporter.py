@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agent.protocol.state import ElectionState, RolePhase
-from agent.reporting.history import HistoryRecorder
+from agent.reporting.history import HistoryRecorder, record_history_event
 from agent.reporting.legacy_status import build_warning_entries
 from agent.reporting.metrics import write_metrics
 from agent.reporting.status_page import build_minimal_status, build_status_page, write_status_page
@@ -13,7 +13,7 @@ from agent.reporting.trace_log import log_cycle_trace
 from agent.rules.effects import CycleResult, find_unfit_reason
 from agent.runtime.executor import EffectExecutor
 from agent.util.containment import contain
-from agent.util.log import log_role
+from agent.util.log import log_role, log_to_journal
 from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason, collect_reason_fields
 
@@ -76,6 +76,8 @@ class CycleReporter:
         else:
             with contain("status_page"):
                 self._publish_status(build_minimal_status(result), entries)
+        with contain("history"):
+            self._report_aborted_starts()
         with contain("log"):
             self._log_if_changed(result, entries["warning"])
 
@@ -96,6 +98,16 @@ class CycleReporter:
         self._executor.probe_changes = []
         if self._history:
             self._history.record_cycle(status, result, probe_changes)
+
+    def _report_aborted_starts(self) -> None:
+        """Say why this node gave up the role before it served, which is no change of role."""
+        while self._executor.aborted_starts:
+            aborted_at, cause = self._executor.aborted_starts.pop(0)
+            message = f"the start of the service was aborted because {cause}"
+            logging.warning(message)
+            log_to_journal(message, warning=True)
+            reason = Reason("gave_up", message, cause=cause)
+            record_history_event(self._paths, "aborted", aborted_at, reason)
 
     def _log_if_changed(self, result: CycleResult, warning: str) -> None:
         """Log a cycle unless nothing of note differs from the previous one."""

@@ -90,6 +90,7 @@ class EffectExecutor:
         self.prefetch: Callable[[], None] = lambda: None
         # These changes have yet to be recorded in the history.
         self.probe_changes: list[ProbeCreation | ProbeRemoval] = []
+        self.aborted_starts: list[tuple[float, Reason]] = []  # Each has its time and cause.
         # These four attributes mirror the most recently saved election state.
         self.term = 0
         self.role = state.role
@@ -221,6 +222,8 @@ class EffectExecutor:
         if reason:
             removed_at = time.time() if self.paths.probe.exists() else None
             self.probe_changes.append(ProbeRemoval(removed_at, reason))
+            if self.role == RolePhase.STARTING:
+                self.aborted_starts.append((time.time(), reason))
         return demote_node(self.paths)
 
     def sleep(self, seconds: float) -> None:

@@ -27,6 +27,8 @@ MAX_SECONDS_SHOWN = 600
 """Outages of this length or more are shown in minutes."""
 MIN_UNCERTAINTY_SHOWN_SECONDS = 0.1
 
+REPEATED_START_SECONDS = 3600  # An aborted start that recurs within this time is shown once.
+
 
 def render_history_table(history: RoleHistory) -> RenderableType:
     """Return a table of the role changes, with notes on outages and other events."""
@@ -67,13 +69,19 @@ def render_history_table(history: RoleHistory) -> RenderableType:
 
 
 def describe_failure_events(history: RoleHistory) -> Iterator[tuple[float, str]]:
-    """Yield the Unix time and a sentence for each failed rollout, killed unit and lost job."""
+    """Yield the Unix time and a sentence for each failed rollout, start, stop and job."""
     last_logged_at: dict[str, float] = {}
     for event in history.events:
         at = parse_timestamp(event["at"])
         reason = event.get("reason", "")
         if event["event"] in ("killed", "job"):
             yield at, f"{event['node']}: {reason}."
+        elif event["event"] == "aborted":
+            # A service that fails everywhere is started again and again.
+            text = f"on {event['node']}, {reason}"
+            if at - last_logged_at.get(text, 0) > REPEATED_START_SECONDS:
+                yield at, f"{format_utc(at)}: {text}."
+            last_logged_at[text] = at
         elif event["event"] == "rollout":
             # Several nodes log the same failure, as each of them learns of it.
             if at - last_logged_at.get(reason, 0) > ROLLOUT_FAILURE_TOLERANCE_SECONDS:

@@ -41,7 +41,7 @@ class HistoryEntry(NamedTuple):
     at: Annotated[str, "at"]
     # One of "role", "fence" (the lease expired), "killed" (units did not stop in time), "job" (a
     # run was lost), "outage" and "served" (a long outage began or ended), "rollout" (one failed),
-    # "release", "refused", "check" and "clock".
+    # "aborted" (a start of the service), "release", "refused", "check" and "clock".
     event: Annotated[str, "event"]
     node: Annotated[str, "node"]  # The node that logged the entry.
     active: Annotated[str, "active"] = ""

@@ -209,6 +209,15 @@ def test_history_command_fails_if_no_node_has_recorded_events(cluster):
     assert_names(result.exception, "node1", "node2", "node3", "`active-passive status`")
 
 
+def test_history_shows_a_repeatedly_aborted_start_once(cluster):
+    histories = make_power_cut_histories()
+    for seconds_ago in (990, 930):
+        histories["node1"].append(seconds_ago, "aborted", reason="shop.service did not start")
+    serve_histories(cluster, histories)
+    assert cluster.run(history_command).output.count("shop.service") == 1
+    assert len(fetch_role_changes(cluster)) == 4
+
+
 def test_history_shows_which_systemd_unit_was_killed(cluster):
     histories = make_power_cut_histories()
     reason = loader.Reason("stop_killed", "redis.service was killed", unit="redis.service")
