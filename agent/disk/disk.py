@@ -14,6 +14,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -47,6 +48,7 @@ from agent.disk.filesystem import (
 )
 from agent.disk.findings import (
     DISK_FINDINGS_NAME,
+    DISK_TAKEN_FLAG_NAME,
     DiskFinding,
     PromotionFailure,
     format_disk_findings,
@@ -110,6 +112,8 @@ DELAY_HANDOVER_FLAG_PATH = Path("/run/bootstrap/saves_disk")
 DISK_FINDINGS_PATH = DISK_RUNTIME_DIR / DISK_FINDINGS_NAME  # The agent publishes these.
 DISK_WARNINGS_PATH = DISK_RUNTIME_DIR / "disk_warnings"  # This has the same findings as text.
 FINDINGS_LOCK_SECONDS = 120
+DISK_TAKEN_FLAG_PATH = DISK_RUNTIME_DIR / DISK_TAKEN_FLAG_NAME
+TAKEOVER_CHECK_SECONDS = 2
 LEASE_PATH = DISK_RUNTIME_DIR / "lease"
 SERVICE_MAY_RUN_FLAG_PATH = DISK_RUNTIME_DIR / "starts"
 LEASE_UNTIL_PATH = DISK_RUNTIME_DIR / "lease_until"
@@ -260,6 +264,32 @@ def open_exclusively(device: str) -> int:
         ) from None
 
 
+def record_takeover() -> None:
+    """Tell the agent if a newer term has reserved the disk, as after a long pause of this VM."""
+    term = os.environ.get("CLUSTER_TERM", "")
+    if is_lab_container() or not term.isdecimal():
+        return
+
+    def check_reservation() -> None:
+        with contextlib.suppress(DiskError, OSError):
+            device = wait_for_device()
+            disk = wrap_device(device, os.open(device, os.O_RDONLY))
+            if disk.read_reservation_key() > int(term):
+                DISK_TAKEN_FLAG_PATH.touch()
+
+    # The disk may hang. The pipe becomes readable when the child has exited.
+    reader, writer = os.pipe()
+    with contextlib.suppress(OSError), run_in_child_process(check_reservation):
+        os.close(writer)
+        select.select([reader], [], [], TAKEOVER_CHECK_SECONDS)
+    os.close(reader)
+
+
+def wrap_device(device: str, fd: int) -> NvmeDisk | ScsiDisk:
+    """Return the object that sends reservation commands to an open device."""
+    return NvmeDisk(fd) if "/nvme" in device else ScsiDisk(fd)
+
+
 def release_disk() -> None:
     """Unmount the shared disk and its bind mounts. Raise `DiskError` if one is busy or hangs."""
     DELAY_HANDOVER_FLAG_PATH.unlink(missing_ok=True)
@@ -269,6 +299,7 @@ def release_disk() -> None:
 
 def acquire_disk(term: int) -> None:
     """Reserve and mount the shared disk. `term` numbers the election that this node has won."""
+    DISK_TAKEN_FLAG_PATH.unlink(missing_ok=True)
     release_disk()  # The previous stop may have been killed before it unmounted.
     if is_lab_container():
         # A local test cluster has no real disk. A shared directory stands in for it.
@@ -282,7 +313,7 @@ def reserve_and_mount_device(term: int) -> None:
     """Reserve the shared disk for an election term, format it if it is blank, and mount it."""
     device = wait_for_device()
     fd = open_exclusively(device)
-    reserve_disk(NvmeDisk(fd) if "/nvme" in device else ScsiDisk(fd), term)
+    reserve_disk(wrap_device(device, fd), term)
     ioctl(fd, BLKFLSBUF)  # Other nodes may have changed blocks that this node has cached.
     # If the disk refused writes while another node had reserved it, Linux reports that old error
     # at the next fsync. Consume it here.
@@ -441,6 +472,7 @@ def run_disk_subcommand(arguments: list[str]) -> None:
             supervise_disk()
         case ["leave"]:  # The node is being demoted.
             refuse_while_serving()
+            record_takeover()
             release_disk()
         case ["refresh"]:  # The agent runs this once a minute.
             check_disk_and_save_findings(prepare=run_periodic_tasks)

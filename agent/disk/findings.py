@@ -8,6 +8,7 @@ from typing import NamedTuple
 from agent.util.string_enum import StringEnum
 
 DISK_FINDINGS_NAME = "disk_findings.json"  # This file is in /run/bootstrap.
+DISK_TAKEN_FLAG_NAME = "disk_taken"  # Another node reserved the disk before this one had left it.
 MAX_FINDINGS_BYTES = 1 << 20
 
 

@@ -4,12 +4,14 @@ The agent's sandbox has no access to the disk, so `disk.py` does the checking (a
 """
 
 import contextlib
+import logging
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.disk.findings import (
     DISK_FINDINGS_NAME,
+    DISK_TAKEN_FLAG_NAME,
     DiskFinding,
     PromotionFailure,
     parse_disk_findings,
@@ -20,6 +22,7 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import linked_units
+from agent.service.status import ServiceState
 from agent.service.systemd import DISK_UNIT
 from agent.util.commands import run_command
 from agent.util.http_types import RequestError
@@ -46,12 +49,25 @@ class SharedDiskFeature(Feature):
         self.findings_path = self.paths.runtime_dir / DISK_FINDINGS_NAME
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Notice that the operator has run `disk.py enable` on the active node."""
+        """Notice that the active node has begun to use a disk, or has taken it from this node."""
         self.active_peer_has_disk = any(
             marker.is_active and DISK_UNIT in marker.enabled_units
             for marker in result.view.markers.values()
         )
+        self.clear_failures_after_takeover(result)
         return {}
+
+    def clear_failures_after_takeover(self, result: CycleResult) -> None:
+        """Reset the units that failed because another node took the disk from under them."""
+        flag = self.paths.runtime_dir / DISK_TAKEN_FLAG_NAME
+        service = result.view.observation.service
+        if result.state.has_role or service.state != ServiceState.STOPPED or not flag.exists():
+            return
+        with contextlib.suppress(OSError):  # systemd may be busy, and the next cycle tries again.
+            if service.failed_units:
+                run_systemd_command("systemctl", "reset-failed", *service.failed_units)
+            flag.unlink()
+            logging.info("Another node took over the shared disk while this node was using it")
 
     def convert_finding(self, finding: DiskFinding) -> NodeWarning:
         """Convert a problem that the program `disk.py` has found on the shared disk to a warning.

@@ -185,16 +185,27 @@ def test_unit_that_a_new_version_has_removed_does_not_count_as_failed(world):
 
 
 @pytest.mark.parametrize(
-    ("began_at", "ready_at", "codes"), [(0.5, 9, ["unit_failed_early"]), (0.5, 3, []), (4, 9, [])]
+    ("unit", "began_at", "ready_at", "codes"),
+    [
+        (UNIT, 0.5, 9, ["unit_failed_early"]),
+        (UNIT, 0.5, 3, []),
+        (UNIT, 4, 9, []),
+        (loader.DISK_UNIT, 0.5, 9, []),  # The disk can never start after a server.
+    ],
 )
-def test_failure_during_a_parallel_start_points_to_the_order(world, began_at, ready_at, codes):
+def test_failure_during_a_parallel_start_points_to_the_order(
+    world, unit, began_at, ready_at, codes
+):
+    if unit != UNIT:
+        world.join_unit(unit)
     world.join_unit(OTHER)
     start = {
         loader.INACTIVE_EXIT: format_timestamp(began_at),
         loader.ACTIVE_ENTER: format_timestamp(ready_at),
     }
-    world.systemd.properties = {UNIT: {loader.INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
-    assert list_codes(query_status(world, {UNIT: "failed", OTHER: "active"})) == codes
+    world.systemd.properties = {unit: {loader.INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
+    states = {UNIT: "active", OTHER: "active"} | {unit: "failed"}
+    assert list_codes(query_status(world, states)) == codes
 
 
 @pytest.mark.parametrize(("target", "jobs"), [("active", ("backup.service",)), ("inactive", ())])

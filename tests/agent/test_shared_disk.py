@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.disk.disk import DISK_FINDINGS_PATH
+from agent.disk.disk import DISK_FINDINGS_PATH, DISK_TAKEN_FLAG_PATH
 from agent.disk.findings import DiskFinding, PromotionFailure, format_disk_findings
 from agent.disk.service_pause import PAUSED_PREFIX
 from agent.disk.validation import SERVICE_HAS_RUN_PATH
@@ -71,6 +71,19 @@ def test_only_certain_failure_keeps_passive_node_out_of_planned_moves(world, fai
     world.run()
     is_unfit = world.read_marker_for("node2").rank.tier == loader.Tier.UNFIT
     assert is_unfit == (failure == PromotionFailure.CERTAIN)
+
+
+@pytest.mark.usefixtures("disk_calls")
+@pytest.mark.parametrize("was_taken", [True, False], ids=["after a long pause", "faulty disk"])
+def test_node_recovers_from_failed_disk_only_if_a_peer_took_it(world, was_taken):
+    world.join_unit(loader.DISK_UNIT, "failed")
+    world.join_unit("shop.service", "failed")
+    if was_taken:
+        (world.root / DISK_TAKEN_FLAG_PATH.relative_to("/")).touch()
+    world.set_peer_active("node2")
+    world.take_offline("node3")
+    run_periods(world, 2)
+    assert bool(world.read_status()["unfit"]) != was_taken
 
 
 def test_idle_node_starts_no_transient_unit(world, disk_calls):
