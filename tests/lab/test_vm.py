@@ -11,6 +11,7 @@ from deploy.lab.variants import qemu, vm_image
 from deploy.operations.lab import resolve_lab_config
 from tests.lab.experiments.pauses import NEVER, measure_pause
 from tests.lab.support.cluster import run_lab
+from tests.lab.support.defaults import INIT_OPTIONS
 from tests.lab.support.host import CURL, find_lab_leftovers, write_lab_state
 from tests.lab.support.marks import make_lab_spec, parametrize_lab, with_no_lab
 from tests.support.messages import raises_naming
@@ -153,7 +154,7 @@ def test_pause_command_rejects_container_node(cluster):  # noqa: ARG001 - a lab
 @with_no_lab
 @pytest.mark.skipif(not find_target_daemon(), reason="needs tgtd")
 def test_local_cluster_with_shared_disk_is_removed_completely():
-    run_lab("up", "--vm", "node3", "--disk-gib", "1")
+    run_lab("up", *INIT_OPTIONS, "--vm", "node3", "--disk-gib", "1")
     run_lab("shell", "node3", "env", "CLUSTER_TERM=1", "python3", "/etc/bootstrap/disk.py", "take")
     run_lab("off", "node3")
     run_lab("down")

@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from deploy.lab import disk, rootfs
 from deploy.lab.variants import qemu, vm_image
+from tests.lab.support.defaults import SUITE
 from tests.support.scsi_target import serve_disk
 
-SUITE = "bookworm"
 LUN = 3
 INIT = f"""\
 #!/bin/busybox sh

@@ -6,14 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP, packages
-from deploy.lab.state import require_lab
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from tests.lab.support.applications import run
 
-MIN_CHANGES = 5  # The test crashes the active node this often, and moves the role back as often.
 READ_RETRY_SECONDS = 15
 CREATE_TABLE_SQL = "CREATE TABLE IF NOT EXISTS number (number INTEGER)"
-CLIENT_PACKAGES = ("libmariadb3", "libncurses6", "mariadb-client-core")
+CLIENT_COMMAND = ("chroot", str(LAB_STATE_DIR / "containers/node3/root"), "mariadb")
 # Without --rbind, the new mount shows the node's own files, even where the shared disk hides them.
 CHECK_LOCAL_DIRECTORY_SCRIPT = """
 mount --bind /var/lib /mnt
@@ -22,32 +20,12 @@ test ! -e /mnt/mysql/app
 """
 
 
-def prepare_client_command():
-    """Return the command that starts `mariadb` on the host.
-
-    It comes from a container's files. Those of a VM are out of reach, so a lab of VMs unpacks the
-    packages that its nodes install.
-    """
-    lab = require_lab()
-    if not lab.machines:
-        return ["chroot", str(LAB_STATE_DIR / "containers/node3/root"), "mariadb"]
-    root = Path("client").absolute()
-    program = root / "usr/bin/mariadb"
-    if not program.exists():
-        repository = packages.get_cache_path(lab.suite, lab.packages)
-        for name in CLIENT_PACKAGES:
-            for package in repository.glob(f"{name}_*.deb"):
-                run(["dpkg-deb", "--extract", package, root])
-    libraries = f"{root}/lib/x86_64-linux-gnu:{root}/usr/lib/x86_64-linux-gnu"
-    return ["env", f"LD_LIBRARY_PATH={libraries}", str(program), "--no-defaults"]
-
-
 def run_sql(address, statement, seconds=2, password=None):
     """Run a statement as the user `app`, and return the output."""
     password = password or Path("db-password").read_text(encoding="utf-8").rstrip("\n")
     options = [f"--host={address}", "--user=app", f"--password={password}"]
     options.append(f"--connect-timeout={max(2, seconds // 2)}")
-    command = [*prepare_client_command(), *options, "--skip-column-names", "app"]
+    command = [*CLIENT_COMMAND, *options, "--skip-column-names", "app"]
     return run(command, statement, seconds)
 
 
