@@ -11,7 +11,7 @@ from tests.protocol.simulate import find_recovery_failure
 from tests.protocol.simulator.conditions import conditions_of
 from tests.protocol.simulator.faults import Faults
 from tests.protocol.simulator.safety import TwoActive
-from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
+from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, SHOP, seeds
 from tests.protocol.support.old_releases import (
     COMMIT_0_2,
     COMMIT_0_4,
@@ -28,11 +28,13 @@ from tests.protocol.support.old_releases import (
     make_record,
     replace_agent,
 )
+from tests.protocol.support.recent_releases import Agent010, PreviousAgent
 from tests.protocol.support.releases import make_release
 
 PACE = replace(DEFAULT_PACE, pause_seconds=5)
+RECENT_RELEASES = (Agent010, PreviousAgent)
 RELEASES = pytest.mark.parametrize(
-    "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b]
+    "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b, *RECENT_RELEASES]
 )
 
 
@@ -58,9 +60,24 @@ def test_mixed_version_cluster_fails_over_and_fails_back(old, release):
     assert simulation.handover_gaps()[-1] < 1
 
 
+@pytest.mark.parametrize("old", [("node1",), ("node3",), ("node1", "node2")], ids="-".join)
+@pytest.mark.parametrize("fault", ["fails", "waits"])
+@pytest.mark.parametrize("release", RECENT_RELEASES)
+def test_mixed_version_cluster_finds_the_one_node_whose_service_works(old, fault, release):
+    """The simulator's own limit for outages does not apply to clusters with older agents."""
+    simulation = make_mixed_cluster(SHOP, 1, AGENT, old=old, release=release)
+    simulation.run_for(80)
+    assert simulation.active() == ["node1"]
+    simulation.set_service_fault(["node1", "node2"], fault)
+    simulation.run_for(240)
+    assert simulation.serves_clients(simulation.nodes["node3"])
+
+
 @seeds(1, 24)
-def test_rolling_agent_upgrade_moves_active_role_only_twice(seed):
-    simulation = make_mixed_cluster(PACE, seed, AGENT, old=("node1", "node2", "node3"))
+@pytest.mark.parametrize("release", [Agent02, *RECENT_RELEASES])
+def test_rolling_agent_upgrade_moves_active_role_only_twice(seed, release):
+    old = ("node1", "node2", "node3")
+    simulation = make_mixed_cluster(PACE, seed, AGENT, old=old, release=release)
     simulation.run_for(100)
     assert simulation.active() == ["node1"]
     simulation.losses.clear()
@@ -95,6 +112,8 @@ def test_mixed_version_cluster_survives_loss_of_node_with_old_agent(old, release
 def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_seconds=0):
     """Inject faults for `seconds`, while nodes switch between the two agents at random."""
     conditions = replace(conditions_of(seed, (20, 2)), pause_seconds=5, stop_seconds=stop_seconds)
+    if stop_seconds and release in RECENT_RELEASES:
+        conditions = replace(conditions, extra_units=SHOP.extra_units)
     simulation = make_mixed_cluster(
         conditions, seed, agent, old=("node1", "node2"), release=release
     )
@@ -134,6 +153,10 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent07, 10),
         (AgentD6d4057b, 0),
         (AgentD6d4057b, 10),
+        (Agent010, 0),
+        (Agent010, 10),
+        (PreviousAgent, 0),
+        (PreviousAgent, 10),
     ],
 )
 def test_mixed_version_cluster_recovers_from_random_faults(seed, seconds, release, stop_seconds):

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.protocol.support.agent_0_10 import Agent010
 from tests.protocol.support.clusters import AGENT, patch_clock_and_systemd
 from tests.protocol.support.patching import PatchingCluster
+from tests.protocol.support.recent_releases import Agent010
 from tests.protocol.support.releases import make_release, publish
 from tests.protocol.support.rollouts import SERVICE
 from tests.support.patching import ExistingGlobals

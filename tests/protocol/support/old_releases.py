@@ -6,6 +6,7 @@ The adapters convert in both directions, and the simulator sees only the current
 """
 
 import functools
+import json
 import runpy
 import tempfile
 import types
@@ -578,13 +579,18 @@ def make_mixed_cluster(conditions, seed, agent, *, old, release=Agent02):
 
 
 def replace_agent(simulation, name, agent, *, separate_files=False):
-    """Switch a node to another agent. Neither agent can read the other's state.
+    """Switch a node to another agent. Only agents from 0.10.0 on read each other's state.
 
     With `separate_files`, each agent has its own state file and finds it again later.
     """
     node = simulation.nodes[name]
     before = type(simulation.agents[name])
     simulation.kill_agent(name)
+    if node.state and not issubclass(before, Agent05) and not isinstance(agent, Agent05):
+        fields = json.loads(json.dumps(simulation.agents[name].to_json(node.state)))
+        node.state = agent.from_json(agent.ElectionState, fields, bounded=False)
+        simulation.agents[name] = agent
+        return
     # Save the promise duration. With a service, older releases promise for longer.
     timing = simulation.contexts[name].timing
     promise_seconds = timing.promise_seconds

@@ -1,25 +1,25 @@
-"""Run the agent of 0.10.0 in a simulated cluster, next to the current agent.
+"""Run the agents of 0.10.0 and later in a simulated cluster, next to the current agent.
 
-Its records have the same field names as the current ones, so most of them need no conversion.
+Their records have the same field names as the current ones, so most of them need no conversion.
 """
 
 import dataclasses
 import functools
 
 from tests.protocol.support.old_releases import get, get_fields, load_released_agent
+from tests.support.released import COMMIT_0_10, PREVIOUS_RELEASE
 
-COMMIT_0_10 = "4db22674"
 
+class PreviousAgent:
+    """An adapter that gives the previous release's agent the interface of the current agent."""
 
-class Agent010:
-    """An adapter that gives the agent of 0.10.0 the interface of the current agent."""
-
+    commit = PREVIOUS_RELEASE
     is_long_lived = True
     leaves_by_itself = True
 
     def __init__(self, current_agent):
         self.current_agent = current_agent
-        self.old = load_released_agent(COMMIT_0_10)
+        self.old = load_released_agent(self.commit)
         self.kill_delay_seconds = get(self.old, "SERVICE_KILL_SECONDS")
         self.old_service = functools.cache(self.old_service)
 
@@ -35,9 +35,7 @@ class Agent010:
         return observation._replace(service=self.old_service(observation.service))
 
     def old_context(self, context):
-        fields = get_fields(context.service)
-        fields["has_unflushed_data"] = fields.pop("delays_handover")
-        return context._replace(service=get(self.old, "LocalService")(**fields))
+        return context
 
     def run_cycles(self, get_context, state, observation, deadline, **_):
         """Run the released agent's cycles, and yield each effect as the current agent's type."""
@@ -60,3 +58,14 @@ class Agent010:
                     effect = steps.send(self.old_observation(observation))
         except StopIteration:
             return
+
+
+class Agent010(PreviousAgent):
+    """An adapter that gives the agent of 0.10.0 the interface of the current agent."""
+
+    commit = COMMIT_0_10
+
+    def old_context(self, context):
+        fields = get_fields(context.service)
+        fields["has_unflushed_data"] = fields.pop("delays_handover")
+        return context._replace(service=get(self.old, "LocalService")(**fields))
