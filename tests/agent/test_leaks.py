@@ -4,6 +4,7 @@ import re
 import time
 from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from types import SimpleNamespace
 
 import pytest
@@ -23,16 +24,16 @@ def measure_process(pid):
 
 
 def measure_growth(world, runs):
-    """Measure an active node's process after a tenth of the runs, and after all of them."""
+    """Measure an active node's process after each tenth of the runs."""
     world.start_as_active()
     sizes = []
     began = loader.read_boot_clock()
 
     def sample():
         passed = loader.read_boot_clock() - began
-        if len(sizes) < 2 and passed > (0.1, 1)[len(sizes)] * runs * PERIOD:
+        if len(sizes) < 10 and passed > (len(sizes) + 1) / 10 * runs * PERIOD:
             sizes.append(measure_process(world.pid))
-        if len(sizes) == 2:
+        if len(sizes) == 10:
             world.paths.lock_wanted_flag.touch()
 
     world.set_peer_voting("node2")
@@ -80,8 +81,15 @@ def test_passive_agents_restart_periodically_one_at_a_time(monkeypatch):
     ("runs", "allowed_kb"), [(100, 1024), pytest.param(2000, 3072, marks=pytest.mark.long)]
 )
 def test_long_running_agent_leaks_no_threads_files_or_memory(world, runs, allowed_kb):
-    """A long run includes one step of about 2 MB, in which the number of objects does not grow."""
-    (threads, files, memory), later = measure_growth(world, runs)
-    assert later[0] <= threads + 3  # Requests may be in flight.
-    assert later[1] <= files + 3
-    assert later[2] <= memory + allowed_kb
+    """A long run includes one step of about 2 MB, in which the number of objects does not grow.
+
+    The median ignores that step. In the long run, its limit is 0.7 MB in a day's 4,320 runs.
+    """
+    threads, files, memory_kb = zip(*measure_growth(world, runs), strict=True)
+    assert len(memory_kb) == 10, "the agent has exited early"
+    assert threads[-1] <= threads[0] + 3  # Requests may be in flight.
+    assert files[-1] <= files[0] + 3
+    growth_kb = [after - before for before, after in pairwise(memory_kb)]
+    print(f"Growth in each tenth of the runs: {growth_kb} KB")
+    assert sum(growth_kb) <= allowed_kb
+    assert median(growth_kb) <= 32
