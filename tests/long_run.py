@@ -2,7 +2,8 @@
 
     sh tests/run.sh --long [OPTION...] [PATH...]
 
-Each test file is a part, with its own pytest process, namespaces and log. Every result is saved at
+The commit chooses among seeds and parameters, as tests/support/sampling.py describes. The tests are
+divided into parts, each with its own pytest process, namespaces and log. Every result is saved at
 once, so an interruption costs only the tests that were running. Each part loads this module as the
 plugin that saves them.
 """
@@ -14,13 +15,20 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
+from itertools import chain, groupby
 from pathlib import Path
+from statistics import mean
+from typing import NamedTuple
+
+import pytest
 
 CACHE_DIR = Path("~/.cache/azure-active-passive-cluster/long")
 RESULTS_VARIABLE = "LONG_RUN_RESULTS"
-PYTEST = (sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-m", "long")
+PYTEST = (sys.executable, "-m", "pytest", "-p", "no:cacheprovider")
 COLLECT_SECONDS = 1800
-HUNG_TEST_SECONDS = 3 * 3600  # The slowest test takes about an hour.
+HUNG_TEST_SECONDS = 2 * 3600
+SLOW_FILE_MINUTES = 5
+PARTS_PER_WORKER = 4  # Smaller parts would balance the workers better, but share fewer labs.
 
 PASSED = "passed"
 FAILED = "failed"
@@ -29,19 +37,43 @@ UNFINISHED = "did not finish"
 NOT_RUN = "did not run"
 
 
+class Stage(NamedTuple):
+    """Tests that may run beside each other. Nodes would lose their leases beside a simulation."""
+
+    markers: str
+    assumed_seconds: float  # The duration of a test that has never passed on this machine.
+    runs_alone: bool = False
+
+
+STAGES = (
+    Stage("long and not lab and not vm", 5),
+    Stage("long and lab and not vm", 120),
+    Stage("long and vm", 300, runs_alone=True),
+)
+
+
+class Result(NamedTuple):
+    """A line of results.jsonl."""
+
+    test: str
+    outcome: str
+    reason: str = ""
+    seconds: float = 0
+
+
 # ---- The plugin
 
 
-def save_result(test, outcome, reason=""):
+def save_result(result):
     with Path(os.environ[RESULTS_VARIABLE]).open("a", encoding="utf-8") as file:
-        file.write(json.dumps({"test": test, "outcome": outcome, "reason": reason}) + "\n")
+        file.write(json.dumps(result._asdict()) + "\n")
 
 
 reports_by_test = defaultdict(list)
 
 
 def pytest_runtest_logstart(nodeid):
-    save_result(nodeid, UNFINISHED)
+    save_result(Result(nodeid, UNFINISHED))
 
 
 def pytest_runtest_logreport(report):
@@ -53,62 +85,92 @@ def pytest_runtest_logreport(report):
 def pytest_runtest_logfinish(nodeid):
     """Save the result only now, because fixtures assert the guarantee in their teardown."""
     reports = reports_by_test.pop(nodeid)
-    skips = [report for report in reports if report.skipped and not hasattr(report, "wasxfail")]
+    seconds = round(sum(report.duration for report in reports), 2)
+    skips = [report for report in reports if report.skipped]
     if any(report.failed for report in reports):
-        save_result(nodeid, FAILED)
+        save_result(Result(nodeid, FAILED, seconds=seconds))
     elif skips:
-        _file, _line, reason = skips[0].longrepr
-        save_result(nodeid, SKIPPED, reason.removeprefix("Skipped: ").partition("\n")[0])
+        _file, _line, message = skips[0].longrepr
+        reason = message.removeprefix("Skipped: ").partition("\n")[0]
+        save_result(Result(nodeid, SKIPPED, reason, seconds))
     else:
-        save_result(nodeid, PASSED)
+        save_result(Result(nodeid, PASSED, seconds=seconds))
 
 
 # ---- The command
 
 
 def read_results(directory):
-    """Return the latest outcome of each test that has started, with the reason for a skip."""
+    """Return the latest result of each test that has started."""
     file = directory / "results.jsonl"
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else ()
-    results = map(json.loads, lines)
-    return {result["test"]: (result["outcome"], result["reason"]) for result in results}
+    results = [Result(**json.loads(line)) for line in lines]
+    return {result.test: result for result in results}
 
 
-def collect_tests(paths):
-    """Return the IDs of the long tests in the given paths. Exit if pytest cannot collect them."""
-    command = [*PYTEST, "--collect-only", "--quiet", *paths]
+def get_file(test):
+    return test.partition("::")[0]
+
+
+def get_function(test):
+    return test.partition("[")[0]
+
+
+def read_durations(directory):
+    """Return the mean duration of each test function's cases, in this run and the cached ones."""
+    durations = defaultdict(list)
+    for run_directory in {directory, *CACHE_DIR.expanduser().glob("*")}:
+        for result in read_results(run_directory).values():
+            if result.outcome == PASSED and result.seconds:
+                durations[get_function(result.test)].append(result.seconds)
+    return {function: mean(seconds) for function, seconds in durations.items()}
+
+
+def collect_tests(stage, paths, commit):
+    """Return the IDs of a stage's tests in the given paths. Exit if pytest cannot collect them."""
+    options = ["-m", stage.markers, f"--sample={commit}", "--collect-only", "--quiet"]
+    command = [*PYTEST, *options, *paths]
     result = subprocess.run(
         command, capture_output=True, text=True, timeout=COLLECT_SECONDS, check=False
     )
+    if result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED:
+        return []
     if result.returncode:
-        print(f"{result.stdout}{result.stderr}Could not collect any long tests.", file=sys.stderr)
+        print(f"{result.stdout}{result.stderr}Could not collect the long tests.", file=sys.stderr)
         sys.exit(2)
     return result.stdout.partition("\n\n")[0].splitlines()
 
 
-def plan_parts(tests, results):
-    """Return the file and the tests of each part. Repetitions come after all first attempts."""
-    first_attempts = defaultdict(list)
-    repetitions = defaultdict(list)
-    for test in tests:
-        file = test.partition("::")[0]
-        if test not in results:
-            first_attempts[file].append(test)
-        elif results[test][0] != PASSED:
-            repetitions[file].append(test)
-    return [*first_attempts.items(), *repetitions.items()]
+def plan_parts(seconds_by_test, workers):
+    """Return lists of tests, each from one file. The longest is first, so workers end together."""
+
+    def add_seconds(tests):
+        return sum(seconds_by_test[test] for test in tests)
+
+    limit_seconds = add_seconds(seconds_by_test) / (workers * PARTS_PER_WORKER)
+    parts = []
+    for _file, tests in groupby(sorted(seconds_by_test, key=get_file), get_file):
+        parts.append([])
+        for test in tests:
+            if workers > 1 and add_seconds(parts[-1]) >= limit_seconds:
+                parts.append([])
+            parts[-1].append(test)
+    return sorted(parts, key=add_seconds, reverse=True)
 
 
-def start_part(file, tests, directory, isolation):
-    """Start pytest for some tests of one file, and append its output to that file's log."""
-    log = directory / Path(file.replace("/", "-")).with_suffix(".log")
+def start_part(tests, directory, isolation):
+    """Start pytest for some tests of one file, with its output in a new log."""
+    file = get_file(tests[0])
+    name = file.removesuffix(".py").replace("/", "-")
+    number = len(list(directory.glob(f"{name}.*.log"))) + 1
+    log = directory / f"{name}.{number}.log"
     print(f"{time.strftime('%H:%M')} Starting {len(tests)} of the tests in {file}.", flush=True)
     options = ["-p", "tests.long_run", "--verbose", "--tb=short", "--show-capture=no"]
     options += ["-o", f"faulthandler_timeout={HUNG_TEST_SECONDS}"]
     options += ["-o", "faulthandler_exit_on_timeout=true"]
     with log.open("a") as output:
         return subprocess.Popen(
-            [*isolation, *PYTEST, *options, *tests],
+            [*isolation, *PYTEST, "-m", "long", *options, *tests],
             env=os.environ | {RESULTS_VARIABLE: str(directory / "results.jsonl")},
             stdin=subprocess.DEVNULL,
             stdout=output,
@@ -124,7 +186,7 @@ def run_parts(parts, directory, workers, isolation):
     try:
         while waiting or running:
             if waiting and len(running) < workers:
-                running.append(start_part(*waiting.pop(0), directory, isolation))
+                running.append(start_part(waiting.pop(0), directory, isolation))
             time.sleep(0.1)
             running = [process for process in running if process.poll() is None]
     finally:
@@ -133,25 +195,62 @@ def run_parts(parts, directory, workers, isolation):
             process.wait(timeout=60)
 
 
-def print_summary(tests, directory):
-    """Name each test that has not passed, and return the number of tests by outcome."""
+def run_stages(tests_by_stage, directory, max_workers, isolation):
+    """Run the tests that have not passed. Repetitions come after all first attempts."""
     results = read_results(directory)
-    counts = Counter()
-    for test in tests:
-        outcome, reason = results.get(test, (NOT_RUN, ""))
-        counts[outcome] += 1
+    durations = read_durations(directory)
+    first_attempts = set(chain(*tests_by_stage.values())) - results.keys()
+    repetitions = {test for test, result in results.items() if result.outcome != PASSED}
+    for wanted in (first_attempts, repetitions):
+        for stage, tests in tests_by_stage.items():
+            seconds_by_test = {
+                test: durations.get(get_function(test), stage.assumed_seconds)
+                for test in tests
+                if test in wanted
+            }
+            workers = 1 if stage.runs_alone else max_workers
+            run_parts(plan_parts(seconds_by_test, workers), directory, workers, isolation)
+
+
+def print_summary(tests, directory):
+    """Name the slow files and each test that has not passed. Return the counts by outcome."""
+    saved = read_results(directory)
+    results = [saved.get(test, Result(test, NOT_RUN)) for test in tests]
+    minutes_by_file = Counter()
+    for result in results:
+        minutes_by_file[get_file(result.test)] += result.seconds / 60
+    for file, minutes in minutes_by_file.most_common():
+        if minutes >= SLOW_FILE_MINUTES:
+            print(f"{minutes:.0f} minutes: {file}")
+    for test, outcome, reason, _seconds in results:
         if outcome != PASSED:
             print(f"{outcome}: {test}" + (f" ({reason})" if reason else ""))
+    counts = Counter(result.outcome for result in results)
     totals = ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
-    print(f"{len(tests)} long tests: {totals}. The logs are in {directory}.")
+    print(
+        f"{len(tests)} long tests: {totals}. Their durations add up to"
+        f" {minutes_by_file.total():.0f} minutes. The logs are in {directory}."
+    )
     return counts
+
+
+def run_git(*arguments):
+    command = ["git", "-c", "safe.directory=*", *arguments]
+    return subprocess.check_output(command, text=True, timeout=60).strip()
 
 
 def find_default_directory():
     """Return the directory for the results of the current commit."""
-    command = ["git", "-c", "safe.directory=*", "describe", "--always", "--dirty"]
-    commit = subprocess.check_output(command, text=True, timeout=60).strip()
-    return CACHE_DIR.expanduser() / commit
+    return CACHE_DIR.expanduser() / run_git("describe", "--always", "--dirty")
+
+
+def pin_sample_commit(directory):
+    """Return the commit that began these results. A later one would choose other cases."""
+    file = directory / "commit"
+    if not file.exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        file.write_text(run_git("rev-parse", "HEAD"), encoding="utf-8")
+    return file.read_text(encoding="utf-8").strip()
 
 
 def main(argv, isolation):
@@ -165,12 +264,14 @@ def main(argv, isolation):
     )
     options = parser.parse_args(argv)
     directory = (options.results or find_default_directory()).absolute()
-    tests = collect_tests(options.paths)
+    commit = pin_sample_commit(directory)
+    tests_by_stage = {stage: collect_tests(stage, options.paths, commit) for stage in STAGES}
+    tests = list(chain(*tests_by_stage.values()))
+    if not tests:
+        parser.error("these paths have no long tests")
     if not options.summary:
-        directory.mkdir(parents=True, exist_ok=True)
-        parts = plan_parts(tests, read_results(directory))
         try:
-            run_parts(parts, directory, options.workers, isolation)
+            run_stages(tests_by_stage, directory, options.workers, isolation)
         except KeyboardInterrupt:
             print("\nInterrupted. Repeat the command to continue.")
     counts = print_summary(tests, directory)

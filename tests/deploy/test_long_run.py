@@ -9,6 +9,38 @@ from tests import long_run
 
 pytestmark = pytest.mark.slow  # Each run starts pytest several times.
 
+PYTEST_INI = """
+[pytest]
+addopts = -p tests.support.sampling
+markers =
+    long
+    lab
+    vm
+    sample
+"""
+SAMPLED_TESTS = """
+import pytest
+
+pytestmark = pytest.mark.long
+
+@pytest.mark.vm
+@pytest.mark.lab
+@pytest.mark.parametrize("disk", "ab")
+def test_vm(disk): pass
+
+@pytest.mark.lab
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("service", "abc")
+def test_lab(service): pass
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("pace", "ab")
+def test_scripted(pace, seed): pass
+
+@pytest.mark.sample(None)
+@pytest.mark.parametrize("seed", range(4))
+def test_random(seed): pass
+"""
 TESTS = """
 import os, pathlib, signal, pytest
 
@@ -40,7 +72,9 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(CHECKOUT_DIR))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    Path("pytest.ini").write_text("[pytest]\nmarkers = long\n")
+    Path("pytest.ini").write_text(PYTEST_INI)
+    Path("results").mkdir()
+    Path("results/commit").write_text("01")
     Path("test_lab.py").write_text(TESTS)
     Path("test_quick.py").write_text("def test_quick(): assert False\n")
 
@@ -61,7 +95,7 @@ def test_next_run_continues_and_then_repeats_what_has_not_passed(run):
         "did not finish: test_lab.py::test_is_killed",
         "did not run: test_lab.py::test_comes_last",
     ]
-    assert "two nodes were active" in Path("results/test_lab.log").read_text()
+    assert "two nodes were active" in Path("results/test_lab.1.log").read_text()
     assert run("--summary") == (1, lines[1:])
     assert Path("started").read_text() == ""
 
@@ -75,6 +109,24 @@ def test_next_run_continues_and_then_repeats_what_has_not_passed(run):
         "test_is_killed",
     ]
     assert "4 passed, 1 skipped" in lines[-1]
+
+
+def test_sample_runs_simulations_then_labs_then_virtual_machines(run):
+    Path("test_lab.py").write_text(SAMPLED_TESTS)
+    assert run()[0] == 0
+    assert [test.partition("::test_")[2] for test in long_run.read_results(Path("results"))] == [
+        *(f"scripted[{pace}-{seed}]" for pace in "ab" for seed in (1, 3, 5)),
+        *(f"random[{seed}]" for seed in range(4)),
+        "lab[b]",
+        "vm[a]",
+        "vm[b]",
+    ]
+
+
+def test_workers_share_a_slow_file_and_start_with_it():
+    seconds_by_test = {"a.py::one": 1, "a.py::two": 1, "b.py::one": 500, "b.py::two": 600}
+    parts = long_run.plan_parts(seconds_by_test, workers=2)
+    assert parts == [["b.py::two"], ["b.py::one"], ["a.py::one", "a.py::two"]]
 
 
 def test_file_that_cannot_be_imported_is_not_left_out_silently(run):

@@ -11,7 +11,6 @@ import pytest
 
 from agent.rules.ranking import LEAVING_REASON
 from deploy.lab import demo
-from tests.conftest import select_cases_for_run
 from tests.lab.prepare import NEEDRESTART
 from tests.lab.support.cluster import run_cli, run_lab
 from tests.lab.support.maintenance import (
@@ -29,6 +28,7 @@ from tests.lab.support.slow_service import (
 )
 from tests.lab.support.upgrades import OLDEST
 from tests.lab.support.writes import describe_overlaps
+from tests.support.sampling import select_cases_for_run
 
 pytestmark = pytest.mark.lab
 

@@ -103,6 +103,7 @@ def test_triggered_systemd_jobs_stop_when_node_becomes_passive(suite):
 @pytest.mark.long
 @with_no_lab
 @pytest.mark.parametrize("suite", list_test_suites())
+@pytest.mark.sample(1)
 def test_jobs_run_once_or_are_reported_in_random_scenarios(suite):
     """tests/lab/experiments/job_events.py runs any other seeds."""
     machine = job_events.create_machine(suite)

@@ -24,6 +24,7 @@ def list_cases():
 
 @with_no_lab
 @pytest.mark.parametrize("name", list_cases())
+@pytest.mark.sample(1)
 def test_service_keeps_its_data_through_crash_planned_move_and_hang(tmp_path, name):
     lab = copy_service(name, tmp_path)
     assert len((SERVICES_DIR / name / "cluster.toml").read_text().splitlines()) <= MAX_CONFIG_LINES

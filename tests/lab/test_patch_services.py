@@ -160,6 +160,7 @@ def downgrade_as_printed(lab, service):
 
 @pytest.mark.parametrize("service", BAD_UPDATES)
 @with_no_lab
+@pytest.mark.sample(1)
 def test_bad_update_spares_last_node_and_newer_update_reaches_all(tmp_path, service):
     with copy_service(service, tmp_path).run() as lab:
         fail_trial(lab, service)

@@ -156,6 +156,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.sample(2)
 def test_prove_command_detects_each_injected_azure_fault(runner, booting_operator, fault):
     assert wait_until_served(runner.cluster, "node1").verdict == "served"
     functions, inject = FAULTS[fault]

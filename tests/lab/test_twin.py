@@ -178,6 +178,7 @@ def list_cases():
 
 
 @pytest.mark.parametrize(("service", "event_name"), list_cases())
+@pytest.mark.sample(36)
 def test_cluster_is_not_worse_off_than_single_server(get_pair, service, event_name):
     """The cluster must serve again even where the twin needs help, as after a crash."""
     pair = get_pair(service)

@@ -17,7 +17,9 @@ from tests.lab.support.marks import make_lab_spec, parametrize_lab, with_no_lab
 from tests.support.messages import raises_naming
 from tests.support.scsi_target import find_target_daemon
 
-VM_LAB_SPEC = pytest.param(make_lab_spec(20, machines=("node1",)), marks=pytest.mark.long)
+VM_LAB_SPEC = pytest.param(
+    make_lab_spec(20, machines=("node1",)), marks=[pytest.mark.long, pytest.mark.vm]
+)
 vm_lab = parametrize_lab(VM_LAB_SPEC, "node1 is a VM")
 PRINT_CLOCKS_SCRIPT = "import time; print(time.clock_gettime(time.CLOCK_BOOTTIME), time.time())"
 
@@ -153,6 +155,7 @@ def test_pause_command_rejects_container_node(cluster):  # noqa: ARG001 - a lab
 @pytest.mark.long
 @with_no_lab
 @pytest.mark.skipif(not find_target_daemon(), reason="needs tgtd")
+@pytest.mark.vm
 def test_local_cluster_with_shared_disk_is_removed_completely():
     run_lab("up", *INIT_OPTIONS, "--vm", "node3", "--disk-gib", "1")
     run_lab("shell", "node3", "env", "CLUSTER_TERM=1", "python3", "/etc/bootstrap/disk.py", "take")

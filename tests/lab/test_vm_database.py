@@ -161,6 +161,7 @@ def find_writes_lost_in(change, cluster, client):
 @pytest.mark.skipif(
     not find_target_daemon() or bool(find_skip_reason()), reason=find_skip_reason() or "needs tgtd"
 )
+@pytest.mark.vm
 def test_mariadb_on_vms_loses_confirmed_writes_only_without_flush_at_commit(vms, client):
     assert vms.shell("node1", "cat", "/etc/debian_version").startswith("13.")
     for change in (crash, crash, move):

@@ -104,6 +104,7 @@ def test_unreliable_preferred_node_causes_little_downtime(name, running):
 @LONG
 @pytest.mark.parametrize(("name", "running"), ALL_CASES)
 @pytest.mark.parametrize(("count", "hours"), [(3, 3), (5, 1)])
+@pytest.mark.sample(16)
 def test_unreliable_minority_causes_little_downtime_for_hours(count, hours, name, running):
     assert_little_downtime(name, count, running, [1] * hours)
 

@@ -159,6 +159,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (PreviousAgent, 10),
     ],
 )
+@pytest.mark.sample(2)
 def test_mixed_version_cluster_recovers_from_random_faults(seed, seconds, release, stop_seconds):
     simulation = simulate_mixed_cluster(seed, seconds, release=release, stop_seconds=stop_seconds)
     for name in simulation.order:

@@ -119,6 +119,7 @@ SKIPS_DRAINED = "five nodes can spare two, so a drained node is skipped while it
 
 
 @seeds(2, 60, known_failures={35: SKIPS_DRAINED, 45: SKIPS_DRAINED})
+@pytest.mark.sample(None)
 def test_os_updates_reach_all_nodes_one_at_a_time_despite_faults(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)
     since = request_os_updates(simulation)

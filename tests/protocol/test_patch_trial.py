@@ -290,6 +290,7 @@ CRASHES_IN_CI = {("node1", "handover", BAD), ("node2", "trial", "good"), ("node1
         for case in ((name, step, "good"), (name, step, BAD))
     ],
 )
+@pytest.mark.sample(9)
 def test_crash_at_any_step_changes_no_outcome(make_updated_cluster, name, step, version):
     simulation = make_updated_cluster()
     since = simulation.patch(version)

@@ -231,6 +231,7 @@ class RandomOperator:
         42: "a manual stop stays recorded, because the hung agent never saw the start",
     },
 )
+@pytest.mark.sample(None)
 def test_latest_version_reaches_all_nodes_after_random_faults(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)
     faults = Faults(simulation, every_seconds=60)

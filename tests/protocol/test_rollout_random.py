@@ -6,6 +6,8 @@ forever.
 
 import random
 
+import pytest
+
 from tests.protocol.simulate import is_backing_off
 from tests.protocol.support.clusters import AGENT, seeds
 from tests.protocol.support.releases import OLD_BUILD
@@ -216,11 +218,13 @@ def run_until_converged(seed, make_cluster):
 
 
 @seeds(3, 600)
+@pytest.mark.sample(30)
 def test_all_published_changes_reach_all_nodes_after_faults_end(seed, make_rollout_cluster):
     run_until_converged(seed, make_rollout_cluster)
 
 
 @seeds(2, 400)
+@pytest.mark.sample(20)
 def test_only_working_version_spreads_under_random_faults(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed, look_seconds=5)
     events = RandomEvents(simulation, seed)
