@@ -1,4 +1,4 @@
-"""Derive the warnings that agents up to 0.10.0 report in other ways, or not at all."""
+"""Derive the problems that agents up to 0.10.0 report in other ways, or not at all."""
 
 from collections.abc import Iterator
 
@@ -6,6 +6,14 @@ from agent.reporting.legacy_status import OVERDUE_CODES
 from agent.util.disk_usage import FULL_DISK_PERCENT, list_shared_disk_warnings
 from agent.util.node_warning import NodeWarning
 from deploy.status.node_view import NodeView
+
+
+def list_all_failed_units(node: NodeView) -> list[str]:
+    """Return a node's failed units. Agents up to 0.10.0 name only the first, in a reason."""
+    unfit = node.get_reason_fields("unfit")
+    if not node.failed_units and unfit.get("code") == "service_failed" and "unit" in unfit:
+        return [unfit["unit"]]
+    return list(node.failed_units)
 
 
 def list_all_warnings(node: NodeView) -> Iterator[NodeWarning]:

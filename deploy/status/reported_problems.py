@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from agent.installer.description import CHECK_UNIT
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import NodeWarning
-from deploy.status.compat_0_10 import list_all_warnings
+from deploy.status.compat_0_10 import list_all_failed_units, list_all_warnings
 from deploy.status.compat_0_11 import has_legacy_remedy, may_await_job
 from deploy.status.hints import (
     READ_LOGS,
@@ -171,10 +171,7 @@ def _convert_reason(
 
 def list_failed_units(node: NodeView) -> list[str]:
     """Return a node's failed units. The service check counts only if no other unit has failed."""
-    units = list(node.failed_units)
-    unfit = node.get_reason_fields("unfit")
-    if not units and unfit.get("code") == "service_failed" and "unit" in unfit:
-        units = [unfit["unit"]]  # Agents up to 0.10.0 name only the first.
+    units = list_all_failed_units(node)
     units = [unit for unit in units if unit != CHECK_UNIT] or units
     # A unit that systemd cannot load has never run. Its warning says what is wrong.
     unloadable = {warning.unit for warning in node.warnings if warning.code == "unit_file_invalid"}
