@@ -1,12 +1,11 @@
 """Run the commands in docs/measurements.md, and update the measured figures in the manual.
 
-    sudo .venv/bin/python -m tests.docs.figures              # all sections, which takes hours
-    sudo .venv/bin/python -m tests.docs.figures PostgreSQL   # only the section with this heading
+    sudo .venv/bin/python -m tests.docs.figures
 
 Use an otherwise idle machine. Each command prints its measurements as `LABEL,NUMBER` lines, which
 are stored in docs/measurements.csv. A table row that begins with such a label is then filled in.
 Three cells get the count, the median and the maximum. Two cells get the median and the maximum,
-and a single cell gets the maximum.
+and a single cell gets the maximum. Nothing is changed unless every row has been measured again.
 """
 
 import csv
@@ -23,14 +22,18 @@ MEASUREMENTS_CSV = DOCS_DIR / "measurements.csv"
 MEASUREMENTS_PAGE = DOCS_DIR / "measurements.md"
 PAGES_WITH_FIGURES = (MEASUREMENTS_PAGE, CHECKOUT / "README.md")
 
-COMMAND = re.compile(r"^    (.+)", re.MULTILINE)
+COMMAND = re.compile(r"^    (\.venv/.+)", re.MULTILINE)
 # pytest may print its progress dots at the start of the line.
 MEASUREMENT_LINE = re.compile(r"^\.*([^,.][^,]*),([0-9]+\.[0-9]+)$")
 TABLE_ROW = re.compile(r"^\| ([^|]+)((?: \| [0-9.]+[^|]*)+) \|$", re.MULTILINE)
 NUMBER_CELL = re.compile(r"(?<=\| )[0-9]+(?:\.([0-9]+))?")  # The group captures the decimals.
-VERSION_SENTENCE = re.compile(r"^Measured on version .*?\.(?=\s)", re.MULTILINE)
+VERSION_LABEL = re.compile(r"(?<=on version )[0-9]+\.[0-9]+\.[0-9]+")
 
 Measurements = Mapping[str, list[float]]
+
+
+class MissingMeasurementError(Exception):
+    """A table would keep an old figure under the new version."""
 
 
 def read_measurements() -> dict[str, list[float]]:
@@ -49,7 +52,7 @@ def update_figures(text: str, measurements: Measurements) -> str:
         label, cells = row.groups()
         numbers = measurements.get(label)
         if not numbers:
-            return row[0]
+            raise MissingMeasurementError(f"no command has measured '{label}'")
         cell_count = len(NUMBER_CELL.findall(cells))
         figures = iter((len(numbers), median(numbers), max(numbers))[-cell_count:])
 
@@ -78,18 +81,20 @@ def run_measurement(command: str) -> Iterator[tuple[str, float]]:
         raise subprocess.CalledProcessError(process.returncode, command)
 
 
-def measure_section(section: str) -> Measurements:
-    """Run all commands in one section of the page, and return their measurements."""
+def measure_all() -> Measurements:
+    """Run all commands on the page, and return their measurements."""
     measurements: dict[str, list[float]] = {}
-    for command in COMMAND.findall(section):
+    for command in COMMAND.findall(MEASUREMENTS_PAGE.read_text("utf-8")):
         for label, number in run_measurement(command):
             measurements.setdefault(label, []).append(number)
     return measurements
 
 
 def save_measurements(measurements: Measurements) -> None:
-    """Store the measurements that a table shows, and update those tables."""
-    texts = {page: page.read_text("utf-8") for page in PAGES_WITH_FIGURES}
+    """Store the measurements that a table shows, and update the tables and their version."""
+    texts = {
+        page: update_figures(page.read_text("utf-8"), measurements) for page in PAGES_WITH_FIGURES
+    }
     shown_labels = {label for text in texts.values() for label, _ in TABLE_ROW.findall(text)}
     lines = [
         f"{label},{number:.2f}\n"
@@ -99,30 +104,18 @@ def save_measurements(measurements: Measurements) -> None:
     ]
     MEASUREMENTS_CSV.write_text("".join(lines), encoding="utf-8")
     for page, text in texts.items():
-        page.write_text(update_figures(text, measurements), encoding="utf-8")
+        page.write_text(VERSION_LABEL.sub(__version__, text), encoding="utf-8")
 
 
 def main() -> int:
-    """Measure the sections named on the command line, or all. Return 1 if a command failed."""
-    subprocess.run([sys.executable, "-m", "tests.lab.prepare", "long"], cwd=CHECKOUT, check=True)
-    selected_headings = sys.argv[1:]
-    measurements = read_measurements()
-    exit_code = 0
-    for section in MEASUREMENTS_PAGE.read_text("utf-8").split("\n## ")[1:]:
-        heading = section.partition("\n")[0]
-        if selected_headings and heading not in selected_headings:
-            continue
-        try:
-            measurements.update(measure_section(section))
-        except subprocess.CalledProcessError as error:
-            print(f"The figures in '{heading}' were not updated: {error}", file=sys.stderr)
-            exit_code = 1
-            continue
-        updated_section = VERSION_SENTENCE.sub(f"Measured on version {__version__}.", section)
-        text = MEASUREMENTS_PAGE.read_text("utf-8")
-        MEASUREMENTS_PAGE.write_text(text.replace(section, updated_section), encoding="utf-8")
-        save_measurements(measurements)
-    return exit_code
+    """Measure all figures again. Return 1 if any could not be measured."""
+    subprocess.run([sys.executable, "-m", "tests.lab.prepare"], cwd=CHECKOUT, check=True)
+    try:
+        save_measurements(measure_all())
+    except (subprocess.CalledProcessError, MissingMeasurementError) as error:
+        print(f"The figures were not updated: {error}", file=sys.stderr)
+        return 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -7,11 +7,13 @@ from tests.docs.figures import (
     NUMBER_CELL,
     PAGES_WITH_FIGURES,
     TABLE_ROW,
+    VERSION_LABEL,
+    MissingMeasurementError,
     read_measurements,
     update_figures,
 )
 
-TABLE = "| it crashes: clients wait | {} |\n| something else | 7 |\n"
+TABLE = "| it crashes: clients wait | {} |\n"
 
 
 @pytest.mark.parametrize("page", PAGES_WITH_FIGURES, ids=lambda page: page.name)
@@ -30,6 +32,17 @@ def test_documented_timings_match_recorded_measurements(page):
 def test_column_count_determines_which_statistics_fill_table_row(before, after):
     measurements = {"it crashes: clients wait": [2.0, 9.0, 1.0]}
     assert update_figures(TABLE.format(before), measurements) == TABLE.format(after)
+
+
+def test_row_that_was_not_measured_again_prevents_the_update():
+    with pytest.raises(MissingMeasurementError, match="it crashes"):
+        update_figures(TABLE.format("1 s"), {"something else": [2.0]})
+
+
+def test_each_page_names_the_same_measured_version_once():
+    labels = [VERSION_LABEL.findall(page.read_text("utf-8")) for page in PAGES_WITH_FIGURES]
+    assert len(labels[0]) == 1
+    assert labels[0] == labels[1]
 
 
 def test_measurement_parser_ignores_other_output():
