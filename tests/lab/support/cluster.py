@@ -54,7 +54,7 @@ COMMAND_TIMEOUT_SECONDS = 180
 RECOVERY_TIMEOUT_SECONDS = 600
 CLEAR_BACKOFF_SCRIPT = """
 systemctl stop loader.service
-rm -f /run/bootstrap/state.json /var/www/html/status.json
+rm -f /run/bootstrap/state.json /var/www/html/status.json /var/www/bootstrap/status.json
 systemctl start --no-block loader.service
 """
 """Deletes the agent's state, so that a node that lost the role can take it again at once."""
