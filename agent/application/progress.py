@@ -5,7 +5,7 @@ from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.release import Application
 from agent.protocol.context import ClusterContext
 from agent.protocol.rollout import RolloutState, RolloutStep
-from agent.protocol.rollout_reason import describe_rollout_reason
+from agent.protocol.rollout_reason import AwaitedNode, describe_rollout_reason
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.util.paths import Paths
@@ -26,6 +26,9 @@ def describe_rollout_progress(
         message = f"version {version} failed on {step.node}: {error}"
         return Reason("application_failed", message, node=step.node, version=version)
     context = result.context
+    if isinstance(step.reason, AwaitedNode) and context.node_name not in context.drained:
+        message = f"version {version} is held back, because {describe_rollout_reason(step.reason)}"
+        return Reason("application_held_back", message, peer=step.reason.name)
     # Before the cluster's first rollout, a node may install a version without being told to.
     is_unprompted = state.stage == ApplicationStage.IN_PROGRESS and not state.rollout_step.version
     has_turn = is_unprompted or step.node == context.node_name

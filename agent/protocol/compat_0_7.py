@@ -1,11 +1,19 @@
 """Send the reasons of a rollout as the sentences on which agents from 0.7.0 on base decisions."""
 
-from agent.protocol.rollout_reason import CanaryProblem, DelayingJob, RolloutReason, SkippedNodes
+from agent.protocol.rollout_reason import (
+    AwaitedNode,
+    CanaryProblem,
+    DelayingJob,
+    RolloutReason,
+    SkippedNodes,
+)
 from agent.util.json_codec import JsonConversion
 
 # These are protocol constants, not messages.
 WIRE_SKIPPED_NODES_PREFIX = "setup.sh has not ended on "
 WIRE_RUNNING_JOB_SUFFIX = " ends first"
+# Agents up to 0.11.0 only display this one.
+WIRE_AWAITED_NODE_PREFIX = "it waits for the unreachable node "
 WIRE_CANARY_PROBLEMS = {
     CanaryProblem.UNREACHABLE: "it does not answer",
     CanaryProblem.DRAINED: "it was drained before it had served with it",
@@ -24,6 +32,8 @@ def encode_rollout_reason(reason: RolloutReason | None) -> str:
         return WIRE_SKIPPED_NODES_PREFIX + " ".join(reason.names)
     if isinstance(reason, DelayingJob):
         return reason.unit + WIRE_RUNNING_JOB_SUFFIX
+    if isinstance(reason, AwaitedNode):
+        return WIRE_AWAITED_NODE_PREFIX + reason.name
     return str(reason)
 
 
@@ -37,6 +47,8 @@ def decode_rollout_reason(text: str) -> RolloutReason | None:
     if text.startswith(WIRE_SKIPPED_NODES_PREFIX):
         names = text.removeprefix(WIRE_SKIPPED_NODES_PREFIX).split(" ")
         return SkippedNodes(tuple(names))
+    if text.startswith(WIRE_AWAITED_NODE_PREFIX):
+        return AwaitedNode(text.removeprefix(WIRE_AWAITED_NODE_PREFIX))
     unit = text.removesuffix(WIRE_RUNNING_JOB_SUFFIX)
     # A unit name has no spaces. Older agents also send a plain message with the same suffix.
     if text.endswith(WIRE_RUNNING_JOB_SUFFIX) and " " not in unit:

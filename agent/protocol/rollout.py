@@ -3,7 +3,7 @@
 from typing import Annotated, NamedTuple
 
 from agent.protocol.compat_0_7 import OPTIONAL_ROLLOUT_REASON
-from agent.protocol.rollout_reason import RolloutReason
+from agent.protocol.rollout_reason import AwaitedNode, RolloutReason
 from agent.util.json_codec import OPTIONAL_TEXT
 from agent.util.string_enum import StringEnum
 
@@ -63,6 +63,11 @@ class RolloutStep(NamedTuple):
     def sort_key(self) -> tuple[int, int]:
         """Return a key that orders rollout steps from oldest to newest."""
         return self.term, self.number
+
+    @property
+    def latest_node(self) -> str | None:
+        """Return the node of this step, or that of the earlier step for which this one waits."""
+        return self.reason.name if isinstance(self.reason, AwaitedNode) else self.node
 
     def is_at_least_as_new_as(self, other: "RolloutStep") -> bool:
         """Return whether this rollout step is the same as `other`, or was decided after it."""

@@ -29,7 +29,13 @@ class DelayingJob(NamedTuple):
     unit: str
 
 
-RolloutReason = CanaryProblem | SkippedNodes | DelayingJob | str
+class AwaitedNode(NamedTuple):
+    """The unreachable node of an earlier step, without which no other node may install."""
+
+    name: str
+
+
+RolloutReason = CanaryProblem | SkippedNodes | DelayingJob | AwaitedNode | str
 """Why a rollout is delayed or has failed. A plain string is a message that no rule interprets."""
 
 CANARY_PROBLEM_MESSAGES = {
@@ -51,4 +57,6 @@ def describe_rollout_reason(reason: RolloutReason | None) -> str:
         return f"the rollout skipped {node_names}, where setup.sh timed out"
     if isinstance(reason, DelayingJob):
         return f"the active node hands over when the job {reason.unit} has finished"
+    if isinstance(reason, AwaitedNode):
+        return f"{reason.name} is unreachable, and was the last node to be given a version"
     return reason

@@ -10,7 +10,13 @@ from collections.abc import Callable, Mapping
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Marker, Markers
 from agent.protocol.rollout import RolloutState, RolloutStep
-from agent.protocol.rollout_reason import CanaryProblem, DelayingJob, RolloutReason, SkippedNodes
+from agent.protocol.rollout_reason import (
+    AwaitedNode,
+    CanaryProblem,
+    DelayingJob,
+    RolloutReason,
+    SkippedNodes,
+)
 from agent.rules.job_wait import MAX_JOB_WAIT_SECONDS
 from agent.rules.rollout_canary import choose_canary, find_rollout_blocker, is_declining_takeover
 from agent.rules.rollout_context import RolloutContext
@@ -43,6 +49,32 @@ def is_step_committed(step: RolloutStep, context: ClusterContext, markers: Marke
 
 def decide_rollout_step(rollout: RolloutContext) -> RolloutStep:
     """Return the next step of the application rollout, or the last step if nothing has changed.
+
+    An installation can cut a node off, for example by enabling a firewall. The next version may do
+    the same, so the rollout does not go on to a node whose loss would cost the majority.
+    """
+    step = propose_rollout_step(rollout)
+    awaited_node = find_awaited_node(rollout)
+    if awaited_node is None or step.node == awaited_node or step.state == RolloutState.FAILED:
+        return step
+    # This wait never fails the version, which may be the good one that the other nodes still run.
+    state = RolloutState.PROVEN if step.state == RolloutState.PROVEN else RolloutState.WAITING
+    return rollout.make_step(state, None, AwaitedNode(awaited_node))
+
+
+def find_awaited_node(rollout: RolloutContext) -> str | None:
+    """Return the node of the last step if it is unreachable and no further node can be spared."""
+    node = rollout.last_step.latest_node
+    peers = rollout.reachable_peers
+    if node not in rollout.cluster.peers or node in peers or rollout.is_drained(node):
+        return None
+    # Without one more peer, the rest and this node would be as many as the peers are now.
+    can_spare_another = len(peers) >= rollout.cluster.majority
+    return None if can_spare_another else node
+
+
+def propose_rollout_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the rollout step that follows from the last one, without regard to the majority.
 
     A newly published version starts the rollout over. Otherwise the handler for the current state
     decides.

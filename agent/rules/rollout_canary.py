@@ -31,7 +31,7 @@ def choose_canary(rollout: RolloutContext) -> str | None:
     """Return the best passive node to try a new application version first, or None if none can."""
     peers = rollout.eligible_peers
     order = rollout.cluster.order
-    previous_canary = rollout.last_step.node
+    previous_canary = rollout.last_step.latest_node
 
     def compute_cost(name: str) -> CanaryCost:
         return CanaryCost(

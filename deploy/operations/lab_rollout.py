@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from deploy.operations.rollout_progress import (
     ProgressLog,
     describe_hidden_changes,
-    describe_missing_directories,
+    describe_needed_action,
 )
 from deploy.status.cluster_view import ClusterView, Verdict
 from deploy.status.hints import (
@@ -108,7 +108,7 @@ def follow_rollout(
             progress.report(node.node, describe_node_progress(node, version))
             if node.application == version:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
-        progress.report("action needed", describe_missing_directories(view))
+        progress.report("action needed", describe_needed_action(view))
         progress.report("ports", describe_loopback_ports(view))
         if is_rollout_complete(view, version):
             break

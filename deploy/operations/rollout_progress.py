@@ -8,7 +8,7 @@ from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
-from deploy.status.hints import format_hint
+from deploy.status.hints import find_remedy, format_hint
 from deploy.status.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
@@ -79,7 +79,7 @@ class RolloutMonitor:
             self.progress.report(node.node, node.rollout_message or "")
             if not node.drained:
                 self.is_on_all_nodes = False
-        self.progress.report("action needed", describe_missing_directories(view))
+        self.progress.report("action needed", describe_needed_action(view))
         return self.is_on_all_nodes and (is_served or self.last_served_at is None)
 
     def report_outage(self, view: ClusterView) -> None:
@@ -146,9 +146,12 @@ def describe_hidden_changes(node: NodeView) -> str | None:
     return None
 
 
-def describe_missing_directories(view: ClusterView) -> str:
-    """Return the command without which a new version cannot get its directories, or ""."""
+def describe_needed_action(view: ClusterView) -> str:
+    """Return what the operator must do before the rollout can go on, or ""."""
     for node in view.nodes:
+        reason = node.get_reason_fields("application_due")
+        if reason.get("code") == "application_held_back":
+            return f"{find_remedy(reason, node.node)} in another terminal."
         for warning in node.warnings:
             if warning.code == "disk_directory_missing":
                 minutes = ROLLOUT_ABSENCE_TIMEOUT_SECONDS / 60

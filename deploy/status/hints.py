@@ -40,6 +40,11 @@ IN_MESSAGE = ""
 
 REMEDY_BY_CODE = {
     "application_failed": PUBLISH_CORRECTION,
+    "application_held_back": (
+        "start {peer}, or open `cluster_port` in its firewall. Going on without it is a risk: if"
+        " this version cuts off another node, the cluster loses its majority and stops serving."
+        " To go on anyway, run `active-passive drain {peer}`"
+    ),
     "application_unreadable": (
         "check that {node} is not overloaded and has the same cluster key as this computer,"
         f" and run {PUBLISH_COMMAND}"
@@ -118,7 +123,8 @@ def find_remedy(reason: ReasonFields, node_name: str, default: str = "") -> str:
     for cause in reversed(list(walk_causes(reason))):
         if cause["code"] in REMEDY_BY_CODE:
             unit = shlex.quote(cause.get("unit", "UNIT"))
-            return REMEDY_BY_CODE[cause["code"]].format(node=node_name, unit=unit)
+            peer = shlex.quote(cause.get("peer", "NODE"))
+            return REMEDY_BY_CODE[cause["code"]].format(node=node_name, unit=unit, peer=peer)
     return default.format(node=node_name)
 
 

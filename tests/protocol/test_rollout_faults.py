@@ -86,7 +86,7 @@ class SetupBlocksNetwork(RolloutCluster):
 
     def run_setup_script(self, node):
         super().run_setup_script(node)
-        if self.installed_version(node.name) == "bad":
+        if self.installed_version(node.name).startswith("bad"):
             others = [name for name in self.order if name != node.name]
             self.at(self.now + 0.3, lambda: [self.cut(node.name, other) for other in others])
 
@@ -133,6 +133,39 @@ def test_silently_failing_version_stays_on_one_node(
     simulation.run_for(200)
     assert simulation.installed_versions() == ALL_ONE
     assert simulation.active() == ["node1"]
+
+
+@pytest.mark.parametrize(("seed", "spare_nodes"), [(1, 1), (5, 2)], ids=["3 nodes", "5 nodes"])
+def test_versions_that_cut_nodes_off_never_cost_the_majority(
+    seed, spare_nodes, make_rollout_cluster
+):
+    simulation = make_rollout_cluster(seed, kind=SetupBlocksNetwork, look_seconds=5)
+    for generation, text in enumerate(["bad", "bad 2", "one", "bad 3"], start=2):
+        simulation.publish_all(generation, text)
+        simulation.run_for(100)
+    assert simulation.longest_outage_seconds == 0
+    assert sum(text != "one" for text in simulation.installed_versions()) == spare_nodes
+    simulation.publish_all(6, "two")
+    simulation.run_for(700)
+    simulation.heal()
+    simulation.run_for(700)
+    assert set(simulation.installed_versions()) == {"two"}
+
+
+def test_drain_of_cut_off_canary_lets_a_version_end_an_outage(make_rollout_cluster):
+    simulation = make_rollout_cluster(1, kind=SetupBlocksNetwork)
+    simulation.publish_all(2, "bad")
+    simulation.run_for(100)
+    simulation.set_service_fault(simulation.order, "fails")
+    simulation.fail_service("node1")
+    simulation.publish_all(3, "two")
+    simulation.run_for(200)
+    assert simulation.installed_versions() == BAD_ON_CANARY
+    assert simulation.outage_seconds > 100
+    simulation.publish_all(4, "two", drained=["node2"])
+    simulation.run_for(600)
+    assert simulation.installed_versions() == ["two", "bad", "two"], simulation.rollout_log
+    assert simulation.outage_seconds == 0
 
 
 class SetupNeedsNetwork(RolloutCluster):

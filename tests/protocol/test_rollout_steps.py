@@ -22,6 +22,7 @@ ORDER = ("node1", "node2", "node3")
 
 LOST = "it lost the role before it had served for long enough"
 DRAINED = "it was drained before it had served with it"
+AWAITS = "it waits for the unreachable node node2"
 
 NODES = {  # The marker fields that each phrase sets.
     "has one": {"proven_version": "one"},
@@ -69,6 +70,7 @@ def parse_step(text, agent):
         "again": LOST,
     }
     reasons["the job"] = "backup.service ends first"
+    reasons["awaiting"] = AWAITS
     reasons["late"] = "setup.sh has not ended on node2"
     reason = next((reason for word, reason in reasons.items() if word in (more or "")), "")
     switchover = SWITCHOVER if "switchover" in text else 0
@@ -164,7 +166,7 @@ ROWS = [
     (
         "nothing",
         "service is stopped by hand",
-        "waits: the service was stopped manually on the active node",
+        "waits: a unit of the service was stopped manually on the active node",
     ),
     ("nothing", "maintenance is on", "waits: the cluster is in maintenance mode"),
     (
@@ -210,7 +212,7 @@ ROWS = [
     (
         "sets up node2",
         "node2 is ready, service is stopped by hand",
-        "waits node2: the service was stopped manually on the active node",
+        "waits node2: a unit of the service was stopped manually on the active node",
     ),
     ("sets up node2", "node2 is drained", f"failed node2: {DRAINED}"),
     (
@@ -258,7 +260,7 @@ ROWS = [
     (
         "moves node2",
         "node2 is ready, service is stopped by hand",
-        "waits node2: the service was stopped manually on the active node",
+        "waits node2: a unit of the service was stopped manually on the active node",
     ),
     # The canary has lost the role, and its own report decides.
     ("tries node2, in an earlier term", "node2 has two", "proven node3"),
@@ -284,7 +286,6 @@ ROWS = [
     ("proven node2", "I have two", "-"),
     ("proven node2", "I have two, node2 has two", "proven node3"),
     ("proven node2", "I have two, node2 fails to set it up", "proven node3"),
-    ("proven node2", "I have two, node2 is away", "proven node3"),
     (
         "proven node2, long ago",
         "I have two, node2 is at it",
@@ -303,6 +304,16 @@ ROWS = [
     ("proven", "I have two, node2 has two", "proven node3"),  # node3 was offline.
     ("proven node3", "I failed with it, node2 has two", "failed node1: web.service failed"),
     ("proven node3", "node2 failed with it", "failed node2: web.service failed"),
+    # The last installation may have cut its node off, so no other node is put at risk.
+    ("sets up node2, another version", "node2 is away", f"waits: {AWAITS}"),
+    ("failed node2, another version", "node2 is away", f"waits: {AWAITS}"),
+    ("failed node2, another version", "node3 is away", "sets up node2"),
+    ("proven node2", "I have two, node2 is away", f"proven: {AWAITS}"),
+    ("proven, awaiting, another version", "node2 is away", f"waits: {AWAITS}"),
+    ("proven, awaiting", "I have two, node2 is away, node2 is drained", "proven node3"),
+    ("waits, awaiting, long ago", "node2 is away", "-"),
+    ("waits, awaiting", "node2 is sick", "sets up node2"),
+    ("waits, awaiting", "node2 is away, node2 is drained", "sets up node3"),
     # After a failure, only the operator can request another attempt.
     ("failed node2", "node2 failed with it", "-"),
     ("failed node2", "node3 is preferred", "-"),
@@ -368,6 +379,7 @@ WIRE_REASONS = [
         "the rollout skipped node2, node3,",
     ),
     ("backup.service ends first", AGENT.DelayingJob("backup.service"), "job backup.service"),
+    (AWAITS, AGENT.AwaitedNode("node2"), "node2 is unreachable"),
     # A released agent sends this message, which is not about a job.
     ("the maintenance ends first", "the maintenance ends first", "the maintenance ends first"),
 ]
