@@ -54,6 +54,8 @@ class RecurringTask(NamedTuple):
     grace_days: float
     # In the message, `{date}` stands for the date of the first failure.
     warning: NodeWarning
+    # This replaces the warning's remedy on a drained node.
+    drained_remedy: str | None = None
 
 
 def is_release_check_stale(node: NodeFacts) -> bool:
@@ -77,11 +79,8 @@ def has_undelivered_notifications(node: NodeFacts) -> bool:
 
 
 def expects_weekly_patching(node: NodeFacts) -> bool:
-    """Return whether a weekly patch window is configured and this node is not drained."""
-    release = node.release
-    if not (release and release.settings.patch_window):
-        return False
-    return node.context.node_name not in release.drained
+    """Return whether a weekly patch window is configured, which turns unattended upgrades off."""
+    return bool(node.release and node.release.settings.patch_window)
 
 
 def has_missed_patch_window(node: NodeFacts) -> bool:
@@ -136,6 +135,11 @@ RECURRING_TASKS = {
             "updates_overdue",
             "the weekly OS update has not succeeded since {date}",
             "fix the error that `journalctl -u patch` shows, then run `active-passive patch`",
+        ),
+        drained_remedy=(
+            "the cluster does not update a drained node, such as a witness. While all other nodes"
+            " are up, run `apt-get update && apt-get upgrade --with-new-pkgs --yes && reboot`."
+            " When the node is back, end this warning with `active-passive patch`"
         ),
     ),
     "packages": RecurringTask(
@@ -192,8 +196,16 @@ class OverdueTasksFeature(Feature):
         for name, task in RECURRING_TASKS.items():
             since = failures.failing_since.get(name, failures.checked_at)
             if failures.checked_at - since >= task.grace_days * DAY_SECONDS:
-                message = task.warning.message.format(date=format_utc(since)[:10])
-                self.warnings[name] = task.warning._replace(message=message)
+                self.warnings[name] = self.describe_overdue_task(task, since)
+
+    def describe_overdue_task(self, task: RecurringTask, since: float) -> NodeWarning:
+        """Return the warning about a task that has been failing since a Unix time."""
+        message = task.warning.message.format(date=format_utc(since)[:10])
+        warning = task.warning._replace(message=message)
+        release = self.node.release
+        if task.drained_remedy and release and self.node.context.node_name in release.drained:
+            return warning._replace(remedy=task.drained_remedy)
+        return warning
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Add the overdue tasks to this node's alerts, so that the active node can report them."""

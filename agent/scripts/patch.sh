@@ -4,7 +4,7 @@
 # The agent (agent/update/os_patching.py) writes the request into /etc/bootstrap/patched, as "REQUEST STEP [DETAIL]".
 # This script replaces the step with its result:
 #
-#     lists       Check for updates. The result is `waits` if there are any, or else `done`.
+#     lists       Check for updates. The result is `waits` if there are any or a reboot is due, or else `done`.
 #     tells       Publish the list of updates for `patch --dry-run`. The result is `done`.
 #     installs    Install the updates. The result is `restarts`, followed by the ID of the current boot.
 #
@@ -119,6 +119,8 @@ case $step in
             save_result "done" "$previous_detail" # A dry run leaves the previous result as it was.
         elif echo "$upgrade_plan" | grep -q '^\(Inst\|Conf\) '; then
             save_result waits
+        elif [ -e /run/reboot-required ]; then
+            save_result waits # Unattended upgrades or an operator have installed an update that is not in use yet.
         else
             save_result "done" $partly
         fi

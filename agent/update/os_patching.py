@@ -310,8 +310,8 @@ def describe_patch_hold(context: ClusterContext) -> str | None:
     """
     if context.node_name in context.drained:
         return (
-            "OS updates are on hold while the node is drained;"
-            f" run `active-passive undrain {context.node_name}` to continue"
+            "OS updates are on hold while the node is drained; update a witness with apt, and"
+            f" for any other node run `active-passive undrain {context.node_name}`"
         )
     software = context.software
     have_updates_failed_on_peer = software.has_last_good_packages

@@ -70,11 +70,7 @@ FAILURES = {
         lambda world: world.write_settings(bootstrap_url=""),
     ),
     "messages": (revoke_webhook, "`notify`", disable_features),
-    "updates": (
-        stall_updates,
-        "`active-passive patch`",
-        lambda world: set_patch_window(world, drained=["node1"]),
-    ),
+    "updates": (stall_updates, "`active-passive patch`", disable_features),
     "packages": (keep_packages_back, "`apt-get dist-upgrade`", disable_features),
     "support": (outlive_os_support, " OS ", attach_ubuntu_pro),
 }
@@ -124,6 +120,20 @@ def test_recurring_task_that_fails_for_days_is_reported_as_overdue(world, name):
     disable(world)
     run_periods(world, 2)
     assert not world.read_status()["overdue"][name]
+
+
+def test_witness_is_overdue_until_a_round_finds_no_updates_for_it(world):
+    stall_updates(world)
+    set_patch_window(world, drained=["node1"])
+    run_periods(world, 2)
+    backdate_failures(world, 8 * DAY)
+    run_periods(world, 2)
+    remedy = read_warnings(world)["updates_overdue"]["remedy"]
+    assert_names(remedy, "apt-get upgrade", "reboot", "`active-passive patch`")
+    assert "undrain" not in remedy
+    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} done\n")
+    run_periods(world, 2)
+    assert "updates_overdue" not in read_warnings(world)
 
 
 def test_release_site_that_stops_answering_is_reported_within_minutes(world):

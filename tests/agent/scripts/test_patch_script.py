@@ -43,6 +43,7 @@ def list_updates(root, phased_percentages):
     (root / "apt.conf").write_text("".join(f'{key} "{value}";\n' for key, value in options.items()))
     (paths.config_dir / "patched").write_text("7 lists\n")
     script = loader.EMBEDDED_FILES["patch.sh"].replace("/etc/bootstrap", str(paths.config_dir))
+    script = script.replace("/run/reboot-required", str(root / "reboot-required"))
     environment = {"PATH": os.environ["PATH"], "APT_CONFIG": str(root / "apt.conf")}
     subprocess.run(["sh", "-c", script], env=environment, check=True, timeout=50)
     return paths
@@ -53,3 +54,10 @@ def test_update_that_ubuntu_has_halted_is_not_installed(tmp_path):
     assert loader.read_patch_progress(paths).step == "waits"
     assert loader.read_planned_updates(paths) == {"released": "1:2"}
     assert not (paths.config_dir / "kept_back").exists()
+
+
+@pytest.mark.parametrize(("is_reboot_due", "step"), [(True, "waits"), (False, "done")])
+def test_node_without_updates_takes_a_turn_only_if_a_reboot_is_due(tmp_path, is_reboot_due, step):
+    if is_reboot_due:
+        (tmp_path / "reboot-required").touch()
+    assert loader.read_patch_progress(list_updates(tmp_path, {})).step == step
