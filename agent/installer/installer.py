@@ -36,6 +36,7 @@ from agent.installer.files import (
     uninstall_files,
     validate_versioned_paths,
 )
+from agent.installer.nginx import refuse_nginx_on_port_of_apache
 from agent.installer.packages import install_packages
 from agent.installer.renumber import apply_pending_id_changes
 from agent.installer.units import (
@@ -206,6 +207,8 @@ def install_service(service: NodeService) -> None:
         units = configure_service(service, operator_files)
     if service.needs_port_80:
         free_port_80()
+    else:
+        refuse_nginx_on_port_of_apache(ROOT, service)
 
     # The start guards have the same paths as the final drop-ins in `unit_files`. They must stay
     # until the units are enabled, because only then does our systemd generator guard the units.

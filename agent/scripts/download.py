@@ -21,6 +21,12 @@ MAX_DOWNLOAD_BYTES = (16 << 20) + 32  # Encryption adds to the largest allowed f
 MAX_RELEASE_DOWNLOAD_BYTES = 1 << 16
 MAX_SIGNATURE_DOWNLOAD_BYTES = 1 << 14
 MAX_AGENT_DOWNLOAD_BYTES = 4 << 20
+# OpenSSL's codes for the flawed extensions that Python refuses from version 3.13 on.
+STRICT_X509_CODES = (85, 86, 89, 92)
+STRICT_X509_REMEDY = (
+    "Reissue the certificates of the site or proxy with key identifiers, and that of its CA also"
+    " with keyUsage=keyCertSign and basicConstraints=critical,CA:TRUE"
+)
 
 
 class BodylessRedirectHandler(urllib.request.HTTPRedirectHandler):
@@ -41,7 +47,11 @@ def download_file(url: str, max_bytes: int) -> bytes:
             content: bytes = response.read(max_bytes)
             expected_bytes = int(response.headers.get("Content-Length") or len(content))
     except (OSError, ValueError, HTTPException) as error:
-        raise ValueError(f"Could not download {url}: {error}") from error
+        message = f"Could not download {url}: {error}"
+        cause = getattr(error, "reason", None)
+        if getattr(cause, "verify_code", None) in STRICT_X509_CODES:
+            message += f". {STRICT_X509_REMEDY}"
+        raise ValueError(message) from error
     if len(content) != expected_bytes:
         raise ValueError(
             f"The download of {url} is incomplete: got {len(content)} of {expected_bytes} bytes"

@@ -9,6 +9,7 @@ from agent.installer import installer
 from agent.installer.boot_links import keep_new_servers_disabled, list_boot_links
 from agent.installer.description import DESCRIPTION_NAME, NodeService
 from agent.installer.directories import find_forgotten_data_directory
+from agent.installer.nginx import find_nginx_file_with_port_80
 from agent.installer.units import ServiceUnits
 
 WANTS = "etc/systemd/system/multi-user.target.wants"
@@ -85,3 +86,24 @@ def test_check_may_start_for_as_long_as_file_or_cluster_allows(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(installer, "LOADER_CONF_PATH", tmp_path / "loader.conf")
     assert installer.read_service_description().start_seconds == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "wants_port_80"),
+    [
+        ("listen 80 default_server;", True),
+        ("listen 443 ssl; listen [::]:80;", True),
+        ("listen 8080; # listen 80;", False),
+        ("listen 80 udp;", False),
+        ("proxy_pass http://localhost:80; include nginx.conf;", False),
+    ],
+)
+def test_only_an_enabled_nginx_site_on_port_80_conflicts_with_apache(tmp_path, line, wants_port_80):
+    directory = tmp_path / "etc/nginx"
+    (directory / "enabled").mkdir(parents=True)
+    (directory / "nginx.conf").write_text("http { include a; include /etc/nginx/enabled/*; }")
+    (directory / "unused").write_text("server { listen 80; }")
+    site = directory / "site"
+    site.write_text(f"server {{\n{line}\n}}")
+    (directory / "enabled/link").symlink_to(site)
+    assert find_nginx_file_with_port_80(tmp_path) == (site if wants_port_80 else None)
