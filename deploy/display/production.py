@@ -1,5 +1,6 @@
 """List what a cluster's settings fix for good, and what they still lack for production."""
 
+import re
 from collections.abc import Iterator
 
 from agent.config.release import Release
@@ -20,6 +21,14 @@ PERMANENT_SETTINGS = (
 EVERYBODY = (INTERNET, "0.0.0.0/0")
 PLACEHOLDER_RANGE = "192.0.2.0/24"
 """The `http_from` of `init` and the examples. RFC 5737 reserves it, so no client is in it."""
+PLACEHOLDER_URL_PATTERN = re.compile(r"https?://([\w-]+\.)*example\.(com|net|org)([:/]|$)")
+"""RFC 2606 reserves these domains for examples, such as the `notify` that `init` writes."""
+VIRTUAL_NETWORK_NOTICE = (
+    "`http_from` and `ssh_from` do not restrict the virtual network or its peered networks. To"
+    " do that, add your own Deny rule for SSH and `ports` to each node's network security group,"
+    " with a priority of 200 or more. Never deny `cluster_port`, even if `ports` lists it. The rule"
+    " survives `azure up`, but not a deployment of the template."
+)
 
 
 def describe_permanent_settings(plan: Plan) -> str:
@@ -39,7 +48,11 @@ def describe_production_gaps(plan: Plan, release: Release | None = None) -> list
     `release` is the next release of a running cluster, or None for a new cluster.
     """
     gaps = [*find_operational_gaps(plan, release), *find_network_gaps(plan, is_new=release is None)]
-    return ["Still missing for production:", *(f"- {gap}" for gap in gaps)] if gaps else []
+    lines = ["Still missing for production:", *(f"- {gap}" for gap in gaps)] if gaps else []
+    # This is not listed as missing, because the operator may already have such a rule.
+    if plan.settings.frontend == "internal" or plan.settings.subnet:
+        lines.append(VIRTUAL_NETWORK_NOTICE)
+    return lines
 
 
 def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
@@ -54,6 +67,13 @@ def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
         has_patch_window = bool(release.settings.patch_window)
     if not has_notify:
         yield "Without `notify`, nobody is told about a failover or an outage."
+    elif PLACEHOLDER_URL_PATTERN.match(settings.notify):
+        yield "Nobody is told about an outage, because `notify` is only an example. Set your own."
+    if settings.service and settings.disk_gib and not settings.service.directories:
+        yield (
+            "Without `directories` in [service], only data below /srv/active is on the shared"
+            " disk. All other data stays behind in a failover."
+        )
     if settings.service and not settings.service.check:
         yield "Without `check` in [service], a service that hangs causes no failover."
     if not has_patch_window:

@@ -13,7 +13,7 @@ from tests.support.messages import assert_names
 from tests.support.released import PREVIOUS_RELEASE, read_released_file
 
 READY = {
-    "notify": "https://hooks.example.com/shop",
+    "notify": "https://hooks.contoso.com/shop",
     "patch_window": "Sun 02:00",
     "http_from": "198.51.100.0/24",
 }
@@ -37,6 +37,23 @@ def test_settings_that_the_nodes_already_have_are_not_listed_as_missing(operator
     output = operator.run("up", "--yes").expect_success()
     assert "production" not in output
     assert "cluster_port" not in output
+
+
+def test_advised_deny_rule_survives_up_but_not_the_template(operator):
+    operator.write_settings(frontend="internal")
+    assert_names(operator.run("up", "--yes").expect_success(), "Deny", "`cluster_port`", 200)
+    rules = operator.azure.get_firewall_rules("node1")
+    assert max(rule["priority"] for rule in rules.values()) < 200
+    deny = {"priority": 200, "access": "Deny", "sourceAddressPrefix": "*"}
+    group = operator.azure.get_resource("networkSecurityGroups", "node1-nsg")["properties"]
+    group["securityRules"].append(
+        {"name": "Own", "properties": rules["AllowSshFromOperator"] | deny}
+    )
+    operator.write_settings(frontend="internal", ssh_from="10.9.0.0/24")
+    run_up(operator)
+    assert "Own" in operator.azure.get_firewall_rules("node1")
+    deploy_template(operator, generate_template(operator))
+    assert "Own" not in operator.azure.get_firewall_rules("node1")
 
 
 def run_released(operator, checkout, command, *options):
