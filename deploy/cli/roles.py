@@ -23,6 +23,11 @@ from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.hints import collect_reason_codes
 from deploy.status.node_view import NodeView
 
+MAINTENANCE_NOTICE = (
+    "A failing service check still causes a failover. If your application answers with errors"
+    " while it upgrades itself, follow docs/operate.md#let-an-application-upgrade-itself."
+)
+
 
 @click.command("order")
 @click.argument("names", metavar="NODE...", nargs=-1, required=True)
@@ -239,7 +244,8 @@ def maintenance_on_command(session: ClusterSession, seconds: int) -> None:
     node, or if Azure announces a scheduled event for its VM.
     """
     request = ChangeRequest(
-        lambda release: release._replace(maintenance_until=session.compute_expiry(seconds))
+        lambda release: release._replace(maintenance_until=session.compute_expiry(seconds)),
+        list_notices=lambda _view, _release: [MAINTENANCE_NOTICE],
     )
     execute_request(session, request)
 

@@ -208,6 +208,7 @@ def test_maintenance_end_time_is_based_on_node_clocks_not_local_clock(cluster, m
             right(request), clock_seconds=hours
         )
     result = cluster.run("maintenance", "on", "--for", "30m")
+    assert "docs/operate.md#let-an-application-upgrade-itself" in result.output
     assert re.search(r"\b25[12]\d\d s\b", result.output)
     until = cluster.read_release().maintenance_until
     assert until - time.time() == pytest.approx(hours + 1800, abs=60)
