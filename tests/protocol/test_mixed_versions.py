@@ -134,6 +134,10 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
     switch_agent()
     simulation.run_for(seconds)
     faults.stop()
+    if conditions.extra_units:  # A forgotten stop would rightly hold the role for ever.
+        for name, node in simulation.nodes.items():
+            for unit in sorted({*node.stopped_units, *node.recorded_manual_stops}):
+                simulation.end_manual_stop(name, unit)
     return simulation
 
 

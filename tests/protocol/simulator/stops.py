@@ -38,16 +38,18 @@ class ManualStops(Services):
             self._set_service_state(node, "stopped")
         self._update_check(node)
 
-        def resume():
-            # This event must survive a reboot, so it is not bound to the node.
-            if node.frozen:
-                self.at(self.now + 1, resume)
-            elif node.up and node.target_reached:
-                self.start_unit(name, unit)
-            else:
-                self._forget_stops(node, unit)  # `status` advises a switchover, which does this.
+        # This event must survive a reboot, so it is not bound to the node.
+        self.at(self.now + seconds, lambda: self.end_manual_stop(name, unit))
 
-        self.at(self.now + seconds, resume)
+    def end_manual_stop(self, name, unit):
+        """Let the operator come back to a stopped unit, whatever the node's role is now."""
+        node = self.nodes[name]
+        if node.frozen:
+            self.at(self.now + 1, lambda: self.end_manual_stop(name, unit))
+        elif node.up and node.target_reached:
+            self.start_unit(name, unit)
+        else:
+            self._forget_stops(node, unit)  # `status` advises a switchover, which does this.
 
     def start_unit(self, name, unit):
         """Start a unit on the active node, and the units that had stopped with it."""
