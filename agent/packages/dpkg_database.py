@@ -1,9 +1,11 @@
 """Read the files in which dpkg records the packages of this node. This starts no process."""
 
 import contextlib
+import functools
 import os
 import re
 import struct
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +19,7 @@ FIELD_PATTERN = re.compile(
     r"^(Package|Architecture|Status|Version|Source|Priority|Depends): (.*)", re.MULTILINE
 )
 DEPENDENCY_NAME_PATTERN = re.compile(r"(?:^|[,|])\s*([\w.+-]+)")
+UNIT_PATH_PATTERN = re.compile(r"^(?:(?:/usr)?/lib/systemd/system|/etc/init\.d)/.*", re.MULTILINE)
 FLOCK_FORMAT = "hhqqi"  # This is `struct flock` in fcntl(2).
 
 
@@ -84,13 +87,23 @@ def list_package_files(paths: Paths, package: InstalledPackage) -> list[str]:
     return read_dpkg_file(find_file_list(paths, package)).splitlines()
 
 
-def find_packages_with_files(paths: Paths, files: set[str]) -> set[str]:
-    """Return the names of the packages that have any of these files. Raises `OSError`."""
-    return {
-        path.stem.partition(":")[0]
-        for path in Path(paths.root, DPKG_DIR).glob("info/*.list")
-        if not files.isdisjoint(read_dpkg_file(path).splitlines())
-    }
+@functools.lru_cache(maxsize=8192)
+def read_unit_paths(file_list: str, _version: object) -> tuple[str, ...]:
+    """Return the units and init scripts in a file list. `_version` only invalidates the cache."""
+    return tuple(UNIT_PATH_PATTERN.findall(read_dpkg_file(Path(file_list))))
+
+
+def find_packages_with_units(paths: Paths, unit_paths: set[str]) -> Iterator[str]:
+    """Yield the packages that have any of these units or init scripts. Raises `OSError`.
+
+    An election cycle waits for this after each step of dpkg, so it reads only the changed lists.
+    """
+    for path in Path(paths.root, DPKG_DIR).glob("info/*.list"):
+        with contextlib.suppress(FileNotFoundError):
+            status = path.stat()
+            version = (status.st_ino, status.st_size, status.st_ctime_ns)
+            if not unit_paths.isdisjoint(read_unit_paths(str(path), version)):
+                yield path.stem.partition(":")[0]
 
 
 def read_last_change_time(paths: Paths) -> float:

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 
 from agent.packages.dpkg_database import (
     InstalledPackage,
-    find_packages_with_files,
+    find_packages_with_units,
     list_package_files,
     list_status_files,
     read_installed_packages,
@@ -61,7 +61,8 @@ def find_service_packages(
     """
     paths = Paths(root)
     installed = read_installed_packages(paths)
-    names = {*listed_names, *find_packages_shipping_units(paths, units)}
+    unit_paths = {path for unit in units for path in iter_packaged_unit_paths(unit)}
+    names = {*listed_names, *find_packages_with_units(paths, unit_paths)}
     pending = [installed[name] for name in names if name in installed]
     found = {}
     while pending:
@@ -70,12 +71,6 @@ def find_service_packages(
             found[package.name] = package
             pending += list_dependencies_of_same_software(paths, package, installed)
     return dict(sorted(found.items()))
-
-
-def find_packages_shipping_units(paths: Paths, units: tuple[str, ...]) -> set[str]:
-    """Return the packages that ship one of the units. The search reads hundreds of files."""
-    unit_files = {path for unit in units for path in iter_packaged_unit_paths(unit)}
-    return find_packages_with_files(paths, unit_files)
 
 
 def iter_packaged_unit_paths(unit: str) -> Iterator[str]:

@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -76,6 +78,19 @@ def test_running_agent_notices_that_a_new_package_ships_the_unit(tmp_path):
     assert not read_service_packages(paths)
     install_postgresql(tmp_path)
     assert list(read_service_packages(paths)) == ["shop"]
+
+
+def test_step_of_dpkg_does_not_make_a_cycle_read_unrelated_file_lists(tmp_path, monkeypatch):
+    paths = Paths(str(tmp_path))
+    write_files(tmp_path, {"etc/systemd/system/active.target.wants/shop@eu.service": ""})
+    install_postgresql(tmp_path)
+    read_service_packages(paths)
+    write_files(tmp_path, {"var/lib/dpkg/updates/0000": format_package("libc6", "2")})
+    opened = create_autospec(Path.read_text, side_effect=Path.read_text)
+    monkeypatch.setattr(Path, "read_text", opened)
+    assert list(read_service_packages(paths)) == ["shop"]
+    files = [call.args[0] for call in opened.call_args_list]
+    assert {file.stem for file in files if file.suffix == ".list"} == {"shop"}
 
 
 def test_step_that_dpkg_has_only_journaled_counts(tmp_path):
