@@ -5,11 +5,13 @@ needs no other file of the agent, so it keeps working after the agent has been r
 """
 
 import os
+import shlex
 import shutil
 from pathlib import Path
 
 from agent.disk.layout import SHARED_COPIES_DIR
 from agent.disk.mounts import EMPTY_TMPFS_SOURCE
+from agent.packages.repair import PACKAGE_REPAIR_COMMAND
 from agent.util.files import write_atomic
 
 DPKG_WRAPPER_PATH = Path("/etc/bootstrap/dpkg")
@@ -30,6 +32,10 @@ active_flag=/run/bootstrap/starts
 # An upgrade takes several calls of dpkg. While this flag exists, they all get the local copies,
 # because a script might otherwise load a dump of stale data over the shared copy.
 local_flag=/run/bootstrap/dpkg_local
+# The agent writes this list. Without it, any package may belong to the service.
+service_packages=/run/bootstrap/service_packages
+# shellcheck disable=SC2016 # The command is only printed.
+repair_command={shlex.quote(PACKAGE_REPAIR_COMMAND)}
 
 changes_packages() {{
     for argument; do
@@ -63,20 +69,48 @@ find_shared_copy() {{
     return 1
 }}
 
+# If this function fails on the active node, it sets `obstacle` to the reason and the remedy.
 may_use_shared_copies() {{
     [ -e $active_flag ] || return 1
     for directory in $directories; do
+        obstacle="The shared disk is not mounted at $directory. Try again when the service runs."
         find_shared_copy "$directory" > /dev/null || return 1
     done
-    if [ -e $local_flag ]; then
-        states=$(dpkg-query --show --showformat '${{db:Status-Status}} ') || return 1
-        case $states in
-            *half-* | *unpacked*)
-                echo "This installation began on the node's local copies, and ends on them." >&2
-                return 1
+    [ -e $local_flag ] && [ -n "$directories" ] || return 0
+    states=$(dpkg-query --show --showformat '${{Package}} ${{db:Status-Status}}\\n') || exit
+    unfinished=$(echo "$states" | sed -En 's/ (half-.*|unpacked)$//p' | xargs)
+    obstacle="The installation of $unfinished began on the node's local copies, and ends on them.
+To finish it, run: $repair_command
+To give it up, run: dpkg --remove --force-remove-reinstreq $unfinished"
+    [ -z "$unfinished" ]
+}}
+
+# Print the names of the packages in the files and directories among dpkg's arguments.
+list_new_packages() {{
+    for argument; do
+        case $argument in
+            --recursive | -R* | -[!-]*R*) is_recursive=yes ;;
+        esac
+        if [ -f "$argument" ]; then
+            dpkg-deb --field "$argument" Package || :
+        elif [ -d "$argument" ] && [ -n "${{is_recursive-}}" ]; then
+            find -L "$argument" -name '*.deb' -exec dpkg-deb --field {{}} Package ';'
+        fi
+    done
+}}
+
+refuse_upgrade_of_service() {{
+    for name in $(list_new_packages "$@" 2> /dev/null); do
+        [ ! -s $service_packages ] || grep -qxF "$name" $service_packages || continue
+        case $(dpkg-query --show --showformat '${{db:Status-Status}}' "$name" 2> /dev/null) in
+            installed* | triggers-*)
+                echo "$name was not upgraded, because it would not get the service's current data."
+                echo "$obstacle"
+                echo "Or drain this node, and upgrade $name while the node is passive."
+                exit 2
                 ;;
         esac
-    fi
+    done
 }}
 
 # Usage: expose_local_copy DIRECTORY
@@ -86,18 +120,33 @@ expose_local_copy() {{
     done
 }}
 
+# Usage: follow_dpkg PID shared|local
 # The flag goes as soon as a demotion begins, so the disk is free by the time it is unmounted.
-leave_shared_copies_at_demotion() {{
-    while [ -e $active_flag ]; do
+# A process that outlives dpkg keeps this namespace alive, and must keep neither copy.
+follow_dpkg() {{
+    if [ "$2" = shared ]; then
+        while [ -e $active_flag ] && [ -e "/proc/$1/cwd" ]; do
+            sleep 0.2
+        done
+        [ -e $active_flag ] || touch $local_flag
+        for directory in $directories; do
+            umount --lazy "$directory"
+        done
+    fi
+    while [ -e "/proc/$1/cwd" ]; do
         sleep 0.2
     done
-    : > $local_flag
     for directory in $directories; do
-        umount --lazy "$directory"
+        mount -t tmpfs -o ro,mode=0,size=4k {EMPTY_TMPFS_SOURCE} "$directory"
     done
 }}
 
-if [ "${{1-}}" = --in-own-namespace ]; then
+if [ "${{1-}}" = --follow ]; then
+    cd /
+    directories=$4
+    follow_dpkg "$2" "$3" || :
+    exit
+elif [ "${{1-}}" = --in-own-namespace ]; then
     shift
 elif changes_packages "$@"; then
     # The namespace receives the node's mounts, but its own unmounts do not reach the node.
@@ -108,6 +157,7 @@ fi
 
 directories=$(list_tmpfs_mounts | sort -u)
 mkdir -p /run/bootstrap
+obstacle=
 if may_use_shared_copies; then
     rm -f $local_flag
     # With the local copy directly below the shared one, no demotion can reveal the tmpfs.
@@ -116,16 +166,21 @@ if may_use_shared_copies; then
         expose_local_copy "$directory"
         mount --bind --make-private "$shared_copy" "$directory"
     done
-    leave_shared_copies_at_demotion &
-    trap 'kill $! 2> /dev/null || :' EXIT
+    copies=shared
 else
+    if [ -n "$obstacle" ]; then
+        refuse_upgrade_of_service "$@" >&2
+        echo "This call of dpkg gets the node's local copies of the shared directories." >&2
+    fi
+    copies=local
     : > $local_flag
     for directory in $directories; do
         expose_local_copy "$directory"
     done
 fi
-trap : HUP INT QUIT TERM # dpkg gets these signals too, and decides when to stop.
-PATH={ISCHROOT_PATH.parent}:$PATH /usr/bin/dpkg "$@"
+# In a session of its own, this process gets none of the signals that may end dpkg.
+setsid --fork /bin/sh {DPKG_WRAPPER_PATH} --follow $$ $copies "$directories" > /dev/null 2>&1
+PATH={ISCHROOT_PATH.parent}:$PATH exec /usr/bin/dpkg "$@"
 """
 ISCHROOT = """\
 #!/bin/sh

@@ -9,21 +9,20 @@ from collections.abc import Iterator
 
 from agent.packages.dpkg_database import is_dpkg_locked, read_last_change_time
 from agent.packages.inventory import read_service_packages
+from agent.packages.repair import PACKAGE_REPAIR_COMMAND
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import FitnessCheck
 from agent.util.containment import contain
+from agent.util.files import read_optional_text, try_write_atomic
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 from agent.util.reason import Reason
 
 MAX_DPKG_STEP_SECONDS = 600  # After this time, dpkg hangs, or waits for an answer.
 MAX_DPKG_PAUSE_SECONDS = 10  # Without apt, nothing holds the lock between two calls of dpkg.
-PACKAGE_REPAIR_REMEDY = (
-    "let apt finish if it still runs. Otherwise run"
-    " `dpkg --configure -a; apt-get install --fix-broken --yes`"
-)
+PACKAGE_REPAIR_REMEDY = f"let apt finish if it still runs. Otherwise run `{PACKAGE_REPAIR_COMMAND}`"
 
 
 def find_half_installed_package(paths: Paths) -> Reason | None:
@@ -63,6 +62,14 @@ class PackageInstallationFeature(FitnessCheck):
             if self.half_installed and is_installation_advancing(self.paths):
                 return context._replace(service=context.service._replace(delays_handover=True))
         return context
+
+    def finish_run(self) -> bool:
+        """Tell the wrapper of dpkg which packages belong to the service."""
+        path = self.paths.runtime_dir / "service_packages"
+        text = "".join(f"{name}\n" for name in read_service_packages(self.paths))
+        if text != (read_optional_text(path) or ""):
+            try_write_atomic(path, text)
+        return True
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:
         """Yield a warning if an installation will not end by itself."""

@@ -1,6 +1,7 @@
 """Test which copy of a shared directory the scripts of a package see, with real apt and mounts."""
 
 import os
+import re
 import shutil
 import subprocess
 
@@ -20,17 +21,26 @@ find /etc/apt/apt.conf.d -type f ! -name '*bootstrap' -delete
 cd /run/deb/DEBIAN
 printf '%s: %s\\n' Package shop Version 1 Architecture all Maintainer x Description x > control
 """
+REPOSITORY_SCRIPT = """
+cd /run; mkdir -p /var/lib/apt/lists/partial; rm -rf /etc/apt/sources.list.d/*
+for file in *.deb; do
+    dpkg-deb --field $file; echo "Filename: ./$file"; echo "Size: $(stat -c %s $file)"
+    echo "SHA256: $(sha256sum < $file | cut -c -64)"; echo
+done > Packages
+echo 'deb [trusted=yes] file:/run ./' > /etc/apt/sources.list; apt-get update
+"""
+REINSTALL = "apt-get install --reinstall --yes"
 WRAPPER_OF_0_10 = """#!/bin/sh
 exec /usr/bin/python3 -B /etc/bootstrap/disk.py with-local /usr/bin/dpkg "$@"
 """
 
 
-def build_package(node, scripts):
+def build_package(node, scripts, name="shop"):
     commands = [
-        f"cat > {name} <<'END'\n#!/bin/sh -e\n{text}\nEND" for name, text in scripts.items()
+        f"cat > {script} <<'END'\n#!/bin/sh -e\n{text}\nEND" for script, text in scripts.items()
     ]
-    build = "chmod -R 755 .; dpkg-deb --build .. /run/shop.deb"
-    node.shell("\n".join([PREPARE_SCRIPT, *commands, build]))
+    build = f"chmod -R 755 .; dpkg-deb --build .. /run/{name}.deb; rm -r /run/deb"
+    node.shell("\n".join([PREPARE_SCRIPT.replace("shop", name), *commands, build]))
 
 
 def promote(node):
@@ -73,18 +83,78 @@ def test_package_gets_the_shared_copy_on_the_active_node_and_else_the_local_one(
     assert passive.is_covered()
 
 
-def test_upgrade_that_began_on_the_local_copy_ends_there_after_a_promotion(sharing):
+@pytest.mark.parametrize("repair", ["dpkg --configure -a", "dpkg -i /run/shop.deb"])
+def test_upgrade_that_began_on_the_local_copy_ends_there_after_a_promotion(sharing, repair):
     old, new = sharing
     build_package(new, DUMP_AND_LOAD)
     new.shell("dpkg --unpack /run/shop.deb")
     demote(old)
     promote(new)
-    new.shell("dpkg --configure -a")
+    new.shell(repair)
     assert new.read() == "orders"
 
     build_package(new, APPEND)
     new.shell("dpkg -i /run/shop.deb")
     assert new.read() == "orders\nupgraded"
+
+
+@pytest.mark.parametrize("repair", [0, 1], ids=["finish", "remove"])
+@pytest.mark.parametrize(
+    "scripts",
+    [
+        pytest.param({"postinst": "test -e /run/mended"}, id="half configured"),
+        pytest.param({"preinst": "test -e /run/mended || kill -9 $PPID"}, id="half installed"),
+        pytest.param({"prerm": "test -e /run/mended || kill -9 $PPID"}, id="not yet unpacked"),
+    ],
+)
+def test_upgrade_beside_a_broken_package_waits_for_the_printed_repair(sharing, scripts, repair):
+    old, new = sharing
+    build_package(new, APPEND)
+    build_package(new, scripts, "kernel")
+    build_package(new, {}, "editor")
+    new.shell(f"""{REPOSITORY_SCRIPT}
+        echo shop > /run/bootstrap/service_packages
+        dpkg -i shop.deb editor.deb
+        dpkg -i kernel.deb && dpkg -i kernel.deb || :""")
+    demote(old)
+    promote(new)
+    new.shell("dpkg -i /run/editor.deb")
+    refusal = new.shell(f"{REINSTALL} shop", code=100)
+    new.shell(
+        "mkdir /run/many; ln -s ../shop.deb /run/many; dpkg --unpack --recursive /run/many", 2
+    )
+
+    command = re.findall("run: (.*)", refusal)[repair]
+    new.shell(f"touch /run/mended; set +e; {command}")
+    new.shell(f"{REINSTALL} shop")
+    assert new.read() == "orders\nupgraded"
+
+
+def test_upgrade_does_not_begin_between_the_promotion_and_the_mount(sharing):
+    _, node = sharing
+    build_package(node, APPEND)
+    node.shell("dpkg -i /run/shop.deb; touch /run/bootstrap/starts")
+    node.shell("dpkg -i /run/shop.deb", code=2)
+    assert node.read_local() == "package of node2\nupgraded"
+
+
+@pytest.mark.parametrize("end", ["exit 0", "kill -HUP 0", "kill -KILL 0"])
+def test_process_that_outlives_dpkg_keeps_neither_the_disk_nor_the_local_copy(sharing, end):
+    node, _ = sharing
+    daemon = "setsid --fork sh -c 'echo $$ > /run/pid; exec sleep 90' > /dev/null 2>&1"
+    wait = "until [ -s /run/pid ]; do sleep 0.1; done"
+    build_package(node, {"postinst": f"{daemon}; {wait}; {end}"})
+    pid = node.shell("setsid --wait dpkg -i /run/shop.deb > /dev/null 2>&1 || :; cat /run/pid")
+    pid = pid.split()[-1]
+    try:
+        has_copy = f"test -e /proc/{pid}/root{DATA}/table"
+        node.shell(f"timeout 15 sh -c 'while {has_copy}; do sleep 0.1; done'")
+        assert node.read() == "orders"
+        demote(node)
+        assert "cluster-directories" not in node.shell(f"cat /proc/{pid}/mountinfo")
+        assert node.refresh() == []
+    finally:
+        node.shell(f"kill {pid}")
 
 
 def test_script_goes_from_the_shared_copy_straight_to_the_local_one_at_a_demotion(sharing):
