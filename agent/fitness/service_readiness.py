@@ -21,10 +21,8 @@ class ServiceReadinessFeature(FitnessCheck):
 
     has_reloaded = False  # Whether this main loop pass has requested a daemon-reload.
     # Why a unit of the service could start on a passive node, or None if none could.
-    unguarded_reason: Reason | None = Reason(
-        "units_unknown",
-        "the agent has not yet verified that the service cannot start on a passive node",
-    )
+    unguarded_reason: Reason | None = None
+    checked_units: frozenset[str] = frozenset()  # The units that the reason is about.
 
     def start_run(self) -> None:
         """Create the worker that runs `systemctl daemon-reload`."""
@@ -37,18 +35,19 @@ class ServiceReadinessFeature(FitnessCheck):
         means that it cannot start on a passive node.
         """
         service_units = self.node.context.service.units
-        # The reason starts out as "not known yet", so the first call always checks. The check is
-        # repeated until it passes, because a reload of systemd may fix the problem.
-        if self.unguarded_reason:
-            self.unguarded_reason = find_unguarded_unit(self.paths, service_units)
+        units = known_units(self.paths)
+        # The check is repeated until it passes, because a reload of systemd may fix the problem.
+        # Then only a new unit repeats it, because each reload deletes the guards for a moment.
+        if self.unguarded_reason or not self.checked_units.issuperset(units):
+            self.unguarded_reason = find_unguarded_unit(self.paths, units)
+        self.checked_units = frozenset(units)
         if problem := find_setup_problem(self.paths):
             return Reason("not_set_up", f"the service is not installed: {problem}", cause=problem)
         # The agent loads `service_units` once per main loop pass. If it found none, it cannot start
         # a unit that was enabled since then until the next pass.
-        new_units = () if service_units else known_units(self.paths)
-        if not new_units:
+        if service_units or not units:
             return self.unguarded_reason
-        unit = new_units[0]
+        unit = units[0]
         message = f"{unit} was just added to the service, and the agent has not loaded it yet"
         return Reason("unit_is_new", message, unit=unit)
 

@@ -1,16 +1,20 @@
-# Keeps a package update from starting a server that is meant to be stopped.
+# Keeps a package update from starting a server that is meant to be stopped, and notes the stops that it causes.
 #
-# Usage: dpkg_hook.sh before|after
+# Usage: dpkg_hook.sh before|after PID_OF_DPKG
 # dpkg runs this script as root around each installation or removal (agent/templates/dpkg.conf).
 #
 # Two kinds of units are meant: those that an operator has stopped, and the servers that `[service]` has disabled
 # because `units` lacks them. Many packages start their server even if it is disabled, and not all of them ask
 # policy-rc.d first. So while dpkg runs, such a unit has a start condition that fails.
+#
+# dpkg skips `after` on many errors and signals. So each flag is a link into /proc, which breaks when dpkg ends.
 # shellcheck shell=dash
 set -u
 umask 022
 
+dpkg_process=/proc/${2:-0}
 blocked_dir=/run/bootstrap/blocked
+notes_dir=/run/bootstrap/dpkg # agent/service/package_updates.py reads these files.
 installer_dir=/etc/bootstrap/installer
 unit_dir=/etc/systemd/system
 drop_in=update-of-cluster.conf
@@ -53,12 +57,33 @@ list_unwanted_units() {
     cut -s -d ' ' -f 2- /etc/bootstrap/stopped 2> /dev/null
 }
 
+# Print the time and the unit of each requested stop that no start has followed.
+list_stops() {
+    sentinels=$(call_systemctl show --all --state=inactive --property=PartOf,InactiveEnterTimestampMonotonic 'wanted@*') &&
+        echo "$sentinels" | awk -F = '/^PartOf=/ { unit = $2 } /^Inactive.*=[1-9]/ { print $2, unit }'
+}
+
+list_new_stops() {
+    list_stops | grep -vxFf $notes_dir/earlier_stops
+}
+
+# The agent needs a cycle to record an operator's stop. It never records some others, such as that of a job.
+wait_for_recorded_stops() {
+    tries=15
+    list_new_stops | while read -r time unit; do
+        until [ -e "$notes_dir/stop-$time" ] || grep -qsF -- " $unit" /etc/bootstrap/stopped; do
+            [ $((tries -= 1)) -ge 0 ] || break
+            sleep 1
+        done
+    done
+}
+
 block_starts() {
     mkdir -p $blocked_dir
     needs_reload=
     for unit in $(list_unwanted_units); do
         case $(call_systemctl is-active -- "$unit") in
-            inactive | failed) : > "$blocked_dir/$unit" ;;
+            inactive | failed) ln -sfn "$dpkg_process" "$blocked_dir/$unit" ;;
             *) continue ;;
         esac
         if [ ! -e "/run/systemd/system/$unit.d/$drop_in" ]; then
@@ -85,13 +110,25 @@ disable_servers_again() {
 }
 
 [ -d /run/systemd/system ] || exit 0 # dpkg runs in a chroot, or in a rescue system.
+if [ -e $notes_dir/process ] && [ "$(readlink $notes_dir/process)" != "$dpkg_process" ]; then
+    exit 0 # Another dpkg is at work.
+fi
 case $1 in
     before)
-        rm -rf $blocked_dir # The last dpkg may have been killed.
+        mkdir -p $notes_dir
+        touch $notes_dir/earlier_stops
+        [ ! -e /run/bootstrap/starts ] || wait_for_recorded_stops
+        rm -rf $blocked_dir
         block_starts
+        list_stops > $notes_dir/new || exit
+        mv $notes_dir/new $notes_dir/earlier_stops
+        ln -sfn "$dpkg_process" $notes_dir/process
         ;;
     after)
+        [ ! -e $notes_dir/process ] || list_new_stops | while read -r time _; do
+            : > "$notes_dir/stop-$time"
+        done
         disable_servers_again
-        rm -rf $blocked_dir
+        rm -rf $blocked_dir $notes_dir/process
         ;;
 esac

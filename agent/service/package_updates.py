@@ -12,6 +12,8 @@ from pathlib import Path
 from agent.packages.dpkg_database import HALF_INSTALLED_STATES, is_dpkg_locked
 from agent.packages.inventory import read_service_packages
 from agent.service.records import PackageUpdate
+from agent.service.systemd import INACTIVE_ENTER, Units, sentinel_name
+from agent.service.unit_state import stop_requested_at
 from agent.util.paths import Paths
 
 DPKG_LOG_PATH = "var/log/dpkg.log"
@@ -64,10 +66,33 @@ def read_package_updates(paths: Paths) -> tuple[PackageUpdate, ...]:
     updates = []
     for name, began_at, ended_at in iter_logged_updates(read_dpkg_log(paths)):
         if ended_at and name in packages:
-            updates.append(PackageUpdate(convert_dpkg_time(began_at), convert_dpkg_time(ended_at)))
+            latest_end = convert_dpkg_time(ended_at) + 1  # The log has only whole seconds.
+            updates.append(PackageUpdate(convert_dpkg_time(began_at), latest_end))
         elif not ended_at and (name in unfinished or is_dpkg_running):
             updates.append(PackageUpdate(convert_dpkg_time(began_at), ended_at=math.inf))
             unfinished.discard(name)
     if unfinished:  # The log has been rotated or turned off, so the start time is unknown.
         updates.append(PackageUpdate(began_at=-math.inf, ended_at=math.inf))
     return tuple(updates)
+
+
+def record_stops_during_dpkg(paths: Paths, units: Units) -> Iterator[str]:
+    """Yield the units whose stop was requested while dpkg was running. Raises `OSError`.
+
+    dpkg_hook.sh lists the earlier stops when dpkg starts, and flags each new one when dpkg ends.
+    The agent flags those that it sees meanwhile, because dpkg may be killed.
+    """
+    notes_dir = paths.runtime_dir / "dpkg"
+    earlier_stops = None
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        os.kill(int((notes_dir / "process").readlink().name), 0)  # `hidepid` may hide it in /proc.
+        earlier_stops = (notes_dir / "earlier_stops").read_text().split()
+    for name in units:
+        if stop_requested_at(name, units) is None:
+            continue
+        timestamp = units[sentinel_name(name)][INACTIVE_ENTER]
+        flag = notes_dir / f"stop-{timestamp}"
+        if earlier_stops is not None and timestamp not in earlier_stops:
+            flag.touch()
+        if flag.exists():
+            yield name

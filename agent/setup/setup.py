@@ -110,10 +110,8 @@ def install_version(paths: SetupPaths, script: str) -> None:
         install_secrets(paths)
         finish_interrupted_dpkg()
         apply_setup_script(paths, script)
-        replaces_earlier_version = paths.earlier_checksums.exists()
-        if replaces_earlier_version:
-            run_program("systemctl", "daemon-reload")  # The script may have replaced unit files.
-            paths.earlier_checksums.unlink()
+        run_program("systemctl", "daemon-reload")  # The script may have changed unit files.
+        paths.earlier_checksums.unlink(missing_ok=True)
     finally:
         # Even after a failure, the next attempt must not take the list of symlinks for outdated.
         paths.symlinks_of_scripts.touch()

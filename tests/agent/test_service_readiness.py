@@ -15,3 +15,26 @@ def test_corrupt_list_of_stopped_units_does_not_demote_node(world, text):
     assert world.is_active
     assert world.read_status()["prefer"] == "node1"
     assert loader.read_service_record(world.paths).manually_stopped_units == ()
+
+
+def test_pulled_in_unit_does_not_start_before_it_has_its_guard(open_node):
+    """The guard also orders the unit after the shared disk."""
+    world = open_node(period=20, cycle_seconds=2)
+    world.join_unit("web.service")
+    world.systemd.units["store.service"] = "inactive"
+    world.systemd.properties["web.service"] = {"Wants": "store.service"}
+    world.systemd.verbs_to_drop = ["daemon-reload"]  # systemd is too busy.
+    world.advance_to_phase(0.02)
+    world.run()
+    assert world.systemd.started == []
+    world.run()
+    assert world.systemd.started == ["web.service", "store.service"]
+
+
+def test_units_that_systemd_listed_during_an_installation_may_be_incomplete(world):
+    """On a busy node, that answer is still the latest one when the installation has ended."""
+    world.join_unit("web.service")
+    world.paths.setup_checksums.touch()
+    assert loader.refresh_service_status(world.paths, ("web.service",)).may_have_new_units
+    (world.paths.config_dir / "setup.done").touch()
+    assert not loader.refresh_service_status(world.paths, ("web.service",)).may_have_new_units

@@ -1,6 +1,7 @@
 """Tests for servers that are down without a crash: after an update, an exit or a slow start."""
 
 import fcntl
+import os
 import time
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from tests.agent.support.node_warnings import list_codes
 UNIT = "writer.service"
 OTHER = "mail.service"
 STOPPED_AT = 50  # This is on systemd's monotonic clock.
+UNUSED_PID = 1 << 22
 
 
 @pytest.fixture
@@ -56,6 +58,16 @@ def record_update(world, began_at, ended_at=None, name="writer"):
     log_path = Path(world.paths.root, "var/log/dpkg.log")
     log_path.parent.mkdir(exist_ok=True)
     log_path.write_text(log)
+    record_dpkg_start(world)
+
+
+def record_dpkg_start(world, earlier_stops="", pid=None):
+    """Write what the hook notes when dpkg starts. The test's own process stands in for dpkg."""
+    directory = world.paths.runtime_dir / "dpkg"
+    directory.mkdir(exist_ok=True)
+    (directory / "earlier_stops").write_text(earlier_stops)
+    (directory / "process").unlink(missing_ok=True)
+    (directory / "process").symlink_to(f"/proc/{pid or os.getpid()}")
 
 
 # ---- Package updates
@@ -85,7 +97,8 @@ def test_stop_by_package_keeps_role_is_not_saved_and_ends_with_the_update(world)
         pytest.param("writer", 45, 55, False, id="during an update that has ended"),
         pytest.param("writer", None, None, False, id="without a log"),
         pytest.param("writer", 53, None, True, id="before an update"),
-        pytest.param("writer", 40, 50, True, id="right after an update"),
+        pytest.param("writer", 40, 49, True, id="right after an update"),
+        pytest.param("writer", 49.9, 50.1, False, id="during a very short update"),
         pytest.param("kernel", 45, 55, True, id="during an unrelated update"),
         pytest.param("kernel", 45, None, True, id="beside an unrelated broken package"),
     ],
@@ -97,6 +110,29 @@ def test_time_of_a_stop_tells_who_asked_for_it(world, name, began_at, ended_at, 
     assert status.stopped_units == (UNIT,)
     assert status.manually_stopped_units == ((UNIT,) if is_manual else ())
     assert status.updating_units == (() if is_manual else (UNIT,))
+
+
+@pytest.mark.parametrize(
+    "notes",
+    [
+        pytest.param({"earlier_stops": f"{format_timestamp(STOPPED_AT)} {UNIT}"}, id="before dpkg"),
+        pytest.param({"pid": UNUSED_PID}, id="after dpkg"),
+    ],
+)
+@pytest.mark.parametrize("ended_at", [None, STOPPED_AT + 0.1], ids=["unfinished", "finished"])
+def test_stop_while_no_dpkg_runs_is_the_operators_whatever_the_log_says(world, notes, ended_at):
+    stop_unit(world)
+    record_update(world, STOPPED_AT - 0.1, ended_at)
+    record_dpkg_start(world, **notes)
+    assert query_status(world, {UNIT: "inactive"}).manually_stopped_units == (UNIT,)
+
+
+def test_stop_stays_the_packages_after_dpkg_was_killed(world):
+    stop_unit(world)
+    record_update(world, STOPPED_AT - 5)
+    query_status(world, {UNIT: "inactive"})
+    record_dpkg_start(world, pid=UNUSED_PID)
+    assert query_status(world, {UNIT: "inactive"}).updating_units == (UNIT,)
 
 
 def test_stop_is_not_saved_while_dpkg_is_at_work_on_another_package(world):

@@ -5,6 +5,7 @@ import pytest
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import ServiceLab, run_slow_command
+from tests.lab.test_package_updates import follow_remedy, run_on_node
 
 pytestmark = pytest.mark.long  # tests/agent/test_service_stops.py has the rules themselves.
 
@@ -35,15 +36,18 @@ python3 -m http.server 8080 2> /dev/null &
 wait
 """,
 }
-# The package has a file that belongs to the unit, stops the server, and never starts it.
+# The package has a file that belongs to the unit. Its scripts do what the tests write to /run.
 BUILD_PACKAGE = r"""
 mkdir -p /opt/shop/DEBIAN /opt/shop/etc/init.d
 cd /opt/shop
 touch etc/init.d/shop
 printf 'Package: shop\nVersion: 1\nArchitecture: all\nMaintainer: -\nDescription: -\n' \
     > DEBIAN/control
-printf '#!/bin/sh\nsystemctl stop shop\nsleep 15\n' > DEBIAN/prerm
-chmod 755 DEBIAN/prerm
+for script in prerm postinst; do
+    touch /run/$script
+    printf '#!/bin/sh\n. /run/%s\n' $script > DEBIAN/$script
+    chmod 755 DEBIAN/$script
+done
 dpkg-deb --build . /opt/shop.deb
 dpkg --install /opt/shop.deb
 """
@@ -71,6 +75,7 @@ def test_service_moves_only_when_it_has_failed(tmp_path):
         )
         assert_node1_still_serves()
 
+        run_script(lab, "node1", "echo 'systemctl stop shop; sleep 15' > /run/prerm")
         run_script(lab, "node1", f"{BUILD_PACKAGE} dpkg --install /opt/shop.deb")
         assert not succeeds(lab, "node1", "grep shop /etc/bootstrap/stopped")
         assert_node1_still_serves()
@@ -92,3 +97,44 @@ def test_service_moves_only_when_it_has_failed(tmp_path):
         recoveries = run_script(lab, last, "cat /var/lib/shop/recoveries").split()
         print(recoveries)
         assert len(recoveries) <= 2 * len(lab.nodes)
+
+
+@with_no_lab
+def test_stop_next_to_dpkg_lasts_until_the_operator_starts_the_unit(tmp_path):
+    for name, text in SHOP_FILES.items():
+        (tmp_path / name).write_text(text.replace("start_seconds = 10", ""))
+    with ServiceLab(tmp_path).run() as lab:
+
+        def run(script):
+            print(run_on_node("node1", script), flush=True)
+
+        def wait_until(script):
+            lab.wait_for(script, lambda: succeeds(lab, "node1", script), SLOW_SECONDS)
+
+        def end_manual_stop():
+            wait_until("grep shop /etc/bootstrap/stopped")
+            run("! systemctl is-active shop")
+            run("systemctl start shop; systemctl is-active shop")
+            wait_until(f"{ANSWERS} && test ! -s /etc/bootstrap/stopped")
+
+        run(BUILD_PACKAGE)
+        wait_until("grep -x shop /run/bootstrap/service_packages")
+        install = "dpkg --install /opt/shop.deb"
+
+        run("systemctl stop shop; ! dpkg --install mistyped.deb")
+        end_manual_stop()
+
+        run(f"echo systemctl restart shop > /run/postinst; systemctl stop shop; {install}")
+        end_manual_stop()
+
+        run(f"echo false > /run/postinst; ! {install}")
+        run("systemctl stop shop; echo > /run/postinst; dpkg --configure -a")
+        end_manual_stop()
+
+        # A package's own stop ends with its update, however short that is, or with the repair.
+        run(f"echo systemctl stop shop > /run/prerm; {install}")
+        wait_until(ANSWERS)
+        run(f"echo 'sleep 15; kill -HUP $PPID' > /run/postinst; ! {install}")
+        run("echo > /run/postinst")
+        follow_remedy(lab, "node1", "package_half_installed")
+        wait_until(ANSWERS)

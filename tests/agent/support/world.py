@@ -433,9 +433,11 @@ class World:
         directory.mkdir(parents=True, exist_ok=True)
         (directory / unit).symlink_to(f"../{unit}")
         (directory.parent / loader.STOP_UNIT).touch()
-        entries = self.paths.generator_dir / f"{unit}.d"
-        entries.mkdir(parents=True)
-        (entries / loader.START_GUARD_DROP_INS[0]).touch()
+        # generator.sh also guards the service that has a timer's name.
+        for name in (unit, unit.replace(".timer", ".service")):
+            entries = self.paths.generator_dir / f"{name}.d"
+            entries.mkdir(parents=True, exist_ok=True)
+            (entries / loader.START_GUARD_DROP_INS[0]).touch()
         self.systemd.units |= {unit: state, "active.target": state}
         self.stop_seconds = 10
 
