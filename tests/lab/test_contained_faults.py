@@ -67,7 +67,7 @@ def test_program_on_service_port_keeps_passive_nodes_out_of_planned_moves(cluste
         # This stands for a proxy that the operator runs on all nodes.
         cluster.shell(name, "systemd-run", "--unit=proxy", *LISTEN.format(8080).split())
     cluster.shell("node1", "systemctl", "start", "web.service")
-    ports_file = cluster.get_root("node1") / "var/www/html/node2.html"
+    ports_file = cluster.get_root("node1") / "var/www/bootstrap/node2.html"
     cluster.wait_for("advertised", lambda: '"ports": "8443/tcp"' in ports_file.read_text())
     run_cli("status")
     assert not cluster.fetch_status("node1").get("no_failover")

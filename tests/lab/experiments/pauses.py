@@ -39,7 +39,7 @@ class PauseResult:
 @contextmanager
 def sample_rapidly(cluster):
     """Yield a sampler that polls the nodes every 10 ms."""
-    sampler = Sampler(cluster.nodes, interval_seconds=0.01)
+    sampler = Sampler(cluster.nodes, interval_seconds=0.01, port=cluster.port)
     sampler.start()
     try:
         yield sampler
