@@ -13,6 +13,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
+
 from agent.config.release import Release
 from agent.protocol.marker import compute_key_id
 from deploy import PROJECT_NAME, CommandError
@@ -87,14 +89,15 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
 
         # Every key makes the heartbeats larger, so only those that a node may depend on are kept.
         keys_in_use = [key for keys in keys_by_node.values() for key in keys[-1:]]
-        names = call_nodes(
-            session.echo, access, answers, node_program.install_key, new_key, keys_in_use
-        )
-        require_working_quorum(release, names, NodeMilestone.HAS_KEY)
-        session.echo(f"Added the new cluster key to {', '.join(names)}.")
-        publication = announce_and_publish(
-            session, site, previous, release, key=signing_key, folder=state.path, files=files
-        )
+        with warn_if_interrupted():
+            names = call_nodes(
+                session.echo, access, answers, node_program.install_key, new_key, keys_in_use
+            )
+            require_working_quorum(release, names, NodeMilestone.HAS_KEY)
+            session.echo(f"Added the new cluster key to {', '.join(names)}.")
+            publication = announce_and_publish(
+                session, site, previous, release, key=signing_key, folder=state.path, files=files
+            )
     release = publication.after.release
     write_key_file(state.key_file, new_key)
     if state.is_on_azure:
@@ -107,6 +110,20 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
     state.pending_key_file.unlink()
     session.echo(f"Removed the old cluster keys from {', '.join(finished)}.")
     return KeyReplacement(release, list_problems(release, finished, progress))
+
+
+@contextmanager
+def warn_if_interrupted() -> Iterator[None]:
+    """Say how to go on if an error or Ctrl-C comes between the new key and its release."""
+    try:
+        yield
+    except BaseException:
+        click.echo(
+            "warning: nodes may have the new cluster key, but no release uses it yet. They may be"
+            f" unable to decrypt the webhook's URL and your files until you {REPEAT_HINT}.",
+            err=True,
+        )
+        raise
 
 
 def require_working_quorum(

@@ -85,7 +85,9 @@ def test_repeated_interruptions_lose_no_key_that_the_release_needs(cluster, node
     # The second run gives the nodes its key, but cannot sign a release.
     with monkeypatch.context() as patch:
         patch.setattr("deploy.release.publish.sign_data", lambda *_: b"")
-        assert cluster.run("keys", "replace").exit_code != 0
+        result = cluster.run("keys", "replace")
+    assert result.exit_code != 0
+    assert "`active-passive keys replace`" in result.output
     nodes.retire_old_keys()
 
     cluster.run_checked("keys", "replace")
