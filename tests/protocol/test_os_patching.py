@@ -115,10 +115,7 @@ def test_settings_change_during_os_updates_does_not_deadlock(seed, make_patching
     assert {*simulation.start_seconds.values()} == {61}
 
 
-SKIPS_DRAINED = "five nodes can spare two, so a drained node is skipped while it is briefly absent"
-
-
-@seeds(2, 60, known_failures={35: SKIPS_DRAINED, 45: SKIPS_DRAINED})
+@seeds(2, 60)
 @pytest.mark.sample(None)
 def test_os_updates_reach_all_nodes_one_at_a_time_despite_faults(seed, make_patching_cluster):
     simulation = make_patching_cluster(seed)

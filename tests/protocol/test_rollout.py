@@ -223,14 +223,7 @@ class RandomOperator:
         )
 
 
-@seeds(
-    1,
-    60,
-    known_failures={
-        3: "two nodes get a version that hangs, and this cluster has no health check",
-        42: "a manual stop stays recorded, because the hung agent never saw the start",
-    },
-)
+@seeds(1, 60)
 @pytest.mark.sample(None)
 def test_latest_version_reaches_all_nodes_after_random_faults(seed, make_rollout_cluster):
     simulation = make_rollout_cluster(seed)

@@ -304,6 +304,23 @@ def test_failed_version_is_retried_only_when_republished(make_rollout_cluster):
     assert simulation.active() == ["node1"]
 
 
+def test_vm_replaced_during_failed_version_may_serve_with_it_until_corrected(make_rollout_cluster):
+    """This is a limit that the manual states: a new VM trusts the files of its first boot."""
+    simulation = make_rollout_cluster(1)
+    simulation.version_faults["bad"] = "hangs"
+    simulation.publish_all(2, "bad")
+    simulation.run_for(200)
+    simulation.replace_vm("node1", "bad")
+    simulation.version_faults["worse"] = "setup"
+    simulation.publish_all(3, "worse")
+    run_until_active(simulation, "node1")
+    assert simulation.installed_version("node1") == "bad"
+    simulation.publish_all(4, "two")
+    simulation.run_for(900)
+    assert simulation.installed_versions() == ALL_TWO, simulation.rollout_log
+    assert simulation.outage_seconds == 0
+
+
 class FirstStartFails(RolloutCluster):
     """The service always needs a second start, because its database is not yet up."""
 

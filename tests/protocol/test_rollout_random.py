@@ -19,6 +19,8 @@ MAX_UPDATE_SECONDS = 600
 """The time allowed per node for an agent, settings, an application and OS updates together."""
 MAX_FAILBACK_SECONDS = 120
 """The time allowed afterwards for the role to reach the most preferred eligible node."""
+MAX_REPEATED_OS_UPDATES = 1
+"""Faults can fail the round of OS updates that they meet, but not one that begins after them."""
 
 DEFAULT_DIRECTIVES = {
     "drained": [],
@@ -36,6 +38,7 @@ class RandomEvents:
         self.draw = random.Random(seed)
         self.text = "one"
         self.generation = 1
+        self.repeated_os_updates = 0
         self.log = []
         self.directives = {
             **DEFAULT_DIRECTIVES,
@@ -78,8 +81,18 @@ class RandomEvents:
         failed = self.directives["patch_requested_at"], "failed"
         has_failed = failed in [simulation.read_progress(name)[:2] for name in simulation.order]
         if has_failed:
+            self.repeated_os_updates += 1
+            assert self.repeated_os_updates <= MAX_REPEATED_OS_UPDATES, (self.log, simulation.log)
             self.publish(patch_requested_at=int(simulation.now))
         return has_failed
+
+    def drain_awaited_node(self):
+        """Drain the node that stays powered off if the rollout waits for it, as `status` says."""
+        simulation = self.simulation
+        steps = [feature.state.rollout_step for _, feature in simulation.features.values()]
+        is_awaited = any(step.reason == AGENT.AwaitedNode(simulation.off) for step in steps)
+        if is_awaited and not self.directives["drained"]:
+            self.publish(drained=[simulation.off])
 
     def version(self):
         """Publish a random version, which may be the current or an older one."""
@@ -202,6 +215,7 @@ def run_until_converged(seed, make_cluster):
     ended = simulation.now
     while lacking := find_outdated_nodes(simulation, events.directives, events.text):
         simulation.run_for(20)
+        events.drain_awaited_node()
         if has_given_up(simulation, "last"):  # For example, the canary was lost twice.
             simulation.publish_again("last")
             events.publish()

@@ -76,7 +76,7 @@ def parse_step(text, agent):
     switchover = SWITCHOVER if "switchover" in text else 0
     version = "three" if "another version" in (more or "") else "two"
     reason = agent.decode_rollout_reason(reason)
-    step = AGENT.RolloutStep(term, 4, version, 0, state, node, reason, 1, switchover)
+    step = agent.RolloutStep(term, 4, version, 0, state, node, reason, 1, switchover)
     if "long ago" in text:
         return step, 10_000.0
     return step, 70.0 if "a minute ago" in text else 5.0

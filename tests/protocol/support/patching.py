@@ -126,13 +126,16 @@ class PatchingCluster(Simulation):
         self.record_step(node.name, before)
 
     def record_step(self, name, before):
-        """Log a changed step, and assert that at most one node is installing or rebooting."""
+        """Log a changed step, and assert that an update begins beside no undrained one."""
         if (now := self.read_progress(name)) != before:
             self.log.append((round(self.now), name, now.step))
             busy = [
                 each for each in self.order if self.read_progress(each).step in IN_PROGRESS_STEPS
             ]
-            assert len(busy) < 2, f"{busy} are updating at the same time: {self.log}"
+            assert len(busy) <= len(self.order) // 2, f"{busy} leave no majority: {self.log}"
+            if before.step not in IN_PROGRESS_STEPS and name in busy:
+                busy = {name} | set(busy).difference(self.contexts[name].drained)
+                assert len(busy) < 2, f"{busy} are updating at the same time: {self.log}"
 
     def ask_systemd(self, *argv):
         """Simulate a systemctl command of the current node's agent."""
