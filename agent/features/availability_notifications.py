@@ -13,7 +13,6 @@ from agent.reporting.failed_rollout import find_failed_rollout
 from agent.reporting.outages import (
     LONG_OUTAGE_SECONDS,
     MIN_UPTIME_SECONDS,
-    Outage,
     OutageTracker,
     ServingNode,
     convert_to_unix_time,
@@ -22,6 +21,7 @@ from agent.reporting.outages import (
     sees_majority,
     update_outage_tracker,
 )
+from agent.rules.cycle import identify_partial_outage
 from agent.rules.effects import CycleResult
 
 FALLBACK_DELAY_CYCLES = 5
@@ -41,7 +41,8 @@ class AvailabilityMessage(NamedTuple):
     def topic(self) -> str:
         """The key by which a retry of this message is recognized, even if its text has changed."""
         facts = self.facts
-        return f"term {facts.term} outage {facts.reports_outage} {facts.failed_rollout_id}"
+        outage = facts.partial_outage_id or facts.reports_outage
+        return f"term {facts.term} outage {outage} {facts.failed_rollout_id}"
 
 
 class AvailabilityState(NamedTuple):
@@ -53,6 +54,9 @@ class AvailabilityState(NamedTuple):
     tracker: Annotated[OutageTracker, "tracker"] = OutageTracker()
     # The length of a long outage that has ended, until the webhook has been notified of its end.
     unreported_outage_seconds: Annotated[float, "untold_outage"] = 0.0
+    is_length_known: Annotated[bool, "length_known"] = False  # Otherwise it is a lower bound.
+    # Since when the outage has differed from the one that the webhook knows of.
+    changed_since: Annotated[float | None, "changed"] = None
     # Since when, on the raw monotonic clock, this node has held back a message for a peer to send.
     waiting_since: Annotated[float | None, "outdated"] = None
     due_message: Annotated[AvailabilityMessage | None, "due"] = None
@@ -68,13 +72,15 @@ def update_availability_state(
     state = adopt_newest_notification(state, result)
     state = assume_old_agent_has_notified(state, result)
     state = track_outage_length(state, result)
-    state = leave_outage_length_to_serving_node(state, result)
     if result.cluster_outage:
+        state = track_outage_change(state, result)
         message = build_outage_message(state, result, force_resend=force_resend)
     else:
         message = build_serving_message(state, result, force_resend=force_resend)
     if message is None:
-        return state._replace(waiting_since=None, due_message=None)
+        if not state.tracker.outage:  # A moment of uptime does not restart the wait.
+            state = state._replace(waiting_since=None)
+        return state._replace(due_message=None)
     # Hold the message back for a while, because another node may be sending the same one.
     now = result.view.observation.now_seconds
     waiting_since = now if state.waiting_since is None else state.waiting_since
@@ -89,12 +95,7 @@ def mark_message_delivered(
     # All nodes take the notification with the highest sequence number for the latest. The time
     # orders those of nodes that cannot hear each other, and the increment covers a slow clock.
     sequence_number = max(int(unix_time), state.last_sent.sequence_number + 1)
-    return state._replace(
-        last_sent=message.facts._replace(sequence_number=sequence_number),
-        unreported_outage_seconds=0.0,
-        waiting_since=None,
-        due_message=None,
-    )
+    return AvailabilityState(message.facts._replace(sequence_number=sequence_number), state.tracker)
 
 
 def adopt_newest_notification(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
@@ -108,15 +109,12 @@ def adopt_newest_notification(state: AvailabilityState, result: CycleResult) -> 
             continue
         # A node without a majority always sees an outage. If it took note that clients are served,
         # it would raise its false alarm again each time that the others had corrected it.
-        if not notification.reports_outage and not sees_majority(result):
+        if not notification.reports_total_outage and not sees_majority(result):
             continue
         if notification.sequence_number <= state.last_sent.sequence_number:
             continue
-        if state.last_sent.reports_outage and not notification.reports_outage:
-            # The peer has reported the end of the outage, together with its length.
-            state = state._replace(unreported_outage_seconds=0.0)
         # The peer has just sent a message, so this node's wait for one starts over.
-        state = state._replace(last_sent=notification, waiting_since=None)
+        state = AvailabilityState(notification, state.tracker)
     return state
 
 
@@ -141,40 +139,46 @@ def track_outage_length(state: AvailabilityState, result: CycleResult) -> Availa
     """Follow the current outage. When a long one ends, save its length for the next message."""
     outage = state.tracker.outage
     state = state._replace(tracker=update_outage_tracker(state.tracker, result))
-    has_just_ended = state.tracker.outage is None
-    if outage and has_just_ended:
-        seconds = estimate_outage_seconds(outage, state.last_sent, result)
-        if seconds >= LONG_OUTAGE_SECONDS:
-            # The end of an earlier outage may not have been reported yet, so add the two up.
-            total_seconds = state.unreported_outage_seconds + seconds
-            return state._replace(unreported_outage_seconds=total_seconds)
-    return state
+    if not outage or not outage.is_long or state.tracker.outage:
+        return state
+    is_up_to_date = collect_current_facts(state.last_sent, result) == state.last_sent
+    if is_up_to_date and not result.state.has_role:
+        return state  # This node's own measurement is not worth another message.
+    return state._replace(
+        unreported_outage_seconds=outage.seconds,
+        is_length_known=outage.was_start_seen and outage.was_end_seen,
+    )
 
 
-def estimate_outage_seconds(
-    outage: Outage, last_sent: SentNotification, result: CycleResult
-) -> float:
-    """Return the length of an ended outage, including any part from before this node booted."""
-    if outage.was_start_seen or last_sent.outage_began_at is None:
-        return outage.seconds
-    ended_at = convert_to_unix_time(outage.last_seen_at, result)
-    return max(outage.seconds, ended_at - last_sent.outage_began_at)
-
-
-def leave_outage_length_to_serving_node(
-    state: AvailabilityState, result: CycleResult
-) -> AvailabilityState:
-    """On a passive node, forget the length of the last outage once the webhook is up to date.
-
-    Every node measures an outage, in case it has to report the recovery in the serving node's
-    place. A passive node should not send another message merely to add its own measurement.
-    """
+def collect_current_facts(last_sent: SentNotification, result: CycleResult) -> SentNotification:
+    """Return `last_sent` with the present active node, partial outage and failed rollout."""
+    facts = last_sent._replace(partial_outage_id="")
+    if rollout := find_failed_rollout(result):
+        facts = facts._replace(failed_rollout_id=rollout.id)
     serving = find_serving_node(result)
-    if not serving or serving.name == result.context.node_name:
+    if not serving:
+        return facts
+    if heartbeat := result.view.markers.get(serving.name):
+        partial_id = heartbeat.partial_outage_id
+    else:
+        service = result.view.observation.service
+        partial_id = identify_partial_outage(result.context, result.state, service)
+    if not result.cluster_outage:
+        return facts._replace(active_node=serving.name, term=serving.term, outage_began_at=None)
+    if partial_id:
+        return facts._replace(active_node=serving.name, partial_outage_id=partial_id)
+    return facts  # Nodes take turns during a total outage, which is no news.
+
+
+def track_outage_change(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
+    """Record since when a reported outage has been another one, such as a total outage."""
+    if not state.last_sent.reports_outage:
         return state
-    if is_notification_outdated(state.last_sent, serving, result):
+    if collect_current_facts(state.last_sent, result) == state.last_sent:
+        if state.changed_since:
+            return state._replace(changed_since=None, waiting_since=None)
         return state
-    return state._replace(unreported_outage_seconds=0.0)
+    return state._replace(changed_since=state.changed_since or result.view.observation.now_seconds)
 
 
 def compute_send_delay(result: CycleResult) -> float:
@@ -193,18 +197,6 @@ def compute_send_delay(result: CycleResult) -> float:
         return 0.0
     seconds_per_cycle = context.timing.look_seconds
     return FALLBACK_DELAY_CYCLES * seconds_per_cycle
-
-
-def is_notification_outdated(
-    last_sent: SentNotification, serving: ServingNode, result: CycleResult
-) -> bool:
-    """Return whether the webhook has yet to hear of a recovery, a failover or a failed rollout."""
-    if last_sent.reports_outage:
-        return True
-    if last_sent.active_node != serving.name or last_sent.term != serving.term:
-        return True
-    rollout = find_failed_rollout(result)
-    return rollout is not None and rollout.id != last_sent.failed_rollout_id
 
 
 def is_too_early_to_report_recovery(state: AvailabilityState, now: float) -> bool:
@@ -230,16 +222,18 @@ def build_outage_message(
     """Return the webhook message about the current outage, or None if it is short or reported."""
     outage = state.tracker.outage
     now = result.view.observation.now_seconds
-    if outage is None or now - outage.began_at < LONG_OUTAGE_SECONDS:
+    if outage is None:
+        return None
+    is_reported = state.last_sent.reports_outage and not force_resend
+    news_since = state.changed_since if is_reported else outage.began_at
+    if news_since is None or now - news_since < LONG_OUTAGE_SECONDS:
         return None
     text = f"{result.cluster_outage}."
     if not sees_majority(result):
         text += " If the other nodes are running, they may be serving clients."
-    if state.last_sent.reports_outage:
-        return AvailabilityMessage(text, state.last_sent) if force_resend else None
-    # Other nodes read this time, and they do not share this node's monotonic clock.
-    began_at = convert_to_unix_time(outage.began_at, result)
-    return AvailabilityMessage(text, state.last_sent._replace(outage_began_at=int(began_at)))
+    message = complete_message(text, state.last_sent, result)
+    began_at = state.last_sent.outage_began_at or int(convert_to_unix_time(outage.began_at, result))
+    return message._replace(facts=message.facts._replace(outage_began_at=began_at))
 
 
 def build_serving_message(
@@ -249,30 +243,35 @@ def build_serving_message(
     serving = find_serving_node(result)
     if not serving or is_too_early_to_report_recovery(state, result.view.observation.now_seconds):
         return None
-    is_outdated = is_notification_outdated(state.last_sent, serving, result)
-    if not (is_outdated or state.unreported_outage_seconds or force_resend):
-        return None
-    text = describe_recovery(state, serving)
-    facts = state.last_sent._replace(
-        active_node=serving.name, term=serving.term, outage_began_at=None
-    )
+    message = complete_message(describe_recovery(state, serving), state.last_sent, result)
+    has_news = message.facts != state.last_sent or state.unreported_outage_seconds
+    return message if has_news or force_resend else None
+
+
+def complete_message(
+    text: str, last_sent: SentNotification, result: CycleResult
+) -> AvailabilityMessage:
+    """Return a message with this text, followed by any failed rollout that is still unreported."""
     rollout = find_failed_rollout(result)
-    if rollout and rollout.id != state.last_sent.failed_rollout_id:
+    if rollout and rollout.id != last_sent.failed_rollout_id:
         # The reason reads "version 2 failed on node2: ...".
         text += f" The rollout of {rollout.reason}."
-        facts = facts._replace(failed_rollout_id=rollout.id)
-    return AvailabilityMessage(text, facts)
+    return AvailabilityMessage(text, collect_current_facts(last_sent, result))
 
 
 def describe_recovery(state: AvailabilityState, serving: ServingNode) -> str:
     """Return the sentences that say which node is active, and how long clients were not served."""
     last_sent = state.last_sent
-    text = describe_takeover(serving.name, previous_active_node=last_sent.active_node)
+    saw_takeover = state.tracker.serving_nodes == (last_sent.active_node, serving.name)
+    text = describe_takeover(serving.name, last_sent.active_node if saw_takeover else "")
     # A new cluster has never served clients before.
     served = "Clients are served again" if last_sent.active_node else "Clients are served"
+    if last_sent.partial_outage_id:
+        served = "The whole service runs again"
     if state.unreported_outage_seconds:
+        precision = "about" if state.is_length_known else "at least"
         length = format_outage_length(state.unreported_outage_seconds)
-        return f"{text} {served}, after an outage of about {length}."
+        return f"{text} {served}, after an outage of {precision} {length}."
     if last_sent.reports_outage:
         return f"{text} Clients are served."  # The alarm may have come from an isolated node.
     if last_sent.active_node == serving.name and last_sent.term != serving.term:

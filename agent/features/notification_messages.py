@@ -34,7 +34,7 @@ OVERDUE_TASK_DESCRIPTIONS: Mapping[str, str] = {
 
 def describe_takeover(node_name: str, previous_active_node: str) -> str:
     """Return the message that a node is active. `previous_active_node` is "" if it is unknown."""
-    if previous_active_node in ("", node_name):
+    if not previous_active_node:
         return f"{node_name} is active."
     return f"{node_name} is active and has taken over from {previous_active_node}."
 
@@ -48,9 +48,7 @@ def describe_unpatched_nodes(context: ClusterContext, heartbeats: Markers) -> st
     node_names = " and ".join(name for name in context.order if name in unpatched)
     if not node_names:
         return None
-    return (
-        f"OS updates are incomplete on {node_names}. Run `active-passive status` for details."
-    )
+    return f"OS updates are incomplete on {node_names}. Run `active-passive status` for details."
 
 
 def describe_overdue_tasks(context: ClusterContext, heartbeats: Markers) -> MessagesByTopic:
@@ -96,7 +94,8 @@ def build_active_node_messages(
         NO_REDUNDANCY_TOPIC in notified_topics and REDUNDANCY_RESTORED_TOPIC not in notified_topics
     ):
         messages[NO_REDUNDANCY_TOPIC] = None  # This is remembered until its end has been sent.
-        messages[REDUNDANCY_RESTORED_TOPIC] = "The cluster can survive a failure again."
+        if not result.cluster_outage:
+            messages[REDUNDANCY_RESTORED_TOPIC] = "The cluster can survive a failure again."
     if unpatched_message := describe_unpatched_nodes(context, heartbeats):
         messages[UNPATCHED_TOPIC] = unpatched_message
     return messages | describe_overdue_tasks(context, heartbeats)

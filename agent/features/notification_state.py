@@ -147,7 +147,14 @@ def update_notification_state(
         topic: text for topic, text in messages.items() if text and topic not in notified_topics
     }
     if availability.tracker.outage:
-        unsent = {}  # These wait for the message that clients are served again.
+        # Nodes may be taking short turns, and each would repeat the problems of the whole cluster.
+        unsent = {
+            topic: text
+            for topic, text in unsent.items()
+            if topic in warning_messages or now - first_seen_at[topic] >= ALERT_DELAY_SECONDS
+        }
+        if availability.last_sent.reports_total_outage:
+            unsent.pop(NO_REDUNDANCY_TOPIC, None)  # The worst has already happened.
     if message := availability.due_message:
         unsent = {message.topic: message.text} | unsent
     elif all(now - first_seen_at[topic] < TOPIC_DELAY_SECONDS.get(topic, 0) for topic in unsent):

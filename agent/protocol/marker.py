@@ -93,6 +93,8 @@ class Marker(NamedTuple):
     node_outage: Annotated[Reason | None, "outage", NODE_OUTAGE] = None
     # The code and fields of `node_outage`, as in `Reason.key`. Agents up to 0.9.0 do not send it.
     outage_key: Annotated[str, "outage_key", OMIT_IF_DEFAULT] = ""
+    # This identifies the units that are down while the rest of the sender's service may be running.
+    partial_outage_id: Annotated[str, "partial", OMIT_IF_DEFAULT] = ""
     # How often systemd has restarted the running service's units. Agents up to 0.10.0 send None.
     restart_count: Annotated[int | None, "restarts", OMIT_IF_DEFAULT] = None
     # The sender serves, but its start succeeded only after the start timeout had grown.

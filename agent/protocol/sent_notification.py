@@ -17,8 +17,14 @@ class SentNotification(NamedTuple):
     outage_began_at: Annotated[int | None, "outage", OMIT_IF_DEFAULT] = None
     # The last rollout that was said to have failed.
     failed_rollout_id: Annotated[str, "failed", OMIT_IF_DEFAULT] = ""
+    partial_outage_id: Annotated[str, "partial", OMIT_IF_DEFAULT] = ""  # See `Marker`.
 
     @property
     def reports_outage(self) -> bool:
         """Whether the message said that clients are not served."""
         return self.outage_began_at is not None
+
+    @property
+    def reports_total_outage(self) -> bool:
+        """Whether the message said that the service is down as a whole."""
+        return self.reports_outage and not self.partial_outage_id

@@ -149,12 +149,13 @@ class HistoryRecorder:
         self._tracker.save(update_outage_tracker(self._tracker.value, result))
         current = self._tracker.value.outage
         if previous and previous.is_long:
-            if current is None:
+            if current is None or current.began_at != previous.began_at:
                 ended_at = convert_to_unix_time(previous.last_seen_at, result)
-                yield format_history_line("served", ended_at, context)
+                is_late = current is not None or not previous.was_end_seen
+                yield format_history_line("served", ended_at, context, {"is_late": is_late})
         elif current and current.is_long:
             began_at = convert_to_unix_time(current.began_at, result)
-            details = {"reason": result.cluster_outage}
+            details = {"reason": result.cluster_outage, "is_late": not current.was_start_seen}
             yield format_history_line("outage", began_at, context, details)
 
     def _report_failed_rollout(self, context: HistoryContext, result: CycleResult) -> Iterator[str]:
@@ -282,6 +283,11 @@ class HistoryRecorder:
         name = self._context.active_node
         last_state = self._last_state
         state = result.state
+        # `acked_ms` lists the peers that responded in the previous cycle. A reboot empties it.
+        if name not in last_state.acked_ms:
+            reason = Reason("lost_role", f"{name} lost the active role", node=name)
+            late = {"reason": reason, "is_late": True}
+            return format_history_line("role", time.time(), ended, late)
         if name in result.view.responding_peers:
             reason = Reason("gave_up", f"{name} stepped down as the active node", node=name)
             return format_history_line("role", time.time(), ended, {"reason": reason})
@@ -289,12 +295,10 @@ class HistoryRecorder:
         offset_seconds = state.wall_offset_seconds or 0.0
         noticed_at = state.cycle_started_at + offset_seconds
         reason = Reason("node_silent", f"{name} stopped responding", node=name)
-        details: dict[str, Any] = {"reason": reason}
-        # `acked_ms` lists the peers that responded in the previous cycle. If the peer is among
-        # them, it failed between that cycle and this one.
-        if name in last_state.acked_ms:
-            details["seen_at"] = format_utc_ms(last_state.cycle_started_at + offset_seconds)
-        return format_history_line("role", noticed_at, ended, details)
+        seen_at = format_utc_ms(last_state.cycle_started_at + offset_seconds)
+        return format_history_line(
+            "role", noticed_at, ended, {"reason": reason, "seen_at": seen_at}
+        )
 
     def _report_release_and_fitness(
         self, current: HistoryContext, release: dict[str, Any]

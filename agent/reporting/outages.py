@@ -14,8 +14,6 @@ MIN_UPTIME_SECONDS = 5.0
 STABLE_UPTIME_SECONDS = 45.0
 REQUIRED_UPTIME_SECONDS = (MIN_UPTIME_SECONDS, 15.0, STABLE_UPTIME_SECONDS)
 """How long the service must stay up to end an outage, after 0, 1 or more relapses in a row."""
-MAX_UNOBSERVED_SECONDS = 30.0
-"""A node that could not judge the cluster for this long does not know when an outage ended."""
 
 
 class ServingNode(NamedTuple):
@@ -31,7 +29,8 @@ class Outage(NamedTuple):
     began_at: Annotated[float, "began"]
     # The last time at which the node saw the outage while it was in contact with a majority.
     last_seen_at: Annotated[float, "confirmed"]
-    was_start_seen: Annotated[bool, "start_seen"]  # This is False if the node booted during it.
+    was_start_seen: Annotated[bool, "start_seen"]
+    was_end_seen: Annotated[bool, "end_seen"] = True
 
     @property
     def seconds(self) -> float:
@@ -51,6 +50,10 @@ class OutageTracker(NamedTuple):
     up_since: Annotated[float | None, "served"] = None  # This is None while the service is down.
     # How often in a row the service seemed to have recovered, but soon failed again.
     relapse_count: Annotated[int, "relapses"] = 0
+    # The last time at which this node could tell whether clients are served.
+    observed_at: Annotated[float, "observed"] = 0.0
+    # The last two nodes that served while this node was watching without a gap.
+    serving_nodes: Annotated[tuple[str, ...], "nodes"] = ()
 
 
 def find_serving_node(result: CycleResult) -> ServingNode | None:
@@ -82,25 +85,41 @@ def update_outage_tracker(tracker: OutageTracker, result: CycleResult) -> Outage
     one outage. That while is longer if the service has recently relapsed.
     """
     now = result.view.observation.now_seconds
+    timing = result.context.timing
+    # After a crash, nobody can tell for as long as the votes for the crashed node last.
+    has_gap = now - tracker.observed_at > timing.promise_seconds + 3 * timing.look_seconds
+    serving = find_serving_node(result)
+    names = () if has_gap else tracker.serving_nodes
+    if serving and serving.name not in names[-1:]:
+        names = (*names[-1:], serving.name)
+    tracker = tracker._replace(serving_nodes=names)
     if result.cluster_outage:
-        was_up = tracker.up_since is not None
-        outage = tracker.outage or Outage(began_at=now, last_seen_at=now, was_start_seen=was_up)
-        if sees_majority(result):  # An isolated node cannot know whether the outage goes on.
-            outage = outage._replace(last_seen_at=now)
-        return OutageTracker(outage, up_since=None, relapse_count=count_relapses(tracker, now))
-    if not find_serving_node(result):
+        return extend_outage(tracker, result, has_gap=has_gap)
+    if not serving:
         return tracker  # The peers vote for a node that this one cannot reach.
     up_since = now if tracker.up_since is None else tracker.up_since
-    tracker = tracker._replace(up_since=up_since)
-    if tracker.outage is None:
-        return tracker
+    outage = tracker.outage
     step = min(tracker.relapse_count, len(REQUIRED_UPTIME_SECONDS) - 1)
-    has_stayed_up = now - up_since >= REQUIRED_UPTIME_SECONDS[step]
-    # After a long isolation, the service has probably been up for longer than this node has seen.
-    was_isolated = up_since - tracker.outage.last_seen_at >= MAX_UNOBSERVED_SECONDS
-    if has_stayed_up or was_isolated:
-        return tracker._replace(outage=None)
-    return tracker
+    if now - up_since >= REQUIRED_UPTIME_SECONDS[step]:
+        outage = None
+    elif outage and has_gap:
+        outage = outage._replace(was_end_seen=False)
+    return tracker._replace(outage=outage, up_since=up_since, observed_at=now)
+
+
+def extend_outage(tracker: OutageTracker, result: CycleResult, *, has_gap: bool) -> OutageTracker:
+    """Record a cycle without service. `has_gap` says that the node has missed earlier cycles."""
+    now = result.view.observation.now_seconds
+    outage = tracker.outage
+    # A peer may have served clients while this node was away.
+    has_missed_peer = has_gap and any(peer.is_active for peer in result.view.markers.values())
+    if outage is None or has_missed_peer or not outage.was_end_seen:
+        outage = Outage(now, now, was_start_seen=tracker.up_since is not None and not has_gap)
+    if sees_majority(result):  # An isolated node cannot know whether the outage goes on.
+        outage = outage._replace(last_seen_at=now)
+        tracker = tracker._replace(observed_at=now)
+    relapse_count = count_relapses(tracker, now)
+    return tracker._replace(outage=outage, up_since=None, relapse_count=relapse_count)
 
 
 def count_relapses(tracker: OutageTracker, failed_at: float) -> int:

@@ -4,6 +4,7 @@ A cycle polls the peers and acts on each decision until nothing is left to wait 
 series of cycles in one pass of the agent's main loop. See section 4 of docs/protocol.md.
 """
 
+import hashlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
@@ -75,6 +76,17 @@ MIN_CLOCK_STEP_SECONDS = 0.05  # The wall clock must gain more than this to indi
 WAKEUP_MARGIN_SECONDS = 0.002  # This is added to a sleep, so that no cycle starts early.
 
 
+def identify_partial_outage(
+    context: ClusterContext, state: ElectionState, service: ServiceStatus
+) -> str:
+    """Return an ID for this term and the units that are down, or "" if the whole service is."""
+    is_running = state.role == RolePhase.SERVING and service.state == ServiceState.RUNNING
+    if not is_running or context.problems.unreachable_reason:
+        return ""
+    units = sorted({*service.failed_units, *service.transitioning_units, *service.stopped_units})
+    return hashlib.sha256(f"{state.term} {units}".encode()).hexdigest()[:8]
+
+
 def build_outgoing_markers(
     context: ClusterContext, state: ElectionState, observation: Observation, markers: Markers
 ) -> OutgoingMarkers:
@@ -102,7 +114,9 @@ def build_outgoing_markers(
         template = template._replace(restart_count=observation.service.restart_count)
     if state.node_outage:
         template = template._replace(
-            node_outage=state.node_outage, outage_key=state.node_outage.key
+            node_outage=state.node_outage,
+            outage_key=state.node_outage.key,
+            partial_outage_id=identify_partial_outage(context, state, observation.service),
         )
     outgoing = {}
     for peer in context.peers:

@@ -94,7 +94,8 @@ def describe_outage(outage: RecordedOutage) -> str:
     if outage.seconds is None:
         summary = "an outage began, whose end no node has seen"
     else:
-        summary = f"clients were not served for {format_outage_length(outage.seconds)}"
+        precision = "at least " if outage.is_lower_bound else ""
+        summary = f"an outage lasted {precision}{format_outage_length(outage.seconds)}"
     return f"{format_utc(outage.at)}: {summary}. {outage.reason}."
 
 
@@ -139,6 +140,8 @@ def format_outage_duration(change: RoleChange) -> str:
     seconds = change.no_active_seconds
     if seconds is None:
         return "unknown" if change.old_active else "-"
+    if change.is_lower_bound:
+        return f"at least {format_outage_length(seconds)}"
     if seconds >= MAX_SECONDS_SHOWN:
         return f"{seconds / 60:.0f} min"
     if change.uncertainty_seconds >= MIN_UNCERTAINTY_SHOWN_SECONDS:

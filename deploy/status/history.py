@@ -89,6 +89,7 @@ class TermEnd(NamedTuple):
     at: float
     uncertainty_seconds: float
     entry: HistoryEntry
+    is_late: bool = False  # No node saw the term end, so that may have happened earlier.
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,7 @@ class RoleChange:
     uncertainty_seconds: Annotated[float, "within_seconds"] = 0.0
     # The code and fields of `reason`, under the key "why".
     codes: Annotated[Mapping[str, Any], "codes"] = field(default_factory=dict)
+    is_lower_bound: Annotated[bool, "at_least"] = False  # This applies to `no_active_seconds`.
 
 
 @dataclass(frozen=True)
@@ -185,9 +187,13 @@ def extract_outages(log: Iterable[HistoryEntry]) -> Iterator[RecordedOutage]:
         if start.event != "outage":
             continue
         seconds = None
+        is_lower_bound = True
         if end and end.event == "served":
             seconds = max(0.0, end.timestamp - start.timestamp)
-        yield RecordedOutage(start.timestamp, seconds, start.reason, extract_reason_codes(start))
+            is_lower_bound = start.is_late or end.is_late
+        yield RecordedOutage(
+            start.timestamp, seconds, start.reason, extract_reason_codes(start), is_lower_bound
+        )
 
 
 def blame_failed_rollout(change: RoleChange, failures: Iterable[HistoryEntry]) -> RoleChange:
@@ -264,7 +270,11 @@ def estimate_term_end(observations: list[ObservedTerm]) -> TermEnd | None:
     peer_entries = [entry for entry in end_entries if entry not in own_entries]
     if not peer_entries:
         return None
-    latest = max(peer_entries, key=lambda entry: entry.seen_at or entry.at)
+    timely_entries = [entry for entry in peer_entries if not entry.is_late]
+    if not timely_entries:
+        noticed_at = min(entry.timestamp for entry in end_entries)
+        return TermEnd(noticed_at, 0.0, (own_entries or peer_entries)[-1], is_late=True)
+    latest = max(timely_entries, key=lambda entry: entry.seen_at or entry.at)
     last_seen_at = parse_timestamp(latest.seen_at or latest.at)
     uncertainty_seconds = max(0.0, latest.timestamp - last_seen_at) / 2
     explaining_entry = own_entries[-1] if own_entries else latest
@@ -299,6 +309,7 @@ def derive_role_changes(logs: list[list[HistoryEntry]], now: float) -> Iterator[
             new_active="",
             reason=end.entry.reason,
             no_active_seconds=now - end.at,
+            is_lower_bound=end.is_late,
             uncertainty_seconds=end.uncertainty_seconds,
             codes=extract_reason_codes(end.entry),
         )
@@ -327,6 +338,7 @@ def build_role_change(
     change = replace(
         change,
         no_active_seconds=max(0.0, change.at - end.at),
+        is_lower_bound=end.is_late,
         uncertainty_seconds=end.uncertainty_seconds,
     )
     if is_planned_handover(end.entry.codes.get("reason", {})):

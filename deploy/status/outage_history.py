@@ -13,6 +13,7 @@ class RecordedOutage(NamedTuple):
     seconds: Annotated[float | None, "seconds"]  # This is None if no node has seen it end.
     reason: Annotated[str, "why"]
     codes: Annotated[Mapping[str, Any], "codes"]  # The code of `reason`, under the key "why".
+    is_lower_bound: Annotated[bool, "at_least"] = False  # No node saw both its start and its end.
 
     @property
     def known_end(self) -> float:
@@ -29,5 +30,8 @@ def merge_outages(outages: Iterable[RecordedOutage]) -> tuple[RecordedOutage, ..
             merged.append(outage)
         elif outage.seconds is not None:
             first = merged[-1]
-            merged[-1] = first._replace(seconds=max(first.known_end, outage.known_end) - first.at)
+            merged[-1] = first._replace(
+                seconds=max(first.known_end, outage.known_end) - first.at,
+                is_lower_bound=first.is_lower_bound and outage.is_lower_bound,
+            )
     return tuple(merged)

@@ -182,9 +182,24 @@ def test_long_outage_is_recorded_although_the_role_does_not_move(open_node):
     lines = [json.loads(line) for line in node.paths.history_page.read_text().splitlines()]
     start, end = (line for line in lines if line["event"] in ("outage", "served"))
     assert (start["event"], end["event"]) == ("outage", "served")
+    assert (start["is_late"], end["is_late"]) == (False, False)
     assert "shop.service" in start["reason"]
     assert start["at"] < loader.format_utc_ms(began_at + 25)
     assert end["at"] > loader.format_utc_ms(began_at + 45)
+
+
+@pytest.mark.slow
+def test_rebooted_node_does_not_claim_to_have_seen_the_active_peer_step_down(open_node):
+    node = open_node(me="node2")
+    node.set_peer_active("node1")
+    run_periods(node)
+    (node.paths.runtime_dir / "state.json").unlink()
+    node.set_peer_voting("node1")
+    run_periods(node)
+    lines = [json.loads(line) for line in node.paths.history_page.read_text().splitlines()]
+    (end,) = (line for line in lines if line["event"] == "role" and not line["active"])
+    assert end["codes"]["reason"]["code"] == "lost_role"
+    assert end["is_late"]
 
 
 @pytest.mark.parametrize(("term", "count"), [(7, 1), (6, 0)], ids=["own term", "earlier term"])

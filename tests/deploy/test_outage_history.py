@@ -25,6 +25,7 @@ def serve_log(cluster, name, *entries):
     for seconds, event, details in entries:
         context = loader.HistoryContext(name, details.get("active", ""), details.get("term", 0))
         fields = {"at": loader.format_utc_ms(began_at + seconds), "event": event}
+        fields["is_late"] = details.get("is_late", False)
         codes = {"codes": {"reason": details["code"]}} if "code" in details else {}
         lines.append(
             json.dumps(
@@ -48,6 +49,24 @@ def test_outage_without_a_role_change_is_shown_once(cluster):
     assert (first["seconds"], first["why"]) == (pytest.approx(81, abs=0.5), STOPPED)
     assert (second["seconds"], second["why"]) == (None, "new")
     assert_names(cluster.run(history_command).output, "81 s", "shop.service")
+
+
+@pytest.mark.parametrize("was_seen", [True, False])
+def test_length_is_a_lower_bound_unless_a_node_saw_the_outage_begin(cluster, was_seen):
+    before = (0, "role", {"active": "node1", "term": 1})
+    after = [(168, "role", {"active": "node1", "term": 2}), (168, "served", {})]
+    booted = [(130, event, {"is_late": True}) for event in ("role", "outage")]
+    watching = [(100, event, {}) for event in ("role", "outage")]
+    serve_log(cluster, "node1", before, *booted, *after)
+    serve_log(cluster, "node2", before, *booted, *after)
+    serve_log(cluster, "node3", before, *(watching if was_seen else booted), *after)
+    history = read_history(cluster)
+    (outage,) = history["outages"]
+    move = history["moves"][-1]
+    expected = (pytest.approx(68 if was_seen else 38, abs=2), not was_seen)
+    assert (outage["seconds"], outage["at_least"]) == expected
+    assert (move["nobody_seconds"], move["at_least"]) == expected
+    assert cluster.run(history_command).output.count("at least") == (0 if was_seen else 2)
 
 
 def test_failed_rollout_is_the_reason_for_the_move_back(cluster):

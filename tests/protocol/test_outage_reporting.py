@@ -120,8 +120,8 @@ def test_cluster_wide_service_failure_sends_one_outage_alert(how):
     assert outage.reports_outage
     assert_names(outage.text, "writer.service")
     # A hang lasts up to 35 s. The last retry, the recovery and its message take a minute each.
-    # Starts that timed out get more time.
-    simulation.run_for(400 if how == "waits" else 240)
+    # A start that hangs may just have begun a turn of 480 s.
+    simulation.run_for(540 if how == "waits" else 240)
     recovery = hook.messages[len(moves) + 2]
     assert [recovery.serving_node] == simulation.active()
     assert recovery.outage_seconds > 500

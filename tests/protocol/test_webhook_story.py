@@ -7,9 +7,11 @@ from itertools import groupby
 import pytest
 
 from tests.protocol.simulator.faults import Faults
-from tests.protocol.support.clusters import AGENT, seeds, start_cluster
+from tests.protocol.simulator.units import CHECK, JOB_TIMER, MAIN, PART
+from tests.protocol.support.clusters import AGENT, SHOP, seeds, start_cluster
+from tests.protocol.support.failover_promise import FailoverPromise
 from tests.protocol.support.rollouts import SERVICE, make_rollout_cluster
-from tests.protocol.support.webhook import MAX_LENGTH_ERROR_SECONDS, Webhook
+from tests.protocol.support.webhook import Webhook
 
 __all__ = ["make_rollout_cluster"]
 
@@ -113,18 +115,85 @@ def test_unconfirmed_alarm_of_isolated_node_is_corrected(cluster):
     assert summarize(hook)[-1] == "node1"
 
 
-def test_length_of_outage_is_known_to_a_node_that_booted_during_it(cluster):
+@pytest.mark.wording
+def test_node_that_missed_the_start_of_an_outage_says_at_least(cluster):
     simulation, hook = cluster
-    for name in ("node1", "node2"):
+    simulation.set_service_fault(simulation.order, "fails", 100)
+    for name in simulation.order:
         simulation.crash(name)
-    simulation.run_for(300)
-    simulation.boot("node1")
+    simulation.run_for(30)
+    for name in simulation.order:
+        simulation.boot(name)
     simulation.run_for(200)
-    outage, recovery = hook.story[1:]
-    assert outage.is_hedged
-    assert recovery.outage_seconds == pytest.approx(
-        hook.outages[0][1] - hook.outages[0][0], abs=MAX_LENGTH_ERROR_SECONDS
-    )
+    ((began_at, ended_at),) = hook.outages
+    (recovery,) = (message for message in hook.story if message.outage_seconds)
+    assert "at least" in recovery.text
+    assert recovery.outage_seconds < ended_at - began_at
+
+
+def test_predecessor_is_not_named_if_another_node_served_in_between(cluster):
+    simulation, hook = cluster
+    simulation.set_service_fault(["node1"], "fails")
+    while simulation.active() != ["node2"]:
+        simulation.run_for(0.5)
+    simulation.run_for(3)
+    simulation.crash("node2")
+    simulation.run_for(90)
+    assert hook.story[-1].serving_node == "node3"
+    assert "from node1" not in hook.story[-1].text
+
+
+def test_failed_minor_unit_hides_no_warning_failover_or_total_outage():
+    simulation = start_cluster(SHOP)
+    hook = connect_webhook(simulation)
+    simulation.set_service_fault(simulation.order, "lacks a part")
+    simulation.run_for(200)
+    count = len(hook.messages)
+    warning = hook.raise_warning("node2")
+    simulation.run_for(200)
+    assert [warning in message.text for message in hook.messages[count:]] == [True]
+    simulation.crash(*simulation.active())
+    simulation.run_for(60)
+    assert [hook.story[-1].impaired_node] == simulation.active()
+    simulation.crash(*simulation.active())
+    simulation.run_for(60)
+    assert hook.story[-1].is_hedged
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize("unit", [PART, CHECK])
+def test_stopped_unit_warns_of_no_failover_and_hides_no_crash(unit):
+    # An automatic restart of the server would also start the check, and so end its stop.
+    simulation = start_cluster(replace(SHOP, restart_seconds=None))
+    hook = connect_webhook(simulation)
+    simulation.stop_unit("node1", unit)
+    simulation.run_for(60)
+    simulation.set_service_fault(["node1"], "fails")
+    simulation.run_for(150)
+    _, stop, crash = hook.messages
+    assert "a failure of the service will cause no failover" in stop.text
+    assert MAIN not in stop.text
+    assert MAIN in crash.text
+
+
+def test_stopped_timer_is_no_outage():
+    simulation = start_cluster(SHOP)
+    hook = connect_webhook(simulation)
+    simulation.stop_unit("node1", JOB_TIMER)
+    simulation.run_for(90)
+    assert summarize(hook) == []
+
+
+def test_moment_of_uptime_does_not_delay_the_alarm_of_another_node(cluster):
+    simulation, hook = cluster
+    hook.refused_nodes = {"node1"}
+    simulation.stop_service_manually("node1", 39)
+    while not hook.outages:
+        simulation.run_for(0.5)
+    simulation.run_for(4)
+    simulation.stop_service_manually("node1", 100)
+    simulation.run_for(8)
+    assert hook.story[-1].reports_outage
 
 
 @pytest.mark.parametrize("name", ["node1", "node3"])
@@ -171,7 +240,8 @@ def inject_long_faults(simulation, hook, seed):
 
     def inject():
         seconds = chance.uniform(30, 150)
-        kind = chance.choice(["stop", "fails", "waits", "ends"])
+        kind = chance.choice(["stop", "fails", "waits", "ends", "lacks a part"])
+        hook.raise_warning(chance.choice(simulation.order))
         cut_off = chance.sample(simulation.order, chance.randrange(len(simulation.order)))
         hook.refused_nodes = set(cut_off[::2])
         hook.lost_nodes = set(cut_off[1::2])
@@ -187,17 +257,15 @@ def inject_long_faults(simulation, hook, seed):
     inject()
 
 
-LATE = "a few seconds of uptime between two outages restart the wait before a message"
-TOO_SHORT = "a node that has missed the start of an outage reports it as too short"
-
-
-@seeds(2, 40, known_failures={11: LATE, 15: LATE, 18: TOO_SHORT, 19: TOO_SHORT, 29: LATE})
+@pytest.mark.sample(None)
+@seeds(2, 40)
 def test_story_is_true_under_random_faults(seed):
-    conditions = replace(SERVICE, nodes=5 if seed % 5 == 0 else 3)
+    conditions = replace(SHOP if seed % 3 else SERVICE, nodes=5 if seed % 5 == 0 else 3)
     simulation = start_cluster(conditions, seed=seed, agent=AGENT)
     hook = connect_webhook(simulation)
+    FailoverPromise(simulation)
     Faults(simulation, every_seconds=60).start()
     inject_long_faults(simulation, hook, seed)
     simulation.run_for(1500)
     hook.check_outages()
-    assert any(message.outage_seconds for message in hook.messages)
+    assert any(message.reports_outage for message in hook.messages)
