@@ -9,7 +9,6 @@ import pytest
 
 from tests.protocol.simulator.agents import load_agent
 from tests.protocol.simulator.conditions import Conditions
-from tests.protocol.simulator.safety import TwoActive, WrongTerm, WrongUnits
 from tests.protocol.simulator.simulation import Simulation
 from tests.protocol.simulator.units import SHOP_UNITS
 from tests.support.patching import ExistingGlobals
@@ -26,26 +25,11 @@ BOTH_PACES = pytest.mark.parametrize(
 )
 
 
-def known_failure(reason):
-    """Return the mark for a test that is known to fail. It never excuses a safety violation."""
-
-    def is_excusable(error):
-        return not isinstance(error, (TwoActive, WrongTerm, WrongUnits))
-
-    raises = pytest.RaisesExc(AssertionError, check=is_excusable)
-    return pytest.mark.xfail(reason=reason, raises=raises, strict=True)
-
-
-def seeds(quick, total, known_failures=None):
-    """Parametrize a test with the seeds 1 to `total`. Those above `quick` are marked `long`.
-
-    `known_failures` gives the reason for each seed that is expected to fail.
-    """
+def seeds(quick, total):
+    """Parametrize a test with the seeds 1 to `total`. Those above `quick` are marked `long`."""
     params = []
     for seed in range(1, total + 1):
         marks = [pytest.mark.long] if seed > quick else []
-        if known_failures and seed in known_failures:
-            marks.append(known_failure(known_failures[seed]))
         params.append(pytest.param(seed, marks=marks))
     return pytest.mark.parametrize("seed", params)
 
