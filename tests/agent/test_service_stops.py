@@ -255,9 +255,14 @@ def test_stop_that_is_queued_at_a_shutdown_is_not_a_running_job(world, target, j
     assert loader.refresh_service_status(world.paths, (UNIT,)).running_jobs == jobs
 
 
-@pytest.mark.parametrize(("target", "state"), [("inactive", "changing"), ("active", "running")])
-def test_new_active_node_gets_no_clients_while_its_check_is_queued(world, target, state):
-    """The check waits for a slow server beside a running one. A later restart blocks nothing."""
+@pytest.mark.parametrize(
+    ("target", "state", "late_state"),
+    [("inactive", "changing", "changing"), ("active", "running", "failed")],
+)
+def test_new_active_node_gets_no_clients_while_its_check_is_queued(
+    world, target, state, late_state
+):
+    """The check waits for a slow server beside a running one. A later restart has a time limit."""
     world.join_unit(OTHER)
     world.join_unit(CHECK_UNIT)
     world.systemd.properties = {OTHER: {loader.STATE_CHANGE: "1"}, CHECK_UNIT: {"Job": "7"}}
