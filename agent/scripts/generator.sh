@@ -35,7 +35,7 @@ write_start_guard() {
         # connection to a socket would leave one behind.
         case $1 in
             *@.service) ;;
-            *) echo 'Wants=wanted@%n.target' ;;
+            *) echo 'Wants=wanted@%n.target started@%n.target' ;;
         esac
         # Units stop in the reverse of their start order, so at shutdown this one stops before the disk is unmounted.
         if [ -L "$active_target.wants/$disk_unit" ] && [ "$1" != "$disk_unit" ]; then

@@ -20,7 +20,7 @@ START_GUARD = """[Unit]
 ConditionPathExists=/run/bootstrap/starts
 ConditionPathExists=!/run/bootstrap/held/%n
 """
-WANTED = "Wants=wanted@%n.target\n"
+WANTED = "Wants=wanted@%n.target started@%n.target\n"
 SHARED_SLICE = "[Service]\nSlice=active.slice\nSuccessExitStatus=143\n"
 NO_START_TIMEOUT = "[Service]\nTimeoutStartSec=infinity\n"
 SKIP_MISSED_RUNS = """[Unit]
