@@ -268,7 +268,8 @@ def test_new_active_node_gets_no_clients_while_its_check_is_queued(
     world.systemd.properties = {OTHER: {loader.STATE_CHANGE: "1"}, CHECK_UNIT: {"Job": "7"}}
     states = {UNIT: "active", OTHER: "activating", CHECK_UNIT: "inactive"}
     status = query_status(world, states | {loader.ACTIVE_TARGET: target})
-    assert status.with_start_timeout(0).state == state
+    assert status.state == state
+    assert status.with_start_timeout(0).state == late_state
 
 
 def test_shared_disk_alone_does_not_bring_clients_to_a_starting_server(world):
