@@ -4,7 +4,7 @@ import pytest
 
 from tests.lab.support.disk_lab import succeeds
 from tests.lab.support.marks import with_no_lab
-from tests.lab.support.service_lab import ServiceLab
+from tests.lab.support.service_lab import ServiceLab, run_slow_command
 
 pytestmark = pytest.mark.long  # tests/agent/test_service_readiness.py has the rule itself.
 
@@ -43,6 +43,8 @@ def test_pulled_in_unit_waits_for_the_shared_disk(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     with ServiceLab(tmp_path).run() as lab:
-        assert succeeds(lab, "node1", "systemctl is-active store")
+        for name in ("node2", "node3"):
+            run_slow_command("switchover", "--to", name)
+            assert succeeds(lab, name, "systemctl is-active store")
         for name in lab.nodes:
             assert succeeds(lab, name, "test ! -e /run/too-early")
