@@ -25,7 +25,7 @@ SETUP_ENTRY_MODULE = "agent/setup/setup.py"
 INSTALLER_ENTRY_MODULE = "agent/installer/installer.py"
 CHECK_ENTRY_MODULE = "agent/installer/check.py"
 EMBEDDED_FILES_MODULE = "agent/update/embedded_files.py"
-MODULE_SEPARATOR = "# " + "-" * 48
+MODULE_SEPARATOR = "# ----"
 STRING_OR_COMMENT_PATTERN = re.compile(
     r"""(?P<string>(?P<quote>\"{3}|'{3}|"|')(?:\\.|[^\\])*?(?P=quote))"""
     r"|\n *#[^\n]*"  # A comment on a line of its own takes the line with it.
