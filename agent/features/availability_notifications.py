@@ -263,6 +263,8 @@ def describe_recovery(state: AvailabilityState, serving: ServingNode) -> str:
     """Return the sentences that say which node is active, and how long clients were not served."""
     last_sent = state.last_sent
     saw_takeover = state.tracker.serving_nodes == (last_sent.active_node, serving.name)
+    if last_sent.reports_total_outage or state.unreported_outage_seconds:
+        saw_takeover = False  # Other nodes may have had turns that were too short to notice.
     text = describe_takeover(serving.name, last_sent.active_node if saw_takeover else "")
     # A new cluster has never served clients before.
     served = "Clients are served again" if last_sent.active_node else "Clients are served"
