@@ -4,6 +4,7 @@ import re
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME, PROBLEM_FILE_NAME
+from agent.service.records import is_setup_unfinished
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 from agent.util.reason import Reason
@@ -16,8 +17,7 @@ def find_setup_problem(paths: Paths) -> Reason | None:
 
     If the setup failed, the reason's field `file` names the application file that caused it.
     """
-    has_application = (paths.config_dir / "setup.sha256").exists()
-    if not has_application or (paths.config_dir / "setup.done").exists():
+    if not is_setup_unfinished(paths):
         return None
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
     if reason.startswith(SECRETS_FAILURE_PREFIX):
