@@ -61,8 +61,7 @@ def test_history_records_who_drained_a_node(world):
 
 
 def test_history_entry_for_fencing_carries_time_of_lease_expiry(world):
-    for peer in world.peers:
-        world.set_peer_voting(peer, unfit=True)
+    world.make_peers_unfit()
     world.run()
     world.advance_clock(20)
     loader.demote_node(world.paths)  # The keeper does this.

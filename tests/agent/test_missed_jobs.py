@@ -59,8 +59,7 @@ def test_job_missed_during_failover_is_reported_until_it_has_succeeded(world):
     assert [each["code"] for each in world.read_status()["warnings"]] == ["job_missed"]
     assert_names(warning, TIMER, loader.format_utc(now + 30))
     assert JOB not in world.systemd.started
-    for peer in world.peers:  # The jump costs the lease, and this node must win the next election.
-        world.set_peer_voting(peer, unfit=True)
+    world.make_peers_unfit()  # The jump costs the lease, and this node must win the next election.
     world.advance_clock(48 * HOUR)
     world.run()
     world.run()

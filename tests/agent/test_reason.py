@@ -63,6 +63,7 @@ def fail_health_check(world):
     ],
 )
 def test_troubleshooting_hints_do_not_depend_on_wording_of_status(world, cause_fault, hint):
+    world.make_peers_unfit()
     cause_fault(world)
     agent = insert_after_definition(world.localize_agent(loader.SOURCE), "Reason", REWORD_REASONS)
     world.paths.agent_file.write_text(agent)

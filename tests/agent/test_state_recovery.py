@@ -114,6 +114,7 @@ def stop_before_commit(world):
 
 
 def test_node_stays_passive_if_agent_is_killed_just_before_promotion(world):
+    world.make_peers_unfit()
     stopped = stop_before_commit(world)
     stopped.process.kill()
     stopped.wait()

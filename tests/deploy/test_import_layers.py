@@ -131,7 +131,16 @@ def test_election_rules_import_no_io_modules(name):
     """The rules only decide, so they use no clock, file or network."""
     others = {imported for imported in read_imports(name) if not imported.startswith("agent")}
     roots = {imported.partition(".")[0] for imported in others}
-    assert roots <= {"collections", "dataclasses", "logging", "enum", "math", "typing"}
+    assert roots <= {
+        "collections",
+        "dataclasses",
+        "logging",
+        "enum",
+        "hashlib",
+        "math",
+        "shlex",
+        "typing",
+    }
 
 
 # ---- Defaults and start-up time

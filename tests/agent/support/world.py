@@ -607,6 +607,11 @@ class World:
 
         self.serve_marker(peer, page)
 
+    def make_peers_unfit(self):
+        """Leave this node as the only one that can serve, so that it waits for no better peer."""
+        for peer in self.peers:
+            self.set_peer_voting(peer, unfit=True)
+
     def before_each_response(self, peer, step):
         """Call `step` before each response to a request for the peer's marker."""
         honest = self.cloud.site(self.hosts[peer]).pages[f"/{self.me}.html"]
