@@ -59,4 +59,4 @@ def find_no_failover_reason(context: ClusterContext, heartbeats: Markers) -> Rea
             for name in sorted(heartbeats)
         }
         cause = format_node_outages(obstacles)
-    return Reason("no_failover", f"The cluster would not survive another failure: {cause}")
+    return Reason("no_failover", f"The cluster might not survive another failure: {cause}")

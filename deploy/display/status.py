@@ -162,9 +162,9 @@ class Screen:
 
 
 def _describe_redundancy(view: ClusterView) -> str:
-    """Return how long a failover takes, or that none is possible. The problems say why."""
+    """Return how long a failover takes, or that none is assured. The problems say why."""
     if any(node.no_failover for node in view.nodes if node.node == view.active):
-        return f"A failure of {view.active} would stop the service."
+        return f"A failure of {view.active} could stop the service."
     seconds = max(node.worst_case_failover_seconds or 0 for node in view.nodes)
     return f"A failover takes at most {seconds:g} s." if seconds else ""
 

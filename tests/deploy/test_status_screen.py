@@ -199,7 +199,7 @@ def test_no_failover_time_is_promised_during_outage_or_without_standby(cluster):
     cluster.set_status("node1", "active", worst_case_failover_seconds=12.8)
     assert names(read_status(cluster), 12.8)
     cluster.set_status("node1", "active", worst_case_failover_seconds=12.8, no_failover="At risk")
-    assert "would stop the service" in read_headline(cluster)
+    assert "could stop the service" in read_headline(cluster)
     assert "At risk" in read_status(cluster)  # No other problem explains it.
     assert not names(read_status(cluster), 12.8)
     assert cluster.run_status().exit_code == 0
@@ -347,7 +347,7 @@ def test_drained_standbys_explain_missing_failover_and_each_gets_a_command(clust
     cluster.set_status("node1", "active", no_failover="At risk")
     for name in ("node2", "node3"):
         cluster.set_status(name, "passive", drained=True)
-    assert "would stop the service" in read_headline(cluster)
+    assert "could stop the service" in read_headline(cluster)
     assert list_commands(cluster) == ["undrain node2", "undrain node3"]
 
 

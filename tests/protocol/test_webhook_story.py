@@ -217,7 +217,7 @@ def test_return_of_redundancy_is_reported(cluster):
     simulation.boot("node3")
     simulation.run_for(300)
     _, lost, restored = hook.messages
-    assert "would not survive" in lost.text
+    assert "might not survive" in lost.text
     assert "can survive" in restored.text
 
 
