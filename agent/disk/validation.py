@@ -81,7 +81,8 @@ def describe_stale_local_copy(directory: DataDirectory) -> DiskFinding | None:
         return None
     path = directory.path
     if directory.state == DirectoryState.COPIED_BACK:
-        undo = f"To undo `copy-back`, use disk.py to `copy` {path} on the node where that ran"
+        # `status` would offer to run a command in backticks on this node, which is the wrong one.
+        undo = f'To undo `copy-back`, run "{DISK_COMMAND} copy {path}" on the node where that ran'
     else:
         undo = f"If {get_shared_copy_path(path)} was moved by mistake, move it back"
     return DiskFinding(

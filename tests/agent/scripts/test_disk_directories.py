@@ -343,7 +343,7 @@ def test_old_copy_that_is_moved_back_after_copy_back_is_never_served(sharing):
     node1, node2 = sharing
     node1.disk(f"copy-back {DATA}")
     node1.write("later orders")
-    assert f"disk.py copy {DATA}`" in node2.disk("check")
+    assert f'disk.py copy {DATA}"' in node2.disk("check")
     node1.shell(f"mv /srv/active/*.old-*/shop {STORE}/var-lib-shop")
     assert node1.refresh() == [("disk_unknown_name", "none")]
     assert node2.refresh() == [("disk_directory_gone", "certain")]
