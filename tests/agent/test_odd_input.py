@@ -126,6 +126,7 @@ def test_damaged_metadata_is_parsed_or_refused(node, data):
 SAFETY_FILES = {
     *("state.json", "keeper", "lease_until", "starts", "health", "service", "application.json"),
     *("loader.conf", "cluster.key", "nodes_info.json", "release.json", "setup.sha256", "stopped"),
+    "unserved",  # Any text in this file is a confirmed failure of Apache.
 }
 """If one of these is damaged, the node may have to step down, but it must say why."""
 
