@@ -75,7 +75,8 @@ def run_cycle(role):
     readiness.save_managed_units(service.managed_units)
     readiness.reloader.result(20)
     outcome = SimpleNamespace(context=executor.context, state=SimpleNamespace(has_role=bool(role)))
-    readiness.save_manually_stopped_units(list(service.manually_stopped_units), outcome)
+    outcome.view = SimpleNamespace(observation=SimpleNamespace(service=service))
+    readiness.save_manually_stopped_units(outcome)
     own = [name for name in loader.find_managed_units(units) if name in units]
     states = {name: loader.classify_unit(units[name], units, record).name for name in own}
     aliases = {"TRANSITIONING": "changing", "EXITED": "ended"}
@@ -112,7 +113,7 @@ class Machine:
         self.container = container.Container(NAME, f"{NAME_PREFIX}{NAME}")
         mount_overlay(rootfs.get_cache_path(suite), self.container.directory)
         files = loader.render_node_files(20, 80, "http://203.0.113.10", NODES)
-        ours = ("active", "wanted", "generators", "stop.sh")
+        ours = ("active", "wanted", "started@", "forget-stop@", "generators", "stop.sh")
         files = {path: text for path, text in files.items() if any(state in path for state in ours)}
         files |= {
             "/etc/bootstrap/loader.py": build_agent().decode(),
