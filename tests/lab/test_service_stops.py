@@ -96,7 +96,8 @@ def test_service_moves_only_when_it_has_failed(tmp_path):
         assert not succeeds(lab, last, "test -e /var/lib/shop/damaged"), "clients came too early"
         recoveries = run_script(lab, last, "cat /var/lib/shop/recoveries").split()
         print(recoveries)
-        assert len(recoveries) <= 2 * len(lab.nodes)
+        # The restart and the first three turns have 10 s each, and the next ones 20, 40 and 80 s.
+        assert len(recoveries) <= 7
 
 
 @with_no_lab
