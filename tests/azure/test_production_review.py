@@ -1,4 +1,4 @@
-"""Tests of what `azure up` lists before its confirmation, and of clusters from version 0.10.0."""
+"""Tests of what `azure up` lists before its confirmation, and of clusters of the last release."""
 
 import json
 import subprocess
@@ -57,7 +57,7 @@ def test_advised_deny_rule_survives_up_but_not_the_template(operator):
 
 
 def run_released(operator, checkout, command, *options):
-    """Run an `azure` command of version 0.10.0, and return its standard output."""
+    """Run an `azure` command of the previous release, and return its standard output."""
     argv = [sys.executable, "-m", "deploy", *operator.build_arguments(command, *options)]
     environment = operator.environment | {"PYTHONPATH": str(checkout)}
     return subprocess.check_output(argv, cwd=checkout, env=environment, text=True, timeout=300)
@@ -67,7 +67,9 @@ def drop_custom_data(value):
     """Return a template without the VMs' first-boot files, which come from the current agent."""
     return json.loads(
         json.dumps(value),
-        object_hook=lambda fields: {key: fields[key] for key in fields if key != "customData"},
+        object_hook=lambda fields: {
+            key: fields[key] for key in fields if key not in ("customData", "firstBoot")
+        },
     )
 
 
