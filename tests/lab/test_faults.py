@@ -4,7 +4,9 @@ The demo service takes 3 s to start and 4 s to stop. node2 has a second unit tha
 """
 
 import json
+import socket
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,8 @@ from tests.lab.support.writes import describe_overlaps
 from tests.support.sampling import select_cases_for_run
 
 pytestmark = pytest.mark.lab
+
+CLUSTER_APACHE = "apache2@bootstrap.service"
 
 
 def read_agent_pid(cluster):
@@ -102,10 +106,29 @@ def force_start_on_passive_node_and_expect_stop(cluster):
 
 
 def restart_services_by_libc_upgrade(cluster):
-    show_start = ("systemctl", "show", "--property=InvocationID", "apache2")
+    show_start = ("systemctl", "show", "--property=InvocationID", CLUSTER_APACHE)
     before = cluster.shell("node1", *show_start)
     upgrade_libc(cluster, "node1")
     assert cluster.shell("node1", *show_start) != before, "needrestart has not restarted Apache"
+
+
+def restart_apache_of_cluster_during_slow_request(cluster):
+    restart_apache_during_slow_request(cluster, CLUSTER_APACHE)
+
+
+def restart_shared_apache_during_slow_request(cluster):
+    """The manual names this limit: the node's heartbeats wait while Apache waits for its client."""
+    restart_apache_during_slow_request(cluster, "apache2.service")
+
+
+def restart_apache_during_slow_request(cluster, unit):
+    with socket.create_connection((cluster.nodes["node1"], cluster.port), timeout=10) as client:
+        client.sendall(b"GET / HTTP/1.1\r\n")
+        cluster.shell("node1", "systemctl", "restart", unit)
+    restarted_at = time.time()
+    cluster.wait_for(
+        "two more cycles", lambda: cluster.has_cycled_since(restarted_at + 4, ["node1"])
+    )
 
 
 def deploy_site_into_shared_document_root(cluster):
@@ -149,8 +172,12 @@ EXPECTED_OUTCOMES = {
     freeze_disk_of_active_node: MOVES,
     shut_down_active_node_and_expect_handover: MOVES,
 }
-OUTCOMES_ON_PORT_80 = {
+OUTCOMES_OF_RESTARTS = {
     restart_services_by_libc_upgrade: STAYS,
+    restart_apache_of_cluster_during_slow_request: STAYS,
+}
+OUTCOMES_ON_PORT_80 = {
+    restart_shared_apache_during_slow_request: MOVES,
     deploy_site_into_shared_document_root: STAYS,
     crash_and_restart_active_node: MOVES,
 }
@@ -170,15 +197,34 @@ def test_service_never_runs_on_two_nodes_through_sequence_of_faults(scenario, re
     run_faults(scenario, faults)
 
 
-@parametrize_lab(
-    make_lab_spec(20, demo=True, suite=OLDEST, port=80, packages=NEEDRESTART), "port 80"
-)
-def test_service_on_port_80_survives_needrestart_deployment_and_crash(scenario):
+@parametrize_lab(make_lab_spec(20, demo=True, port=80), "port 80")
+def test_service_on_port_80_survives_apache_restart_deployment_and_crash(scenario):
+    install_slow_service(scenario.cluster, stubborn="node2")
+    run_faults(scenario, OUTCOMES_ON_PORT_80)
+
+
+@parametrize_lab(make_lab_spec(20, demo=True, suite=OLDEST, packages=NEEDRESTART), "needrestart")
+def test_restarts_after_library_upgrade_cause_no_failover(scenario):
     """Debian 12 with needrestart stands in for Ubuntu."""
     cluster = scenario.cluster
     cluster.shell("node1", "sh", "-ec", "apt-get update -qq; apt-get install -qq needrestart")
     install_slow_service(cluster, stubborn="node2")
-    run_faults(scenario, OUTCOMES_ON_PORT_80)
+    run_faults(scenario, OUTCOMES_OF_RESTARTS)
+
+
+def inject_fault(cluster, fault, outcome):
+    """Inject one fault, wait for the recovery, and assert the outcome."""
+    wait_for_preferred_writer(cluster)
+    started_at = time.time()
+    fault(cluster)
+    wait_for_preferred_writer(cluster)
+    writers = list_writers(cluster, started_at)
+    assert writers[-1] == "node1"
+    if outcome == MOVES or cluster.slowdown < MAX_RELIABLE_SLOWDOWN:
+        assert (len({*writers}) > 1) == (outcome == MOVES), run_cli("history")
+    assert cluster.measure_gap_seconds(started_at) < cluster.failover_seconds
+    if outcome == STAYS:
+        cluster.assert_served(started_at)
 
 
 def run_faults(scenario, faults):
@@ -187,16 +233,8 @@ def run_faults(scenario, faults):
     wait_for_preferred_writer(cluster)
     since = time.time()
     for fault, outcome in faults.items():
-        with scenario.step(fault.__name__.replace("_", " ")) as started_at:
-            fault(cluster)
-            wait_for_preferred_writer(cluster)
-            writers = list_writers(cluster, started_at)
-            assert writers[-1] == "node1"
-            if outcome == MOVES or cluster.slowdown < MAX_RELIABLE_SLOWDOWN:
-                assert (len({*writers}) > 1) == (outcome == MOVES), writers
-            assert cluster.measure_gap_seconds(started_at) < cluster.failover_seconds
-            if outcome == STAYS:
-                cluster.assert_served(started_at)
+        with scenario.step(fault.__name__.replace("_", " ")):
+            cluster.repeat_if_lease_expires(partial(inject_fault, cluster, fault, outcome))
     assert describe_overlaps(cluster.read_writes(since)) == []
     moves = json.loads(run_cli("history", "--json", "--since", f"{time.time() - since:.0f}s"))[
         "moves"
