@@ -9,7 +9,6 @@ from agent.runtime.feature import FitnessCheck
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import read_service_record
 from agent.service.status import ServiceState
-from agent.service.systemd import TRIGGER_SUFFIXES
 from agent.util.clocks import read_raw_clock
 from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason
@@ -32,6 +31,8 @@ class UnknownSpell(NamedTuple):
     """Since when, on the raw monotonic clock, the state of the service has been unknown."""
 
     began_at: Annotated[float | None, "since"] = None
+    # These stops did not hold the role when the state was last known.
+    stopped_triggers: Annotated[tuple[str, ...], "triggers"] = ()
 
 
 class ServiceStatusFeature(FitnessCheck):
@@ -54,7 +55,7 @@ class ServiceStatusFeature(FitnessCheck):
         context = add_takeover_blocker(context, [SERVICE_UNKNOWN_WARNING])
         # An operator who has stopped the service may be restoring its data.
         stopped_units = read_service_record(self.paths).manually_stopped_units
-        is_held = any(not name.endswith(TRIGGER_SUFFIXES) for name in stopped_units)
+        is_held = any(name not in self.spell.value.stopped_triggers for name in stopped_units)
         if context.problems.avoid_reason or is_held:
             return context
         problems = context.problems._replace(avoid_reason=SERVICE_UNKNOWN_REASON)
@@ -64,9 +65,9 @@ class ServiceStatusFeature(FitnessCheck):
         """Record when the state of the service becomes unknown, or known again."""
         observation = result.view.observation
         if observation.service.state != ServiceState.UNKNOWN:
-            self.spell.save(UnknownSpell())
+            self.spell.save(UnknownSpell(stopped_triggers=observation.service.stopped_triggers))
         elif self.spell.value.began_at is None:
-            self.spell.save(UnknownSpell(observation.now_seconds))
+            self.spell.save(self.spell.value._replace(began_at=observation.now_seconds))
         return {}
 
     def list_warnings(self, result: CycleResult) -> Iterator[NodeWarning]:

@@ -187,6 +187,23 @@ def test_unknown_state_does_not_move_service_that_operator_has_stopped(world):
     assert world.read_marker_for("node2").rank.tier == loader.Tier.NORMAL
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_server", [True, False], ids=["server", "only a job"])
+def test_unknown_state_moves_stopped_timer_only_if_service_has_a_server(world, has_server):
+    timer = "invoices.timer"
+    world.join_unit(timer)
+    if has_server:
+        world.join_unit(UNIT)
+    run_periods(world)
+    world.systemd.units[timer] = "inactive"
+    world.paths.manually_stopped_units.write_text(f"0 {timer}")
+    run_periods(world)
+    break_function(world, "query_units", "raise ArithmeticError")
+    run_periods(world, 10)
+    offers_role = world.read_marker_for("node2").rank.tier == loader.Tier.LAST_RESORT_ACTIVE
+    assert offers_role == has_server
+
+
 # ---- Updates
 
 RARELY_USED = ("format_webhook_payload", "validate_same_nodes", "find_apache_config_error")
