@@ -133,7 +133,7 @@ class Pair:
         for machine in self.cluster.machines:
             output = run_on(machine, shlex.join(NODE_CHECK_ARGV))
             findings = parse_findings(output, are_problems=False)
-            advice += [finding.text for finding in findings if finding.needs_attention]
+            advice += [finding.text for finding in findings if not finding.is_note]
         return advice
 
     def find_lost_leases(self, since):
