@@ -229,7 +229,7 @@ def break_service_on_all_but_one(simulation):
 
 
 @seeds(3, 200)
-@pytest.mark.sample(50)
+@pytest.mark.sample(None)
 def test_outage_beside_healthy_node_ends_after_random_faults(seed):
     draw = random.Random(seed)
     conditions = replace(
