@@ -136,10 +136,12 @@ def test_mounted_disk_does_not_keep_role_on_node_whose_server_has_failed(units):
     assert measure_recovery(simulation, 60) < 40
 
 
-@pytest.mark.parametrize("how", ["waits", "ends"], ids=["restart hangs", "crash loop"])
+@pytest.mark.parametrize(
+    "how", ["waits", "ends", "fails"], ids=["restart hangs", "crash loop", "restart fails"]
+)
 def test_second_server_does_not_keep_role_on_node_whose_main_server_is_broken(how):
     """The only other node has failed before, so it is a last resort."""
-    simulation = start_cluster(SHOP)
+    simulation = start_cluster(replace(SHOP, service_starts_seconds=(1.5, 2)))
     change_contexts(simulation, drained=("node3",))
     simulation.set_service_fault(["node1"], "fails", 30)
     simulation.run_for(60)
