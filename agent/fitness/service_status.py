@@ -32,7 +32,7 @@ class UnknownSpell(NamedTuple):
 
     began_at: Annotated[float | None, "since"] = None
     # These stops did not hold the role when the state was last known.
-    stopped_triggers: Annotated[tuple[str, ...], "triggers"] = ()
+    minor_stops: Annotated[tuple[str, ...], "minor_stops"] = ()
 
 
 class ServiceStatusFeature(FitnessCheck):
@@ -55,7 +55,7 @@ class ServiceStatusFeature(FitnessCheck):
         context = add_takeover_blocker(context, [SERVICE_UNKNOWN_WARNING])
         # An operator who has stopped the service may be restoring its data.
         stopped_units = read_service_record(self.paths).manually_stopped_units
-        is_held = any(name not in self.spell.value.stopped_triggers for name in stopped_units)
+        is_held = any(name not in self.spell.value.minor_stops for name in stopped_units)
         if context.problems.avoid_reason or is_held:
             return context
         problems = context.problems._replace(avoid_reason=SERVICE_UNKNOWN_REASON)
@@ -64,8 +64,10 @@ class ServiceStatusFeature(FitnessCheck):
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
         """Record when the state of the service becomes unknown, or known again."""
         observation = result.view.observation
-        if observation.service.state != ServiceState.UNKNOWN:
-            self.spell.save(UnknownSpell(stopped_triggers=observation.service.stopped_triggers))
+        service = observation.service
+        if service.state != ServiceState.UNKNOWN:
+            minor_stops = set(service.manually_stopped_units).difference(service.stopped_units)
+            self.spell.save(UnknownSpell(minor_stops=tuple(sorted(minor_stops))))
         elif self.spell.value.began_at is None:
             self.spell.save(self.spell.value._replace(began_at=observation.now_seconds))
         return {}
