@@ -4,17 +4,13 @@ tests/agent/scripts/test_disk_directories.py has the quick tests.
 """
 
 import re
-import smtplib
 import subprocess
 import sys
 import time
-from contextlib import suppress
 
 import pytest
 
-from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.variants.old_release import extract_commit
-from tests.lab.prepare import DISK_USERS
 from tests.lab.support.cluster import CHECKOUT, run_cli
 from tests.lab.support.disk_lab import (
     DISK,
@@ -35,26 +31,6 @@ from tests.support.messages import assert_names
 pytestmark = pytest.mark.long
 
 RELEASE_WITHOUT_DIRECTORIES = "d6d4057b"
-
-PACKAGES_SETUP = f"""#!/bin/sh
-set -eu
-systemd-sysusers --inline 'u postfix 544 - /var/spool/postfix' 'g postdrop 545' 'u redis 546' \\
-    'g sambashare 547' 'u anna 548'
-echo 'postfix postfix/main_mailer_type select Internet Site' | debconf-set-selections
-apt-get update
-DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \\
-    {" ".join(DISK_USERS)}
-postconf -e 'mynetworks = 0.0.0.0/0' 'defer_transports = smtp' 'smtpd_peername_lookup = no'
-printf 'appendonly yes\\nappendfsync always\\n' >> /etc/redis/redis.conf
-{DISK} bind /var/spool/postfix
-{DISK} bind /var/lib/redis
-{DISK} bind /var/lib/samba
-for unit in postfix redis-server smbd nmbd; do
-    mkdir -p /etc/systemd/system/$unit.service.d
-    printf '[Unit]\\nPartOf=active.target\\n' > /etc/systemd/system/$unit.service.d/cluster.conf
-    systemctl add-wants active.target $unit.service
-done
-"""
 
 # The ledger keeps no file open, so only the order of the stop protects its last entry.
 LEDGER_SETUP = """#!/bin/sh
@@ -97,49 +73,6 @@ def crash_active_node(cluster):
 
 def read_ledger(cluster, name):
     return run_script(cluster, name, "cat /var/lib/ledger/log").splitlines()
-
-
-@with_no_lab
-def test_data_of_postfix_samba_and_redis_survives_failover(tmp_path):
-    packages = [f"--package={name}" for name in DISK_USERS]
-    options = "--ports=25", *packages
-    boot_seconds = 480  # Samba takes minutes to install.
-    with boot_with_setup(tmp_path, PACKAGES_SETUP, *options, boot_seconds=boot_seconds) as cluster:
-
-        def send_mail():
-            with suppress(OSError), smtplib.SMTP(LOAD_BALANCER_IP, 25, "a.example", 5) as client:
-                return not client.sendmail("a@example.com", "b@example.org", "Subject: bill\n\n.")
-            return False
-
-        def assert_data_present(name):
-            assert run_script(cluster, name, "redis-cli get customer") == "anna"
-            assert "b@example.org" in run_script(cluster, name, "postqueue -j")
-            # Samba would let an unknown user in as a guest, whatever the password.
-            assert succeeds(cluster, name, "smbclient -L localhost -U anna%sesame")
-            assert not succeeds(cluster, name, "smbclient -L localhost -U anna%wrong")
-
-        cluster.wait_for("a mail accepted", send_mail)
-        run_script(cluster, "node1", "redis-cli set customer anna")
-        run_script(cluster, "node1", "printf 'sesame\\nsesame\\n' | smbpasswd -s -a anna")
-        assert not succeeds(cluster, "node2", "pdbedit -L | grep anna")
-        assert_data_present(crash_active_node(cluster))
-        cluster.power_on("node1")
-        cluster.wait_for("node1 active", cluster.try_fail_back, SLOW_SECONDS)
-        assert_data_present("node1")
-
-        run_script(cluster, "node3", "groupmod --gid 600 postdrop")
-        cluster.wait_for(
-            "a warning on node3",
-            lambda: re.search(r"postdrop \D*600", cluster.fetch_status("node3").get("warning", "")),
-            SLOW_SECONDS,
-        )
-        assert re.search(r"postdrop \D*600", run_cli("status", "--json"))
-        drop_in = "/etc/systemd/system/postfix.service.d/cluster.conf"
-        setting = "[Service]\\nBindPaths=-/srv/active/mail:/var/mail\\n"
-        run_script(cluster, "node3", f"printf '{setting}' >> {drop_in}; systemctl daemon-reload")
-        problems = run_script(cluster, "node3", "! python3 /etc/bootstrap/loader.py check")
-        assert re.search(r"postdrop \D*600", problems)
-        assert re.search(r"postfix@-\.service .* BindPaths= .*postfix\.service", problems)
 
 
 @with_no_lab

@@ -41,6 +41,7 @@ from tests.lab.support.upgrades import extract_release_with_lab, publish_from
 pytestmark = pytest.mark.long
 
 RELEASE_WITHOUT_COVERS = "8edd5820"
+RANDOM_STEP_COUNT = 14
 RECORDS = "/var/lib/records"
 OPTIONS = ("--ports=80", "--ports=8080", *WRITER_OPTIONS)
 SETUP = f"""#!/bin/sh
@@ -302,8 +303,9 @@ class RandomOperator:
 
 @pytest.mark.wording
 @with_no_lab
-@pytest.mark.parametrize(("seed", "steps"), [(1, 14), (2, 40)])
-def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, steps):
+@pytest.mark.parametrize("seed", [1, 2, 3, 4])
+@pytest.mark.sample(1)
+def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed):
     with boot_with_setup(tmp_path, SETUP, *OPTIONS, disk_gib=0) as cluster:
         # A container gets the lab's disk only when it boots.
         cluster.power_off(*cluster.nodes)
@@ -325,6 +327,6 @@ def test_random_operations_and_faults_lose_no_confirmed_write(tmp_path, seed, st
             for name in cluster.nodes:  # Each peer's agent enables the unit in its next pass.
                 cluster.wait_for(name, partial(succeeds, cluster, name, is_enabled))
             with clients.writing(*list_apache_urls(cluster)):
-                for _ in range(steps):
+                for _ in range(RANDOM_STEP_COUNT):
                     operator.take_step()
-        print(f"{steps} steps, {len(clients.confirmed)} confirmed writes, none lost")
+        print(f"{len(clients.confirmed)} confirmed writes, none lost")

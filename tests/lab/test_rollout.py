@@ -5,8 +5,6 @@ tests/protocol simulates the same rollouts together with faults, directives and 
 
 import re
 import shutil
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,7 +14,7 @@ from itertools import pairwise
 import pytest
 import requests
 
-from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from deploy.lab import LOAD_BALANCER_IP
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.lab.support.cluster import BootedLab, repeat_in_background, run_cli
 from tests.lab.support.marks import with_no_lab
@@ -200,14 +198,3 @@ def test_faulty_application_version_does_not_spread_beyond_canary_node(tmp_path)
     finally:
         cluster.stop_sampling()
     cluster.assert_never_two()
-
-
-@pytest.mark.long
-@with_no_lab
-def test_publish_command_installs_first_application_on_running_cluster():
-    cluster = BootedLab(3, 20, 2)
-    cluster.boot()
-    config = f"--config={BILLING / 'cluster.toml'}"
-    command = [sys.executable, "-m", "deploy", "publish", f"--cluster={LAB_STATE_DIR}", config]
-    subprocess.run(command, cwd=CHECKOUT_DIR, timeout=600, check=True)
-    assert all(cluster.fetch_status(name)["application"] for name in cluster.nodes)

@@ -134,6 +134,7 @@ def test_packaged_service_runs_only_on_active_node_despite_restarts(tmp_path, pa
 
 
 @pytest.mark.long
+@pytest.mark.lab
 @with_old_nodes((OLDEST, "808af81b"))
 def test_manually_stopped_service_stays_stopped_after_agent_upgrade(cluster):
     for name in ("node2", "node3"):

@@ -6,7 +6,6 @@ from functools import partial
 
 from tests.lab.support.cluster import (
     CHECKOUT,
-    COMMAND_TIMEOUT_SECONDS,
     BootedLab,
     boot_lock,
     run_and_check,
@@ -22,15 +21,7 @@ WRITER_OPTIONS = tuple(f"--package={name}" for name in WRITER_PACKAGES)
 
 
 @contextmanager
-def boot_with_setup(
-    directory,
-    script,
-    *options,
-    disk_gib=1,
-    checkout=CHECKOUT,
-    port=CLUSTER_PORT,
-    boot_seconds=COMMAND_TIMEOUT_SECONDS,
-):
+def boot_with_setup(directory, script, *options, disk_gib=1, checkout=CHECKOUT, port=CLUSTER_PORT):
     """Boot a lab with a shared disk and this setup script, and yield it once node1 is active."""
     (directory / "setup.sh").write_text(script)
     options = f"--disk-gib={disk_gib}", f"--setup={directory}/setup.sh", *FAST_TIMING, *options
@@ -38,7 +29,7 @@ def boot_with_setup(
     options += (f"--suite={cluster.suite}", f"--cluster-port={port}")
     with boot_lock():
         command = [sys.executable, "-m", "deploy", "lab", "up", *options]
-        run_and_check(command, checkout=checkout, timeout_seconds=boot_seconds)
+        run_and_check(command, checkout=checkout)
     cluster.start_sampling()
     try:
         if port != 80:
