@@ -37,19 +37,21 @@ UNFINISHED = "did not finish"
 NOT_RUN = "did not run"
 
 
-class Stage(NamedTuple):
-    """Tests that may run beside each other. Nodes would lose their leases beside a simulation."""
+# The kernel shares processor time between sessions, so the part's autogroup is niced as well.
+LOWER_PRIORITY_SCRIPT = '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$@"'
+
+
+class Group(NamedTuple):
+    """Tests of one kind, which have their own workers."""
 
     markers: str
     assumed_seconds: float  # The duration of a test that has never passed on this machine.
-    runs_alone: bool = False
+    command_prefix: tuple[str, ...] = ()
 
 
-STAGES = (
-    Stage("long and not lab and not vm", 5),
-    Stage("long and lab and not vm", 120),
-    Stage("long and vm", 300, runs_alone=True),
-)
+SIMULATIONS = Group("long and not lab and not vm", 5, ("sh", "-c", LOWER_PRIORITY_SCRIPT, "sh"))
+LABS = Group("long and lab and not vm", 120)
+VIRTUAL_MACHINES = Group("long and vm", 300)
 
 
 class Result(NamedTuple):
@@ -126,9 +128,9 @@ def read_durations(directory):
     return {function: mean(seconds) for function, seconds in durations.items()}
 
 
-def collect_tests(stage, paths, commit):
-    """Return the IDs of a stage's tests in the given paths. Exit if pytest cannot collect them."""
-    options = ["-m", stage.markers, f"--sample={commit}", "--collect-only", "--quiet"]
+def collect_tests(group, paths, commit):
+    """Return the IDs of a group's tests in the given paths. Exit if pytest cannot collect them."""
+    options = ["-m", group.markers, f"--sample={commit}", "--collect-only", "--quiet"]
     command = [*PYTEST, *options, *paths]
     result = subprocess.run(
         command, capture_output=True, text=True, timeout=COLLECT_SECONDS, check=False
@@ -158,7 +160,7 @@ def plan_parts(seconds_by_test, workers):
     return sorted(parts, key=add_seconds, reverse=True)
 
 
-def start_part(tests, directory, isolation):
+def start_part(tests, directory, command_prefix):
     """Start pytest for some tests of one file, with its output in a new log."""
     file = get_file(tests[0])
     name = file.removesuffix(".py").replace("/", "-")
@@ -170,7 +172,7 @@ def start_part(tests, directory, isolation):
     options += ["-o", "faulthandler_exit_on_timeout=true"]
     with log.open("a") as output:
         return subprocess.Popen(
-            [*isolation, *PYTEST, "-m", "long", *options, *tests],
+            [*command_prefix, *PYTEST, "-m", "long", *options, *tests],
             env=os.environ | {RESULTS_VARIABLE: str(directory / "results.jsonl")},
             stdin=subprocess.DEVNULL,
             stdout=output,
@@ -179,37 +181,46 @@ def start_part(tests, directory, isolation):
         )
 
 
-def run_parts(parts, directory, workers, isolation):
-    """Run the parts, at most `workers` at a time. End those that are running at an interruption."""
-    waiting = list(parts)
-    running = []
+def run_parts(parts_by_group, directory, workers, isolation):
+    """Run at most `workers` parts of each group at a time. End them at an interruption."""
+    waiting = {group: list(parts) for group, parts in parts_by_group.items()}
+    running = {}  # The group of each process.
     try:
-        while waiting or running:
-            if waiting and len(running) < workers:
-                running.append(start_part(waiting.pop(0), directory, isolation))
+        while any(waiting.values()) or running:
+            for group, parts in waiting.items():
+                if parts and Counter(running.values())[group] < workers:
+                    command_prefix = (*group.command_prefix, *isolation)
+                    running[start_part(parts.pop(0), directory, command_prefix)] = group
             time.sleep(0.1)
-            running = [process for process in running if process.poll() is None]
+            running = {process: running[process] for process in running if process.poll() is None}
     finally:
         for process in running:
             process.terminate()
             process.wait(timeout=60)
 
 
-def run_stages(tests_by_stage, directory, max_workers, isolation):
+def run_groups(tests_by_group, directory, max_workers, isolation):
     """Run the tests that have not passed. Repetitions come after all first attempts."""
     results = read_results(directory)
     durations = read_durations(directory)
-    first_attempts = set(chain(*tests_by_stage.values())) - results.keys()
-    repetitions = {test for test, result in results.items() if result.outcome != PASSED}
-    for wanted in (first_attempts, repetitions):
-        for stage, tests in tests_by_stage.items():
+
+    def run_together(groups, wanted, workers):
+        parts_by_group = {}
+        for group in groups:
             seconds_by_test = {
-                test: durations.get(get_function(test), stage.assumed_seconds)
-                for test in tests
+                test: durations.get(get_function(test), group.assumed_seconds)
+                for test in tests_by_group[group]
                 if test in wanted
             }
-            workers = 1 if stage.runs_alone else max_workers
-            run_parts(plan_parts(seconds_by_test, workers), directory, workers, isolation)
+            parts_by_group[group] = plan_parts(seconds_by_test, workers)
+        run_parts(parts_by_group, directory, workers, isolation)
+
+    first_attempts = set(chain(*tests_by_group.values())) - results.keys()
+    repetitions = {test for test, result in results.items() if result.outcome != PASSED}
+    for wanted in (first_attempts, repetitions):
+        # Labs mostly wait, which leaves time for the simulations. Emulated VMs leave none.
+        run_together([SIMULATIONS, LABS], wanted, max_workers)
+        run_together([VIRTUAL_MACHINES], wanted, workers=1)
 
 
 def print_summary(tests, directory):
@@ -265,13 +276,14 @@ def main(argv, isolation):
     options = parser.parse_args(argv)
     directory = (options.results or find_default_directory()).absolute()
     commit = pin_sample_commit(directory)
-    tests_by_stage = {stage: collect_tests(stage, options.paths, commit) for stage in STAGES}
-    tests = list(chain(*tests_by_stage.values()))
+    groups = (SIMULATIONS, LABS, VIRTUAL_MACHINES)
+    tests_by_group = {group: collect_tests(group, options.paths, commit) for group in groups}
+    tests = list(chain(*tests_by_group.values()))
     if not tests:
         parser.error("these paths have no long tests")
     if not options.summary:
         try:
-            run_stages(tests_by_stage, directory, options.workers, isolation)
+            run_groups(tests_by_group, directory, options.workers, isolation)
         except KeyboardInterrupt:
             print("\nInterrupted. Repeat the command to continue.")
     counts = print_summary(tests, directory)

@@ -19,7 +19,7 @@ markers =
     sample
 """
 SAMPLED_TESTS = """
-import pytest
+import os, pytest
 
 pytestmark = pytest.mark.long
 
@@ -39,7 +39,7 @@ def test_scripted(pace, seed): pass
 
 @pytest.mark.sample(None)
 @pytest.mark.parametrize("seed", range(4))
-def test_random(seed): pass
+def test_random(seed): assert os.nice(0) == 19
 """
 TESTS = """
 import os, pathlib, signal, pytest
@@ -111,16 +111,16 @@ def test_next_run_continues_and_then_repeats_what_has_not_passed(run):
     assert "4 passed, 1 skipped" in lines[-1]
 
 
-def test_sample_runs_simulations_then_labs_then_virtual_machines(run):
+def test_sample_runs_simulations_at_low_priority_and_virtual_machines_last(run):
     Path("test_lab.py").write_text(SAMPLED_TESTS)
     assert run()[0] == 0
-    assert [test.partition("::test_")[2] for test in long_run.read_results(Path("results"))] == [
+    names = [test.partition("::test_")[2] for test in long_run.read_results(Path("results"))]
+    assert set(names[:-2]) == {
         *(f"scripted[{pace}-{seed}]" for pace in "ab" for seed in (1, 3, 5)),
         *(f"random[{seed}]" for seed in range(4)),
         "lab[b]",
-        "vm[a]",
-        "vm[b]",
-    ]
+    }
+    assert names[-2:] == ["vm[a]", "vm[b]"]
 
 
 def test_workers_share_a_slow_file_and_start_with_it():
