@@ -48,6 +48,7 @@ def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
     assert view["verdict"] == verdict
     assert_names(view["sentence"], *facts)
     assert view["sentence"] in " ".join(result.output.split())
+    assert result.output.startswith("Clients are served") == (verdict == "served")
     assert result.exit_code == (0 if verdict == "served" else 3)
 
 

@@ -31,7 +31,7 @@ from deploy.status.problems import find_problems
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES, serve_in_turn
-from tests.deploy.support.status_scenarios import VERDICTS, cut_all_off, forward_tcp
+from tests.deploy.support.status_scenarios import cut_all_off, forward_tcp
 from tests.support.http_server import make_status_page
 from tests.support.messages import assert_names, names
 
@@ -135,13 +135,6 @@ def test_healthy_cluster_takes_ten_lines_and_gets_no_advice(cluster):
         "Running: nginx, postgresql, shop, worker, nightly.timer.",
         "The shared disk is 12 % full.",
     ]
-
-
-@pytest.mark.parametrize("case", VERDICTS)
-def test_first_line_says_whether_clients_are_served(cluster, case):
-    change, verdict, _ = VERDICTS[case]
-    change(cluster)
-    assert read_screen(cluster).startswith("Clients are served") == (verdict == "served")
 
 
 def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
