@@ -92,7 +92,6 @@ AZURE_ERROR_SETUPS = {
     ],
     "AllocationFailed": [
         with_subscription(exhausted_zones={("Standard_B2als_v2", "2")}),
-        with_refused_put("virtualMachines/node2", code="SkuNotAvailable"),
     ],
     "CountLimit": [
         with_refused_put("publicIPAddresses", code="PublicIPCountLimitReached", status=400),

@@ -26,10 +26,6 @@ def assert_all_vms_have_identity(operator):
     assert [list_user_identities(vm) for vm in list_vms(operator)] == [[IDENTITY.lower()]] * 3
 
 
-def test_vms_have_no_identity_by_default(operator):
-    assert [vm.get("identity") for vm in list_vms(create_cluster(operator))] == [None] * 3
-
-
 def test_new_vms_get_configured_managed_identity(operator):
     configure_identity(operator)
     operator.run("up", "--yes").expect_success()

@@ -107,6 +107,7 @@ def test_only_vm_in_zone_without_capacity_gets_another_size(newcomer, code):
             Fault(match_put("virtualMachines/node2"), "refused", code=code)
         )
     refused = run_azure(newcomer, "up")
+    assert code in refused.output
     running_vm = newcomer.azure.get_resource("virtualMachines", "node3")["properties"]
     running_vm["provisioningState"] = "Failed"  # A failed extension causes this state.
     assert_cluster_created(newcomer, run_suggested_command(newcomer, refused))

@@ -50,6 +50,8 @@ def test_deployment_creates_all_expected_azure_resources(operator):
     assert subnet["properties"]["defaultOutboundAccess"] is False
     zones = [azure.get_resource("virtualMachines", f"node{i}")["zones"] for i in (1, 2, 3)]
     assert zones == [["1"], ["2"], ["3"]]
+    for name in ("node1", "node2", "node3"):
+        assert azure.get_resource("virtualMachines", name).get("identity") is None
     assert azure.get_resource("publicIPAddresses", "loadBalancerPublicIp")["zones"] == [
         "1",
         "2",
