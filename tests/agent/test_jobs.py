@@ -11,7 +11,6 @@ WEB = "web.service"
 TIMER = "nightly.timer"
 JOB = "nightly.service"
 STEP = "invoices.service"
-DAY = 86_400
 DAILY = {"TimersCalendar": "{ OnCalendar=*-*-* 02:00:00 ; next_elapse=n/a }"}
 EXITED = {"ActiveState": "active", "SubState": "exited", "RemainAfterExit": "yes"}
 
