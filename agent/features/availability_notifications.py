@@ -226,7 +226,10 @@ def build_outage_message(
         return None
     is_reported = state.last_sent.reports_outage and not force_resend
     news_since = state.changed_since if is_reported else outage.began_at
-    if news_since is None or now - news_since < LONG_OUTAGE_SECONDS:
+    is_long = news_since is not None and now - news_since >= LONG_OUTAGE_SECONDS
+    # If the outage has overtaken an unsent message, the webhook is out of date already.
+    is_overdue = state.waiting_since is not None and not state.last_sent.reports_outage
+    if not is_long and not is_overdue:
         return None
     text = f"{result.cluster_outage}."
     if not sees_majority(result):

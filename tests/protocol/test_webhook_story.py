@@ -67,6 +67,17 @@ def test_outage_soon_after_a_failover_is_reported_by_itself(cluster):
     assert hook.messages[-1].outage_seconds == pytest.approx(81, abs=10)
 
 
+def test_new_outage_does_not_delay_news_that_is_already_due(cluster):
+    """The outage begins while node3 waits for node2, which cannot send, to report its takeover."""
+    simulation, hook = cluster
+    hook.refused_nodes = {"node2"}
+    simulation.crash("node1")
+    simulation.run_for(25)
+    simulation.stop_service_manually("node2", 100)
+    simulation.run_for(35)
+    assert summarize(hook) == [None]
+
+
 def test_other_nodes_speak_if_the_first_cannot_reach_the_webhook(cluster):
     simulation, hook = cluster
     hook.refused_nodes = {"node1"}
