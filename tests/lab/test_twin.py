@@ -131,7 +131,7 @@ class Pair:
             *fetch_local_data_advice(require_lab()),
         ]
         for machine in self.cluster.machines:
-            output = run_on(machine, shlex.join(NODE_CHECK_ARGV))
+            output = run_on(machine, f"MERGED_CHECK=1 {shlex.join(NODE_CHECK_ARGV)}")
             findings = parse_findings(output, are_problems=False)
             advice += [finding.text for finding in findings if not finding.is_note]
         return advice
