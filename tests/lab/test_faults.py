@@ -112,16 +112,8 @@ def restart_services_by_libc_upgrade(cluster):
     assert cluster.shell("node1", *show_start) != before, "needrestart has not restarted Apache"
 
 
-def restart_apache_of_cluster_during_slow_request(cluster):
-    restart_apache_during_slow_request(cluster, CLUSTER_APACHE)
-
-
-def restart_shared_apache_during_slow_request(cluster):
-    """The manual names this limit: the node's heartbeats wait while Apache waits for its client."""
-    restart_apache_during_slow_request(cluster, "apache2.service")
-
-
-def restart_apache_during_slow_request(cluster, unit):
+def restart_apache_during_slow_request(cluster):
+    unit = "apache2.service" if cluster.port == 80 else CLUSTER_APACHE
     with socket.create_connection((cluster.nodes["node1"], cluster.port), timeout=10) as client:
         client.sendall(b"GET / HTTP/1.1\r\n")
         cluster.shell("node1", "systemctl", "restart", unit)
@@ -174,10 +166,9 @@ EXPECTED_OUTCOMES = {
 }
 OUTCOMES_OF_RESTARTS = {
     restart_services_by_libc_upgrade: STAYS,
-    restart_apache_of_cluster_during_slow_request: STAYS,
+    restart_apache_during_slow_request: STAYS,
 }
 OUTCOMES_ON_PORT_80 = {
-    restart_shared_apache_during_slow_request: MOVES,
     deploy_site_into_shared_document_root: STAYS,
     crash_and_restart_active_node: MOVES,
 }
@@ -198,9 +189,21 @@ def test_service_never_runs_on_two_nodes_through_sequence_of_faults(scenario, re
 
 
 @parametrize_lab(make_lab_spec(20, demo=True, port=80), "port 80")
-def test_service_on_port_80_survives_apache_restart_deployment_and_crash(scenario):
+def test_service_on_port_80_survives_deployment_and_crash(scenario):
     install_slow_service(scenario.cluster, stubborn="node2")
     run_faults(scenario, OUTCOMES_ON_PORT_80)
+
+
+@pytest.mark.long
+@parametrize_lab(make_lab_spec(20, demo=True, port=80), "port 80")
+def test_service_on_port_80_recovers_if_apache_restart_costs_the_lease(cluster):
+    """The manual names this limit: the heartbeats wait while Apache waits for its client."""
+    started_at = time.time()
+    term = cluster.fetch_status("node1")["term"]
+    restart_apache_during_slow_request(cluster)
+    wait_for_preferred_writer(cluster)
+    assert cluster.fetch_status("node1")["term"] > term
+    assert describe_overlaps(cluster.read_writes(started_at)) == []
 
 
 @parametrize_lab(make_lab_spec(20, demo=True, suite=OLDEST, packages=NEEDRESTART), "needrestart")
