@@ -118,10 +118,14 @@ class Webhook:
             text = " ".join(state.pending_messages.values())
             self.messages.append(Message(self.simulation.now, sender, text))
             if match := re.match(r"(node\d) is active and has taken over from (node\d)", text):
+                self.record_active_node()
                 assert (match[2], match[1]) in pairwise(self.active_nodes[-3:]), self.messages[-1]
         if sender in self.lost_nodes | self.unconfirmed_nodes:
             return self.agent.record_unconfirmed_delivery(state, 20, wall_seconds)
         return self.agent.record_delivery(state, state, wall_seconds)
+
+    def record_active_node(self):
+        self.active_nodes += set(self.simulation.active()) - set(self.active_nodes[-1:])
 
     def find_serving_node(self):
         """Return the node whose whole service runs. No agent can tell yet if that service hangs."""
@@ -157,7 +161,8 @@ class Webhook:
             assert last.is_hedged or [last.impaired_node] == running, (simulation.now, last)
         else:
             blames_minor_unit = last.impaired_node and ".service" in last.text
-            assert not blames_minor_unit or MAIN in last.text, (simulation.now, last)
+            is_total = MAIN in last.text or "but the service is still not ready" in last.text
+            assert not blames_minor_unit or is_total, (simulation.now, last)
 
     def sample(self):
         """Record what clients get, and fail if the last message has been untrue for too long."""
@@ -169,7 +174,7 @@ class Webhook:
             self.outages.append((self.unserved_since, now))
             self.unserved_since = None
         can_tell = set(self.simulation.list_working_nodes()) - self.refused_nodes - self.lost_nodes
-        self.active_nodes += set(self.simulation.active()) - set(self.active_nodes[-1:])
+        self.record_active_node()
         self.check_outage_is_current(must_report=can_tell and not serving)
         if self.is_last_message_true(serving) or not can_tell:
             self.outdated_since = None
@@ -192,6 +197,8 @@ class Webhook:
                 if "outage of about" not in later[0].text:
                     continue
                 shortfall_seconds = ended_at - began_at - later[0].outage_seconds
+                if re.search(r"outage of about \d+ min", later[0].text):
+                    shortfall_seconds -= 30  # The length is rounded to minutes.
                 assert shortfall_seconds <= MAX_LENGTH_ERROR_SECONDS, (began_at, ended_at, later[0])
         outages = [*self.outages, (self.unserved_since or self.simulation.now, self.simulation.now)]
         for message in self.story:
