@@ -80,8 +80,8 @@ def identify_partial_outage(
     context: ClusterContext, state: ElectionState, service: ServiceStatus
 ) -> str:
     """Return an ID for this term and the units that are down, or "" if the whole service is."""
-    is_running = state.role == RolePhase.SERVING and service.state == ServiceState.RUNNING
-    if not is_running or context.problems.unreachable_reason:
+    may_be_running = service.state in (ServiceState.RUNNING, ServiceState.UNKNOWN)
+    if state.role != RolePhase.SERVING or not may_be_running or context.problems.unreachable_reason:
         return ""
     units = sorted({*service.failed_units, *service.transitioning_units, *service.stopped_units})
     return hashlib.sha256(f"{state.term} {units}".encode()).hexdigest()[:8]

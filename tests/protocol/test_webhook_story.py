@@ -78,6 +78,15 @@ def test_new_outage_does_not_delay_news_that_is_already_due(cluster):
     assert summarize(hook) == [None]
 
 
+def test_outage_is_not_declared_over_because_systemd_stops_answering(cluster):
+    simulation, hook = cluster
+    simulation.stop_service_manually("node1", 200)
+    simulation.run_for(50)
+    simulation.slow_down_systemd(["node1"], up_to=6000, seconds=80)
+    simulation.run_for(120)
+    assert set(summarize(hook)) == {None}
+
+
 def test_other_nodes_speak_if_the_first_cannot_reach_the_webhook(cluster):
     simulation, hook = cluster
     hook.refused_nodes = {"node1"}
