@@ -148,9 +148,24 @@ def _wait_for_system_state(node: Node, seconds: float) -> str:
     # systemctl fails immediately until D-Bus is available.
     script = f"timeout {seconds:.1f} systemctl is-system-running --wait || true"
     try:
+        if _is_shutdown_pending(node):
+            return "stopping"
         return _run_script(node, script, timeout_seconds=seconds + 5)
     except CommandError:
         return ""  # The node is shutting down.
+
+
+def _is_shutdown_pending(node: Node) -> bool:
+    """Return whether logind has accepted a request to shut down.
+
+    systemd's state remains "running" while unattended-upgrades delays the shutdown.
+    """
+    script = (
+        "timeout 5 busctl --auto-start=no get-property org.freedesktop.login1"
+        " /org/freedesktop/login1 org.freedesktop.login1.Manager PreparingForShutdown"
+        " 2>/dev/null || true"
+    )
+    return _run_script(node, script) == "b true"
 
 
 def freeze(node: Node) -> None:
