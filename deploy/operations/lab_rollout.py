@@ -25,6 +25,9 @@ APPLICATION_GRACE_SECONDS = 30.0
 FIRST_VERSION_GRACE_SECONDS = 180.0
 """The same for a lab that has never served, whose nodes retry without ever reporting an end."""
 
+PORT_SCAN_SECONDS = 3.0
+"""How long a node may serve before its status shows the result of its scan for loopback ports."""
+
 
 def has_failed_version(node: NodeView, version: str | None) -> bool:
     """Return whether a node reports a failure of `version`, rather than of an earlier version."""
@@ -48,6 +51,18 @@ def is_installed_everywhere(view: ClusterView, version: str | None) -> bool:
 def is_rollout_complete(view: ClusterView, version: str | None) -> bool:
     """Return whether `version` is on all nodes that are not drained, and clients are served."""
     return is_installed_everywhere(view, version) and view.verdict == Verdict.SERVED
+
+
+def is_port_scan_pending(view: ClusterView) -> bool:
+    """Return whether the active node may yet report a port that clients cannot reach.
+
+    Only the node can tell, because this computer must not connect to ports such as MariaDB's.
+    """
+    return any(
+        node.serving_seconds < PORT_SCAN_SECONDS
+        for node in view.nodes
+        if node.node == view.active and node.serving_seconds is not None
+    )
 
 
 def is_service_starting(view: ClusterView) -> bool:
@@ -110,7 +125,7 @@ def follow_rollout(
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
         progress.report("action needed", describe_needed_action(view))
         progress.report("ports", describe_loopback_ports(view))
-        if is_rollout_complete(view, version):
+        if is_rollout_complete(view, version) and not is_port_scan_pending(view):
             break
         grace_seconds = choose_grace_seconds(view, version)
         if grace_seconds is None:

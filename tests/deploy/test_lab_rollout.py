@@ -57,6 +57,11 @@ def test_hidden_changes_of_the_new_version_are_named_even_if_the_role_moves_at_t
     assert [line for line in lines if "/data/" in line] == [f"warning: {new}."]
 
 
+def test_success_is_reported_only_after_the_new_active_node_has_checked_its_ports():
+    views = [make_view(application="v1", serving_seconds=seconds) for seconds in (0, 2, 4, 6)]
+    assert follow_rollout(views, "v1", print) is views[2]
+
+
 def test_port_on_loopback_is_named_once_even_if_the_node_then_loses_its_role():
     listeners = parse_listeners('tcp LISTEN 0 9 127.0.0.1:1883 *:* users:(("a",pid=7,fd=5))', {"7"})
     (warning,) = find_loopback_ports(listeners, ("1883/tcp",))
