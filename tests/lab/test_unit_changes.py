@@ -93,7 +93,8 @@ def test_unit_killed_for_stopping_too_slowly_is_shown_in_status_and_history(tmp_
     wait_until_active(cluster, "node1")
     checked = cluster.shell("node2", "python3", "/etc/bootstrap/loader.py", "check")
     assert re.search(r"store\.service .* infinity", checked)
-    for command in (("switchover", "--to", "node2"), ("status",), ("history",)):
+    for command in (("switchover", "--to", "node2"), ("status", "--verbose"), ("history",)):
         output = " ".join(run_cli(*command).split())
         assert re.search(r"node1[:,] store\.service ", output)
-        assert re.search(r" 3 s\b\D*`stop_seconds`", output)
+        assert "`stop_seconds` (3 s)" in output
+    assert "killed on node1" in " ".join(run_cli("status").split())
