@@ -1,32 +1,28 @@
-"""Measure failover, failback, planned moves and CPU use in a lab of three nodes.
+"""Measure failover, failback and CPU use in a lab of three nodes.
 
     python -m tests.lab.measure --crashes 20 --busy 300 --cost
     python -m tests.lab.measure --service --crashes 20 --cuts 10 --hangs 10
 
-Needs root. The figures come from the sampler (about ten samples a second), from `drill`, or from
+Needs root. The figures come from the sampler (about ten samples a second) or from
 systemd's accounting. Each is printed at once as a line of CSV, which `tests.docs.figures` collects
 for the manual.
 """
 
 import argparse
-import json
 import os
 import platform
 import random
-import subprocess
 import sys
 import time
-from tempfile import TemporaryDirectory
 
 from rich.console import Console
 from rich.table import Table
 
-from tests.lab.support.cluster import BootedLab, busy_cores, run_lab
+from tests.lab.support.cluster import BootedLab, run_lab
 from tests.lab.support.sampler import LOAD_BALANCER, describe_double_active, measure_probe_gap
 from tests.lab.support.tables import add_statistics_row
 from tests.lab.support.writes import describe_overlaps
 
-DRILL_SECONDS = 180
 COST_SECONDS = 140
 
 
@@ -77,23 +73,6 @@ def measure_fault(cluster, phase_seconds, kind):
     clients_seconds = measure_probe_gap(clients, started_at, time.time())
     repair(cluster)
     return first - ended, clients_seconds, measure_failback(cluster, since=first)
-
-
-def measure_drills(count):
-    """Run drills while all cores are busy, and yield the figures of each move."""
-    drill = [sys.executable, "-m", "deploy", "drill", "--json"]
-    with TemporaryDirectory() as folder, busy_cores(count * DRILL_SECONDS):
-        for _ in range(count):
-            command = [*drill, f"--page={folder}/page.html"]
-            result = subprocess.run(
-                command, stdout=subprocess.PIPE, timeout=DRILL_SECONDS, check=False
-            )
-            for move in json.loads(result.stdout)["moves"]:
-                yield "Planned move: number of role changes", len(move["holders"]) - 1
-                failed = sum(gap["failed"] for gap in move["clients"])
-                yield "Planned move: number of failed requests", failed
-                yield "Planned move: downtime for clients", move["clients_seconds"]
-                yield "Planned move: time without an active node", move["nodes_seconds"]
 
 
 # ---- CPU use
@@ -179,9 +158,6 @@ def measure(cluster, args):
             yield f"{kind}: time until another node is active", failover_seconds
             yield f"{kind}: downtime for clients", clients_seconds
             yield FAILBACK_LABEL, failback_seconds
-    if args.drills:
-        cluster.wait_for("node1 served", lambda: cluster.get_served_node() == "node1")
-        yield from measure_drills(args.drills)
 
 
 def parse_arguments():
@@ -192,7 +168,6 @@ def parse_arguments():
     parser.add_argument("--cuts", type=int, default=0, help="number of network partitions")
     parser.add_argument("--hangs", type=int, default=0, help="number of hangs of the agent")
     parser.add_argument("--service", action="store_true", help="run the demo service")
-    parser.add_argument("--drills", type=int, default=0, help="number of drills under CPU load")
     parser.add_argument("--busy", type=int, default=0, help="seconds of each load on node1")
     parser.add_argument("--cost", action="store_true", help="measure the CPU time of idle nodes")
     return parser.parse_args()
