@@ -8,8 +8,11 @@ from tests.protocol.simulator.units import CHECK, DISK, JOB_TIMER, MAIN, PART
 
 
 def has_stopped_server(node):
-    """Return whether an operator has stopped more than a timer on the node."""
-    return any(unit != JOB_TIMER for unit in (*node.stopped_units, *node.recorded_manual_stops))
+    """Return whether an operator has stopped more than a timer on the node.
+
+    The agent's record does not count, or a false entry would excuse the outage that it causes.
+    """
+    return any(unit != JOB_TIMER for unit in node.stopped_units)
 
 
 class ManualStops(Services):
@@ -73,6 +76,9 @@ class ManualStops(Services):
         for unit, cycles in node.stopped_units.items():
             if cycles > 1 and unit not in node.recorded_manual_stops:
                 raise WrongUnits(f"{node.name} starts the stopped {unit} at {self.now:.0f} s")
+        for unit in node.recorded_manual_stops:
+            if unit not in node.stopped_units:
+                raise WrongUnits(f"{node.name} wrongly keeps {unit} stopped at {self.now:.0f} s")
         node.stopped_units = dict.fromkeys(node.recorded_manual_stops, 2)
         node.target_reached = True
         node.target_waits = bool(self.conditions.extra_units)
