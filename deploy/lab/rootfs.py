@@ -61,8 +61,8 @@ cloud_config_modules: [runcmd]
 cloud_final_modules: [package-update-upgrade-install, scripts-user, final-message]
 """
 
-# Most of these units need a network that the lab lacks. HAProxy runs only in the load balancer's
-# container, and VMs start sshd from a unit of their own.
+# Most of these units need a network that the lab lacks. ssh.socket would compete with
+# ssh.service on a node whose first boot enables every unit.
 MASKED_UNITS = [
     "dpkg-db-backup.timer",
     "motd-news.timer",
@@ -70,10 +70,43 @@ MASKED_UNITS = [
     "systemd-networkd-wait-online.service",
     "systemd-resolved.service",
     "systemd-timesyncd.service",
-    "haproxy.service",
-    "ssh.service",
     "ssh.socket",
 ]
+
+# These make units from init scripts, /etc/fstab and /etc/rc.local.
+KEPT_GENERATORS = ("sysv", "fstab", "rc-local")
+
+PURGE_HAPROXY_HOOK = """\
+set -e
+cp "$1/usr/sbin/haproxy" "$1/usr/sbin/haproxy.kept"
+chroot "$1" dpkg --purge haproxy
+if grep -q ^haproxy: "$1/etc/passwd"; then chroot "$1" userdel haproxy; fi
+rm -rf "$1/var/lib/haproxy"
+mv "$1/usr/sbin/haproxy.kept" "$1/usr/sbin/haproxy"
+"""
+"""Keeps only the program, for the load balancer, so that a node installs HAProxy as on Azure."""
+
+ENABLE_SSH_HOOK = """\
+set -e
+cat > "$1/etc/systemd/system/lab-host-key.service" <<'END'
+[Unit]
+Description=Generate the SSH host key
+ConditionPathExists=!/etc/ssh/ssh_host_ed25519_key
+After=sshd-keygen.service
+Before=ssh.service
+
+[Service]
+Type=oneshot
+ExecStart=/usr/bin/ssh-keygen -q -t ed25519 -N "" -f /etc/ssh/ssh_host_ed25519_key
+ExecStart=/bin/sync /etc/ssh/ssh_host_ed25519_key
+
+[Install]
+WantedBy=ssh.service
+END
+chroot "$1" systemctl disable ssh.socket
+chroot "$1" systemctl enable ssh.service lab-host-key.service
+"""
+"""Makes sshd run, because packages and setup scripts reload it. It has no account to let in."""
 
 UPGRADE_PACKAGE_DIR = "/var/cache/upgrade"
 """Holds a copy of the installed libc6 with a higher version number, to simulate an upgrade."""
@@ -91,13 +124,17 @@ rm -r new
 
 CUSTOMIZE_HOOKS = (
     f"printf '%s' '{CLOUD_CONFIG}' > \"$1/etc/cloud/cloud.cfg.d/90-lab.cfg\"",
+    PURGE_HAPROXY_HOOK,
+    ENABLE_SSH_HOOK,
     *(f'ln -sf /dev/null "$1/etc/systemd/system/{unit}"' for unit in MASKED_UNITS),
     # systemd's generators scan disks, which takes much of a daemon-reload's time.
     'mkdir -p "$1/etc/systemd/system-generators"',
     'for generator in "$1"/lib/systemd/system-generators/systemd-*; do'
     ' ln -s /dev/null "$1/etc/systemd/system-generators/$(basename "$generator")"; done',
-    # Some packages have only an init script, from which this generator makes a unit.
-    'rm -f "$1/etc/systemd/system-generators/systemd-sysv-generator"',
+    *(
+        f'rm -f "$1/etc/systemd/system-generators/systemd-{name}-generator"'
+        for name in KEPT_GENERATORS
+    ),
     # The machine ID is left empty, because "uninitialized" would enable every unit at first boot.
     ': > "$1/etc/machine-id"',
     'rm -f "$1/etc/hostname" "$1/etc/resolv.conf" "$1"/etc/ssh/ssh_host_*',

@@ -60,7 +60,12 @@ Before=shutdown.target
 RuntimeDirectory=sshd
 ExecStart=/usr/sbin/sshd -D -f /etc/lab/sshd.conf
 """
-SSHD_CONFIG = """\
+SHELL_PORT = 65022  # The node's regular sshd has port 22.
+# Both servers need /run/sshd, which must therefore remain when the regular one stops.
+REGULAR_SSH_DROP_IN = "[Service]\nRuntimeDirectoryPreserve=yes\n"
+SSHD_CONFIG = f"""\
+Port {SHELL_PORT}
+PidFile none
 HostKey /etc/lab/key
 AuthorizedKeysFile /etc/lab/key.pub
 AllowUsers root
@@ -134,6 +139,7 @@ def write_overlay_layer(guest: Container, plan: Plan, node: Node) -> Path:
     write_atomically(upper / "etc/tmpfiles.d/disk.conf", disk.DEVICE_SYMLINK_RULE.encode())
     write_atomically(upper / "etc/hostname", f"{node.name}\n".encode())
     write_atomically(units / "lab-shell.service", SHELL_UNIT.encode())
+    write_atomically(units / "ssh.service.d/lab.conf", REGULAR_SSH_DROP_IN.encode())
     for name in MASKED_UNITS:
         (units / name).symlink_to("/dev/null")
     ensure_directory(units / "basic.target.wants")
@@ -166,6 +172,7 @@ def render_ssh_config(guest: Container, node: Node) -> str:
     return f"""\
 Host machine
     HostName {node.private_ip}
+    Port {SHELL_PORT}
     User root
     IdentityFile {guest.directory}/key
     IdentitiesOnly yes
