@@ -28,11 +28,11 @@ from tests.protocol.support.old_releases import (
     make_record,
     replace_agent,
 )
-from tests.protocol.support.recent_releases import Agent010, PreviousAgent
+from tests.protocol.support.recent_releases import Agent010, Agent011, PreviousAgent
 from tests.protocol.support.releases import make_release
 
 PACE = replace(DEFAULT_PACE, pause_seconds=5)
-RECENT_RELEASES = (Agent010, PreviousAgent)
+RECENT_RELEASES = (Agent010, Agent011, PreviousAgent)
 RELEASES = pytest.mark.parametrize(
     "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b, *RECENT_RELEASES]
 )
@@ -159,6 +159,8 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (AgentD6d4057b, 10),
         (Agent010, 0),
         (Agent010, 10),
+        (Agent011, 0),
+        (Agent011, 10),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],
