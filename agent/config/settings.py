@@ -18,6 +18,10 @@ from agent.util.string_enum import StringEnum
 
 SettingValue = TypeVar("SettingValue")
 SINGLE_LINE_PATTERN = r"[^\x00-\x1f\x7f]*"
+# Text that was copied from a web page may have no-break or zero-width spaces.
+CONF_BLANKS = " \t\r\f\v\xa0\u2007\u2009\u200b\u202f\u2060\u3000\ufeff"
+# A semicolon can be part of a URL, so it begins a comment only after a blank.
+CONF_COMMENT_PATTERN = re.compile(f"(#|^;|[{CONF_BLANKS}];).*")
 
 
 class Delivery(StringEnum):
@@ -187,19 +191,28 @@ def parse_setting_value(setting: "Field[Any]", text: str) -> Any:
     return text == "true" if isinstance(setting.default, bool) else int(text)
 
 
+def strip_conf_line(line: str) -> str:
+    """Return a line of `loader.conf` without its comment and the surrounding blanks."""
+    return CONF_COMMENT_PATTERN.sub("", line).strip(CONF_BLANKS)
+
+
+def split_conf_line(line: str) -> tuple[str, str]:
+    """Return the name and the value in a line of `loader.conf`, split at the first "=" or ":"."""
+    name, _, value = re.sub("[=:]", "=", strip_conf_line(line), count=1).partition("=")
+    return name.strip(CONF_BLANKS), value.strip(CONF_BLANKS)
+
+
 def parse_conf_text(conf: str) -> dict[str, str]:
     """Parse the text of `loader.conf` into unconverted values by name. Raises `ConfigError`.
 
-    health.sh reads its three settings from this file too, and must accept the same syntax.
+    health.sh and the installer of `[service]` read this file too, and must accept the same syntax.
     """
     texts: dict[str, str] = {}
-    lines = [line.strip(" \t\r\f\v") for line in conf.removeprefix("\ufeff").split("\n")]
-    lines = [line for line in lines if line and line[0] not in "#;"]
+    lines = [line for line in map(strip_conf_line, conf.split("\n")) if line]
     if lines and lines[0] != "[loader]":
         raise ConfigError(f"the file must begin with the line [loader], not {lines[0][:80]!r}.")
     for line in lines[1:]:
-        # The first "=" or ":", with any blanks around it, separates the name from the value.
-        name, _, value = re.sub(r"\s*[=:]\s*", "=", line, count=1, flags=re.ASCII).partition("=")
+        name, value = split_conf_line(line)
         if name.lower() in {"[loader]", *texts}:
             raise ConfigError(f"{name} appears twice. Remove one of the two lines.", setting=name)
         if name.lower() not in SETTING_NAMES:
@@ -230,13 +243,15 @@ def build_agent_settings(texts: Mapping[str, str]) -> AgentSettings:
     timing = derive_timing(
         period, cycle, parse_number("pause_seconds", AgentSettings.timing.pause_seconds)
     )
-    url = texts.get("bootstrap_url", "").rstrip("/")
+    url = texts.get("bootstrap_url", "")
+    if url.startswith(("'", '"')):  # Operators know such quotes from cluster.toml.
+        url = url[1:].removesuffix(url[0])
     values = {
         name: parse_setting_value(setting, texts[name])
         for name, setting in SHARED_SETTING_FIELDS.items()
         if name in texts
     }
-    return AgentSettings(timing=timing, bootstrap_url=url, **values)
+    return AgentSettings(timing=timing, bootstrap_url=url.rstrip("/"), **values)
 
 
 def read_agent_settings(path: Path) -> AgentSettings:

@@ -61,7 +61,7 @@ PROBLEM_PATH = Path("/etc/bootstrap", PROBLEM_FILE_NAME)
 LOADER_CONF_PATH = Path("/etc/bootstrap/loader.conf")
 SECOND_APACHE_CONFIG_DIR = Path("/etc/apache2-bootstrap")
 # The agent's parser is of no use here, because it would reject the settings of a newer agent.
-START_SECONDS_PATTERN = re.compile(r"^start_seconds *= *(\d+)", re.MULTILINE)
+START_SECONDS_PATTERN = re.compile(r"^[^\w#;\n]*start_seconds\W+(\d+)", re.MULTILINE | re.I)
 
 
 def validate_node(service: NodeService) -> None:

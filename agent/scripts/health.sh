@@ -16,7 +16,8 @@ result_file=/run/bootstrap/health
 # Usage: read_setting NAME DEFAULT
 # Print the setting from loader.conf if it is a number from 1 to 999, or else the default.
 read_setting() {
-    value=$(sed -n "s/^\s*$1\s*[=:]\s*\([1-9][0-9]\{0,2\}\)\s*\$/\1/I;T;p;q" loader.conf 2> /dev/null)
+    # Drop comments and blanks first. In the C locale, the bytes of a no-break space are not graphic characters either.
+    value=$(LC_ALL=C sed -n "s/[#;].*//;s/[^[:graph:]]//g;/^$1[=:][1-9][0-9]\{0,2\}\$/I{s/.*[=:]//p;q}" loader.conf 2> /dev/null)
     echo "${value:-$2}"
 }
 

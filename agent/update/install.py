@@ -7,7 +7,6 @@ rehearses what an active node needs.
 
 import contextlib
 import os
-import re
 import shutil
 import tempfile
 from collections.abc import Mapping
@@ -21,6 +20,8 @@ from agent.config.settings import (
     Delivery,
     format_setting_value,
     list_shared_settings,
+    split_conf_line,
+    strip_conf_line,
 )
 from agent.config.timing import BASE_TIMING_SETTINGS, timing_settings
 from agent.protocol.state_store import load_state
@@ -86,11 +87,10 @@ def replace_conf_values(conf: str, values: Mapping[str, float | str]) -> str:
 
     Existing lines for these settings are removed, and the new values are appended at the end.
     """
-    setting_line = rf"^[ \t]*({'|'.join(values)})[ \t]*[=:].*\n"
-    other_text = re.sub(setting_line, "", conf + "\n", flags=re.M | re.I).rstrip()
-    lines = [other_text]
+    kept = [line for line in conf.split("\n") if split_conf_line(line)[0].lower() not in values]
+    lines = ["\n".join(kept).rstrip()]
     # A file that contains only comments has no section header yet.
-    if not re.search(r"^\s*\[loader\]", other_text.removeprefix("\ufeff"), flags=re.M):
+    if "[loader]" not in map(strip_conf_line, kept):
         lines.append("[loader]")
     for name, value in values.items():
         lines.append(f"{name} = {format_setting_value(value)}")

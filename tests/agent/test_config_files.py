@@ -22,6 +22,38 @@ def test_default_election_interval_is_derived_from_timer_interval(tmp_path, peri
     assert loader.read_agent_settings(path).timing == loader.derive_timing(period, cycle_seconds, 0)
 
 
+LINE_STYLES = {
+    "comment": "{} # a note: x = 1",
+    "comment without a space": "{}#note",
+    "semicolon": "{}\t; a note",
+    "no-break spaces": "\xa0{}\xa0",
+    "no-break space before a comment": "{}\xa0; a note",
+    "invisible characters": "\ufeff{}\u200b",
+}
+
+
+@pytest.mark.parametrize("separator", [" = ", "\xa0=\u202f", ":"])
+@pytest.mark.parametrize("style", LINE_STYLES.values(), ids=LINE_STYLES)
+def test_comments_and_pasted_spaces_do_not_change_settings(tmp_path, style, separator):
+    lines = ["[loader]", "", f"bootstrap_url{separator}http://w/b/", f"start_seconds{separator}90"]
+    text = "\n".join(map(style.format, lines))
+    published_text = loader.replace_conf_values(text, {"start_seconds": 300})
+    path = tmp_path / "loader.conf"
+    for content, seconds in ((text, 90), (published_text, 300)):
+        path.write_text(content, encoding="utf-8")
+        expected = loader.AgentSettings(bootstrap_url="http://w/b", start_seconds=seconds)
+        assert loader.read_agent_settings(path) == expected
+    assert style.format(lines[2]).rstrip() in published_text
+
+
+@pytest.mark.parametrize("style", ["{}", "{} # a note", "{}\xa0", '"{}"', "'{}'"])
+@pytest.mark.parametrize("url", ["http://w:81/a;v=1", "http://w/a b\xa0c/%23", "http://w/b'", ""])
+def test_release_url_keeps_its_own_punctuation(tmp_path, url, style):
+    path = tmp_path / "loader.conf"
+    path.write_text(f"[loader]\nbootstrap_url = {style.format(url)}\n", encoding="utf-8")
+    assert loader.read_agent_settings(path).bootstrap_url == url
+
+
 WRONG_SETTINGS = {
     "unknown setting": ("[loader]\nperiod = 20\n", ["'period'", "period_seconds", "look_seconds"]),
     "unknown section": (

@@ -68,8 +68,10 @@ def test_health_state_changes_only_after_several_consecutive_results(node):
         b"unhealthy_after = 1\nhealthy_after = 3\n",
         b"  Unhealthy_After: 1\r\n  healthy_after\t=\t3\r\n",
         b"bootstrap_url = http://w/b\n  unhealthy_after = 1\n\thealthy_after = 3\n",
+        b"#healthy_after = 9\nunhealthy_after = 1 # was 5\nhealthy_after = 3 ; was 2\n",
+        "\xa0unhealthy_after\xa0=\xa01\nhealthy_after = 3\u200b\n".encode(),
     ],
-    ids=["usual", "CRLF, colon and capitals", "indented below another"],
+    ids=["usual", "CRLF, colon and capitals", "indented below another", "comments", "pasted"],
 )
 def test_agent_and_health_script_parse_same_thresholds(node, text):
     node.paths.loader_conf.write_bytes(b"[loader]\n" + text)

@@ -75,7 +75,14 @@ def test_data_directory_of_packaged_server_is_recognized(tmp_path, unit, user, s
 
 @pytest.mark.parametrize(
     ("in_file", "on_node", "expected"),
-    [(60, "start_seconds = 300\n", 300), (300, "start_seconds = 90\n", 300), (20, "", 20)],
+    [
+        (60, "start_seconds = 300\n", 300),
+        (300, "start_seconds = 90\n", 300),
+        (20, "", 20),
+        (60, "\tStart_Seconds: 300\n", 300),
+        (60, "\xa0start_seconds\xa0=\xa0300 # was 900\n", 300),
+        (60, "# start_seconds = 300\n ;start_seconds = 300\n", 60),
+    ],
 )
 def test_check_may_start_for_as_long_as_file_or_cluster_allows(
     tmp_path, monkeypatch, in_file, on_node, expected
