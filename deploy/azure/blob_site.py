@@ -18,6 +18,9 @@ WEB_CONTAINER_NAME = "$web"
 See https://learn.microsoft.com/azure/storage/blobs/storage-blob-static-website.
 """
 
+BLOB_API_VERSION = "2025-11-05"
+"""The SDK defaults to its newest version, which storage accounts may not accept yet."""
+
 NOT_FOUND_CODES = ("BlobNotFound", "ContainerNotFound")
 """The error codes for a missing file. Any other 404 means that the account is missing."""
 
@@ -31,6 +34,7 @@ def create_container_client(endpoint: str, credential: Any) -> ContainerClient:
         endpoint,
         WEB_CONTAINER_NAME,
         credential=credential,
+        api_version=BLOB_API_VERSION,
         retry_policy=ExponentialRetry(initial_backoff=1, increment_base=2, retry_total=6),
         connection_timeout=10,
         read_timeout=60,

@@ -32,7 +32,7 @@ def site():
         pytest.skip("needs Azurite, which tests/run.sh installs where there is npm")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    options = ["--inMemoryPersistence", "--skipApiVersionCheck", "--disableTelemetry", "--silent"]
+    options = ["--inMemoryPersistence", "--disableTelemetry", "--silent"]
     address_options = ["--blobHost", "127.0.0.1", "--blobPort", str(port)]
     process = subprocess.Popen([command, *address_options, *options])
     try:
@@ -109,3 +109,15 @@ def test_empty_blob_can_be_read_and_replaced(site):
     assert found
     assert found.data == b""
     assert account.compare_and_swap("bootstrap/empty", b"no longer", found.etag)
+
+
+def test_requests_name_a_fixed_api_version_instead_of_the_newest(site):
+    versions = []
+
+    def record_version(request):
+        versions.append(request.http_request.headers["x-ms-version"])
+
+    open_blob_site(site)
+    site.exists(raw_request_hook=record_version)
+    site.get_blob_client("missing").exists(raw_request_hook=record_version)
+    assert versions == ["2025-11-05", "2025-11-05"]
