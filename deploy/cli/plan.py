@@ -8,6 +8,7 @@ import click
 from rich.console import Console
 
 from deploy.cli.options import PATH_TYPE, all_setting_options
+from deploy.cluster.azure_limits import validate_shared_disk_size, validate_subnet_group
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
 from deploy.cluster.settings import load_settings
@@ -33,6 +34,9 @@ def plan_command(
         network = ""
     settings = apply_saved_region(load_settings(config, options))
     plan = build_plan(settings, existing_nodes, network=network)
+    if not existing_nodes:
+        validate_shared_disk_size(plan)
+        validate_subnet_group(plan)
     # The files are read only to validate them.
     build_application_files(plan.settings)
     state = get_state_dir(settings.name)

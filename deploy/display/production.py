@@ -25,9 +25,10 @@ PLACEHOLDER_URL_PATTERN = re.compile(r"https?://([\w-]+\.)*example\.(com|net|org
 """RFC 2606 reserves these domains for examples, such as the `notify` that `init` writes."""
 VIRTUAL_NETWORK_NOTICE = (
     "`http_from` and `ssh_from` do not restrict the virtual network or its peered networks. To"
-    " do that, add your own Deny rule for SSH and `ports` to each node's network security group,"
-    " with a priority of 200 or more. Never deny `cluster_port`, even if `ports` lists it. The rule"
-    " survives `azure up`, but not a deployment of the template."
+    " do that, first list all your clients and operators in these settings. Then add your own"
+    " Deny rule for SSH and `ports` to each node's network security group, with a priority of 200"
+    " or more. Never deny `cluster_port`, even if `ports` lists it. The rule survives `azure up`,"
+    " but not a deployment of the template."
 )
 
 
@@ -96,6 +97,11 @@ def find_network_gaps(plan: Plan, *, is_new: bool) -> Iterator[str]:
         yield (
             f"Nobody can connect to port {ports}, because `http_from` is only an example. Set it to"
             " your own and your clients' addresses."
+        )
+    elif settings.http_from == (PLACEHOLDER_RANGE,):
+        yield (
+            f"`http_from` is only an example, so it admits no client to port {ports}. Set it to"
+            " your own and your clients' addresses, or a Deny rule would block them all."
         )
     if any(source in EVERYBODY for source in settings.ssh_from):
         yield "Everybody can connect to SSH. Set `ssh_from` to your operators' addresses."

@@ -1,11 +1,15 @@
 """Test the advice that `plan` prints below its tables."""
 
+import json
 import re
 
 import pytest
 from click.testing import CliRunner
 
+from deploy import CommandError
+from deploy.cli.init import init_command
 from deploy.cli.plan import plan_command
+from tests.support.messages import assert_names, raises_naming
 
 SUBNET = (
     "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/shared/providers"
@@ -59,3 +63,60 @@ def test_plan_command_names_settings_that_do_less_than_they_seem(
     result = CliRunner().invoke(plan_command, [f"--config={config}"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     assert (subject in result.output) == is_named
+
+
+def run_plan(*options):
+    result = CliRunner().invoke(plan_command, options, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+@pytest.fixture
+def mariadb_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert CliRunner().invoke(init_command, ["mariadb"], catch_exceptions=False).exit_code == 0
+
+
+@pytest.mark.usefixtures("mariadb_project")
+def test_plan_command_flags_placeholder_before_it_recommends_deny_rule():
+    gap = re.compile(r"^- [^`]*`http_from`", re.MULTILINE)
+    assert gap.search(run_plan("--frontend=internal"))
+    assert not gap.search(run_plan("--frontend=internal", "--http-from=10.1.0.0/16"))
+
+
+@pytest.mark.wording
+def test_deny_rule_advice_says_to_list_clients_first():
+    """Without `http_from`, an internal cluster has no rule that admits clients."""
+    assert_names(" ".join(run_plan("--frontend=internal").split()), "first list all your clients")
+
+
+@pytest.mark.usefixtures("mariadb_project")
+@pytest.mark.parametrize(
+    ("options", "facts"),
+    [
+        (["--nodes=5"], ["disk_gib", 64, 513]),
+        (["--nodes=7", "--disk-gib=4096", "--json"], ["disk_gib", 4097]),
+        (["--nodes=11", "--disk-gib=9000"], [11, 10]),
+        (["--name=shared", f"--subnet={SUBNET}"], ["`subnet`", "`azure down`"]),
+    ],
+)
+def test_plan_command_refuses_settings_that_azure_up_refuses(options, facts):
+    with raises_naming(CommandError, *facts):
+        run_plan(*options)
+
+
+def test_plan_command_accepts_five_nodes_unless_it_would_create_too_small_a_disk(tmp_path):
+    run_plan("--nodes=5")
+    run_plan("--nodes=5", "--disk-gib=513")
+    nodes = {
+        f"node{number}": {
+            "ip_configuration_name": "default",
+            "network_interface_id": f"nic{number}",
+            "private_ip": f"10.0.0.{number}",
+            "public_ip": f"203.0.113.{number}",
+        }
+        for number in range(1, 6)
+    }
+    path = tmp_path / "nodes_info.json"
+    path.write_text(json.dumps(nodes))
+    run_plan(f"--nodes-info={path}", "--disk-gib=64")
