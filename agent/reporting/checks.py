@@ -21,6 +21,7 @@ from agent.protocol.state import ElectionState, create_initial_state
 from agent.reporting.local_data import LOCAL_DATA_COMMAND, advise_on_local_data
 from agent.reporting.outages import sees_majority
 from agent.reporting.package_jobs import describe_package_jobs
+from agent.reporting.redirect_advice import describe_redirected_check
 from agent.reporting.timer_advice import describe_slow_relative_timers
 from agent.reporting.trace_log import log_cycle_trace
 from agent.rules.cycle import build_outgoing_markers, process_poll_responses
@@ -122,6 +123,7 @@ def check_node(
     # Advice and the output of other programs are never published, so only `check` has them.
     warning_texts += describe_long_stop_timeouts(paths, settings.stop_seconds)
     warning_texts += describe_slow_relative_timers(paths)
+    warning_texts += describe_redirected_check(paths)
     errors = [*map(str, problems), *verify_unit_files(paths)]
     notes = [
         f"{unit} runs only on the active node, because {pulled_in_by} pulls it in."
