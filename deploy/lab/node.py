@@ -32,6 +32,7 @@ systemctl kill --signal=CONT loader.service || true
 """
 """Sends SIGCONT twice, because the agent may start and stop itself again before the reload."""
 
+LOOPBACK_HOSTS = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n"
 
 NOCLOUD_SEED_DIR = "var/lib/cloud/seed/nocloud"
 """The directory in which cloud-init looks for user data.
@@ -46,15 +47,22 @@ def get_container(node: Node) -> Container:
 
 
 def install_container(
-    node: Node, rootfs_dir: Path, user_data: str, customizations: Sequence[str] = ()
+    node: Node,
+    rootfs_dir: Path,
+    user_data: str,
+    customizations: Sequence[str] = (),
+    peers: Sequence[Node] = (),
 ) -> None:
     """Prepare the file system of a container node, including its cloud-init user data.
 
-    The `customizations` of `lab up --lived-in` are applied only to a new file system.
+    Only a new file system gets the `customizations` of `lab up --lived-in`, and the names of the
+    node and its `peers` in /etc/hosts.
     """
     guest = get_container(node)
     is_new = not guest.root.exists()
     mount_overlay(rootfs_dir, guest.directory)
+    if is_new:
+        write_hosts_file(guest.root, (node, *peers))
     if is_new and customizations:
         customized_host.apply_customizations(guest.root, customizations)
     write_seed(guest.root / NOCLOUD_SEED_DIR, node.name, user_data)
@@ -69,11 +77,19 @@ def install_vm(
     if qemu.is_vm(guest):
         return
     layer = qemu.write_overlay_layer(guest, plan, node)
+    write_hosts_file(layer, plan.nodes)
     write_seed(layer / NOCLOUD_SEED_DIR, node.name, user_data)
     packages.configure_apt(layer)
     if customizations:
         customized_host.apply_customizations(layer, customizations)
     qemu.create_vm(guest, node, boot_dir)
+
+
+def write_hosts_file(root: Path, nodes: Sequence[Node]) -> None:
+    """Make the nodes' names resolve in the file system `root`, as Azure's DNS server does."""
+    addresses = {node.name: node.private_ip for node in nodes}
+    entries = "".join(f"{address} {name}\n" for name, address in addresses.items())
+    write_atomically(root / "etc/hosts", (LOOPBACK_HOSTS + entries).encode())
 
 
 def write_seed(seed: Path, name: str, user_data: str) -> None:

@@ -394,7 +394,7 @@ def boot_nodes(lab: Lab, user_data_by_node: Mapping[str, str]) -> None:
             )
         else:
             node.install_container(
-                member, rootfs.get_cache_path(lab.suite), user_data, customizations
+                member, rootfs.get_cache_path(lab.suite), user_data, customizations, lab.plan.nodes
             )
         node.power_on(member)
     wait_for_boot(lab.plan.nodes, powered_on=stopped_nodes)

@@ -14,14 +14,10 @@ from tests.support.ssh_keys import make_ssh_key
 
 LOGIN = "operator1"
 START_SSHD_SCRIPT = f"""
-echo "127.0.1.1 $(hostname)" >> /etc/hosts
 useradd --create-home --password '*' {LOGIN}
 echo '{LOGIN} ALL=(ALL) NOPASSWD:ALL' > /etc/sudoers.d/{LOGIN}
 mkdir -p /home/{LOGIN}/.ssh
-rm -f /etc/systemd/system/ssh.service
-ssh-keygen -A
-systemctl daemon-reload
-systemctl enable --now ssh.service
+systemctl start ssh.service
 """
 
 

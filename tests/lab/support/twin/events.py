@@ -44,8 +44,6 @@ DEBIAN_FRONTEND=noninteractive apt-get install --reinstall --yes $names
 """
 # On Ubuntu, an update stops ssh.service, and only the next login through ssh.socket starts it.
 START_AND_STOP_SSH = """
-ssh-keygen -A
-systemctl unmask ssh.service
 systemctl start ssh.service
 systemctl stop ssh.service
 """
