@@ -4,11 +4,22 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import WATCH, capitalize, find_remedy, wrap_node_commands
+from deploy.status.hints import (
+    MAKE_ACTIVE,
+    WATCH,
+    capitalize,
+    find_remedy,
+    wrap_node_commands,
+)
 from deploy.status.node_view import NodeView
 from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems
 from deploy.status.trial import describe_trial
+from deploy.status.turns import (
+    describe_end_of_turn,
+    describe_forgotten_stop,
+    find_node_with_forgotten_stop,
+)
 
 NOT_SERVED = "Clients are NOT served"
 POSSIBLY_NOT_SERVED = "Clients might not be served"
@@ -53,13 +64,19 @@ def explain_outage(
         election = _describe_election(nodes, is_cause_known=bool(causes))
         summary = _join_sentences(NOT_SERVED, trial, *messages, election)
         remedy = remedy or f"To follow the failover, {WATCH}"
-    remedy = ". ".join(filter(None, [remedy, _describe_lengthened_turn(nodes)]))
+    steps = [remedy, describe_end_of_turn(nodes)]
 
     others = [problem for problem in problems if problem not in causes]
+    if _has_quorum(nodes) and (stopped := find_node_with_forgotten_stop(nodes)):
+        # The screen may have no room for the other problems, so this one joins the remedy.
+        switchover = MAKE_ACTIVE.format(node=stopped.node)
+        steps = [step for step in steps if switchover not in step]
+        steps.append(describe_forgotten_stop(stopped))
+        others = [problem for problem in others if switchover not in problem.remedy]
     if causes and causes[0].priority == Priority.CLUSTER_FAULT:
         # The nodes' faults are then only consequences, and their remedies would not help.
         others = [problem for problem in others if problem.priority != Priority.NODE_FAULT]
-    return Outage(summary, remedy, others)
+    return Outage(summary, ". ".join(filter(None, steps)), others)
 
 
 def _join_sentences(*sentences: str) -> str:
@@ -110,20 +127,6 @@ def _find_remedy_in_outage_reports(nodes: Sequence[NodeView]) -> str:
         remedy = find_remedy(outage_reason, blamed_node)
         if remedy and node.has_fresh_status:
             return capitalize(wrap_node_commands(remedy, [blamed_node]))
-    return ""
-
-
-def _describe_lengthened_turn(nodes: Sequence[NodeView]) -> str:
-    """Return when a start that has got more than `start_seconds` ends, and how to end it, or ""."""
-    for node in nodes:
-        cause = node.get_reason_fields("outage").get("cause", {})
-        if node.step_down_seconds and "extended_seconds" in cause:
-            return (
-                f"Earlier starts have timed out, so {node.node} gets more time. Its turn ends in"
-                f" {node.step_down_seconds:.0f} s. To end it now, which makes any recovery of data"
-                f" start over, run `active-passive drain {node.node}`"
-                f" `active-passive undrain {node.node}`"
-            )
     return ""
 
 

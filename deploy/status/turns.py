@@ -1,0 +1,58 @@
+"""Say when a node that does not serve gives up the role, and which node takes no turn."""
+
+from collections.abc import Sequence
+
+from deploy.status.hints import MAKE_ACTIVE, collect_reason_codes
+from deploy.status.node_view import NodeView
+
+
+def describe_end_of_turn(nodes: Sequence[NodeView]) -> str:
+    """Return when the node that does not serve gives up the role, and how to hasten that, or ""."""
+    node = next((node for node in nodes if node.step_down_seconds and node.has_fresh_status), None)
+    if node is None:
+        return ""
+    sentences = []
+    if "extended_seconds" in node.get_reason_fields("outage").get("cause", {}):
+        sentences.append(f"Earlier starts have timed out, so {node.node} gets more time")
+    sentences.append(
+        f"If nothing changes, the turn of {node.node} ends in {node.step_down_seconds:.0f} s"
+    )
+    if any(_takes_turns(peer) for peer in nodes if peer is not node):
+        sentences.append(
+            "To end it now, which interrupts any recovery or migration of data, run"
+            f" `active-passive drain {node.node}` `active-passive undrain {node.node}`"
+        )
+    return ". ".join(sentences)
+
+
+def _takes_turns(node: NodeView) -> bool:
+    """Return whether a passive node would try to start the service, even after a failure."""
+    return node.role == "passive" and not node.drained and not _get_forgotten_stop(node)
+
+
+def _get_forgotten_stop(node: NodeView) -> str:
+    """Return the unit whose manual stop keeps a passive node from taking its turn, or ""."""
+    cause = node.get_reason_fields("reason").get("cause", {})
+    if node.role != "passive" or cause.get("code") != "stopped_by_hand":
+        return ""
+    unit = str(cause.get("unit", ""))
+    return "" if unit in node.stopped_triggers else unit
+
+
+def find_node_with_forgotten_stop(nodes: Sequence[NodeView]) -> NodeView | None:
+    """Return a node that takes no turn because of a manual stop, if a switchover would help."""
+    # No switchover moves the role while the service is stopped on the active node.
+    is_role_held = any(
+        "service_ended" in collect_reason_codes(node.get_reason_fields("reason")) for node in nodes
+    )
+    if is_role_held:
+        return None
+    return next(filter(_get_forgotten_stop, nodes), None)
+
+
+def describe_forgotten_stop(node: NodeView) -> str:
+    """Return how to let a node serve that takes no turn because of a manual stop."""
+    return (
+        f"{node.node} takes no turn, because {_get_forgotten_stop(node)} was stopped there. If your"
+        f" work on that node is finished, {MAKE_ACTIVE.format(node=node.node)}"
+    )
