@@ -64,12 +64,16 @@ find_unit_file() {
     echo /dev/null # Generators run in parallel, so another one may still be writing the file.
 }
 
+# Usage: list_aliases SERVICE
+list_aliases() {
+    # shellcheck disable=SC2086 # Each directory is one word.
+    find $search_path -maxdepth 1 \( -lname "$1" -o -lname "*/$1" \) -printf '%f\n' 2> /dev/null || :
+}
+
 # Usage: list_drop_ins SERVICE
 # Print the paths of the service's drop-ins, in the order in which systemd applies them (systemd.unit(5)).
 list_drop_ins() {
-    # shellcheck disable=SC2086 # Each directory is one word.
-    aliases=$(find $search_path -maxdepth 1 \( -lname "$1" -o -lname "*/$1" \) -printf '%f ' 2> /dev/null) || :
-    names="$1 ${1%%@*}@.service $aliases"
+    names="$1 ${1%%@*}@.service $(list_aliases "$1")"
     # The drop-ins of web-.service also apply to web-shop.service, and those of `service` to all services.
     prefix=${1%%@*}
     while [ "${prefix%-*}" != "$prefix" ]; do
@@ -186,6 +190,27 @@ disable_start_timeout() {
     fi
 }
 
+# Usage: is_required_by SERVICE DEPENDENCY
+is_required_by() {
+    { find_unit_file "$1" && list_drop_ins "$1"; } | xargs -d '\n' grep -hE '^\s*(Requires|BindsTo)\s*=' |
+        tr -s '=[:space:]' '\n' | grep -qxF -- "$(printf '%s\n' "$2" && list_aliases "$2")"
+}
+
+# Usage: disable_dependency_timeouts SERVICE RECORDED_UNITS
+# A required service, such as a database, gets the same time as the one that pulls it in. An optional one keeps
+# systemd's timeout, so that its hanging start cannot hold up the others.
+disable_dependency_timeouts() {
+    printf '%s\n' "$2" | while read -r dependency parent; do
+        if [ "$parent" = "$1" ] && [ "${dependency##*.}" = service ] && is_required_by "$1" "$dependency"; then
+            mkdir -p "$output_dir/$dependency.d"
+            disable_start_timeout "$dependency" "$(find_unit_file "$dependency")"
+            # The list shrinks, so the recursion ends even if the list has a cycle.
+            other_units=$(printf '%s\n' "$2" | visited=$dependency awk '$1 != ENVIRON["visited"]')
+            disable_dependency_timeouts "$dependency" "$other_units"
+        fi
+    done
+}
+
 # Usage: write_timer_drop_in TIMER
 # When a timer starts, systemd runs its job at once if a calendar time has passed since the timer last ran on this node,
 # even with Persistent=false. Another node may have done that run. With Persistent=true, systemd takes the time of the
@@ -211,9 +236,12 @@ ExecStart=-sh -ec 'times=$$(systemctl show --value --property=TimersCalendar -- 
 END
 }
 
+recorded_units=$(cat /etc/bootstrap/service 2> /dev/null) || :
 {
     find "$active_target.wants" "$active_target.requires" -type l -printf '%f\n' 2> /dev/null || :
-    cat /etc/bootstrap/service 2> /dev/null || :
+    if [ -n "$recorded_units" ]; then
+        printf '%s\n' "$recorded_units"
+    fi
 } | while read -r unit pulled_in_by; do
     # A unit with this drop-in, such as Apache, works for the cluster and runs on every node.
     if [ -e "$unit_dir/$unit.d/bootstrap.conf" ]; then
@@ -238,6 +266,7 @@ END
                 disable_start_timeout "$unit" "$unit_file"
                 if [ "$unit" != "$check_unit" ]; then
                     write_start_limit "$unit" "$unit_file"
+                    disable_dependency_timeouts "$unit" "$recorded_units"
                 fi
             fi
             ;;

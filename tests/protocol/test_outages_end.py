@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from deploy.util.checkout import CHECKOUT_DIR
+from tests.protocol.simulator.conditions import Database
 from tests.protocol.simulator.faults import SERVICE_FAULTS, Faults
 from tests.protocol.simulator.liveness import EXCEPTIONS, MAX_OUTAGE_SECONDS
 from tests.protocol.simulator.units import CHECK, DISK, JOB_TIMER, MAIN, PART
@@ -22,7 +23,8 @@ from tests.protocol.test_availability import (
 from tests.protocol.test_jobs import change_contexts
 from tests.support.contexts import with_status
 
-DATABASE = replace(SHOP, extra_units=(DISK, CHECK), restart_seconds=None)
+DATABASE = replace(SHOP, extra_units=(DISK, CHECK), restart_seconds=None, database=None)
+"""What `init mariadb` writes. The database is the only server, and pulls in no other daemon."""
 
 
 def move_role_from_stopped_node(simulation, unit):
@@ -150,6 +152,17 @@ def test_second_server_does_not_keep_role_on_node_whose_main_server_is_broken(ho
     assert list_serving_nodes(simulation) == ["node1"]
 
 
+@pytest.mark.parametrize("is_listed", [True, False], ids=["listed", "pulled in"])
+def test_broken_application_beside_running_database_keeps_its_turn_for_start_seconds(is_listed):
+    """Nothing tells that application from one whose database is recovering."""
+    simulation = start_cluster(replace(DATABASE, database=Database(is_listed)))
+    simulation.set_service_fault(simulation.order, "fails")
+    simulation.run_for(20)
+    simulation.set_service_fault(["node1"], "")
+    assert 30 < measure_recovery(simulation, 90) < 60 + 10
+    assert list_serving_nodes(simulation) == ["node1"]
+
+
 @seeds(3, 12)
 def test_failing_nodes_take_turns_in_order(seed):
     simulation = start_cluster(DATABASE, seed=seed)
@@ -230,6 +243,17 @@ def break_service_on_all_but_one(simulation):
     simulation.run_for(repaired_seconds)
 
 
+def draw_database(draw):
+    """Return no database, or one whose recovery fits into `start_seconds`."""
+    database = Database(
+        is_listed=draw.random() < 0.25,
+        recovery_seconds=draw.choice([0, 20]),
+        recovery_state=draw.choice(["active", "activating"]),
+        server_fault=draw.choice(["is not ready", "fails"]),
+    )
+    return database if draw.random() < 0.8 else None
+
+
 @seeds(3, 200)
 @pytest.mark.sample(None)
 def test_outage_beside_healthy_node_ends_after_random_faults(seed):
@@ -240,6 +264,8 @@ def test_outage_beside_healthy_node_ends_after_random_faults(seed):
         extra_units=draw.choice([*4 * [SHOP.extra_units], (DISK, CHECK), (DISK, JOB_TIMER), ()]),
         restart_seconds=draw.choice([0.1, None]),
     )
+    if CHECK in conditions.extra_units:
+        conditions = replace(conditions, database=draw_database(random.Random(f"database {seed}")))
     simulation = start_cluster(conditions, seed=seed)
     change_contexts(simulation, drained=draw.choice([(), (), ("node3",)]))
     faults = Faults(simulation, every_seconds=10)

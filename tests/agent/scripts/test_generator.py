@@ -345,3 +345,34 @@ def test_generated_drop_ins_pass_systemd_verify(node):
     _, output = find_unit_errors("writer.service", node.units, *others)
     # This proves that systemd reads the directory.
     assert f"{dropin}:2: Unknown key" in "".join(output)
+
+
+@pytest.mark.parametrize(
+    ("dependency", "own_setting", "has_timeout"),
+    [
+        ("Requires=db.service", "", False),
+        ("BindsTo = network.target db.service\r", "", False),
+        ("Requires=alias.service", "", False),
+        ("Requires=db.service", "TimeoutStartSec=900", True),
+        ("Wants=db.service", "", True),
+        ("Requires=my-db.service\nWants=db.service", "", True),
+    ],
+)
+def test_required_database_gets_same_time_as_listed_one(node, dependency, own_setting, has_timeout):
+    """By default, systemd would kill a database that is still recovering after 90 seconds."""
+    node.enable("app.service")
+    (node.units / "app.service").write_text(f"[Unit]\n{dependency}\n")
+    (node.units / "db.service").write_text(f"[Service]\nType=notify\n{own_setting}\n")
+    (node.units / "alias.service").symlink_to("db.service")
+    node.record.write_text("app.service\ndb.service app.service\n")
+    drop_in = node.run_generator().get("db.service.d/0-start-of-cluster.conf")
+    assert drop_in == (None if has_timeout else NO_START_TIMEOUT)
+
+
+def test_indirectly_required_database_has_no_timeout_even_in_a_cycle(node):
+    node.enable("app.service")
+    for name, required in (("app", "pool"), ("pool", "db"), ("db", "app")):
+        (node.units / f"{name}.service").write_text(f"[Unit]\nRequires={required}.service\n")
+        with node.record.open("a") as record:
+            record.write(f"{required}.service {name}.service\n")
+    assert node.run_generator()["db.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT

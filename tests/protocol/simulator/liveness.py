@@ -15,8 +15,10 @@ SETTLED_SECONDS = 10  # After this time without a fault, a node is known to its 
 
 EXCEPTIONS = {
     "A manual stop holds the role": "is_held_by_manual_stop",
+    "A node with a forgotten stop takes no turn": None,  # `is_eligible` leaves that node out.
     "A package is half installed": None,  # The simulator has no dpkg.
     "A new version migrates data": "is_starting_canary",
+    "The application seems ready, and then exits": None,  # No simulation needs this excuse.
     "A turn was lengthened": "has_lengthened_turn",
 }
 """The times that do not count, each with the method that detects it on the active node."""
@@ -96,10 +98,10 @@ class LivenessChecks(Executor):
         node = self.nodes[name]
         if name in self.unhealthy or name in self.failing_under_load:
             return False
-        if self.get_service_fault(node) or self.now < node.refuses_until:
+        if self.get_injected_fault(node) or self.now < node.refuses_until:
             return False
-        is_fast = self.conditions.service_starts_seconds[1] <= self.get_start_seconds()
-        return is_fast and self.is_eligible(name)
+        needed_seconds = self.conditions.service_starts_seconds[1] + self.get_recovery_seconds(node)
+        return needed_seconds <= self.get_start_seconds() and self.is_eligible(name)
 
     def list_working_nodes(self):
         """Return the nodes that are healthy, and are in contact with a majority of such nodes."""
