@@ -11,7 +11,7 @@ from tests.protocol.simulator.units import CHECK, JOB_TIMER, MAIN, PART
 from tests.protocol.support.clusters import AGENT, SHOP, seeds, start_cluster
 from tests.protocol.support.failover_promise import FailoverPromise
 from tests.protocol.support.rollouts import SERVICE, make_rollout_cluster
-from tests.protocol.support.webhook import Webhook
+from tests.protocol.support.webhook import MAX_OUTDATED_SECONDS, Webhook
 
 __all__ = ["make_rollout_cluster"]
 
@@ -289,3 +289,6 @@ def test_story_is_true_under_random_faults(seed):
     simulation.run_for(1500)
     hook.check_outages()
     assert any(message.reports_outage for message in hook.messages)
+    # After a forgotten stop, the only long outage may last until the end, and so have no length.
+    if any(ended_at - began_at > MAX_OUTDATED_SECONDS for began_at, ended_at in hook.outages):
+        assert any(message.outage_seconds for message in hook.messages)

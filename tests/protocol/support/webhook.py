@@ -66,6 +66,8 @@ class Webhook:
         self.outdated_since = None
         self.outages = []  # The beginning and the end of each time without service.
         self.unserved_since = None
+        # The times at which each node was down or cut off from the majority.
+        self.absences = {name: [] for name in simulation.order}
         self.impairment = None
         self.impairment_since = 0.0
         self.active_nodes = []  # The nodes that have answered the probe, in order.
@@ -173,7 +175,10 @@ class Webhook:
         elif serving and self.unserved_since is not None:
             self.outages.append((self.unserved_since, now))
             self.unserved_since = None
-        can_tell = set(self.simulation.list_working_nodes()) - self.refused_nodes - self.lost_nodes
+        working = set(self.simulation.list_working_nodes())
+        for name in self.absences.keys() - working:
+            self.absences[name].append(now)
+        can_tell = working - self.refused_nodes - self.lost_nodes
         self.record_active_node()
         self.check_outage_is_current(must_report=can_tell and not serving)
         if self.is_last_message_true(serving) or not can_tell:
@@ -187,13 +192,18 @@ class Webhook:
             )
         self.simulation.at(now + SAMPLE_SECONDS, self.sample)
 
+    def has_sender_watched_since(self, message, moment):
+        return not any(moment <= at <= message.at for at in self.absences[message.sender])
+
     def check_outages(self):
-        """Fail if a long outage lacks one of its two messages, or if a message has invented one."""
+        """Fail if a long outage lacks a message or its length, or if a message has invented one."""
         for began_at, ended_at in self.outages:
             earlier = [each for each in self.story if each.at <= ended_at]
             later = [each for each in self.story if each.at > ended_at and each.serving_node]
             if ended_at - began_at > MAX_OUTDATED_SECONDS and earlier and later:
                 assert earlier[-1].reports_outage, (began_at, ended_at, earlier[-1])
+                if self.has_sender_watched_since(later[0], began_at):
+                    assert later[0].outage_seconds, (began_at, ended_at, later[0])
                 if "outage of about" not in later[0].text:
                     continue
                 shortfall_seconds = ended_at - began_at - later[0].outage_seconds
