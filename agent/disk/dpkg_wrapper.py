@@ -73,15 +73,22 @@ find_shared_copy() {{
 may_use_shared_copies() {{
     [ -e $active_flag ] || return 1
     for directory in $directories; do
-        obstacle="The shared disk is not mounted at $directory. Try again when the service runs."
+        obstacle="The shared disk is not mounted at $directory. Try again when the service runs.
+Or drain this node, and upgrade the package while the node is passive."
         find_shared_copy "$directory" > /dev/null || return 1
     done
     [ -e $local_flag ] && [ -n "$directories" ] || return 0
     states=$(dpkg-query --show --showformat '${{Package}} ${{db:Status-Status}}\\n') || exit
     unfinished=$(echo "$states" | sed -En 's/ (half-.*|unpacked)$//p' | xargs)
+    # The node's name, which may differ from the host name, is the first entry of its status page.
+    status_page=/var/www/bootstrap/status.json
+    [ -e $status_page ] || status_page=/var/www/html/status.json
+    node=$(grep -sPo '^."node": "\\K[\\w.-]+' $status_page) || node=NODE
+    # The repair may have to upgrade the service too, which only a passive node would allow.
     obstacle="The installation of $unfinished began on the node's local copies, and ends on them.
-To finish it, run: $repair_command
-To give it up, run: dpkg --remove --force-remove-reinstreq $unfinished"
+To finish it, first move the service away. On your computer, run: active-passive drain $node
+Then, on this node, run: $repair_command
+Finally, on your computer, run: active-passive undrain $node"
     [ -z "$unfinished" ]
 }}
 
@@ -106,7 +113,6 @@ refuse_upgrade_of_service() {{
             installed* | triggers-*)
                 echo "$name was not upgraded, because it would not get the service's current data."
                 echo "$obstacle"
-                echo "Or drain this node, and upgrade $name while the node is passive."
                 exit 2
                 ;;
         esac

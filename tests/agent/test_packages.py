@@ -210,3 +210,8 @@ def test_purged_package_is_reported_until_the_installation_is_repeated(world):
     assert "virtual-name" not in status["warning"]
     os.utime(world.paths.config_dir / "setup.done")
     assert not run_until_warning_changes(world, status["warning"])["warning"]
+
+
+def test_status_page_begins_with_the_node_name_that_the_wrapper_of_dpkg_reads(world):
+    world.run()
+    assert world.paths.status.read_text().startswith('{"node": "node1"')

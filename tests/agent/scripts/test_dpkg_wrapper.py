@@ -1,5 +1,6 @@
 """Test which copy of a shared directory the scripts of a package see, with real apt and mounts."""
 
+import json
 import os
 import re
 import shutil
@@ -35,10 +36,13 @@ exec /usr/bin/python3 -B /etc/bootstrap/disk.py with-local /usr/bin/dpkg "$@"
 """
 
 
-def build_package(node, scripts, name="shop"):
+def build_package(node, scripts, name="shop", version=1, depends=""):
     commands = [
         f"cat > {script} <<'END'\n#!/bin/sh -e\n{text}\nEND" for script, text in scripts.items()
     ]
+    commands.append(f"sed -i 's/^Version.*/Version: {version}/' control")
+    if depends:
+        commands.append(f"echo 'Depends: {depends}' >> control")
     build = f"chmod -R 755 .; dpkg-deb --build .. /run/{name}.deb; rm -r /run/deb"
     node.shell("\n".join([PREPARE_SCRIPT.replace("shop", name), *commands, build]))
 
@@ -51,6 +55,17 @@ def promote(node):
 def demote(node):
     node.shell("rm /run/bootstrap/starts")
     node.disk("leave")
+
+
+def follow_advice(node, refusal):
+    """Run all commands in a refusal of the wrapper, in their order."""
+    for command in re.findall("run: (.*)", refusal):
+        if command.startswith("active-passive drain "):
+            demote(node)
+        elif command.startswith("active-passive undrain "):
+            promote(node)
+        else:
+            node.shell(f"set +e; {command}")
 
 
 @pytest.fixture
@@ -98,7 +113,6 @@ def test_upgrade_that_began_on_the_local_copy_ends_there_after_a_promotion(shari
     assert new.read() == "orders\nupgraded"
 
 
-@pytest.mark.parametrize("repair", [0, 1], ids=["finish", "remove"])
 @pytest.mark.parametrize(
     "scripts",
     [
@@ -107,7 +121,7 @@ def test_upgrade_that_began_on_the_local_copy_ends_there_after_a_promotion(shari
         pytest.param({"prerm": "test -e /run/mended || kill -9 $PPID"}, id="not yet unpacked"),
     ],
 )
-def test_upgrade_beside_a_broken_package_waits_for_the_printed_repair(sharing, scripts, repair):
+def test_upgrade_beside_a_broken_package_waits_for_the_printed_repair(sharing, scripts):
     old, new = sharing
     build_package(new, APPEND)
     build_package(new, scripts, "kernel")
@@ -124,10 +138,30 @@ def test_upgrade_beside_a_broken_package_waits_for_the_printed_repair(sharing, s
         "mkdir /run/many; ln -s ../shop.deb /run/many; dpkg --unpack --recursive /run/many", 2
     )
 
-    command = re.findall("run: (.*)", refusal)[repair]
-    new.shell(f"touch /run/mended; set +e; {command}")
+    new.shell("touch /run/mended")
+    follow_advice(new, refusal)
     new.shell(f"{REINSTALL} shop")
     assert new.read() == "orders\nupgraded"
+
+
+def test_printed_repair_works_if_it_must_upgrade_the_service_and_removes_nothing(sharing):
+    old, new = sharing
+    build_package(new, {})
+    new.shell("dpkg -i /run/shop.deb; echo shop > /run/bootstrap/service_packages")
+    build_package(new, APPEND, version=2)
+    build_package(new, {}, "plugin", depends="shop (= 2)")
+    build_package(new, {}, "sshd")
+    new.shell(f"{REPOSITORY_SCRIPT}dpkg --unpack sshd.deb plugin.deb")
+    demote(old)
+    promote(new)
+    status = json.dumps({"node": "beta", "codes": {"reason": {"node": "alpha"}}})
+    new.shell(f"mkdir -p /var/www/bootstrap; echo '{status}' > /var/www/bootstrap/status.json")
+    refusal = new.shell("apt-get install --fix-broken --yes", code=100)
+    follow_advice(new, refusal)
+    assert "active-passive drain beta" in refusal
+    states = new.shell("dpkg-query --show --showformat '${db:Status-Status} ' shop plugin sshd")
+    assert states.split() == ["installed"] * 3
+    assert new.read() == "orders"
 
 
 def test_upgrade_does_not_begin_between_the_promotion_and_the_mount(sharing):
