@@ -31,6 +31,7 @@ class KilledStop(NamedTuple):
     killed_at: Annotated[int, "at"]  # This is a Unix time.
     message: Annotated[str, "message"]
     first_unit: Annotated[str, "unit"]
+    other_units: Annotated[tuple[str, ...], "other_units"] = ()
 
     @property
     def age_seconds(self) -> float:
@@ -79,7 +80,8 @@ def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledS
             f"{', '.join(units)} {verb} killed at {format_utc(killed_at)} and may have lost data:"
             f" {describe_exceeded_limit(limit, stop_seconds)}"
         )
-    return KilledStop(killed_at, "; ".join(sentences), next(iter(limit_by_unit)))
+    first_unit, *other_units = limit_by_unit
+    return KilledStop(killed_at, "; ".join(sentences), first_unit, tuple(other_units))
 
 
 class KilledStopFeature(Feature):
@@ -111,7 +113,13 @@ class KilledStopFeature(Feature):
                 "this is like a power cut, and the warning ends after an hour. To see whether the"
                 " service has recovered its data, run `active-passive logs`"
             )
-            yield NodeWarning("stop_killed", report.message, remedy, happened_at=report.killed_at)
+            yield NodeWarning(
+                "stop_killed",
+                report.message,
+                remedy,
+                happened_at=report.killed_at,
+                units=(report.first_unit, *report.other_units),
+            )
 
     def collect_report(self) -> None:
         """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""

@@ -14,6 +14,12 @@ from agent.features.availability_notifications import (
     mark_message_delivered,
     update_availability_state,
 )
+from agent.features.kill_notifications import (
+    ReportedKills,
+    add_reported_kill,
+    describe_unreported_kill,
+    forget_kills_after_outage,
+)
 from agent.features.notification_messages import (
     AGENT_ROLLBACK_TOPIC,
     NO_REDUNDANCY_TOPIC,
@@ -40,7 +46,7 @@ MAX_WEBHOOK_BACKOFF_SECONDS = 86_400.0
 MAX_WEBHOOK_BACKOFF_STEPS = 10  # This reaches the longest backoff, and cannot overflow a float.
 WARNING_REPEAT_SECONDS = 600.0  # A warning that returns within this time is not sent again.
 # These warnings report something that has happened, so they are sent even if they end soon.
-EVENT_WARNING_CODES = ("job_interrupted", "job_missed", "stop_killed")
+EVENT_WARNING_CODES = ("job_interrupted", "job_missed")
 
 
 class NotificationState(NamedTuple):
@@ -66,6 +72,9 @@ class NotificationState(NamedTuple):
     availability: Annotated[AvailabilityState, "availability", OMIT_IF_DEFAULT] = (
         AvailabilityState()
     )
+    reported_kills: Annotated[ReportedKills, "kills", OMIT_IF_DEFAULT] = ReportedKills()
+    # This replaces `reported_kills` when the pending messages have been delivered.
+    pending_kills: Annotated[ReportedKills | None, "due_kills", OMIT_IF_DEFAULT] = None
 
 
 def create_notification_state(encrypted_webhook_url: str = "") -> NotificationState:
@@ -112,7 +121,26 @@ def track_warnings(
         has_lasted = now - state.first_seen_at.get(topic, now) >= ALERT_DELAY_SECONDS
         is_due = has_lasted or topic in event_topics
         messages[topic] = text if is_due else None
-    return state._replace(warning_ended_at=ended_at), messages
+    state, kill_messages = track_kills(state, node_name, warnings)
+    return state._replace(warning_ended_at=ended_at), messages | kill_messages
+
+
+def track_kills(
+    state: NotificationState, node_name: str, warnings: Sequence[NodeWarning]
+) -> tuple[NotificationState, MessagesByTopic]:
+    """Return the state with this node's last kill recorded, and the alert about it, if any."""
+    reported = forget_kills_after_outage(state.reported_kills, state.availability.tracker)
+    state = state._replace(reported_kills=reported, pending_kills=None)
+    kill = next((warning for warning in warnings if warning.code == "stop_killed"), None)
+    if kill is None:
+        return state, {}
+    topic = f"{WARNING_TOPIC_PREFIX}{kill.message}"
+    news = describe_unreported_kill(reported, kill)
+    with_kill = add_reported_kill(reported, kill)
+    # An agent up to 0.12.0 records a sent kill only by its topic.
+    if news is None or topic in state.notified_topics:
+        return state._replace(reported_kills=with_kill), {topic: None}
+    return state._replace(pending_kills=with_kill), {topic: f"On {node_name}, {news}."}
 
 
 def update_notification_state(
@@ -179,6 +207,8 @@ def record_delivery(
         pending_messages={},
         unconfirmed_messages={},
         failure_count=0,
+        reported_kills=sent.pending_kills or state.reported_kills,
+        pending_kills=None,
         availability=availability,
     )
 

@@ -4,6 +4,7 @@ notification_messages.py words the messages, and notification_state.py decides w
 This module delivers them.
 """
 
+import contextlib
 import logging
 import re
 import time
@@ -12,6 +13,7 @@ from collections.abc import Sequence
 import requests
 
 from agent.config.keys import read_keys
+from agent.features.kill_notifications import ReportedKills
 from agent.features.notification_state import (
     NotificationState,
     create_notification_state,
@@ -73,7 +75,9 @@ class NotificationFeature(Feature):
 
     def start_run(self) -> None:
         """Load the saved notification state, and send any messages that are still undelivered."""
-        self.saved = StateFile(self.paths.notification_state, create_notification_state())
+        self.saved_kills = StateFile(self.paths.reported_kills, ReportedKills())
+        after_boot = create_notification_state()._replace(reported_kills=self.saved_kills.value)
+        self.saved = StateFile(self.paths.notification_state, after_boot)
         self.sender: BackgroundWorker[bool] = self.create_worker()
         # This is the state whose pending messages are being delivered.
         self.in_flight: NotificationState | None = None
@@ -114,7 +118,14 @@ class NotificationFeature(Feature):
                     self.state, result, time.time(), warnings, rollback_reason
                 )
             )
+            self.persist_reported_kills()
             self.send_pending()
+
+    def persist_reported_kills(self) -> None:
+        """Save the reported kills on disk, because their warning outlasts a reboot."""
+        if self.state.reported_kills != self.saved_kills.value:
+            with contextlib.suppress(OSError):  # At worst, a reboot repeats one message.
+                self.saved_kills.commit(self.state.reported_kills)
 
     def finish_run(self) -> bool:
         """Wait for a delivery in progress, because the agent may be about to exit.
@@ -137,7 +148,7 @@ class NotificationFeature(Feature):
         if encrypted_url == self.state.encrypted_webhook_url:
             # The webhook is the same, but an agent up to 0.10.0 has saved the state.
             fresh = self.state._replace(availability=fresh.availability)
-        self.saved.save(fresh)
+        self.saved.save(fresh._replace(reported_kills=self.state.reported_kills))
 
     def is_delivery_due(self) -> bool:
         """Return whether messages are pending, and no earlier delivery or failure holds them up."""
@@ -179,5 +190,6 @@ class NotificationFeature(Feature):
             logging.warning("Could not send a notification to the webhook: %s", result)
         else:
             self.saved.save(record_delivery(self.state, self.in_flight, time.time()))
+            self.persist_reported_kills()
             logging.info("Sent a notification to the webhook")
         self.in_flight = None

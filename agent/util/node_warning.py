@@ -27,6 +27,7 @@ class NodeWarning(NamedTuple):
     blocks_takeover: Annotated[bool, "blocks_takeover", OMIT_IF_DEFAULT] = False
     unit: Annotated[str | None, "unit", OMIT_IF_DEFAULT] = None
     happened_at: Annotated[int | None, "at", OMIT_IF_DEFAULT] = None  # The Unix time of an event.
+    units: Annotated[tuple[str, ...], "units", OMIT_IF_DEFAULT] = ()  # The units that were killed.
 
     def __str__(self) -> str:
         return f"{self.message}; {self.remedy}" if self.remedy else self.message

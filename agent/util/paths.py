@@ -190,3 +190,4 @@ class Paths:
         self.schedule_state = self.config_dir / "schedule.json"
         # This file holds the notifications that were sent or are pending.
         self.notification_state = self.runtime_dir / "news.json"
+        self.reported_kills = self.config_dir / "reported_kills.json"

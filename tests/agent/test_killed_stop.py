@@ -7,7 +7,14 @@ import pytest
 
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
-from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.agent.support.notifications import (
+    OK,
+    WEBHOOK_HOST,
+    configure_webhook,
+    list_messages,
+    run_periods,
+)
+from tests.support.http_server import CLOSES, NOT_FOUND
 from tests.support.messages import assert_names
 
 KILLED_REDIS = "active.slice stop_seconds\nredis.service stop_seconds\nredis.service lease\n"
@@ -22,12 +29,12 @@ def node(open_node):
     return node
 
 
-def report_kill(node):
+def report_kill(node, text=KILLED_REDIS):
     """Write the list that stop.sh leaves, and return the message that is expected for it."""
     now = int(loader.time.time())
-    node.paths.overrun_units.write_text(KILLED_REDIS)
+    node.paths.overrun_units.write_text(text)
     os.utime(node.paths.overrun_units, (now, now))
-    message = loader.parse_killed_stop(KILLED_REDIS, now, 10).message
+    message = loader.parse_killed_stop(text, now, 10).message
     assert_names(message, "redis.service", loader.format_utc(now), "10 s", "`stop_seconds`")
     assert "raise" not in message.lower()  # No timeout is long enough for a server that hangs.
     return message
@@ -67,6 +74,62 @@ def test_webhook_is_notified_once_per_killed_unit(node):
         expected.append(f"lab: On node2, {report_kill(node)}")
         run_periods(node, 4)
         assert [text.partition("; ")[0] for text in list_messages(node)] == expected
+
+
+def list_kill_messages(node):
+    return [text for text in list_messages(node) if "lost data" in text]
+
+
+def begin_outage(node):
+    for peer in node.peers:
+        node.serve_marker(peer, CLOSES)
+    node.advance_clock(node.timing.promise_seconds)
+    run_periods(node)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_delivered", [True, False])
+def test_kill_is_sent_after_a_reboot_only_if_it_has_not_arrived(node, is_delivered):
+    configure_webhook(node, OK if is_delivered else NOT_FOUND)
+    report_kill(node)
+    run_periods(node, 2)
+    attempts = len(list_kill_messages(node))
+    assert attempts
+    node.paths.notification_state.unlink()  # A reboot empties /run.
+    node.serve(WEBHOOK_HOST, "/secret", OK)
+    run_periods(node, 3)
+    assert len(list_kill_messages(node)) - attempts == (0 if is_delivered else 1)
+
+
+@pytest.mark.slow
+def test_webhook_hears_of_each_unit_once_per_outage_and_history_of_each_kill(node):
+    configure_webhook(node)
+    begin_outage(node)
+    for reboots in (False, True, False):
+        message = report_kill(node)
+        run_periods(node, 2)
+        assert read_warnings(node)["stop_killed"]["message"] == message
+        if reboots:
+            node.paths.notification_state.unlink()
+    lines = map(json.loads, node.paths.history_page.read_text().splitlines())
+    assert [line["event"] for line in lines].count("killed") == 3
+    assert len(list_kill_messages(node)) == 1
+
+    report_kill(node, f"{KILLED_REDIS}mail.service stop_seconds\n")
+    run_periods(node, 2)
+    _, second = list_kill_messages(node)
+    assert "mail.service" in second
+    assert "redis.service" not in second
+
+    report_kill(node)
+    run_periods(node)
+    node.set_peer_active("node1")
+    run_periods(node, 5)
+    assert len(list_kill_messages(node)) == 2
+    begin_outage(node)
+    report_kill(node)
+    run_periods(node, 2)
+    assert len(list_kill_messages(node)) == 3
 
 
 @pytest.mark.parametrize(
