@@ -31,7 +31,7 @@ from deploy.status.fetch import (
 from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
 from deploy.status.outage import explain_outage
-from deploy.status.port_probe import PortProbe
+from deploy.status.port_probe import PortProbe, is_service_port_tested
 
 
 class Verdict(str, Enum):
@@ -226,6 +226,8 @@ def build_cluster_view(
         verdict = Verdict.UNSERVED if frontend_error or active.reports_outage else Verdict.SERVED
     if active and verdict == Verdict.SERVED:
         address = urlsplit(cluster.load_balancer).netloc
+        if not is_service_port_tested(cluster):
+            address += " (service port not tested)"
         summary = f"Clients are served by {active.node} at {address}."
         if any(warning.code == "disk_full" for warning in list_all_warnings(active)):
             summary = (

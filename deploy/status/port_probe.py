@@ -9,7 +9,7 @@ import time
 from collections.abc import Hashable
 from urllib.parse import urlsplit
 
-from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, FetchResult, fetch_url
+from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, FetchResult, fetch_url
 
 MYSQL_PORT = 3306
 """MySQL and MariaDB block an address after 100 such connections, however slowly they come."""
@@ -23,6 +23,17 @@ def is_untestable_port(url: str) -> bool:
     """Return whether a load balancer URL names a port that must not or cannot be connected to."""
     parts = urlsplit(url)
     return parts.scheme == "udp" or (parts.scheme == "tcp" and parts.port == MYSQL_PORT)
+
+
+def is_service_port_tested(cluster: ClusterEndpoints) -> bool:
+    """Return whether `status` connects to a port that the service's clients use."""
+    url = urlsplit(cluster.load_balancer)
+    if url.scheme == "http":
+        # The URL omits port 80, which clients share. Any other cluster port has only our own pages.
+        return url.port != cluster.cluster_port
+    if cluster.is_dns_frontend:
+        return url.scheme == "tcp"
+    return not is_untestable_port(cluster.load_balancer)
 
 
 class PortProbe:

@@ -92,3 +92,24 @@ def test_mysql_port_is_never_connected_to(cluster, port):
     assert_names(view.summary, ":3306")
     assert BALANCER_TARGET not in AvailabilitySampler(endpoints).get_samples()
     assert port.connections == 0
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize(
+    ("url", "is_tested"),
+    [("tcp://127.0.0.1:3306", False), ("udp://127.0.0.1:53", False), ("tcp://127.0.0.1:25", True)],
+)
+def test_first_line_of_status_says_if_port_was_not_tested(cluster, port, url, is_tested):
+    cluster.set_endpoints(load_balancer=url)
+    result = cluster.run_status(columns=80)
+    first_line = result.output.splitlines()[0]
+    assert first_line.startswith("Clients are served by node1 ")
+    assert ("not tested" not in first_line) == is_tested == bool(port.connections)
+    assert result.exit_code == 0
+
+
+@pytest.mark.wording
+def test_status_page_on_cluster_port_is_no_test_of_the_service(cluster):
+    """A load balancer that forwards all ports is asked only for the cluster's own page."""
+    cluster.set_endpoints(load_balancer=cluster.nodes["node1"].url)
+    assert "not tested" in cluster.run_status(columns=80).output.splitlines()[0]

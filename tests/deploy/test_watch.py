@@ -50,10 +50,10 @@ def test_watch_command_prints_one_line_per_change_when_piped(cluster):
         "node1: active: because node1",
         "node2: passive: because node2",
         "node3: passive: because node3",
-        f"Clients are served by node1 at {address}.",
+        f"Clients are served by node1 at {address} (service port not tested).",
         "node1: active -> passive: because node1",
         "node2: passive -> active: because node2",
-        f"Clients are served by node2 at {address}.",
+        f"Clients are served by node2 at {address} (service port not tested).",
     ]
     assert result.exit_code == 0
 
