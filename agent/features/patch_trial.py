@@ -79,9 +79,9 @@ def describe_trial_failure(node_name: str, failure: PatchTrialFailure) -> NodeWa
     )
     remedy = (
         f"when a corrected update is out, run `active-passive patch`. Or else replace {nodes}, or"
-        " reboot each after running `active-passive shell NODE -- apt-get install"
-        " PACKAGE=OLD_VERSION`. To keep that version, run `active-passive shell all -- apt-mark"
-        " hold PACKAGE`. Then try the repair with"
+        " reboot them one at a time, each after running"
+        " `active-passive shell NODE -- apt-get install PACKAGE=OLD_VERSION`. To keep that version,"
+        " run `active-passive shell all -- apt-mark hold PACKAGE`. Then try the repair with"
         f" `active-passive switchover --to {failure.updated_nodes[0]}`"
     )
     return NodeWarning("update_trial_failed", message, remedy)

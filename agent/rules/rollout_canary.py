@@ -66,7 +66,10 @@ def find_operator_hold(rollout: RolloutContext, canary: str) -> str | None:
         return "a unit of the service was stopped manually on the active node"
     preferred_node = cluster.preferred_node
     if preferred_node is not None and preferred_node != canary:
-        return f"a switchover to {preferred_node} is in effect (run `switchover off` to end it)"
+        return (
+            f"a switchover to {preferred_node} is in effect; to end it, run"
+            " `active-passive switchover off`"
+        )
     return None
 
 

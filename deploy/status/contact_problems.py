@@ -13,6 +13,7 @@ from deploy.status.node_view import PEER_RESPONDS, NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
 
 SYSTEM_DISK_CODES = {"system_disk_full", "system_disk_nearly_full"}
+INSTALLATION_NOTE = "a new node takes about three minutes to install"
 
 
 def find_contact_problems(
@@ -114,15 +115,16 @@ def _explain_missing_status(cluster: ClusterEndpoints, node: NodeView) -> tuple[
         unit = "apache2" if cluster.cluster_port == HTTP_PORT else "apache2@bootstrap"
         return (
             f"Connections to {NODE_NAMES_PLACEHOLDER} are refused, so the cluster's Apache is"
-            " stopped or blocked there",
-            f"unless the node is rebooting, run `systemctl restart {unit}`. If that fails,"
-            f" {run_check}",
+            " not running there, or is blocked",
+            f"{INSTALLATION_NOTE}. To wait for that or for a reboot, {WATCH}. If Apache was stopped"
+            f" instead, run `systemctl start {unit}`. If neither helps, {run_check}",
         )
     if not node.is_stale:
         # The status is unreadable, or contradicts the probe, which changes first when a role moves.
         return (
             f"On {NODE_NAMES_PLACEHOLDER}, {node.reason}",
-            f"this is normal for a few seconds after a boot or a move. If it lasts, {run_check}",
+            f"this is normal for a few seconds after a boot or a move, and {INSTALLATION_NOTE}."
+            f" If it lasts, {run_check}",
         )
     # Apache still serves an old status, so the agent has stopped. That status may say why.
     agent = f"The agent on {NODE_NAMES_PLACEHOLDER}"

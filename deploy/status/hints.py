@@ -28,6 +28,10 @@ LONG_TERM_PASSIVE_CODES = {
 SHELL_COMMAND = "active-passive shell {} --"
 COMMAND_PATTERN = re.compile(r"`(?P<command>[a-z/][\w/-]* [^=`][^`]*)`")
 """A command has arguments. This tells it from the name of a setting and from `key = value`."""
+NODE_COMMAND_PATTERN = re.compile(
+    rf"(?!`active-passive ){COMMAND_PATTERN.pattern}(?! (?:failed|timed out|did not|could not))"
+)
+"""A command to run on a node. An error message that quotes a failed command does not advise it."""
 
 READ_LOGS = "to see why, run `active-passive logs {node}`"
 FOLLOW_START = "to see what the service is doing, run `active-passive logs {node}`"
@@ -137,14 +141,12 @@ def wrap_node_commands(text: str, selectors: Sequence[str]) -> str:
 
     def wrap_command(match: re.Match[str]) -> str:
         command = match["command"]
-        if command.startswith("active-passive "):
-            return match[0]
         if re.search(r"[;|&<>$*]", re.sub(r"'[^']*'", "", command)):
             # The operator's own shell must not interpret these characters.
             command = shlex.join(["sh", "-c", command])
         return " ".join(f"`{SHELL_COMMAND.format(selector)} {command}`" for selector in selectors)
 
-    return COMMAND_PATTERN.sub(wrap_command, text)
+    return NODE_COMMAND_PATTERN.sub(wrap_command, text)
 
 
 def capitalize(text: str) -> str:

@@ -1,23 +1,32 @@
 """List the cluster's problems, each once and with one remedy."""
 
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 
+from deploy.status.compat_0_12 import correct_legacy_advice
 from deploy.status.contact_problems import find_contact_problems
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import capitalize, format_name_list, wrap_node_commands
+from deploy.status.hints import (
+    NODE_COMMAND_PATTERN,
+    capitalize,
+    format_name_list,
+    wrap_node_commands,
+)
 from deploy.status.node_view import NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
 from deploy.status.reported_problems import find_quorum_problems, find_reported_problems
 from deploy.status.trial import describe_trial
 
 LOG_MARGIN_HOURS = 0.25  # An error precedes the failover, and the operator needs time to react.
+DISRUPTIVE_COMMAND_PATTERN = re.compile(r"\breboot$|apt-get dist-upgrade|systemctl start setup\b")
+"""These commands take a node out of service, or may break it."""
 
 
 def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:
     """Return the cluster's problems, the most serious first, worded as `status` prints them.
 
-    If several nodes report the same problem, it is listed once.
+    If several nodes report the same problem and need the same commands, it is listed once.
     """
     current_nodes = [node for node in nodes if node.has_fresh_status]
     reports = [*find_contact_problems(cluster, nodes), *find_reported_problems(current_nodes)]
@@ -26,24 +35,66 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
         reports += find_quorum_problems(current_nodes)
     if describe_trial(nodes):  # The headline then says what the nodes are waiting for.
         reports = [report for report in reports if report.priority != Priority.PROGRESS]
-    merged: dict[str, Problem] = {}
+    merged: dict[tuple[str, ...], Problem] = {}
     for report in reports:
-        first = merged.get(report.message, report)
-        merged[report.message] = first._replace(nodes=tuple(sorted({*first.nodes, *report.nodes})))
-    problems = [_finish_wording(problem, nodes) for problem in merged.values()]
-    return sorted(problems, key=lambda problem: problem.priority)
+        key = (report.message, *NODE_COMMAND_PATTERN.findall(report.remedy))
+        first = merged.get(key, report)
+        merged[key] = first._replace(nodes=tuple(sorted({*first.nodes, *report.nodes})))
+    problems = sorted(merged.values(), key=lambda problem: problem.priority)
+    return [_finish_wording(problem, nodes) for problem in _stagger_repairs(problems, nodes)]
+
+
+def _find_disruptive_command(problem: Problem) -> str | None:
+    """Return the command in a remedy that must not run on several nodes at once, or None."""
+    if problem.is_verbatim or not problem.nodes:
+        return None
+    commands = NODE_COMMAND_PATTERN.findall(problem.remedy)
+    return next(filter(DISRUPTIVE_COMMAND_PATTERN.search, commands), None)
+
+
+def _stagger_repairs(problems: list[Problem], nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield the problems, with each disruptive command offered for only one node.
+
+    Two nodes that reboot together can cost the quorum. That is also true of drained nodes, because
+    they vote. The node with the most serious problem comes first, and preferably a passive one.
+    """
+    active_names = {node.node for node in nodes if node.role == "active"}
+    for problem in problems:
+        command = _find_disruptive_command(problem)
+        if command is None:
+            yield problem
+            continue
+        *_, first_node = min(
+            (other.priority, name in active_names, name)
+            for other in problems
+            if _find_disruptive_command(other) == command
+            for name in other.nodes
+        )
+        if first_node not in problem.nodes:
+            remedy = f"repair {first_node} first. `status` then shows the next step"
+            yield problem._replace(remedy=remedy)
+            continue
+        sentences = []
+        if len(problem.nodes) > 1:
+            sentences.append(f"Repair one node at a time, beginning with {first_node}")
+        if first_node in active_names:
+            sentences.append("The repair can interrupt the service")
+        remedy = ". ".join([*sentences, capitalize(problem.remedy)])
+        yield problem._replace(remedy=remedy, repair_node=first_node)
 
 
 def _finish_wording(problem: Problem, all_nodes: Sequence[NodeView]) -> Problem:
     """Return a problem as it is printed, with the names of its nodes and commands to copy."""
     is_on_all_nodes = len(problem.nodes) == len(all_nodes) > 1
-    message = problem.message
-    remedy = capitalize(problem.remedy)
+    message = correct_legacy_advice(problem.message)
+    remedy = capitalize(correct_legacy_advice(problem.remedy))
     if problem.nodes:
         node_names = "all nodes" if is_on_all_nodes else format_name_list(problem.nodes)
         message = message.replace(NODE_NAMES_PLACEHOLDER, node_names)
     if problem.nodes and not problem.is_verbatim:
         selectors = ("all",) if is_on_all_nodes else problem.nodes
+        if problem.repair_node:
+            selectors = (problem.repair_node,)
         message = wrap_node_commands(message, selectors)
         remedy = wrap_node_commands(remedy, selectors)
     for node in all_nodes:

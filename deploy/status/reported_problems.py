@@ -166,7 +166,10 @@ def _convert_reason(
     message = f"On {NODE_NAMES_PLACEHOLDER}, {text}"
     if has_legacy_remedy(node, text):
         return Problem(priority, message, nodes=(node.node,), is_verbatim=True)
-    return Problem(priority, message, find_remedy(reason, node.node, default_remedy), (node.node,))
+    remedy = find_remedy(reason, node.node, default_remedy)
+    # A waiting node may quote the problem of a peer, with a command that only the peer needs.
+    may_quote_peer = reason.get("code") in ("application_waits", "updates_wait")
+    return Problem(priority, message, remedy, (node.node,), is_verbatim=may_quote_peer)
 
 
 def list_failed_units(node: NodeView) -> list[str]:

@@ -624,8 +624,8 @@ def test_outage_is_not_claimed_if_no_node_responds(cluster, silence):
 
 def test_node_that_refuses_connections_gets_command_to_start_apache(cluster, silence):
     silence("node3", result=REFUSED)
-    restart = "shell node3 -- systemctl restart apache2@bootstrap"  # The port is not 80.
-    assert list_commands(cluster) == [restart, "check node3"]
+    start = "shell node3 -- systemctl start apache2@bootstrap"  # The port is not 80.
+    assert list_commands(cluster) == ["watch", start, "check node3"]
 
 
 def test_stopped_agent_gets_command_to_start_it(cluster):

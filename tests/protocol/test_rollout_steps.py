@@ -172,7 +172,7 @@ ROWS = [
     (
         "nothing",
         "node1 is preferred",
-        "waits: a switchover to node1 is in effect (run `switchover off` to end it)",
+        "waits: a switchover to node1 is in effect; to end it, run `active-passive switchover off`",
     ),
     (
         "nothing",
