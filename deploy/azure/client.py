@@ -44,7 +44,7 @@ from azure.mgmt.storage.models import BlobServiceProperties, StorageAccountCreat
 
 from deploy import PROJECT_NAME, CommandError
 from deploy.azure.credentials import BLOB_DATA_ROLE_ID, CachingCredential, iter_credential_sources
-from deploy.azure.error_hints import find_error_hint
+from deploy.azure.error_hints import find_error_hint, is_running_prove
 from deploy.azure.error_text import format_azure_error, get_error_code
 from deploy.azure.policy import Violation, format_exemption_hint, parse_violations
 from deploy.azure.resources import (
@@ -235,12 +235,13 @@ class AzureClient:
             return f"{message}\n{self.suggest_policy_fix(violations, step_name)}"
         hint_fields: dict[str, str | Callable[[str], str]] = {
             "subscription": self.target.subscription,
-            "group": self.scope.group_id,
             "id": self.credential.get_claim("oid") or "YOUR-ID",
             "whose": self.credential.description,
             "tenant": lambda _message: self.discover_tenant_id(),
             **self.hint_providers,
         }
+        if not is_running_prove():
+            hint_fields["group"] = self.scope.group_id
         hint = find_error_hint(f"{step_name}: {message}", hint_fields)
         return f"{message}\n{hint}".rstrip()
 
@@ -349,6 +350,13 @@ class AzureClient:
     def wait_for_resource(self, operation: LROPoller[Any]) -> Body:
         """Wait for a create or update operation to finish, and return the resulting resource."""
         return require_id(wait_for_operation(operation))
+
+    def begin_delete_resource(self, kind: str, name: str) -> LROPoller[None]:
+        """Start deleting a resource, and return the poller. A missing resource is no error."""
+        return self.resource_client.resources.begin_delete_by_id(
+            self.scope.format_resource_id(kind, name).removeprefix("/"),
+            api_version=get_api_version(RESOURCE_TYPES[kind]),
+        )
 
     def patch_vm(self, name: str, body: Body) -> None:
         """Update only the given fields of a VM, and wait until Azure has applied them."""

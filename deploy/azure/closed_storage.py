@@ -3,6 +3,7 @@
 A policy with the effect Modify changes a request instead of denying it, so Azure reports no error.
 """
 
+from deploy.azure.error_hints import is_running_prove
 from deploy.azure.inventory import AzureCluster
 from deploy.azure.policy_hints import SUBNET_PLACEHOLDER, Fix, format_fixes
 
@@ -32,7 +33,15 @@ def explain_closed_storage(cluster: AzureCluster) -> str:
     message = (
         f"Storage account {account} is private ({closing_property}) although web_site is public, so"
         " the nodes cannot download releases. An Azure Policy with the effect Modify may have"
-        f" changed the account.\nAsk the policy's owner to exempt resource group {scope.group}."
+        " changed the account.\n"
+    )
+    if is_running_prove():
+        return (
+            f"{message}Ask the policy's owner to exempt subscription {scope.subscription} during"
+            " the test, or choose another subscription with --subscription."
+        )
+    message += (
+        f"Ask the policy's owner to exempt resource group {scope.group}."
         f" Then run `az storage account update --name {account} --resource-group {scope.group}"
         " --public-network-access Enabled --default-action Allow --subscription"
         f" {scope.subscription}`, and try again."

@@ -25,6 +25,12 @@ AuthorizationPermissionMismatch
     and Contributor do not include it. Ask an owner of the subscription to run `az role assignment
     create --role "Storage Blob Data Contributor" --assignee {id} --scope {group} --subscription
     {subscription}`, and try again after ten minutes.
+AuthorizationPermissionMismatch
+    You are signed in with {whose}, which lacks the role for uploading releases. Ask an owner of the
+    subscription to run this test. Alternatively, the owner can give you access to all blobs in the
+    subscription with `az role assignment create --role "Storage Blob Data Contributor" --assignee
+    {id} --scope /subscriptions/{subscription} --subscription {subscription}`. Then try again after
+    ten minutes.
 UnexpectedResponse:
     Sign in to the proxy, or use another network, and try again.
 ServicePrincipalRefused:
@@ -63,7 +69,8 @@ CountLimitReached|exceeding approved
 
 The expressions are searched for in "step name: error message", and the first match wins. They
 match the codes and texts of Azure, but only the codes of this project's own errors. A `{field}` in
-a hint is filled from a named group of the expression, or by the caller.
+a hint is filled from a named group of the expression, or by the caller. `azure prove` has no
+`{group}`, so it gets the next hint that matches.
 """
 
 RAW_HINT_ROWS = re.findall(r"^(\S.*)\n((?: .*\n)+)", HINT_TABLE, re.MULTILINE)
@@ -78,6 +85,18 @@ CLUSTER_SELECTION_OPTIONS = (
     "--arm-endpoint",
     "--authority",
 )
+
+
+def is_running_prove() -> bool:
+    """Return whether the command is `azure prove`, whose resource group is gone at the next run."""
+    return sys.argv[1:3] == ["azure", "prove"]
+
+
+def format_resume_hint() -> str:
+    """Return the advice to repeat a deployment that has stopped halfway."""
+    if is_running_prove():
+        return expand_hint_commands("To start a new test, run `$ azure up`.")
+    return expand_hint_commands(RESUME_HINT)
 
 
 def find_error_hint(message: str, fields: Mapping[str, str | Callable[[str], str]]) -> str:

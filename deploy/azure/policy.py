@@ -7,9 +7,12 @@ https://learn.microsoft.com/azure/governance/policy/how-to/determine-non-complia
 import hashlib
 import re
 import shlex
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from agent.util.clocks import format_utc
+from deploy.azure.error_hints import is_running_prove
 from deploy.azure.error_text import collapse_whitespace, get_object_list, parse_error_body
 from deploy.azure.resources import ResourceGroupScope
 
@@ -21,6 +24,9 @@ ASSIGNMENT_ID_PATTERN = re.compile(r'"id":\s*"([^"]+/policyAssignments/[^"]+)"',
 
 MAX_EXEMPTION_LABEL_LENGTH = 50
 """Azure allows 64 characters in an exemption's name, which also has to hold a digest."""
+
+PROVE_EXEMPTION_DAYS = 3
+"""`azure prove` needs an exemption for the whole subscription, which must not last."""
 
 
 class Condition(NamedTuple):
@@ -118,11 +124,19 @@ def parse_condition(test: Mapping[str, Any]) -> Condition:
 
 def format_exemption_hint(scope: ResourceGroupScope, violations: Sequence[Violation]) -> str:
     """Return one line per policy with the command that exempts the resource group from it."""
+    exempted = f"resource group {scope.group}"
+    if is_running_prove():
+        exempted = f"the whole subscription for {PROVE_EXEMPTION_DAYS} days"
     lines = [
         f'The policy "{violation.name}" denies this request. Ask the policy\'s owner to exempt'
-        f" resource group {scope.group} with `{format_exemption_command(scope, violation)}`."
+        f" {exempted} with `{format_exemption_command(scope, violation)}`."
         for violation in violations
     ]
+    if is_running_prove():
+        lines.append(
+            "Each test has a new resource group, so no smaller scope works. To do without an"
+            " exemption, choose another subscription with --subscription."
+        )
     return "\n".join([*lines, "An exemption can take several minutes to apply. Then try again."])
 
 
@@ -143,5 +157,8 @@ def format_exemption_command(scope: ResourceGroupScope, violation: Violation) ->
         "--policy-definition-reference-ids": violation.reference_id,
         "--scope": scope.group_id,
     }
+    if is_running_prove():
+        options["--scope"] = f"/subscriptions/{scope.subscription}"
+        options["--expires-on"] = format_utc(time.time() + PROVE_EXEMPTION_DAYS * 86_400)
     arguments = [shlex.join(option) for option in options.items() if option[1]]
     return f"az policy exemption create {' '.join(arguments)}"

@@ -157,7 +157,7 @@ def find_tag_fix(cluster: AzureCluster, violation: Violation, name: str) -> Fix 
         note = f"Allowed values of the tag {name}: {listing}." if len(values) > 1 else ""
     elif is_missing and current_value is None:
         value = "VALUE"
-        note = "Replace VALUE in the command with the value for your tag."
+        note = "Replace VALUE with the value for your tag."
     else:
         return None
     tag = f"{name}={value}"

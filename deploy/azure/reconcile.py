@@ -74,6 +74,8 @@ CONCURRENT_CHANGE_MESSAGE = (
 
 CAPACITY_STEP = "VM sizes and quotas"
 SETUP_STEP = "setup files"
+ROLE_WAIT = "wait for the storage role"
+"""The key in `StepTracker.durations` for the part of the uploads that was spent on this wait."""
 
 
 class Action(str, Enum):
@@ -460,7 +462,20 @@ def run_with_blob_data_role(
         except HttpResponseError:
             # Few users may assign roles. The hint for the original error says whom to ask.
             raise error from None
-        retry_transient_errors(operation, {code}, OPERATION_TIMEOUT_SECONDS)
+        retry_until_role_applies(tracker, operation)
+
+
+def retry_until_role_applies(tracker: StepTracker, operation: Callable[[], object]) -> None:
+    """Repeat a storage operation until Azure has applied a new role, and record the wait."""
+    attempt_times = []
+
+    def attempt() -> None:
+        attempt_times.append(time.monotonic())
+        operation()
+
+    retry_transient_errors(attempt, {"AuthorizationPermissionMismatch"}, OPERATION_TIMEOUT_SECONDS)
+    wait_seconds = round(attempt_times[-1] - attempt_times[0], 1)
+    tracker.durations[ROLE_WAIT] = tracker.durations.get(ROLE_WAIT, 0.0) + wait_seconds
 
 
 def plan_website_change(cluster: AzureCluster) -> Change:

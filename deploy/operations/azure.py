@@ -24,7 +24,7 @@ from deploy.azure.client import AzureClient, AzureTarget
 from deploy.azure.credentials import format_mfa_error
 from deploy.azure.discovery import discover_cluster
 from deploy.azure.disk import validate_no_shared_disk
-from deploy.azure.error_hints import RESUME_HINT, expand_hint_commands
+from deploy.azure.error_hints import format_resume_hint
 from deploy.azure.error_text import format_azure_error
 from deploy.azure.image import RECORDED_IMAGES, resolve_image
 from deploy.azure.immutable_settings import resolve_immutable_settings
@@ -53,6 +53,11 @@ from deploy.azure.reported_systems import fetch_reported_systems
 from deploy.azure.resources import RESOURCE_TYPES, Body
 from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
+from deploy.azure.temporary_group import (
+    delete_temporary_resources,
+    is_temporary_group,
+    may_hold_foreign_data,
+)
 from deploy.cluster.operating_systems import find_image_system
 from deploy.cluster.plan import Plan, build_plan, is_url
 from deploy.cluster.ports import format_ports
@@ -117,22 +122,31 @@ def has_pending_changes(changes: Mapping[str, Change]) -> bool:
 
 
 def apply_changes(
-    cluster: AzureCluster, console: Console, *, interactive: bool = False
+    cluster: AzureCluster,
+    console: Console,
+    *,
+    interactive: bool = False,
+    may_assign_role: bool = False,
 ) -> dict[str, float]:
     """Apply the planned changes with a progress display, and return the seconds each step took.
 
+    With `may_assign_role`, the operator has already agreed to get the role for uploading releases.
     Raise `CommandError` for the first step that fails.
     """
     with create_progress_display(console) as progress:
-        tracker = StepTracker(
-            report=partial(show_step, progress),
-            confirm=lambda question: interactive and confirm_during_progress(progress, question),
-        )
+
+        def confirm_role(question: str) -> bool:
+            if not may_assign_role:
+                return interactive and confirm_during_progress(progress, question)
+            console.print("Assigning the storage role. Azure takes up to ten minutes to apply it.")
+            return True
+
+        tracker = StepTracker(report=partial(show_step, progress), confirm=confirm_role)
         try:
             with translate_decode_errors(cluster.client.target.arm_endpoint):
                 reconcile_cluster(cluster, tracker)
         except KeyboardInterrupt:
-            console.print(expand_hint_commands(RESUME_HINT))
+            console.print(format_resume_hint())
             raise
         except (AzureError, CommandError, OSError) as error:
             raise CommandError(format_failure(tracker, error, cluster)) from error
@@ -362,14 +376,19 @@ def update_key_tag(endpoints: Mapping[str, str], cluster_key: str) -> None:
 
 def delete_cluster(
     target: AzureTarget, name: str, console: Console, *, disk: bool, yes: bool
-) -> None:
+) -> list[Body]:
     """Run `azure down`: delete the cluster's resource group and its local state.
 
     Nothing is deleted if the group holds foreign resources, or a data disk while `disk` is false.
+    Only the cluster of `azure prove` is deleted beside foreign resources. Return those that stay.
     """
     state_dir = get_state_dir(name)
     with state_dir.lock():
         client = connect_to_azure(target, name)
+        if is_temporary_group(client):
+            kept = delete_temporary_cluster(client, console, disk=disk, yes=yes)
+            state_dir.remove()
+            return kept
         resources = list_deletable_resources(client)
         if resources is None:
             # The local state is kept, because the cluster may be in another subscription.
@@ -377,21 +396,53 @@ def delete_cluster(
                 f"There is no resource group {name} in subscription {target.subscription}, so"
                 " there is nothing to delete."
             )
-            return
+            return []
         if not disk:
             validate_no_shared_disk(name, resources)
         print_resources_to_delete(name, resources, console)
         if not yes:
-            if click.prompt("Type the resource group's name to delete everything in it") != name:
-                raise CommandError(
-                    "Nothing was deleted, because you did not type the resource group's name."
-                )
+            confirm_deletion(name, "everything in it")
             validate_no_new_resources(resources, list_deletable_resources(client) or [])
         started_at = time.monotonic()
         with client.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
             client.delete_group()
         state_dir.remove()
         console.print(f"Deleted in {time.monotonic() - started_at:.0f} s.")
+    return []
+
+
+def delete_temporary_cluster(
+    client: AzureClient, console: Console, *, disk: bool, yes: bool
+) -> list[Body]:
+    """Delete the cluster of `azure prove`, and return the foreign resources that may hold data."""
+    name = client.scope.group
+    if not yes:
+        confirm_deletion(name, "the test cluster of `azure prove`")
+    with client.translate_errors("Azure"):
+        resources = client.list_group_resources()
+    if not disk:
+        validate_no_shared_disk(name, resources)
+    kept = [body for body in resources if may_hold_foreign_data(body)]
+    for body in kept:
+        console.print(
+            f"{body['name']} ({body['type']}) stays in resource group {name}, because `azure prove`"
+            " did not create it, and it may hold data."
+        )
+    if not kept:
+        print_resources_to_delete(name, resources, console)
+    started_at = time.monotonic()
+    with client.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
+        delete_temporary_resources(client, keep_group=bool(kept))
+    console.print(f"Deleted the test cluster in {time.monotonic() - started_at:.0f} s.")
+    return kept
+
+
+def confirm_deletion(group: str, subject: str) -> None:
+    """Raise `CommandError` unless the operator types the name of the resource group."""
+    if click.prompt(f"Type the resource group's name to delete {subject}") != group:
+        raise CommandError(
+            "Nothing was deleted, because you did not type the resource group's name."
+        )
 
 
 # Output
@@ -482,7 +533,7 @@ def format_failure(tracker: StepTracker, error: Exception, cluster: AzureCluster
     has_hint = "\n" in message
     if has_hint or getattr(error, "status_code", 0) in PERMANENT_STATUS_CODES:
         return f"{step_name}: {message}"
-    return f"{step_name}: {message}\n{expand_hint_commands(RESUME_HINT)}"
+    return f"{step_name}: {message}\n{format_resume_hint()}"
 
 
 def print_cluster_summary(cluster: AzureCluster, console: Console) -> None:

@@ -14,19 +14,25 @@ from deploy.cli.options import PATH_TYPE, setting_options
 @click.option(
     "--config",
     type=PATH_TYPE,
-    help="Settings file from which to take region, size, image, tags and ssh_from.",
+    help="Settings file from which to take region, size, image, tags, ssh_from and cluster_port.",
 )
 @setting_options("region", "size")
 @azure_target_options
 @click.option(
     "--page", "file", type=PATH_TYPE, help="File for the HTML report. Default: ./prove-TIME.html."
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--yes", is_flag=True, help="Create the cluster and assign the storage role without asking."
+)
 def prove_command(config: Path | None, file: Path | None, *, yes: bool, **options: Any) -> None:
     """Test Azure's behavior with a temporary cluster.
 
     The command creates a cluster, checks that Azure behaves as this project assumes, and deletes
-    the cluster. The HTML report leaves out private data, so that you can publish it.
+    the cluster. The HTML report leaves out private data, so that you can publish it. If a check
+    fails, the nodes' logs are saved in a private file beside the report.
+
+    If you lack the role Storage Blob Data Contributor, the command assigns it to you, on the
+    temporary storage account only.
 
     The exit code is 0 if all checks pass, 1 if any does not, and 2 on an error.
     """

@@ -88,7 +88,8 @@ def parse_node_only_report(drill_json: dict[str, Any]) -> DrillReport:
         DrillMove(**keys_to_attributes(DrillMove, move | {"clients_seconds": None}))
         for move in drill_json["moves"]
     ]
-    fields = {name: value for name, value in drill_json.items() if name != "is_passed"}
+    extra_keys = ("is_passed", "behind_load_balancer")
+    fields = {name: value for name, value in drill_json.items() if name not in extra_keys}
     return DrillReport(**keys_to_attributes(DrillReport, fields | {"moves": moves}))
 
 
@@ -169,7 +170,13 @@ def check_persistent_connection(cluster: TemporaryCluster) -> Finding:
 
 def check_crash_failover(cluster: TemporaryCluster) -> Finding:
     """Power off the active VM, and check that another node takes over in time."""
-    return run_drill(cluster, "--crash")
+    active = fetch_cluster_view(cluster.endpoints).active
+    values = node_checks.fetch_disk_values(cluster, active) if active else {}
+    cluster.flushed_value = values.get("flushed", "")
+    finding = run_drill(cluster, "--crash")
+    successor = parse_node_only_report(finding.raw).moves[0].active_node
+    cluster.crash_successor = "" if successor in (active, "nobody") else successor
+    return finding
 
 
 def check_tag_change(cluster: TemporaryCluster) -> Finding:

@@ -4,22 +4,23 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from agent.util.json_codec import to_json
 from deploy import CommandError
-from deploy.prove.node_probe import RESULTS_FILE
+from deploy.prove.node_probe import RESULTS_FILE, VALUES_PAGE
 from deploy.prove.report import Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
 from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
-from deploy.status.fetch import fetch_from_all_nodes, parse_json_object
+from deploy.status.fetch import PARSE_ERRORS, fetch_from_all_nodes, fetch_url, parse_json_object
 
 SERVING_LIMIT_SECONDS = 300
 SCHEDULED_EVENTS_LIMIT_SECONDS = 360
 # With any settings, the nodes' election cycles can be this far out of step without harm.
 RUN_DELAY_LIMIT_SECONDS = 0.5
-# A new node publishes its pages shortly after it joins the cluster.
-PAGE_READY_TIMEOUT_SECONDS = 30
+# A new node publishes its pages when it has installed the test service.
+PAGE_READY_TIMEOUT_SECONDS = 60
 RESERVATION_CONFLICT_ERRNO = "EBADE"
 """The error that Linux returns for a write to a disk that another node has reserved."""
 
@@ -30,7 +31,8 @@ def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
     for view in poll_cluster_views(cluster.endpoints, SERVING_LIMIT_SECONDS):
         if view.verdict == "served":
             seconds = min(seconds, time.monotonic() - cluster.created_at)
-            if all(node.is_reachable for node in view.nodes):
+            # The last VM may still be installing the service, and could not take over yet.
+            if all(node.is_reachable and not node.unfit_reason for node in view.nodes):
                 break
     unreachable = [node.node for node in view.nodes if not node.is_reachable]
     observed = view.summary
@@ -50,8 +52,9 @@ def fetch_node_pages(
     page.
     """
     deadline = time.monotonic() + PAGE_READY_TIMEOUT_SECONDS
+    endpoints = cluster.endpoints if page_name == "status.json" else cluster.service_endpoints
     while True:
-        responses = fetch_from_all_nodes(cluster.endpoints, page_name)
+        responses = fetch_from_all_nodes(endpoints, page_name)
         pages = {
             node: parse_json_object(response.body)
             for node, response in responses.items()
@@ -151,6 +154,37 @@ def check_disk_fencing(cluster: TemporaryCluster) -> Finding:
     observed += f"; results of the other nodes' writes: {dict(write_results) or 'none'}"
     is_expected = not mismatches and set(write_results) == {RESERVATION_CONFLICT_ERRNO}
     return Finding(observed, is_expected, pages)
+
+
+def fetch_disk_values(cluster: TemporaryCluster, name: str) -> dict[str, Any]:
+    """Return what a node found on the shared disk and flushed to it when it last became active.
+
+    The result is empty if the node does not tell.
+    """
+    url = f"{cluster.service_endpoints.node_urls[name]}/{VALUES_PAGE.name}"
+    deadline = time.monotonic() + PAGE_READY_TIMEOUT_SECONDS
+    while True:
+        with suppress(*PARSE_ERRORS):
+            return parse_json_object(fetch_url(url).body)
+        if time.monotonic() > deadline:
+            return {}
+        time.sleep(1)
+
+
+def check_flushed_value(cluster: TemporaryCluster) -> Finding:
+    """Check that the node which took over after the power-off read its predecessor's value."""
+    successor = cluster.crash_successor
+    if not cluster.flushed_value:
+        return Finding("no node reported a value before the power-off", is_expected=False)
+    if not successor:
+        return Finding("no other node took over after the power-off", is_expected=False)
+    page = fetch_disk_values(cluster, successor)
+    raw = {"flushed": cluster.flushed_value, "found": page.get("found")}
+    if not page:
+        return Finding(f"{successor} did not report what it read", is_expected=False, raw=raw)
+    is_found = cluster.flushed_value in page["found"]
+    observed = f"{successor} read the value" if is_found else f"the value is MISSING on {successor}"
+    return Finding(observed, is_found, raw)
 
 
 def get_active_term(view: ClusterView) -> int | None:

@@ -1,8 +1,9 @@
 #!/usr/bin/python3
 """Runs on each node of the `azure prove` cluster and publishes local measurements as prove.json.
 
-This script is that cluster's `setup` application. Without arguments it installs itself as a systemd
-service. It finds the shared disk with the node's own `disk.py`.
+This is that cluster's setup script. Without arguments it installs itself as a systemd service. It
+finds the shared disk with the node's own `disk.py`. Each node that becomes active also runs it with
+the argument `store`, which leaves a value on the shared disk.
 """
 
 import errno
@@ -11,6 +12,7 @@ import itertools
 import json
 import mmap
 import os
+import secrets
 import subprocess
 import sys
 import time
@@ -22,10 +24,14 @@ CONFIG_DIR = Path("/etc/bootstrap")
 RUNTIME_DIR = Path("/run/bootstrap")
 STATUS_FILE = Path("/var/www/html/status.json")
 RESULTS_FILE = STATUS_FILE.with_name("prove.json")
+VALUES_PAGE = STATUS_FILE.with_name("prove-values.json")
+SHARED_VALUES_FILE = Path("/var/lib/prove/values")
+DEDICATED_PAGES_DIR = Path("/var/www/bootstrap")  # It exists if `cluster_port` is not 80.
+COMMAND = f"/usr/bin/python3 -B {CONFIG_DIR.as_posix()}/setup/{Path(__file__).name}"
 UNIT_FILE = Path("/etc/systemd/system/prove.service")
 UNIT_TEXT = f"""\
 [Service]
-ExecStart=/usr/bin/python3 -B {CONFIG_DIR}/setup/{Path(__file__).name} tell
+ExecStart={COMMAND} tell
 Restart=always
 RestartSec=1
 
@@ -43,6 +49,40 @@ def install_unit() -> None:
     """Install this script as a systemd service, start it, and enable it at boot."""
     UNIT_FILE.write_text(UNIT_TEXT, encoding="utf-8")
     subprocess.run(["systemctl", "enable", "--now", UNIT_FILE.name], check=True)
+
+
+def link_cluster_pages() -> None:
+    """Let the Apache on port 80 tell clients the node's name and role, if the agent does not."""
+    if not DEDICATED_PAGES_DIR.is_dir():
+        return
+    for name in ("status.json", "probe.html"):
+        link = STATUS_FILE.with_name(name)
+        link.unlink(missing_ok=True)
+        link.symlink_to(DEDICATED_PAGES_DIR / name)
+
+
+def store_new_value() -> None:
+    """Flush a random value to the shared disk, and then publish it with those that were there."""
+    value = secrets.token_hex(6)
+    with SHARED_VALUES_FILE.open("a+", encoding="utf-8", errors="replace") as file:
+        file.seek(0)
+        found = file.read().split()
+        file.write(f"{value}\n")
+        file.flush()
+        os.fsync(file.fileno())
+    directory = os.open(SHARED_VALUES_FILE.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+    publish_page(VALUES_PAGE, {"flushed": value, "found": found})
+
+
+def publish_page(path: Path, content: dict[str, Any]) -> None:
+    """Replace a JSON page atomically."""
+    staged = path.with_name(f".{path.name}")
+    staged.write_text(json.dumps(content), encoding="utf-8")
+    staged.replace(path)
 
 
 def read_json(path: Path) -> Any:
@@ -147,15 +187,16 @@ def publish_results_forever() -> None:
             # The agent may not have written its files yet.
             with suppress(OSError, ValueError, KeyError, TypeError):
                 record(results)
-        staged = RESULTS_FILE.with_name(f".{RESULTS_FILE.name}")
-        staged.write_text(json.dumps(results), encoding="utf-8")
-        staged.replace(RESULTS_FILE)
+        publish_page(RESULTS_FILE, results)
         time.sleep(POLL_INTERVAL_SECONDS)
 
 
 if __name__ == "__main__":
     sys.path.append(str(CONFIG_DIR))
-    if sys.argv[1:]:
+    if sys.argv[1:] == ["store"]:
+        store_new_value()
+    elif sys.argv[1:]:
         publish_results_forever()
     else:
+        link_cluster_pages()
         install_unit()

@@ -1,23 +1,28 @@
 """The disposable cluster that `azure prove` tests, with its own resource group and SSH key."""
 
 import secrets
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from azure.core.polling import LROPoller
 from rich.console import Console
 
 from deploy.azure.client import AzureClient, AzureTarget, wait_for_operation
 from deploy.azure.inventory import AzureCluster
+from deploy.azure.prove_hints import register_prove_hints
 from deploy.azure.reconcile import Change
+from deploy.azure.temporary_group import TEMPORARY_GROUP_PREFIX, TEMPORARY_GROUP_TAG
+from deploy.cluster.ports import HTTP_PORT
+from deploy.cluster.service import ConfigText, Service, parse_service
 from deploy.cluster.settings import Settings
 from deploy.operations import azure
 from deploy.prove import node_probe
 from deploy.release.signing import GENERATED_KEY_NAME, ensure_generated_key, read_public_key
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.status.fetch import ClusterEndpoints, load_cluster_endpoints
-from deploy.util.files import write_atomically
+from deploy.util.files import write_atomically, write_json
 
 INHERITED_SETTINGS = (
     "region",
@@ -25,11 +30,19 @@ INHERITED_SETTINGS = (
     "image",
     "tags",
     "ssh_from",
+    "cluster_port",
     "period_seconds",
     "look_seconds",
     "pause_seconds",
 )
 """The settings that the test cluster copies from the operator's configuration."""
+
+SERVICE_UNIT = "prove-value.service"
+SERVICE_UNIT_TEXT = f"""\
+[Service]
+ExecStartPre={node_probe.COMMAND} store
+ExecStart=/bin/sleep infinity
+"""
 
 
 @dataclass
@@ -47,6 +60,10 @@ class TemporaryCluster:
     created_at: float = 0.0
     # These nodes answered on the connection that stayed open during the switchover.
     persistent_responders: list[str] = field(default_factory=list)
+    # The active node had flushed this value to the shared disk before it lost power.
+    flushed_value: str = ""
+    # This node took over after the loss of power.
+    crash_successor: str = ""
 
     @property
     def state(self) -> StateDir:
@@ -63,6 +80,13 @@ class TemporaryCluster:
         """The addresses of the cluster's nodes and load balancer."""
         return load_cluster_endpoints(self.state.path)
 
+    @property
+    def service_endpoints(self) -> ClusterEndpoints:
+        """The addresses at which each node serves the pages of the test service."""
+        if self.settings.cluster_port == HTTP_PORT:
+            return self.endpoints
+        return replace(self.endpoints, cluster_port=HTTP_PORT)
+
     def compute_changes(self) -> tuple[AzureCluster, dict[str, Change]]:
         """Return the cluster's Azure resources and the changes that `azure up` would make."""
         plan = azure.resolve_plan(self.settings)
@@ -72,7 +96,23 @@ class TemporaryCluster:
         """Create or update the cluster as `azure up` does, or raise `CommandError`."""
         with self.state.lock():
             azure_cluster, _ = self.compute_changes()
-            self.step_seconds |= azure.apply_changes(azure_cluster, self.console)
+            register_prove_hints(azure_cluster)
+            try:
+                self.step_seconds |= azure.apply_changes(
+                    azure_cluster, self.console, may_assign_role=True
+                )
+            finally:
+                self.save_http_frontend()
+
+    def save_http_frontend(self) -> None:
+        """Record that the test service names its node over HTTP, whatever `cluster_port` is.
+
+        `drill` would otherwise only test that the port is open, and could not time the clients.
+        """
+        endpoints = self.state.read_endpoints_or_empty()
+        if endpoints:
+            url = f"http://{urlsplit(endpoints['load_balancer']).hostname}"
+            write_json(self.state.endpoints_file, {**endpoints, "load_balancer": url})
 
     def begin_vm_restart(self, name: str) -> LROPoller[None]:
         """Request a VM restart and return its poller. Azure notifies the VM first."""
@@ -92,12 +132,15 @@ def plan_temporary_cluster(
 ) -> TemporaryCluster:
     """Plan a test cluster with a random name, without creating anything on Azure yet.
 
-    Its SSH key is generated in `key_dir`, which must exist for as long as the cluster does.
+    Its SSH key and its unit file are written to `key_dir`, which must last as long as the cluster.
     """
     operator_ranges = tuple(map(azure.resolve_address, operator_settings.ssh_from))
     values: dict[str, Any] = {name: getattr(operator_settings, name) for name in INHERITED_SETTINGS}
+    group = f"{TEMPORARY_GROUP_PREFIX}{secrets.token_hex(4)}"
     values |= {
-        "name": f"prove-{secrets.token_hex(4)}",
+        "name": group,
+        "tags": (*operator_settings.tags, f"{TEMPORARY_GROUP_TAG}={group}"),
+        "service": build_test_service(key_dir),
         "disk_gib": 4,
         "ssh_from": operator_ranges,
         "http_from": operator_ranges,
@@ -105,10 +148,25 @@ def plan_temporary_cluster(
     }
     values |= generate_temporary_key(key_dir)
     # The checks run from this computer, so the default public frontend must not be replaced.
-    settings = Settings(**values, explicit_names=frozenset({"frontend"}))
+    settings = Settings(**values, explicit_names=frozenset({"frontend", "setup"}))
     cluster = TemporaryCluster(target, settings, console)
     _, cluster.planned_changes = cluster.compute_changes()
     return cluster
+
+
+def build_test_service(directory: Path) -> Service:
+    """Write the test service's unit file into a directory, and return its `[service]` table.
+
+    Apache keeps running on passive nodes, so that a client which is sent to one of them can tell.
+    """
+    write_atomically(directory / SERVICE_UNIT, SERVICE_UNIT_TEXT.encode())
+    table = {
+        "packages": ["apache2"],
+        "units": [SERVICE_UNIT],
+        "directories": [node_probe.SHARED_VALUES_FILE.parent.as_posix()],
+        "check": f"http://localhost/{node_probe.VALUES_PAGE.name}",
+    }
+    return parse_service(ConfigText(directory / "cluster.toml", ""), table, ())
 
 
 def generate_temporary_key(directory: Path) -> dict[str, str]:

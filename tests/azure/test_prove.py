@@ -4,12 +4,13 @@ The tests with booted nodes are in tests/lab/test_prove.py.
 """
 
 import json
+import math
 import os
 import pickle
 import re
-import shlex
 import signal
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -20,7 +21,7 @@ from deploy.azure.client import AzureTarget
 from deploy.cli.azure import create_plain_console
 from deploy.cluster.settings import load_settings
 from deploy.operations.drill_report import DrillMove
-from deploy.prove import arm_checks, failover_checks, node_checks
+from deploy.prove import arm_checks, failover_checks, node_checks, node_logs
 from deploy.prove.checks import CLUSTER_CHECKS, CREATION_CHECK, DELETION_CHECK
 from deploy.prove.client import NO_RESPONDER
 from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKIPPED, Redactor
@@ -30,12 +31,17 @@ from deploy.status.fetch import load_cluster_endpoints
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.helpers import list_mutations
-from tests.azure.support.matchers import NthMatch, is_delete, match_put
-from tests.azure.support.prove import find_row, verdict
+from tests.azure.support.matchers import NthMatch, is_blob_request, is_delete, match_put
+from tests.azure.support.prove import find_row, install_ssh, parse_cleanup_command, verdict
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.support.fake_nodes import cluster as sites  # noqa: F401 - a fixture
 from tests.support.http_server import Page
 from tests.support.messages import assert_names, names
+
+
+@pytest.fixture(autouse=True)
+def refuse_ssh(operator):
+    install_ssh(operator)
 
 
 @pytest.fixture
@@ -58,6 +64,27 @@ def test_prove_command_detects_slow_first_upload_to_new_storage_account(
     operator.azure.web_site_seconds = 41
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
     assert verdict(runner, find_row(arm_checks.check_first_upload)) == VERDICT_DIFFERENT
+
+
+def test_wait_for_storage_role_does_not_count_in_timed_checks(runner, operator, monkeypatch):
+    """The clock advances by 20 minutes during one of the uploads that Azure refuses."""
+    azure = operator.azure
+    azure.allowed_data_actions = ()
+    azure.role_seconds = 1500
+    monotonic = time.monotonic
+
+    def advance_clock(request):
+        if not is_blob_request(request) or azure.role_at == math.inf:
+            return
+        if time.monotonic is monotonic:
+            monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 1200)
+        else:
+            azure.role_at = 0
+
+    azure.gate = advance_clock
+    assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
+    assert runner.results[-1].seconds > 1200
+    assert verdict(runner, find_row(arm_checks.check_first_upload)) == VERDICT_EXPECTED
 
 
 def test_prove_command_skips_cluster_checks_if_cluster_creation_fails(runner, operator):
@@ -245,6 +272,21 @@ def test_prove_command_detects_each_injected_fault(runner, operator, web_nodes, 
         reset_nodes(web_nodes)
 
 
+def test_prove_command_detects_value_missing_on_successor(runner, web_nodes):
+    check = find_row(node_checks.check_flushed_value)
+    for flushed, successor, found, expected in (
+        ("new", "node2", ["old", "new"], VERDICT_EXPECTED),
+        ("new", "node2", ["old"], VERDICT_DIFFERENT),
+        ("new", "node3", ["new"], VERDICT_DIFFERENT),
+        ("new", "", ["new"], VERDICT_DIFFERENT),
+        ("", "node2", [], VERDICT_DIFFERENT),
+    ):
+        runner.cluster.flushed_value = flushed
+        runner.cluster.crash_successor = successor
+        web_nodes.nodes["node2"].pages["/prove-values.json"] = Page(json.dumps({"found": found}))
+        assert verdict(runner, check) == expected
+
+
 MACHINE = re.compile("/(virtualMachines|networkInterfaces)/")
 
 
@@ -283,13 +325,6 @@ def test_prove_command_detects_wrong_cluster_behavior_after_vm_change(
 
 
 # ---------------------------------------------------------------- cleanup
-
-
-def parse_cleanup_command(output):
-    """Return the arguments of the `azure down` command in the output."""
-    line = next(line for line in output.splitlines() if " azure down " in line)
-    argv = shlex.split(line)
-    return argv[argv.index("azure") :]
 
 
 @pytest.mark.parametrize(
@@ -349,6 +384,19 @@ def test_prove_command_prints_cleanup_instructions_if_deletion_fails(operator):
     # The command is also printed at the start, before anything has failed.
     last = outcome.output.partition("ScopeLocked")[2]
     assert operator.deploy(*parse_cleanup_command(last)).code == 0
+    assert operator.azure.snapshot()["groups"] == {}
+
+
+@pytest.mark.parametrize("obstacle", ["ssh hangs", "logs_file", "report_file"])
+def test_failure_to_save_evidence_does_not_prevent_cleanup(runner, operator, monkeypatch, obstacle):
+    operator.azure.faults.append(Fault(match_put("virtualMachines/node3"), "fails", times=9))
+    monkeypatch.setattr(node_logs, "LOGS_TIMEOUT_SECONDS", 1)
+    if obstacle == "ssh hangs":
+        install_ssh(operator, "exec sleep infinity")
+    else:
+        getattr(runner, obstacle).mkdir()
+    with pytest.raises(IsADirectoryError) if obstacle == "report_file" else nullcontext():
+        run_checks_and_clean_up(runner)
     assert operator.azure.snapshot()["groups"] == {}
 
 

@@ -6,6 +6,7 @@ tests/azure/test_prove.py has the tests that need no nodes.
 import json
 import os
 import re
+import subprocess
 import time
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -17,7 +18,8 @@ pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extr
 from deploy.azure.client import AzureTarget
 from deploy.cli.azure import create_plain_console
 from deploy.cluster.settings import load_settings
-from deploy.lab import cloud_services, container, network, rootfs
+from deploy.lab import cloud_services, container, network, node, rootfs
+from deploy.lab.disk import SHARED_DIR
 from deploy.prove import failover_checks, node_checks
 from deploy.prove.checks import CREATION_CHECK, DELETION_CHECK
 from deploy.prove.failover_checks import wait_until_served
@@ -27,9 +29,10 @@ from deploy.prove.temporary_cluster import plan_temporary_cluster
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import Operator
-from tests.azure.support.prove import find_row, verdict
+from tests.azure.support.prove import find_row, init_mariadb, verdict
 from tests.lab.support.booting_azure import open_booting_azure
 from tests.lab.support.marks import NO_LAB
+from tests.support.packaging import build_wheel, install_package
 
 pytestmark = [
     pytest.mark.lab,
@@ -37,18 +40,28 @@ pytestmark = [
     pytest.mark.parametrize("machine", [NO_LAB], indirect=True),
 ]
 
-PROVE_TIMEOUT_SECONDS = 840
+PROVE_TIMEOUT_SECONDS = 1200
 NO_DISK = "The shared disk is not attached"
 """These nodes are containers that share a directory. test_disk.py covers a real disk."""
 
+ADD_ADMIN_SCRIPT = """
+useradd --create-home --password '*' --non-unique --uid 0 "$1"
+mkdir "/home/$1/.ssh"
+echo "$2" > "/home/$1/.ssh/authorized_keys"
+"""
+"""Azure creates this user at the first boot. It is root here, because lab nodes have no sudo."""
 
-@pytest.fixture(scope="module")
-def booting_operator(machine, azures_address, certificate, tmp_path_factory):
-    """Yield an operator whose fake Azure boots its VMs."""
+
+@pytest.fixture(scope="module", params=[8001, 80], ids="{}-port".format)
+def booting_operator(request, machine, azures_address, certificate, tmp_path_factory):
+    """Yield an operator who has run `init mariadb`, and whose fake Azure boots its VMs."""
     del machine
-    with open_booting_azure(f"https://127.0.0.1:{azures_address.server_port}") as azure:
+    url = f"https://127.0.0.1:{azures_address.server_port}"
+    with open_booting_azure(url, cluster_port=request.param) as azure:
         azures_address.azure = azure
-        yield Operator(azure, tmp_path_factory.mktemp("operator"), certificate[0])
+        operator = Operator(azure, tmp_path_factory.mktemp("operator"), certificate[0])
+        init_mariadb(operator, cluster_port=request.param)
+        yield operator
 
 
 @pytest.fixture(scope="module")
@@ -66,10 +79,26 @@ def runner(booting_operator):
         assert verdict(check_runner, DELETION_CHECK) == VERDICT_EXPECTED
 
 
-def test_prove_command_finds_no_deviation_when_azure_behaves_correctly(booting_operator):
-    process, output = booting_operator.start("prove", "--yes", "--page", "page.html")
-    process.join(PROVE_TIMEOUT_SECONDS)
-    assert process.exitcode == 1, output.read_text()
+def test_prove_command_finds_no_deviation_when_azure_behaves_correctly(booting_operator, tmp_path):
+    """An Owner without the storage role runs the installed command."""
+    booting_operator.azure.allowed_data_actions = ()
+    booting_operator.azure.role_seconds = 3
+    wheel, _ = build_wheel(tmp_path)
+    program = install_package(wheel, tmp_path / "environment")
+    output = tmp_path / "output"
+    with output.open("w") as file:
+        process = subprocess.run(
+            [program, *booting_operator.build_arguments("prove", "--page", "page.html")],
+            input=b"y\n",
+            stdout=file,
+            stderr=file,
+            cwd=booting_operator.folder,
+            env=booting_operator.environment | {"PYTHONPATH": ""},
+            timeout=PROVE_TIMEOUT_SECONDS,
+            check=False,
+        )
+    assert process.returncode == 1, output.read_text()
+    assert not [*booting_operator.state.parent.glob("prove-*")]
     assert booting_operator.azure.snapshot()["groups"] == {}
     raw = (booting_operator.folder / "page.json").read_text()
     rows = {row["question"]: row for row in json.loads(raw)["checks"]}
@@ -87,6 +116,31 @@ def test_prove_command_finds_no_deviation_when_azure_behaves_correctly(booting_o
 
 
 # ---- Each check detects the fault that it is meant for
+
+
+def test_prove_command_detects_lost_value_and_saves_logs(runner, booting_operator):
+    azure = booting_operator.azure
+    assert verdict(runner, find_row(node_checks.check_cluster_serves)) == VERDICT_EXPECTED
+
+    def lose_value(request):
+        if request.path.endswith("/powerOff"):
+            (values,) = SHARED_DIR.rglob("values")
+            values.write_text("".join(values.read_text().splitlines(keepends=True)[:-1]))
+
+    with patch_azure(azure, gate=lose_value):
+        verdict(runner, find_row(failover_checks.check_crash_failover))
+    assert verdict(runner, find_row(node_checks.check_flushed_value)) == VERDICT_DIFFERENT
+    assert runner.results[-1].raw["found"] is not None
+
+    profile = azure.get_resource("virtualMachines", "node2")["properties"]["osProfile"]
+    (key,) = profile["linuxConfiguration"]["ssh"]["publicKeys"]
+    argv = ["sh", "-ec", ADD_ADMIN_SCRIPT, "sh", profile["adminUsername"], key["keyData"]]
+    subprocess.run(node.build_exec_command(azure.lab.get_node("node2"), argv), check=True)
+    runner.save_logs_after_failure()
+    logs = runner.logs_file.read_text()
+    assert re.search("Cloud-init .* finished", logs), logs[:2000]
+    assert re.search("node2 systemd.* install.service", logs)
+    assert "Permission denied (publickey" in logs  # The other nodes have no such user.
 
 
 @contextmanager

@@ -1,5 +1,8 @@
 """Helpers for running single checks of `azure prove`."""
 
+import os
+import shlex
+
 from deploy.prove.checks import CLUSTER_CHECKS
 
 
@@ -13,3 +16,28 @@ def verdict(runner, check):
     """Run one check and return its verdict."""
     runner.run_check(check)
     return runner.results[-1].verdict
+
+
+def parse_cleanup_command(output):
+    """Return the arguments of the `azure down` command in the output."""
+    line = next(line for line in output.splitlines() if " azure down " in line)
+    argv = shlex.split(line)
+    return argv[argv.index("azure") :]
+
+
+def init_mariadb(operator, cluster_port=8001):
+    """Replace the operator's settings with what `init mariadb` writes."""
+    config = operator.folder / "cluster.toml"
+    config.unlink()
+    operator.deploy("init", "mariadb").expect_success()
+    text = config.read_text().replace("cluster_port = 8001", f"cluster_port = {cluster_port}")
+    config.write_text(f'ssh_from = "{operator.azure.url}/my-address"\n{text}')
+
+
+def install_ssh(operator, script="exit 255"):
+    """Give the operator an `ssh` that runs a script, because the fake's VMs do not boot."""
+    program = operator.folder / "ssh-bin" / "ssh"
+    program.parent.mkdir(exist_ok=True)
+    program.write_text(f"#!/bin/sh\n{script}\n")
+    program.chmod(0o755)
+    operator.environment["PATH"] = f"{program.parent}{os.pathsep}{operator.environment['PATH']}"

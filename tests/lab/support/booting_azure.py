@@ -5,6 +5,7 @@ The lab provides the rest of the cloud: network, metadata service, load balancer
 
 import base64
 import math
+import shutil
 import threading
 import time
 from contextlib import contextmanager
@@ -123,6 +124,8 @@ class BootingAzure(FakeAzure):
             node.power_off(member)
             # The next resource group must get new machines.
             unmount_and_remove(node.get_container(member).directory)
+        shutil.rmtree(disk.SHARED_DIR)
+        disk.ensure_shared_disk(self.lab)
         return response
 
     def mirror_uploads(self, stop):
@@ -137,9 +140,9 @@ class BootingAzure(FakeAzure):
 
 
 @contextmanager
-def open_booting_azure(url):
+def open_booting_azure(url, **settings):
     """Yield a `BootingAzure` with a lab network that has no machines yet."""
-    plan = build_lab_plan(nodes=3, http_from=(f"{OPERATOR_IP}/32",), disk_gib=4)
+    plan = build_lab_plan(nodes=3, http_from=(f"{OPERATOR_IP}/32",), disk_gib=4, **settings)
     lab = Lab(plan)
     stop = threading.Event()
     lower = rootfs.get_cache_path(lab.suite)

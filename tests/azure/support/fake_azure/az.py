@@ -39,7 +39,7 @@ COMMANDS = {
     "role assignment create": "--role --assignee --scope --subscription",
     # azure-cli 2.76 rejects --subscription for this command.
     "policy exemption create": "--name --exemption-category --policy-assignment --scope"
-    " --policy-definition-reference-ids",
+    " --policy-definition-reference-ids --expires-on",
     "storage account update": "--name --resource-group --public-network-access --default-action"
     " --subscription",
     "network vnet list": "--query --output --subscription",
@@ -155,18 +155,19 @@ class Az:
             azure.assignable.add(args.scope.lower())
         else:
             assert args.role == "Storage Blob Data Contributor"
+            require_scope(azure, args.scope)
             azure.role_at = min(azure.role_at, time.monotonic() + azure.role_seconds, math.inf)
         return "{}"
 
     def policy_exemption_create(self, azure, args):
-        """Exempt an existing resource group from a policy, or replace the exemption of that name.
+        """Exempt an existing scope from a policy, or replace the exemption of that name.
 
         An exemption cannot move to another assignment (terraform-provider-azurerm pull 19674).
         """
         group = args.scope.rpartition("/")[2].lower()
-        if group not in azure.groups:
-            raise AzError(f"(ResourceGroupNotFound) Resource group '{group}' could not be found.")
-        assert args.scope.lower() == azure.groups[group]["id"].lower()
+        require_scope(azure, args.scope)
+        if group == azure.subscription:
+            time.strptime(args.expires_on, "%Y-%m-%dT%H:%M:%SZ")  # So wide a waiver must end.
         assert args.exemption_category == "Waiver"
         assert re.fullmatch(r"[^#<>%&:\\?/]{0,63}[^#<>%&:\\?/. ]", args.name)
         exemptions = azure.exemptions.setdefault(group, {})
@@ -195,6 +196,13 @@ class Az:
         group = azure.groups.pop(args.name.lower())
         assert group["properties"]["provisioningState"] == "Deleting"
         return ""
+
+
+def require_scope(azure, scope):
+    """Raise `AzError` unless the scope is the subscription or one of its resource groups."""
+    scopes = {group["id"].lower() for group in azure.groups.values()}
+    if scope.lower() not in {f"/subscriptions/{azure.subscription}", *scopes}:
+        raise AzError(f"(ResourceGroupNotFound) The scope '{scope}' could not be found.")
 
 
 def parse_claims(token):

@@ -151,7 +151,7 @@ class FakeAzure:
     company_regions: tuple[str, ...] = ()  # Policy: the allowed regions; empty allows all.
     company_sizes: tuple[str, ...] = ()  # Policy: the allowed VM sizes; empty allows all.
     policies: list[Policy] = field(default_factory=list)  # Any further deny policies.
-    # The policy exemptions, by resource group and name.
+    # The policy exemptions, by resource group (or subscription) and name.
     exemptions: dict[str, dict[str, Exemption]] = field(default_factory=dict)
     identities: set[str] = field(default_factory=set)  # Lowercase IDs of user-assigned identities.
     assignable: set[str] = field(default_factory=set)  # With the role Managed Identity Operator.
@@ -194,6 +194,8 @@ class FakeAzure:
     operations: dict[str, Operation] = field(default_factory=dict)
     power: dict[str, str] = field(default_factory=dict)  # By VM: "on", "shut down" or "cut".
     unplaced: set[str] = field(default_factory=set)  # VMs whose allocation failed.
+    lists_deleted_disks: bool = False  # See Azure/azure-rest-api-specs issue 18993.
+    stale_listings: dict[str, Body] = field(default_factory=dict)
     lock: Any = field(default_factory=threading.RLock)
 
     # ------------------------------------------------------------ helpers for tests
@@ -570,7 +572,7 @@ class FakeAzure:
             {
                 "value": [
                     {key: body[key] for key in keys if key in body}
-                    for resource_key, body in self.resources.items()
+                    for resource_key, body in (self.stale_listings | self.resources).items()
                     if resource_key.startswith(prefix)
                 ]
             },
@@ -953,14 +955,21 @@ class FakeAzure:
         self.resources[resource_id.lower()] = body
 
     def delete(self, request):
-        """Start deleting a VM."""
+        """Start deleting a resource that nothing uses. A storage account is gone at once."""
         self.require_group(request)
         resource_id = request.path.lower()
         if resource_id not in self.resources:
             return Response(204)
+        for key, body in self.resources.items():
+            used = {split_id(used_id)[0] for _, used_id in iter_references(body["properties"])}
+            refuse_if(key != resource_id and resource_id in used, "InUse", f"{key} uses it.")
+        namespace = self.resources[resource_id]["type"].partition("/")[0]
+        if namespace == "Microsoft.Storage":
+            self.forget_account(self.resources.pop(resource_id)["name"])
+            return Response(200)
         self.resources[resource_id]["properties"]["provisioningState"] = "Deleting"
         operation = self.start_operation(
-            request, "Microsoft.Compute", functools.partial(self.forget, resource_id)
+            request, namespace, functools.partial(self.forget, resource_id)
         )
         headers = self.build_poll_headers(operation, STATUS, RESULT) | {
             "Azure-AsyncNotification": "Enabled"
@@ -968,11 +977,17 @@ class FakeAzure:
         return Response(202, None, headers | STARTED_HEADERS)
 
     def forget(self, resource_id):
-        """Finish deleting a VM, and delete its OS disk if `deleteOption` says so."""
+        """Finish deleting a resource, and delete a VM's disks if their `deleteOption` says so."""
         body = self.resources.pop(resource_id)
-        disk = body["properties"].get("storageProfile", {}).get("osDisk", {})
-        if disk.get("deleteOption") == "Delete":
-            del self.resources[disk["managedDisk"]["id"].lower()]
+        for key in [key for key in self.resources if key.startswith(f"{resource_id}/")]:
+            del self.resources[key]
+        storage = body["properties"].get("storageProfile", {})
+        for disk in (storage.get("osDisk", {}), *storage.get("dataDisks", [])):
+            if disk.get("deleteOption") == "Delete":
+                key = disk["managedDisk"]["id"].lower()
+                deleted = self.resources.pop(key)
+                if self.lists_deleted_disks:
+                    self.stale_listings[key] = deleted
 
     def forget_account(self, name):
         """Delete a storage account. Its name stays unusable for a while, even for a new one.

@@ -132,7 +132,8 @@ def is_exempt(azure, group, policy):
     return any(
         exemption.assignment_id == format_assignment_id(azure, policy)
         and (not exemption.reference_ids or policy.name in exemption.reference_ids)
-        for exemption in azure.exemptions.get(group.lower(), {}).values()
+        for scope in (group.lower(), azure.subscription)
+        for exemption in azure.exemptions.get(scope, {}).values()
     )
 
 

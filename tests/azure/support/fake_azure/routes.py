@@ -51,6 +51,7 @@ OPERATIONS = [
         for verb, handler in (
             ("create_or_update", "put"),
             ("get", "get"),
+            ("delete", "delete"),
             ("list", "list_of_type"),
         )
     ),
@@ -64,6 +65,7 @@ OPERATIONS = [
     (COMPUTE, "virtual_machines_restart", "restart", None),
     (COMPUTE, "disks_create_or_update", "put", "Disk"),
     (COMPUTE, "disks_get", "get", None),  # The SDK sends this after creating a disk.
+    (COMPUTE, "disks_delete", "delete", None),
     (COMPUTE, "disks_list_by_resource_group", "list_of_type", None),
     (COMPUTE, "resource_skus_list", "list_sizes", None),
     (COMPUTE, "usage_list", "list_compute_usages", None),
@@ -71,6 +73,7 @@ OPERATIONS = [
     (COMPUTE, "virtual_machine_images_get", "get_image", None),
     (NETWORK, "usages_list", "list_network_usages", None),
     (STORAGE, "storage_accounts_create", "put", "StorageAccountCreateParameters"),
+    (STORAGE, "storage_accounts_delete", "delete", None),
     (STORAGE, "storage_accounts_get_properties", "get", None),
     (STORAGE, "storage_accounts_list_by_resource_group", "list_of_type", None),
     (STORAGE, "blob_services_get_service_properties", "get_web_site", None),
