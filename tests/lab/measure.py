@@ -27,10 +27,15 @@ COST_SECONDS = 140
 
 
 def measure_failback(cluster, since):
-    """Return the seconds without an active node when node1 takes the role back from node2."""
+    """Wait until node1 has taken the role back from node2, which served clients at `since`.
+
+    Return the seconds without an active node, and the seconds without an answer for clients.
+    """
     cluster.wait_for("node1 active again", cluster.try_fail_back)
+    cluster.wait_for("node1 served", lambda: cluster.get_served_node() == "node1")
     back = cluster.find_first_active_time("node1", since=since)
-    return max(0.0, back - cluster.find_last_active_time("node2"))
+    clients_seconds = measure_probe_gap(cluster.sampler.samples[LOAD_BALANCER], since, time.time())
+    return max(0.0, back - cluster.find_last_active_time("node2")), clients_seconds
 
 
 FAULTS = {
@@ -52,10 +57,10 @@ FAILBACK_LABEL = "Failback to the preferred node: time without an active node"
 
 
 def measure_fault(cluster, phase_seconds, kind):
-    """Inject a fault on node1, repair it, and return three durations in seconds.
+    """Inject a fault on node1, repair it, and return four durations in seconds.
 
     They are the gap between node1's last and node2's first 200 response, the gap that clients of
-    the load balancer see, and the gap during failback.
+    the load balancer see, and the same two gaps during the failback.
     """
     fault, repair = FAULTS[kind]
     while True:
@@ -71,8 +76,11 @@ def measure_fault(cluster, phase_seconds, kind):
     first = cluster.find_first_active_time("node2", since=started_at)
     clients = cluster.sampler.samples[LOAD_BALANCER]
     clients_seconds = measure_probe_gap(clients, started_at, time.time())
+    # A planned move begins with a load balancer that sends all clients to the active node.
+    cluster.wait_until_settled("node2")
+    repaired_at = time.time()
     repair(cluster)
-    return first - ended, clients_seconds, measure_failback(cluster, since=first)
+    return first - ended, clients_seconds, *measure_failback(cluster, since=repaired_at)
 
 
 # ---- CPU use
@@ -152,12 +160,13 @@ def measure(cluster, args):
         yield from measure_under_load(cluster, args.busy)
     for kind, count in zip(FAULTS, (args.crashes, args.cuts, args.hangs), strict=True):
         for _ in range(count):
-            failover_seconds, clients_seconds, failback_seconds = measure_fault(
+            failover_seconds, clients_seconds, failback_seconds, move_seconds = measure_fault(
                 cluster, rng.uniform(0, period), kind
             )
             yield f"{kind}: time until another node is active", failover_seconds
             yield f"{kind}: downtime for clients", clients_seconds
             yield FAILBACK_LABEL, failback_seconds
+            yield "Planned move: downtime for clients", move_seconds
 
 
 def parse_arguments():
