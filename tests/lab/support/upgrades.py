@@ -12,6 +12,7 @@ from deploy.lab import LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.variants.old_release import extract_commit
+from deploy.operations.apply_release import EXIT_NOT_APPLIED
 from deploy.release.edit import build_agent
 from tests.agent.support.agent_source import replace_once
 from tests.lab.support.cluster import (
@@ -23,6 +24,8 @@ from tests.lab.support.marks import make_lab_spec
 
 AGENT = build_agent()
 CLUSTER_OPTION = ("--cluster", str(LAB_STATE_DIR))
+RELEASE_FILE = LAB_SITE_DIR / "bootstrap/release.json"
+PUBLISH_ATTEMPTS = 4
 NODE_NAMES = ("node1", "node2", "node3")
 OLDEST = list_test_suites()[0]
 NEWEST = list_test_suites()[-1]
@@ -77,12 +80,31 @@ def copy_checkout_with_short_trial(directory, seconds):
 
 
 def publish_from(checkout):
-    """Run `publish` once from the given checkout.
+    """Publish one release from the given checkout, and assert that the nodes apply it.
 
-    The exit code is ignored: it is 1 if nodes on a busy host need another run to check the agent.
+    On a busy host, `publish` exits with 1 if a node's self-check of the agent has timed out. The
+    command is then repeated, but only to wait for the same release.
     """
     command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION]
-    subprocess.run(command, cwd=checkout, timeout=UPGRADE_TIMEOUT_SECONDS, check=False)
+    releases = set()
+    for _ in range(PUBLISH_ATTEMPTS):
+        result = subprocess.run(
+            command,
+            cwd=checkout,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=UPGRADE_TIMEOUT_SECONDS,
+            check=False,
+        )
+        print(result.stderr, end="", file=sys.stderr)
+        assert result.returncode in (0, EXIT_NOT_APPLIED), result.stderr
+        assert "Traceback" not in result.stderr, result.stderr
+        releases.add(RELEASE_FILE.read_bytes())
+        assert len(releases) == 1, "one `publish` was not enough"
+        if result.returncode == 0:
+            return
+        RELEASE_FILE.touch()  # See `repeat_slow_self_checks`.
+    pytest.fail(f"the nodes did not apply the release from {checkout}")
 
 
 def repeat_slow_self_checks(cluster):
@@ -92,7 +114,7 @@ def repeat_slow_self_checks(cluster):
     """
     releases = [cluster.fetch_status(name).get("release") or {} for name in cluster.nodes]
     if any(release.get("refused") for release in releases):
-        (LAB_SITE_DIR / "bootstrap/release.json").touch()
+        RELEASE_FILE.touch()
 
 
 def assert_only_switchover_starts_service(cluster, stopped):
