@@ -19,7 +19,7 @@ def describe_end_of_turn(nodes: Sequence[NodeView]) -> str:
     )
     if any(_takes_turns(peer) for peer in nodes if peer is not node):
         sentences.append(
-            "To end it now, which interrupts any recovery or migration of data, run"
+            "Unless the service is recovering or migrating data, you can end it now with"
             f" `active-passive drain {node.node}` `active-passive undrain {node.node}`"
         )
     return ". ".join(sentences)
@@ -27,6 +27,8 @@ def describe_end_of_turn(nodes: Sequence[NodeView]) -> str:
 
 def _takes_turns(node: NodeView) -> bool:
     """Return whether a passive node would try to start the service, even after a failure."""
+    if node.unfit_reason and node.get_reason_fields("unfit").get("code") != "service_failed":
+        return False
     return node.role == "passive" and not node.drained and not _get_forgotten_stop(node)
 
 

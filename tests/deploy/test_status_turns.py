@@ -20,6 +20,7 @@ FORGOTTEN_STOP = stay_passive(
     code="stopped_by_hand",
     unit="service-check.service",
 )
+NOT_INSTALLED = {"unfit": "the setup failed", "codes": {"unfit": {"code": "not_set_up"}}}
 
 
 def fail_turn(cluster, role="active", code="service_late"):
@@ -50,7 +51,11 @@ def test_every_turn_without_service_is_shown_with_its_end_and_drain(cluster, rol
     assert {"drain node1", "undrain node1"} < set(list_commands(cluster))
 
 
-@pytest.mark.parametrize("fields", [{"drained": True}, FORGOTTEN_STOP], ids=["drained", "stopped"])
+@pytest.mark.parametrize(
+    "fields",
+    [{"drained": True}, FORGOTTEN_STOP, NOT_INSTALLED],
+    ids=["drained", "stopped", "unfit"],
+)
 def test_drain_is_not_advised_if_no_other_node_would_start_the_service(cluster, fields):
     fail_turn(cluster)
     cluster.set_status("node2", "passive", **fields)
@@ -65,6 +70,7 @@ def test_outage_beside_forgotten_stop_shows_the_switchover(cluster, role):
     cluster.set_status("node2", "passive", **fail_units("nginx.service"))
     cluster.set_status("node3", "passive", **FORGOTTEN_STOP)
     assert "node3 takes no turn" in read_status(cluster)
+    assert "drain node1" in list_commands(cluster)
     assert list_commands(cluster).count("switchover --to node3") == 1
 
 
