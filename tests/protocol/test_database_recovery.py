@@ -98,3 +98,17 @@ def test_pulled_in_database_does_not_delay_failover_of_application_that_has_serv
     simulation.run_for(60)
     simulation.set_service_fault(["node2"], "fails")
     assert measure_recovery(simulation, 60) < 30
+
+
+def test_optional_exporter_does_not_lengthen_turn_of_broken_server():
+    simulation = start_application(None)
+    start_target = simulation._start_target
+
+    def start_with_exporter(node):
+        start_target(node)
+        node.helper_running = True
+
+    simulation._start_target = start_with_exporter
+    simulation.set_service_fault(["node2", "node3"], "fails")
+    simulation.fail_service("node1")
+    assert measure_recovery(simulation, 60) < 40
