@@ -416,8 +416,6 @@ def delete_temporary_cluster(
 ) -> list[Body]:
     """Delete the cluster of `azure prove`, and return the foreign resources that may hold data."""
     name = client.scope.group
-    if not yes:
-        confirm_deletion(name, "the test cluster of `azure prove`")
     with client.translate_errors("Azure"):
         resources = client.list_group_resources()
     if not disk:
@@ -430,6 +428,10 @@ def delete_temporary_cluster(
         )
     if not kept:
         print_resources_to_delete(name, resources, console)
+    if not yes:
+        confirm_deletion(name, "the test cluster of `azure prove`")
+        with client.translate_errors("Azure"):
+            validate_no_new_resources(resources, client.list_group_resources())
     started_at = time.monotonic()
     with client.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
         delete_temporary_resources(client, keep_group=bool(kept))
