@@ -8,6 +8,7 @@ from deploy import CommandError
 from deploy.azure.error_text import get_error_code
 from deploy.azure.inventory import AzureCluster, find_missing_resources
 from deploy.azure.resources import LOAD_BALANCER_NAME, PRIVATE_ENDPOINT_NICS, Body
+from deploy.cluster.azure_limits import validate_subnet_group
 from deploy.cluster.plan import Plan, assign_placeholder_addresses, build_peer_rules
 from deploy.cluster.settings import SUBNET_ID_PATTERN
 
@@ -32,11 +33,7 @@ def validate_subnet(cluster: AzureCluster) -> None:
             f"{setting}: the subnet is in another subscription. Use a subnet in the cluster's"
             f" subscription, {scope.subscription}."
         )
-    if group.lower() == scope.group.lower():
-        raise CommandError(
-            f"{setting}: the subnet is in the cluster's own resource group, which `azure down`"
-            " deletes. Use a subnet in another group, or remove the `subnet` setting."
-        )
+    validate_subnet_group(cluster.plan)
     try:
         network = cluster.client.get_virtual_network(group, network_name) or {}
     except HttpResponseError as error:
