@@ -83,6 +83,7 @@ MASKED_UNITS = (
     "sys-fs-fuse-connections.mount",
     "modprobe@.service",
     "kmod-static-nodes.service",
+    "systemd-modules-load.service",
     "systemd-pstore.service",
     "getty.target",
     "e2scrub_reap.service",
