@@ -5,6 +5,15 @@ from collections.abc import Sequence
 from deploy.status.hints import MAKE_ACTIVE, collect_reason_codes
 from deploy.status.node_view import NodeView
 
+DISQUALIFYING_CODES = {
+    "not_set_up",
+    "package_half_installed",
+    "run_failed",
+    "unit_is_new",
+    "unit_unguarded",
+}
+"""By default, a node that is unfit for any other reason still takes its turn as a last resort."""
+
 
 def describe_end_of_turn(nodes: Sequence[NodeView]) -> str:
     """Return when the node that does not serve gives up the role, and how to hasten that, or ""."""
@@ -27,7 +36,7 @@ def describe_end_of_turn(nodes: Sequence[NodeView]) -> str:
 
 def _takes_turns(node: NodeView) -> bool:
     """Return whether a passive node would try to start the service, even after a failure."""
-    if node.unfit_reason and node.get_reason_fields("unfit").get("code") != "service_failed":
+    if node.get_reason_fields("unfit").get("code") in DISQUALIFYING_CODES:
         return False
     return node.role == "passive" and not node.drained and not _get_forgotten_stop(node)
 
