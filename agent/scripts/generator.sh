@@ -92,8 +92,26 @@ list_drop_ins() {
     done | LC_ALL=C sort --stable --unique -t / -k 1,1 | sed 's,^[^/]*,,'
 }
 
-# This awk program reads a service's unit file and drop-ins (systemd.syntax(7)). If the service has RemainAfterExit=yes,
-# it prints an ExecCondition= for each effective ExecStop= command, which runs that command after a killed stop.
+# These awk rules set `section` and `line` for each line of a unit file, with its continuations (systemd.syntax(7)).
+unit_syntax=$(
+    cat << 'AWK'
+FNR == 1 { section = pending = "" }
+FNR == 1 { sub(/^\357\273\277/, "") } # Some editors write a byte order mark.
+{ sub(/\r$/, "") }
+/^[ \t]*[#;]/ { next }
+match($0, /\\+$/) && RLENGTH % 2 { pending = pending substr($0, 1, length($0) - 1) " "; next }
+{ line = pending $0; pending = ""; gsub(/^[ \t]+|[ \t\r]+$/, "", line) }
+line ~ /^\[/ { section = line }
+AWK
+)
+
+# Usage: scan_unit SERVICE UNIT_FILE AWK_PROGRAM
+scan_unit() {
+    list_drop_ins "$1" | unit=$1 xargs -d '\n' awk "$unit_syntax; $3" "$2" || :
+}
+
+# If a service has RemainAfterExit=yes, this awk program prints an ExecCondition= for each effective ExecStop= command,
+# which runs that command after a killed stop.
 cleanup_program=$(
     cat << 'AWK'
 function print_command(words, count,    prefix, program, guard, i) {
@@ -120,11 +138,6 @@ function print_commands(text,    words, count, word) {
         }
     }
 }
-FNR == 1 { section = pending = "" }
-/^[ \t]*[#;]/ { next }
-match($0, /\\+$/) && RLENGTH % 2 { pending = pending substr($0, 1, length($0) - 1) " "; next }
-{ line = pending $0; pending = ""; gsub(/^[ \t]+|[ \t\r]+$/, "", line) }
-line ~ /^\[/ { section = line }
 section != "[Service]" { next }
 sub(/^RemainAfterExit[ \t]*=[ \t]*/, "", line) { remains = tolower(line) ~ /^(1|y|yes|t|true|on)$/ }
 sub(/^ExecStop[ \t]*=[ \t]*/, "", line) { if (line == "") stop_count = 0; else stops[++stop_count] = line }
@@ -139,7 +152,7 @@ AWK
 # If a stop is killed, kernel state such as an IP address can stay behind. So if stop.sh has listed the unit in
 # `killed`, its ExecStop= commands run again before its next start. Their result is ignored.
 write_cleanup_drop_in() {
-    cleanup=$(list_drop_ins "$1" | xargs -d '\n' awk "$cleanup_program" "$2") || :
+    cleanup=$(scan_unit "$1" "$2" "$cleanup_program")
     if [ -n "$cleanup" ]; then
         printf '%s\n' "$cleanup" > "$output_dir/$1.d/left-by-stop-of-cluster.conf"
     fi
@@ -185,29 +198,67 @@ END
 # The agent enforces `start_seconds` itself, and allows more after a late start. The check's unit file has a fixed
 # timeout only for older agents. The leading 0 lets every other drop-in override this one.
 disable_start_timeout() {
-    if [ "$1" = "$check_unit" ] || ! grep -qE '^Timeout(Start)?Sec=' "$2"; then
+    if [ "$1" = "$check_unit" ] || ! grep -qE '^\s*Timeout(Start)?Sec\s*=' "$2"; then
         printf '[Service]\nTimeoutStartSec=infinity\n' > "$output_dir/$1.d/0-start-of-cluster.conf"
     fi
 }
 
-# Usage: is_required_by SERVICE DEPENDENCY
-is_required_by() {
-    { find_unit_file "$1" && list_drop_ins "$1"; } | xargs -d '\n' grep -hE '^\s*(Requires|BindsTo)\s*=' |
-        tr -s '=[:space:]' '\n' | grep -qxF -- "$(printf '%s\n' "$2" && list_aliases "$2")"
+# This awk program prints the units in Requires= and BindsTo=. It expands the specifiers for parts of the unit's name.
+requirements_program=$(
+    cat << 'AWK'
+section == "[Unit]" && sub(/^(Requires|BindsTo)[ \t]*=[ \t]*/, "", line) {
+    name = ENVIRON["unit"]
+    sub(/\.service$/, "", name)
+    split(name, parts, "@")
+    word_count = split(parts[1], prefix_words, "-")
+    gsub(/%N/, name, line)
+    gsub(/%p/, parts[1], line)
+    gsub(/%i/, parts[2], line)
+    gsub(/%j/, prefix_words[word_count], line)
+    gsub(/[ \t]+/, "\n", line)
+    print line
+}
+AWK
+)
+
+# Usage: list_requirements SERVICE
+list_requirements() {
+    scan_unit "$1" "$(find_unit_file "$1")" "$requirements_program"
+    for directory in $search_path; do
+        if [ -d "$directory/$1.requires" ]; then
+            ls "$directory/$1.requires"
+        fi
+    done
 }
 
-# Usage: disable_dependency_timeouts SERVICE RECORDED_UNITS
+# Usage: list_required_services SERVICE
+# Print the pulled-in services that the service requires, by their name or an alias.
+list_required_services() {
+    requirements=$(list_requirements "$1")
+    [ -n "$requirements" ] || return 0
+    printf '%s\n' "$recorded_units" | awk '$1 ~ /\.service$/ && NF > 1 { print $1 }' | while read -r member; do
+        if printf '%s\n' "$requirements" | grep -qxF -- "$(printf '%s\n' "$member" && list_aliases "$member")"; then
+            printf '%s\n' "$member"
+        fi
+    done
+}
+
+# Usage: disable_dependency_timeouts SERVICE
 # A required service, such as a database, gets the same time as the one that pulls it in. An optional one keeps
 # systemd's timeout, so that its hanging start cannot hold up the others.
 disable_dependency_timeouts() {
-    printf '%s\n' "$2" | while read -r dependency parent; do
-        if [ "$parent" = "$1" ] && [ "${dependency##*.}" = service ] && is_required_by "$1" "$dependency"; then
+    for dependency in $(list_required_services "$1"); do
+        case "$visited_dependencies " in
+            *" $dependency "*) continue ;;
+        esac
+        visited_dependencies="$visited_dependencies $dependency"
+        dependency_file=$(find_unit_file "$dependency")
+        # A generated unit, such as a Quadlet's, may have its own timeout, but cannot be read here.
+        if [ "$dependency_file" != /dev/null ]; then
             mkdir -p "$output_dir/$dependency.d"
-            disable_start_timeout "$dependency" "$(find_unit_file "$dependency")"
-            # The list shrinks, so the recursion ends even if the list has a cycle.
-            other_units=$(printf '%s\n' "$2" | visited=$dependency awk '$1 != ENVIRON["visited"]')
-            disable_dependency_timeouts "$dependency" "$other_units"
+            disable_start_timeout "$dependency" "$dependency_file"
         fi
+        disable_dependency_timeouts "$dependency"
     done
 }
 
@@ -237,6 +288,7 @@ END
 }
 
 recorded_units=$(cat /etc/bootstrap/service 2> /dev/null) || :
+visited_dependencies=
 {
     find "$active_target.wants" "$active_target.requires" -type l -printf '%f\n' 2> /dev/null || :
     if [ -n "$recorded_units" ]; then
@@ -266,7 +318,7 @@ recorded_units=$(cat /etc/bootstrap/service 2> /dev/null) || :
                 disable_start_timeout "$unit" "$unit_file"
                 if [ "$unit" != "$check_unit" ]; then
                     write_start_limit "$unit" "$unit_file"
-                    disable_dependency_timeouts "$unit" "$recorded_units"
+                    disable_dependency_timeouts "$unit"
                 fi
             fi
             ;;

@@ -353,7 +353,11 @@ def test_generated_drop_ins_pass_systemd_verify(node):
         ("Requires=db.service", "", False),
         ("BindsTo = network.target db.service\r", "", False),
         ("Requires=alias.service", "", False),
+        ("Requires=network.target \\\n# The database:\n    db.service", "", False),
+        ("Requires=network.target \\\r\n    db.service\r", "", False),
+        ("Wants=db.service\n[Service]\nRequires=db.service", "", True),
         ("Requires=db.service", "TimeoutStartSec=900", True),
+        ("Requires=db.service", "  TimeoutStartSec = 20", True),
         ("Wants=db.service", "", True),
         ("Requires=my-db.service\nWants=db.service", "", True),
     ],
@@ -375,4 +379,68 @@ def test_indirectly_required_database_has_no_timeout_even_in_a_cycle(node):
         (node.units / f"{name}.service").write_text(f"[Unit]\nRequires={required}.service\n")
         with node.record.open("a") as record:
             record.write(f"{required}.service {name}.service\n")
+    assert node.run_generator()["db.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT
+
+
+@pytest.mark.parametrize(
+    ("service", "unit_file", "requirement", "database"),
+    [
+        ("app@shop", "app@", "db@%i", "db@shop"),
+        (r"app@my\x2dshop.org", "app@", "db@%i", r"db@my\x2dshop.org"),
+        ("app@shop", "app@", "%p-db@%i", "app-db@shop"),
+        ("app", "app", "%p-db", "app-db"),
+        ("app", "app", "%N-db", "app-db"),
+        ("web-shop", "web-shop", "db-%j", "db-shop"),
+    ],
+)
+def test_database_named_by_specifier_has_no_timeout(
+    node, service, unit_file, requirement, database
+):
+    (node.units / f"{unit_file}.service").write_text(f"[Unit]\nRequires={requirement}.service\n")
+    (node.units / f"{database}.service").touch()
+    node.record.write_text(f"{service}.service\n{database}.service {service}.service\n")
+    assert node.run_generator()[f"{database}.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT
+
+
+def test_database_enabled_with_required_by_has_no_timeout(node):
+    node.enable("app.service")
+    (node.units / "db.service").touch()
+    (node.units / "app.service.requires").mkdir()
+    (node.units / "app.service.requires/db.service").symlink_to("../db.service")
+    node.record.write_text("app.service\ndb.service app.service\n")
+    assert node.run_generator()["db.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT
+
+
+def test_database_that_an_optional_exporter_also_requires_has_no_timeout(node):
+    """The agent records only one of the units that pull the database in."""
+    node.enable("app.service")
+    (node.units / "app.service").write_text(
+        "[Unit]\nRequires=db.service dbus.service active-disk.service\nWants=exporter.service\n"
+    )
+    (node.units / "exporter.service").write_text("[Unit]\nRequires=db.service\n")
+    for name in ("db", "dbus", "active-disk"):
+        (node.units / f"{name}.service").touch()
+    node.record.write_text(
+        "active-disk.service\napp.service\n"
+        "exporter.service app.service\ndb.service exporter.service\n"
+    )
+    assert {path for path, text in node.run_generator().items() if text == NO_START_TIMEOUT} == {
+        "app.service.d/0-start-of-cluster.conf",
+        "db.service.d/0-start-of-cluster.conf",
+    }
+
+
+def test_generated_dependency_keeps_its_timeout(node):
+    """A Quadlet may set its own, but one generator cannot read the output of another."""
+    node.enable("app.service")
+    (node.units / "app.service").write_text("[Unit]\nRequires=db.service\n")
+    node.record.write_text("app.service\ndb.service app.service\n")
+    assert "db.service.d/0-start-of-cluster.conf" not in node.run_generator()
+
+
+def test_required_database_is_found_after_byte_order_mark(node):
+    node.enable("app.service")
+    (node.units / "app.service").write_text("[Unit]\nRequires=db.service\n", encoding="utf-8-sig")
+    (node.units / "db.service").touch()
+    node.record.write_text("app.service\ndb.service app.service\n")
     assert node.run_generator()["db.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT
