@@ -33,10 +33,12 @@ After=db.service
 ExecStart=/bin/sh -ec 'sleep 1; test -e /run/db/ready; exec python3 -m http.server -d /mnt 9000'
 Restart={restart}
 """
+# With the default `KillMode=`, SIGTERM can also hit the `rm` that records a clean stop.
 DATABASE_UNIT = """\
 [Service]
 Type={kind}
 NotifyAccess=all
+KillMode=mixed
 RuntimeDirectory=db
 ExecStart=/usr/local/bin/db
 """
