@@ -31,8 +31,7 @@ def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
     for view in poll_cluster_views(cluster.endpoints, SERVING_LIMIT_SECONDS):
         if view.verdict == "served":
             seconds = min(seconds, time.monotonic() - cluster.created_at)
-            # The last VM may still be installing the service, and could not take over yet.
-            if all(node.is_reachable and not node.unfit_reason for node in view.nodes):
+            if has_settled(cluster, view):
                 break
     unreachable = [node.node for node in view.nodes if not node.is_reachable]
     observed = view.summary
@@ -41,6 +40,17 @@ def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
     if unreachable:
         observed += f"; no response from {', '.join(unreachable)}"
     return Finding(observed, seconds <= SERVING_LIMIT_SECONDS and not unreachable, to_json(view))
+
+
+def has_settled(cluster: TemporaryCluster, view: ClusterView) -> bool:
+    """Return whether all nodes are ready, and the load balancer has followed the preferred one.
+
+    The VMs finish their installation in any order, so a new cluster often begins with a failback.
+    """
+    if any(node.unfit_reason or not node.is_reachable for node in view.nodes):
+        return False
+    preferred = view.nodes[0]
+    return (preferred.serving_seconds or 0) > 2 * cluster.endpoints.frontend_delay_seconds
 
 
 def fetch_node_pages(

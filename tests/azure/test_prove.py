@@ -27,6 +27,7 @@ from deploy.prove.client import NO_RESPONDER
 from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKIPPED, Redactor
 from deploy.prove.run import CheckRunner, run_checks_and_clean_up
 from deploy.prove.temporary_cluster import TemporaryCluster, plan_temporary_cluster
+from deploy.status.cluster_view import fetch_cluster_view
 from deploy.status.fetch import load_cluster_endpoints
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.model import Fault
@@ -294,6 +295,23 @@ def fail_over_to_node2(web):
     for name in NODES:
         serve_node_pages(web, name, active="node2")
     web.serve("node2")
+
+
+def test_checks_begin_only_after_the_first_failback(runner, web_nodes, monkeypatch):
+    """Azure boots the VMs in any order. A move during a later check would be blamed on Azure."""
+
+    def poll_during_failback(endpoints, _seconds):
+        fail_over_to_node2(web_nodes)
+        yield fetch_cluster_view(endpoints)
+        reset_nodes(web_nodes)
+        for seconds in (1, 20, 40):
+            serve_node_pages(web_nodes, "node1", serving_seconds=seconds)
+            yield fetch_cluster_view(endpoints)
+
+    monkeypatch.setattr(node_checks, "poll_cluster_views", poll_during_failback)
+    assert verdict(runner, find_row(node_checks.check_cluster_serves)) == VERDICT_EXPECTED
+    view = fetch_cluster_view(runner.cluster.endpoints)
+    assert (view.active, view.nodes[0].serving_seconds) == ("node1", 20)
 
 
 def test_prove_command_detects_wrong_cluster_behavior_after_vm_change(
