@@ -38,7 +38,8 @@ RestartSec=1
 [Install]
 WantedBy=multi-user.target
 """
-STARTED_AT = time.time()
+# The agent's saved clock offset lags behind a drift, so a punctual run can seem this early.
+MAX_EARLY_SECONDS = 0.1
 BLOCK_BYTES = 4096
 POLL_INTERVAL_SECONDS = 0.5  # This is short enough to see every election cycle of the agent.
 POLLS_PER_DISK_CHECK = 20
@@ -95,13 +96,14 @@ def record_run_delay(results: dict[str, Any]) -> None:
     state = read_json(RUNTIME_DIR / "state.json")
     period_seconds = read_json(STATUS_FILE)["period_seconds"]
     cycle_started_at = state["began_seconds"] + state["wall_offset_seconds"]
-    delay_seconds = cycle_started_at % period_seconds
+    delay_seconds = (cycle_started_at + MAX_EARLY_SECONDS) % period_seconds - MAX_EARLY_SECONDS
     scheduled_at = round(cycle_started_at - delay_seconds)
-    # The first run after a boot is not started by the timer, so it does not count.
-    if scheduled_at > STARTED_AT:
+    # The first run competes with the boot, so it does not count.
+    first_run_at = results.setdefault("first_run_at", scheduled_at)
+    if scheduled_at > first_run_at:
         delays = results.setdefault("late_seconds", {})
         # A run has several election cycles, and only the first one shows the delay.
-        delays.setdefault(str(scheduled_at), round(delay_seconds, 2))
+        delays.setdefault(str(scheduled_at), round(max(0.0, delay_seconds), 2))
 
 
 def record_scheduled_events_delay(results: dict[str, Any]) -> None:
@@ -179,6 +181,7 @@ def publish_results_forever() -> None:
     results: dict[str, Any] = {}
     with suppress(OSError, ValueError):
         results = read_json(RESULTS_FILE)
+    results.pop("first_run_at", None)  # Each boot has its own.
     for count in itertools.count():
         recorders = [record_run_delay, record_scheduled_events_delay]
         if count % POLLS_PER_DISK_CHECK == 0:

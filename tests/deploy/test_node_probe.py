@@ -22,7 +22,6 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(node_probe, "CONFIG_DIR", tmp_path)
     monkeypatch.setattr(node_probe, "RUNTIME_DIR", tmp_path)
     monkeypatch.setattr(node_probe, "STATUS_FILE", tmp_path / "status.json")
-    monkeypatch.setattr(node_probe, "STARTED_AT", 1005.0)
     (tmp_path / "identity.json").write_text('{"name": "node1"}')
     return tmp_path
 
@@ -35,11 +34,21 @@ def test_disk_reservation_held_by_another_node_is_detected(node, case):
     assert node_probe.is_foreign_reservation(key) == is_foreign
 
 
-def test_agent_start_delay_is_measured_once_per_timer_interval(node):
+@pytest.mark.parametrize(
+    ("cycle_starts", "delays"),
+    [
+        ((1007.0, 1020.4, 1022.0, 1040.3), {"1020": 0.4, "1040": 0.3}),
+        ((1022.0, 1024.0, 1040.3), {"1040": 0.3}),
+        ((1007.0, 1019.96, 1021.96), {"1020": 0}),
+        ((1007.0, 1022.0), {"1020": 2}),
+    ],
+    ids=["in time", "agent boots after the probe", "clock drifts", "late"],
+)
+def test_agent_start_delay_is_measured_once_per_timer_interval(node, cycle_starts, delays):
     counts = {}
     (node / "status.json").write_text('{"period_seconds": 20}')
-    for began in (1007.0, 1020.4, 1022.0, 1040.3):  # The first run started at boot.
+    for began in cycle_starts:  # The first run started at boot.
         state = {"began_seconds": began - 1000, "wall_offset_seconds": 1000.0}
         (node / "state.json").write_text(json.dumps(state))
         node_probe.record_run_delay(counts)
-    assert counts == {"late_seconds": {"1020": 0.4, "1040": 0.3}}
+    assert counts["late_seconds"] == delays
