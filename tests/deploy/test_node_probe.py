@@ -1,6 +1,7 @@
 """Test the script that `azure prove` runs on a node. The lab tests run it against a real disk."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -52,3 +53,26 @@ def test_agent_start_delay_is_measured_once_per_timer_interval(node, cycle_start
         (node / "state.json").write_text(json.dumps(state))
         node_probe.record_run_delay(counts)
     assert counts["late_seconds"] == delays
+
+
+def test_reboot_keeps_earlier_delays_and_adds_none_for_its_first_run(node, monkeypatch):
+    results_file = node / "prove.json"
+    monkeypatch.setattr(node_probe, "RESULTS_FILE", results_file)
+    monkeypatch.setattr(node_probe, "POLL_INTERVAL_SECONDS", 0)
+    (node / "status.json").write_text('{"period_seconds": 20}')
+
+    def boot(*cycle_starts):
+        """Run the probe, with one poll for each of the agent's election cycles."""
+
+        def count_polls():
+            for count, began in enumerate(cycle_starts, start=1):
+                state = {"began_seconds": began - 1000, "wall_offset_seconds": 1000.0}
+                (node / "state.json").write_text(json.dumps(state))
+                yield count
+
+        monkeypatch.setattr(node_probe, "itertools", SimpleNamespace(count=count_polls))
+        node_probe.publish_results_forever()
+
+    boot(1007.0, 1020.4)
+    boot(1102.0, 1120.3)
+    assert json.loads(results_file.read_text())["late_seconds"] == {"1020": 0.4, "1120": 0.3}
