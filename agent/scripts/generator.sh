@@ -3,7 +3,7 @@
 #
 # Usage: generator.sh OUTPUT_DIRECTORY
 # It is installed as a systemd generator, so systemd runs it as root at boot and at every daemon-reload
-# (systemd.generator(7)).
+# (systemd.generator(7)). Meanwhile systemd answers no request, so start only a few processes for each unit.
 #
 # Each unit of the service gets a start guard: the condition that /run/bootstrap/starts exists. The agent creates that
 # file on the active node, and stop.sh removes it. So neither a package upgrade, a pending restart nor an administrator
@@ -234,13 +234,15 @@ list_requirements() {
 # Usage: list_required_services SERVICE
 # Print the pulled-in services that the service requires, by their name or an alias.
 list_required_services() {
-    requirements=$(list_requirements "$1")
-    [ -n "$requirements" ] || return 0
-    printf '%s\n' "$recorded_units" | awk '$1 ~ /\.service$/ && NF > 1 { print $1 }' | while read -r member; do
-        if printf '%s\n' "$requirements" | grep -qxF -- "$(printf '%s\n' "$member" && list_aliases "$member")"; then
-            printf '%s\n' "$member"
-        fi
-    done
+    for name in $(list_requirements "$1"); do
+        printf '%s\n' "$name"
+        for directory in $search_path; do
+            if [ -L "$directory/$name" ]; then
+                target=$(readlink "$directory/$name") || continue
+                printf '%s\n' "${target##*/}"
+            fi
+        done
+    done | grep -xF -- "$pulled_in_services" || :
 }
 
 # Usage: disable_dependency_timeouts SERVICE
@@ -288,6 +290,7 @@ END
 }
 
 recorded_units=$(cat /etc/bootstrap/service 2> /dev/null) || :
+pulled_in_services=$(printf '%s\n' "$recorded_units" | awk '$1 ~ /\.service$/ && NF > 1 { print $1 }')
 visited_dependencies=
 {
     find "$active_target.wants" "$active_target.requires" -type l -printf '%f\n' 2> /dev/null || :

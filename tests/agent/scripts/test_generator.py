@@ -444,3 +444,21 @@ def test_required_database_is_found_after_byte_order_mark(node):
     (node.units / "db.service").touch()
     node.record.write_text("app.service\ndb.service app.service\n")
     assert node.run_generator()["db.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT
+
+
+def test_twice_as_many_required_services_take_at_most_twice_the_commands(tmp_path):
+    """The agent's requests to systemd wait for the generator, and time out if it is slow."""
+
+    def count_commands(service_count):
+        node = Node(tmp_path / str(service_count))
+        names = [f"part{number}.service" for number in range(service_count)]
+        node.enable("app.service")
+        (node.units / "app.service").write_text(f"[Unit]\nRequires={' '.join(names)}\n")
+        for name in names:
+            (node.units / name).write_text("[Unit]\nRequires=network.target\n")
+        node.record.write_text("".join(f"{name} app.service\n" for name in names))
+        command = ["sh", "-x", node.script, node.output_dir]
+        trace = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+        return trace.stderr.count("+ ")
+
+    assert 0 < count_commands(16) <= 2 * count_commands(8)
