@@ -16,7 +16,6 @@ import click
 from agent.util.json_codec import keys_to_attributes, to_json
 from deploy.cli.drill import drill_command
 from deploy.cli.roles import order_command
-from deploy.cluster.plan import Probe
 from deploy.operations.drill_report import DrillMove, DrillReport, list_anomalies
 from deploy.prove import node_checks
 from deploy.prove.client import (
@@ -29,7 +28,6 @@ from deploy.prove.temporary_cluster import TemporaryCluster
 from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
 from deploy.status.node_view import NodeView
 
-BALANCER_LAG_LIMIT_SECONDS = 2 * Probe.interval_seconds
 BALANCER_REQUEST_COUNT = 100
 MIN_ACTIVE_RESPONSES = 95
 ORDER_LIMIT_SECONDS = 100
@@ -145,7 +143,8 @@ def run_drill(cluster: TemporaryCluster, *drill_args: str) -> Finding:
     passive_responders = never_active.intersection(responders)
     is_lag_acceptable = True
     if not drill_args:
-        is_lag_acceptable = compute_balancer_lags(drill_json)[0] <= BALANCER_LAG_LIMIT_SECONDS
+        lag_seconds = compute_balancer_lags(drill_json)[0]
+        is_lag_acceptable = lag_seconds <= node_checks.BALANCER_LAG_LIMIT_SECONDS
     has_passed = parse_node_only_report(drill_json).has_passed
     is_expected = has_passed and is_lag_acceptable and not passive_responders
     raw = drill_json | {"behind_load_balancer": Counter(responders)}

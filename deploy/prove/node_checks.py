@@ -9,6 +9,7 @@ from typing import Any
 
 from agent.util.json_codec import to_json
 from deploy import CommandError
+from deploy.cluster.plan import Probe
 from deploy.prove.node_probe import RESULTS_FILE, VALUES_PAGE
 from deploy.prove.report import Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
@@ -16,6 +17,7 @@ from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_clu
 from deploy.status.fetch import PARSE_ERRORS, fetch_from_all_nodes, fetch_url, parse_json_object
 
 SERVING_LIMIT_SECONDS = 300
+BALANCER_LAG_LIMIT_SECONDS = 2 * Probe.interval_seconds
 SCHEDULED_EVENTS_LIMIT_SECONDS = 360
 # With any settings, the nodes' election cycles can be this far out of step without harm.
 RUN_DELAY_LIMIT_SECONDS = 0.5
@@ -31,7 +33,7 @@ def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
     for view in poll_cluster_views(cluster.endpoints, SERVING_LIMIT_SECONDS):
         if view.verdict == "served":
             seconds = min(seconds, time.monotonic() - cluster.created_at)
-            if has_settled(cluster, view):
+            if has_settled(view):
                 break
     unreachable = [node.node for node in view.nodes if not node.is_reachable]
     observed = view.summary
@@ -42,15 +44,15 @@ def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
     return Finding(observed, seconds <= SERVING_LIMIT_SECONDS and not unreachable, to_json(view))
 
 
-def has_settled(cluster: TemporaryCluster, view: ClusterView) -> bool:
-    """Return whether all nodes are ready, and the load balancer has followed the preferred one.
+def has_settled(view: ClusterView) -> bool:
+    """Return whether all nodes are ready, and clients have had time to reach the preferred one.
 
     The VMs finish their installation in any order, so a new cluster often begins with a failback.
     """
     if any(node.unfit_reason or not node.is_reachable for node in view.nodes):
         return False
     preferred = view.nodes[0]
-    return (preferred.serving_seconds or 0) > 2 * cluster.endpoints.frontend_delay_seconds
+    return (preferred.serving_seconds or 0) > BALANCER_LAG_LIMIT_SECONDS
 
 
 def fetch_node_pages(
