@@ -141,7 +141,9 @@ def freeze_disk_of_active_node(cluster):
 
 def shut_down_active_node_and_expect_handover(cluster):
     cluster.wait_for_phase(3, 11)
-    assert cluster.shell("node1", "systemctl", "list-jobs") == "No jobs running.\n"
+    # A timer can queue a job at any moment, but none may stay in the queue.
+    list_jobs = partial(cluster.shell, "node1", "systemctl", "list-jobs")
+    cluster.wait_for("an empty job queue", lambda: list_jobs() == "No jobs running.\n", 2)
     cluster.shell("node1", "systemctl", "--no-block", "poweroff")
     cluster.wait_until_settled("node2")
     cluster.wait_for("off", lambda: cluster.sampler.get_latest("node1").status is None)
