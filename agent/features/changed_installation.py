@@ -68,8 +68,8 @@ def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
     return sorted(edited)
 
 
-def describe_undo(paths: Paths, edited_file: str) -> str:
-    """Return the advice on how to restore an installed file that was edited on the node.
+def find_restore_command(paths: Paths, edited_file: str) -> str | None:
+    """Return the command that restores an edited file, or None if only a reinstallation does.
 
     Copying the original back needs no failover, so it is preferred to reinstalling the service.
     """
@@ -78,9 +78,8 @@ def describe_undo(paths: Paths, edited_file: str) -> str:
     is_deleted = not Path(paths.root, edited_file.removeprefix("/")).exists()
     # `cp` would not restore a deleted file's mode, nor what a setup script has changed in the file.
     if not source or is_deleted or service.get("script"):
-        return f"To undo it, {REPEAT_INSTALLATION}"
-    command = shlex.join(["cp", f"/etc/bootstrap/setup/{source}", edited_file])
-    return f"To undo it, run `{command}`, and reload the program that reads the file"
+        return None
+    return shlex.join(["cp", f"/etc/bootstrap/setup/{source}", edited_file])
 
 
 class ChangedInstallationFeature(PeriodicCheck):
@@ -131,14 +130,18 @@ class ChangedInstallationFeature(PeriodicCheck):
                 " its settings may be gone",
                 f"to install the service again, {REPEAT_INSTALLATION}",
                 blocks_takeover=True,
+                is_disruptive=True,
             )
         if edited := list_edited_files(self.paths, installed_at):
             names = ", ".join(edited[:MAX_EDITED_FILES])
             if len(edited) > MAX_EDITED_FILES:
                 names += " and more"
+            undo = REPEAT_INSTALLATION
+            if command := find_restore_command(self.paths, edited[0]):
+                undo = f"run `{command}`, and reload the program that reads the file"
             yield NodeWarning(
                 "file_edited",
                 f"{names} was edited or deleted on the node, which now differs from its peers",
-                "to keep the edit, make it in your own copy and publish that."
-                f" {describe_undo(self.paths, edited[0])}",
+                f"to keep the edit, make it in your own copy and publish that. To undo it, {undo}",
+                is_disruptive=command is None,
             )

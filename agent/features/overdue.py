@@ -54,7 +54,7 @@ class RecurringTask(NamedTuple):
     grace_days: float
     # In the message, `{date}` stands for the date of the first failure.
     warning: NodeWarning
-    # This replaces the warning's remedy on a drained node.
+    # This replaces the warning's remedy on a drained node, and is disruptive.
     drained_remedy: str | None = None
 
 
@@ -149,6 +149,7 @@ RECURRING_TASKS = {
             "packages_kept_back",
             "apt has kept back updates since {date}, because they would remove packages",
             "run `apt-get dist-upgrade`, then `active-passive patch`",
+            is_disruptive=True,
         ),
     ),
     "support": RecurringTask(
@@ -204,7 +205,7 @@ class OverdueTasksFeature(Feature):
         warning = task.warning._replace(message=message)
         release = self.node.release
         if task.drained_remedy and release and self.node.context.node_name in release.drained:
-            return warning._replace(remedy=task.drained_remedy)
+            return warning._replace(remedy=task.drained_remedy, is_disruptive=True)
         return warning
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:

@@ -33,7 +33,10 @@ REINSTALL_SECRETS = (
     "while the node is passive, run `rm /etc/bootstrap/setup.done; systemctl start setup.service`"
 )
 OUTDATED_SECRETS_WARNING = NodeWarning(
-    "secrets_outdated", "the service's secrets are not installed", REINSTALL_SECRETS
+    "secrets_outdated",
+    "the service's secrets are not installed",
+    REINSTALL_SECRETS,
+    is_disruptive=True,
 )
 
 
@@ -92,10 +95,13 @@ def find_missing_files(paths: Paths) -> list[NodeWarning]:
             continue
         message = f"{unit} needs {locations[0]}, which is missing"
         remedy = "copy the file from another node, with the same owner and mode"
-        if locations[0] in secret_paths:
+        is_secret = locations[0] in secret_paths
+        if is_secret:
             remedy = f"to install the secrets again {REINSTALL_SECRETS}"
         is_essential = unit in essential_units
-        warning = NodeWarning("file_missing", message, remedy, blocks_takeover=is_essential)
+        warning = NodeWarning(
+            "file_missing", message, remedy, blocks_takeover=is_essential, is_disruptive=is_secret
+        )
         missing.setdefault(locations[0], warning)
     return list(missing.values())[:MAX_REPORTED_FILES]
 

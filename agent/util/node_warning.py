@@ -28,6 +28,8 @@ class NodeWarning(NamedTuple):
     unit: Annotated[str | None, "unit", OMIT_IF_DEFAULT] = None
     happened_at: Annotated[int | None, "at", OMIT_IF_DEFAULT] = None  # The Unix time of an event.
     units: Annotated[tuple[str, ...], "units", OMIT_IF_DEFAULT] = ()  # The units that were killed.
+    # This is True if the remedy takes the node out of service, or may break it.
+    is_disruptive: Annotated[bool, "disruptive", OMIT_IF_DEFAULT] = False
 
     def __str__(self) -> str:
         return f"{self.message}; {self.remedy}" if self.remedy else self.message

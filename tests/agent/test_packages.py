@@ -11,7 +11,7 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from agent.features.changed_installation import describe_undo, list_edited_files
+from agent.features.changed_installation import find_restore_command, list_edited_files
 from agent.features.differing_nodes import find_software_differences
 from agent.packages.inventory import read_service_packages
 from agent.packages.version_hashes import read_version_hashes
@@ -190,9 +190,8 @@ def test_edit_is_undone_by_a_copy_if_that_restores_the_file(tmp_path, name, scri
     service = {"files": {"/etc/edited": "a.conf", "/etc/deleted": "a.conf"}, "script": script}
     files = {"etc/bootstrap/setup/service.json": json.dumps(service), "etc/edited": "theirs"}
     write_files(tmp_path, files)
-    remedy = describe_undo(Paths(str(tmp_path)), f"/etc/{name}")
-    assert ("`cp /etc/bootstrap/setup/a.conf /etc/edited`" in remedy) == is_copied
-    assert ("systemctl start setup" in remedy) != is_copied
+    command = find_restore_command(Paths(str(tmp_path)), f"/etc/{name}")
+    assert command == ("cp /etc/bootstrap/setup/a.conf /etc/edited" if is_copied else None)
 
 
 def test_purged_package_is_reported_until_the_installation_is_repeated(world):
