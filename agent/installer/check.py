@@ -1,11 +1,11 @@
 """Checks that the service answers. service-check.service runs this program on the active node.
 
 Usage:
-    service-check.py wait FILE SECONDS     Wait for the first success. The agent limits the time.
-    service-check.py watch FILE SECONDS    Fail as soon as no check has succeeded for SECONDS.
+    service-check.py wait FILE SECONDS RECORD     Wait for the first success, without a time limit.
+    service-check.py watch FILE SECONDS RECORD    Fail when no check has succeeded for SECONDS.
 
 FILE contains the check: a shell command, an http(s) URL, or "listen:PORT". SECONDS is the
-value of `silence_seconds`.
+value of `silence_seconds`. While the check fails, the file RECORD tells the agent why.
 """
 
 import contextlib
@@ -35,6 +35,14 @@ TCP_LISTEN_STATE = "0A"
 
 class CheckError(Exception):
     """A check has failed."""
+
+    def __init__(self, message: str, kind: str, number: float) -> None:
+        """Create the error. Only the journal gets `message`, which may quote the service.
+
+        The agent publishes `kind` and `number`. agent/service/failures.py lists the kinds.
+        """
+        super().__init__(message)
+        self.record = f"{kind} {number:g}\n"
 
 
 def list_children() -> list[int]:
@@ -74,12 +82,13 @@ def run_check_command(command: str, timeout_seconds: float) -> None:
     try:
         exit_code = process.wait(timeout_seconds)
     except subprocess.TimeoutExpired:
-        raise CheckError(f"the command did not end within {timeout_seconds:g} s") from None
+        message = f"the command did not end within {timeout_seconds:g} s"
+        raise CheckError(message, "timeout", timeout_seconds) from None
     finally:
         kill_descendants()
         process.poll()  # This tells `Popen` that its child is gone.
     if exit_code:
-        raise CheckError(f"the command ended with exit code {exit_code}")
+        raise CheckError(f"the command ended with exit code {exit_code}", "exit", exit_code)
 
 
 def raise_timeout(*_: object) -> NoReturn:
@@ -107,12 +116,16 @@ def request_url(url: str, timeout_seconds: float) -> None:
         response = connection.getresponse()
         response.read(1 << 16)  # Many servers log an error if the client leaves without reading.
     except (OSError, http.client.HTTPException) as error:
-        raise CheckError(f"the request failed: {str(error).strip()}") from None
+        message = f"the request failed: {str(error).strip()}"
+        if isinstance(error, TimeoutError):
+            raise CheckError(message, "timeout", timeout_seconds) from None
+        kind = "refused" if isinstance(error, ConnectionRefusedError) else "request"
+        raise CheckError(message, kind, connection.port) from None
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         connection.close()
     if response.status >= http.HTTPStatus.BAD_REQUEST:
-        raise CheckError(f"the response has status {response.status}")
+        raise CheckError(f"the response has status {response.status}", "status", response.status)
 
 
 def is_loopback_address(hex_address: str) -> bool:
@@ -132,6 +145,7 @@ def require_listener(port: int) -> None:
     connects and sends nothing.
     """
     problem = f"nothing listens on port {port}"
+    kind = "closed"
     # Each line of these tables is a socket, with its local address as hexadecimal ADDRESS:PORT.
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError), Path("/proc/net", table).open("rb") as file:
@@ -145,10 +159,19 @@ def require_listener(port: int) -> None:
                     f"port {port} is open only on the loopback address, which clients cannot reach;"
                     " make the server listen on 0.0.0.0"
                 )
-    raise CheckError(problem)
+                kind = "loopback"
+    raise CheckError(problem, kind, port)
 
 
-def find_failure(check: str, timeout_seconds: float) -> str | None:
+def save_record(path: Path, text: str) -> None:
+    """Replace the record of the last failure. An error here must not fail the check."""
+    staged = path.with_suffix(".tmp")
+    with contextlib.suppress(OSError):
+        staged.write_text(text, encoding="ascii")
+        staged.replace(path)
+
+
+def find_failure(check: str, timeout_seconds: float, record: Path) -> str | None:
     """Test once whether the service answers, and return why it does not, or None if it does.
 
     `check` is "listen:PORT", a URL or a shell command.
@@ -161,7 +184,9 @@ def find_failure(check: str, timeout_seconds: float) -> str | None:
         else:
             run_check_command(check, timeout_seconds)
     except CheckError as error:
+        save_record(record, error.record)
         return str(error)
+    save_record(record, "")
     return None
 
 
@@ -173,19 +198,20 @@ def compute_check_timeout(remaining_intervals: int) -> float:
     return max(1, remaining_intervals - LAST_CHECKS) * CHECK_INTERVAL_SECONDS
 
 
-def wait_for_success(check: str, max_silent_intervals: int) -> None:
+def wait_for_success(check: str, max_silent_intervals: int, record: Path) -> None:
     """Repeat the service check until it succeeds, and log each new reason for a failure."""
     # One check may take as long here as it may while the running service is watched.
     timeout_seconds = compute_check_timeout(max_silent_intervals)
     last_failure = None
-    while failure := find_failure(check, timeout_seconds):
+    save_record(record, "")  # The record may be from an earlier start.
+    while failure := find_failure(check, timeout_seconds, record):
         if failure != last_failure:
             print(f"The service is not ready yet: {failure}.", flush=True)
         last_failure = failure
         time.sleep(WAIT_INTERVAL_SECONDS)
 
 
-def watch_service(check: str, max_silent_intervals: int) -> None:
+def watch_service(check: str, max_silent_intervals: int, record: Path) -> None:
     """Check the service every few seconds, and return once it has not answered for too long.
 
     Time is counted in check intervals. The service may go `max_silent_intervals` of them without a
@@ -197,7 +223,7 @@ def watch_service(check: str, max_silent_intervals: int) -> None:
         time.sleep(max(0, started_at + CHECK_INTERVAL_SECONDS - time.monotonic()))
         started_at = time.monotonic()
         timeout_seconds = compute_check_timeout(remaining_intervals)
-        if failure := find_failure(check, timeout_seconds):
+        if failure := find_failure(check, timeout_seconds, record):
             print(f"The service check has failed: {failure}.", flush=True)
             elapsed_seconds = min(time.monotonic() - started_at, timeout_seconds)
             remaining_intervals -= max(1, round(elapsed_seconds / CHECK_INTERVAL_SECONDS))
@@ -216,11 +242,11 @@ def main() -> None:
     # Adopt the orphans of check commands, so that they can be killed.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     match sys.argv[1:]:
-        case ["wait", path, seconds]:
-            wait_for_success(*read_check_arguments(path, seconds))
-        case ["watch", path, seconds]:
-            watch_service(*read_check_arguments(path, seconds))
-            sys.exit(f"The service has not answered for {seconds} s (`silence_seconds`).")
+        case ["wait", path, seconds, record]:
+            wait_for_success(*read_check_arguments(path, seconds), Path(record))
+        case ["watch", path, seconds, record]:
+            watch_service(*read_check_arguments(path, seconds), Path(record))
+            sys.exit(f"The service has failed its check for {seconds} s (`silence_seconds`).")
         case _:
             print(__doc__, file=sys.stderr)
             sys.exit(2)

@@ -12,6 +12,7 @@ from agent.util.unit_properties import parse_show_output
 UNIT_DIR = "/etc/systemd/system"
 CHECK_PROGRAM_PATH = "/usr/local/lib/active-passive/service-check.py"
 CHECK_TEXT_PATH = "/usr/local/lib/active-passive/check"
+CHECK_FAILURE_PATH = "/run/bootstrap/check.failed"  # The agent reads this as `Paths.check_failure`.
 CHECK_UNIT_PATH = f"{UNIT_DIR}/{CHECK_UNIT}"
 DROP_IN_NAME = "service-of-cluster.conf"
 CHECK_DROP_IN_PATH = f"{CHECK_UNIT_PATH}.d/{DROP_IN_NAME}"
@@ -40,8 +41,8 @@ PartOf=active.target {servers}
 After={servers}
 
 [Service]
-ExecStartPre=/usr/bin/python3 -I {program} wait {check} {silence_seconds}
-ExecStart=/usr/bin/python3 -I {program} watch {check} {silence_seconds}
+ExecStartPre=/usr/bin/python3 -I {program} wait {check} {silence_seconds} {failure}
+ExecStart=/usr/bin/python3 -I {program} watch {check} {silence_seconds} {failure}
 # Agents up to 0.10.0 need this limit. Later ones override it, and limit the wait themselves.
 TimeoutStartSec={start_seconds}
 Environment=HOME=/root
@@ -167,6 +168,7 @@ def render_unit_files(
             servers=" ".join(units.servers),
             program=CHECK_PROGRAM_PATH,
             check=CHECK_TEXT_PATH,
+            failure=CHECK_FAILURE_PATH,
             start_seconds=service.start_seconds,
             silence_seconds=service.silence_seconds,
         )

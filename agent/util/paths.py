@@ -184,6 +184,8 @@ class Paths:
         """Set the paths that track health checks, recurring tasks and scheduled jobs."""
         # health.sh writes the result of the operator's health checks here.
         self.health = self.runtime_dir / "health"
+        # This file says why the last run of the service check has failed.
+        self.check_failure = self.runtime_dir / "check.failed"
         # This file records since when each recurring task has been failing.
         self.overdue_state = self.config_dir / "overdue.json"
         # This file records which scheduled jobs are due or were missed.

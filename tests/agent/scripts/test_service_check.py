@@ -10,6 +10,9 @@ from pathlib import Path
 import pytest
 
 from agent.installer.check import is_loopback_address
+from agent.service.failures import read_check_failure
+from agent.service.systemd import SERVICE_CHECK_UNIT, Unit
+from agent.util.paths import Paths
 from deploy.release.application import build_program
 from deploy.release.bundle import CHECK_ENTRY_MODULE
 
@@ -28,7 +31,10 @@ def run_check(tmp_path):
         (tmp_path / "check").write_text(check)
         program = tmp_path / "check.py"
         program.write_text(source.replace(interval, f"CHECK_INTERVAL_SECONDS = {seconds}"))
-        command = [sys.executable, "-I", program, mode, "check", str(silent_intervals * seconds)]
+        record = Paths(str(tmp_path)).check_failure
+        record.parent.mkdir(parents=True, exist_ok=True)
+        arguments = [mode, "check", str(silent_intervals * seconds), record]
+        command = [sys.executable, "-I", program, *arguments]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     return run
@@ -104,6 +110,34 @@ def test_url_fails_with_error_status_garbage_or_endless_response(run_check):
     assert result.returncode == 1
     assert "Traceback" not in result.stderr
     assert result.stdout.count("\n") == 3
+
+
+def read_published_failure(tmp_path):
+    """Return what the agent publishes about the check, once its unit has failed."""
+    units = {SERVICE_CHECK_UNIT: Unit({"ActiveState": "failed"})}
+    return read_check_failure(Paths(str(tmp_path)), units)
+
+
+@pytest.mark.parametrize(
+    ("response", "failure"),
+    [
+        (b"500 hunter2\r\n\r\nhunter2", "the check got HTTP status 500"),
+        (b"hunter2\r\n", "the check got no valid response from port {port}"),
+        (None, "the check timed out after 0.25 s"),
+    ],
+)
+def test_agent_learns_how_url_failed_but_not_what_it_said(run_check, tmp_path, response, failure):
+    with serve_responses(response) as (port, _):
+        seconds = 0.25 if response is None else 1
+        run_check("watch", f"http://127.0.0.1:{port}", seconds, silent_intervals=1)
+    assert read_published_failure(tmp_path) == failure.format(port=port)
+
+
+def test_agent_learns_exit_code_of_command_until_it_succeeds(run_check, tmp_path):
+    run_check("watch", "echo hunter2 >&2; exit 7", silent_intervals=1)
+    assert read_published_failure(tmp_path) == "the check ended with exit code 7"
+    run_check("wait", "true", PATIENT_SECONDS)
+    assert read_published_failure(tmp_path) == ""
 
 
 def test_port_counts_only_while_it_is_listening(run_check):
