@@ -80,11 +80,10 @@ class AvailabilitySampler:
         # Without HTTP, a probe only shows that the port is open.
         self.is_http_frontend = cluster.load_balancer.startswith("http:")
         self._targets = list(self._urls)
-        self._port_probe = None
+        self._port_probe = PortProbe(cluster.load_balancer, REQUEST_TIMEOUT_SECONDS)
         is_port_frontend = not self.is_http_frontend and not cluster.is_dns_frontend
-        if BALANCER_TARGET in self._urls and is_port_frontend:
-            self._port_probe = PortProbe(cluster.load_balancer, REQUEST_TIMEOUT_SECONDS)
-        elif BALANCER_TARGET in self._urls:
+        self._tests_balancer_port = BALANCER_TARGET in self._urls and is_port_frontend
+        if BALANCER_TARGET in self._urls and not is_port_frontend:
             # During a failover, the load balancer may alternate between two nodes. One client in
             # step with other traffic could always get the wrong node, so send two requests.
             self._targets.append(BALANCER_TARGET)
@@ -125,12 +124,12 @@ class AvailabilitySampler:
 
     def _take_sample(self, target: str) -> None:
         """Probe a node or the load balancer once, and record the result."""
-        if target == BALANCER_TARGET and self._port_probe:
-            self._sample_port_without_active_node(self._port_probe)
+        if target == BALANCER_TARGET and self._tests_balancer_port:
+            self._sample_port_without_active_node()
             return
         started_at = self.now()
         if target == BALANCER_TARGET and self._cluster.is_dns_frontend:
-            response = probe_dns_frontend(self._cluster, REQUEST_TIMEOUT_SECONDS)
+            response = probe_dns_frontend(self._cluster, self._port_probe, REQUEST_TIMEOUT_SECONDS)
         else:
             response = fetch_url(
                 self._urls[target],
@@ -138,11 +137,11 @@ class AvailabilitySampler:
                 limit_bytes=MAX_PROBE_BYTES,
             )
         self._samples[target].append(Sample(started_at, self.now(), response.is_success))
-        if self._port_probe and response.is_success:
+        if self._tests_balancer_port and response.is_success:
             is_served = self._port_probe.check(target).is_success
             self._samples[BALANCER_TARGET].append(Sample(started_at, self.now(), is_served))
 
-    def _sample_port_without_active_node(self, port_probe: PortProbe) -> None:
+    def _sample_port_without_active_node(self) -> None:
         """Record a failed connection to the application's port, if no node passes its probe.
 
         A success is ignored, because it may be the earlier result of a service that is stopping.
@@ -151,7 +150,7 @@ class AvailabilitySampler:
             if not self._samples[name] or self._samples[name][-1].is_served:
                 return
         started_at = self.now()
-        if not port_probe.check(None).is_success:
+        if not self._port_probe.check(None).is_success:
             self._samples[BALANCER_TARGET].append(Sample(started_at, self.now(), is_served=False))
 
 

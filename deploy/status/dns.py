@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from deploy.cluster.ports import HTTP_PORT
 from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, FetchResult, fetch_url
+from deploy.status.port_probe import PortProbe
 
 
 def resolve_hostname(name: str, timeout_seconds: float) -> list[str]:
@@ -31,12 +32,15 @@ def resolve_hostname(name: str, timeout_seconds: float) -> list[str]:
 
 
 def probe_dns_frontend(
-    cluster: ClusterEndpoints, timeout_seconds: float = FETCH_TIMEOUT_SECONDS
+    cluster: ClusterEndpoints,
+    port_probe: PortProbe | None = None,
+    timeout_seconds: float = FETCH_TIMEOUT_SECONDS,
 ) -> FetchResult:
     """Resolve the cluster's DNS name, and probe each node that it points to, as a client would.
 
     On success, the body names the first node that serves, in the format of `status.json`, so that
-    callers can treat it like a response from a load balancer.
+    callers can treat it like a response from a load balancer. A caller that polls must pass the
+    same `port_probe` each time, to spare the application.
     """
     frontend = urlsplit(cluster.load_balancer)
     addresses = resolve_hostname(frontend.hostname or "", timeout_seconds)
@@ -49,16 +53,24 @@ def probe_dns_frontend(
             error=f"the DNS name resolves to {', '.join(addresses)}, which is not a node's address"
         )
 
-    port = frontend.port or HTTP_PORT
-    urls = [f"{frontend.scheme}://{address}:{port}/probe.html" for address in node_addresses]
+    is_http = frontend.scheme == "http"
+    port = (frontend.port or HTTP_PORT) if is_http else cluster.cluster_port
+    urls = [f"http://{address}:{port}/probe.html" for address in node_addresses]
     with ThreadPoolExecutor(len(urls)) as pool:
         responses = list(
             pool.map(lambda url: fetch_url(url, timeout_seconds=timeout_seconds), urls)
         )
     names = [name_by_address[address] for address in node_addresses]
-    for name, response in zip(names, responses, strict=True):
-        if response.is_success:
-            return FetchResult(200, body=json.dumps({"node": name}).encode())
+    for name, address, response in zip(names, node_addresses, responses, strict=True):
+        if not response.is_success:
+            continue
+        if not is_http:
+            port_probe = port_probe or PortProbe(cluster.load_balancer, timeout_seconds)
+            if error := port_probe.check(name, address).error:
+                return FetchResult(
+                    error=f"connecting to port {frontend.port} of {name} failed: {error}"
+                )
+        return FetchResult(200, body=json.dumps({"node": name}).encode())
     return FetchResult(
         error=f"the DNS name points to {' and '.join(names)}, where the health probe on port {port}"
         f" fails ({responses[0].description}). After a failover, DNS can take"

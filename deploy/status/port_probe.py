@@ -31,8 +31,6 @@ def is_service_port_tested(cluster: ClusterEndpoints) -> bool:
     if url.scheme == "http":
         # The URL omits port 80, which clients share. Any other cluster port has only our own pages.
         return url.port != cluster.cluster_port
-    if cluster.is_dns_frontend:
-        return url.scheme == "tcp"
     return not is_untestable_port(cluster.load_balancer)
 
 
@@ -48,10 +46,11 @@ class PortProbe:
         self._next_check_at = 0.0
         self._pause_seconds = FIRST_PAUSE_SECONDS
 
-    def check(self, cluster_state: Hashable) -> FetchResult:
+    def check(self, cluster_state: Hashable, address: str = "") -> FetchResult:
         """Return the result of the latest connection, after making a new one if that is due.
 
         One is always due if `cluster_state`, such as the active node, differs from the last call.
+        An `address` replaces the host in the URL.
         """
         if is_untestable_port(self._url):
             return FetchResult()
@@ -61,7 +60,8 @@ class PortProbe:
                 self._pause_seconds = FIRST_PAUSE_SECONDS
             elif time.monotonic() < self._next_check_at:
                 return self._result
-            self._result = fetch_url(self._url, timeout_seconds=self._timeout_seconds)
+            url = f"tcp://{address}:{urlsplit(self._url).port}" if address else self._url
+            self._result = fetch_url(url, timeout_seconds=self._timeout_seconds)
             if self._result.is_success:
                 self._next_check_at = time.monotonic() + self._pause_seconds
                 self._pause_seconds *= PAUSE_GROWTH_FACTOR

@@ -2,6 +2,7 @@
 
 import re
 import socket
+import time
 
 import pytest
 
@@ -87,6 +88,54 @@ def test_failover_drill_measures_availability_through_dns_name(dns_cluster, monk
         assert {sample.is_served for sample in sampler.get_samples()[BALANCER_TARGET]} == {
             is_served
         }
+
+
+@pytest.fixture
+def connections(monkeypatch):
+    """Return the list of all (address, port) pairs to which the command connects."""
+    destinations = []
+    connect = socket.create_connection
+
+    def record(destination, *rest):
+        destinations.append(destination)
+        return connect(destination, *rest)
+
+    monkeypatch.setattr(socket, "create_connection", record)
+    return destinations
+
+
+@pytest.mark.parametrize("url", [f"tcp://{NAME}:3306", f"udp://{NAME}:3306"])
+@pytest.mark.parametrize(
+    ("addresses", "verdict"),
+    [(["127.0.0.12", "127.0.0.11"], "served"), (["127.0.0.12"], "unserved")],
+)
+def test_dns_name_is_checked_without_connecting_to_untestable_port(
+    dns_cluster, connections, url, addresses, verdict
+):
+    sites, known = dns_cluster
+    known[:] = addresses
+    sites.set_endpoints(load_balancer=url)
+    view = sites.fetch_view()
+    assert view["verdict"] == verdict, view["sentence"]
+    assert ("not tested" in view["sentence"]) == (verdict == "served")
+    assert connections
+    assert 3306 not in [port for _, port in connections]
+
+
+@pytest.mark.slow
+def test_drill_rarely_connects_to_service_behind_dns_name(dns_cluster, connections):
+    sites, _ = dns_cluster
+    with socket.create_server(("127.0.0.11", 0)) as service:
+        address = service.getsockname()
+        sites.set_endpoints(load_balancer=f"tcp://{NAME}:{address[1]}")
+        with AvailabilitySampler(load_cluster_endpoints(sites.state)) as sampler:
+            while len(sampler.get_samples()[BALANCER_TARGET]) < 20:
+                time.sleep(0.1)
+        assert any(sample.is_served for sample in sampler.get_samples()[BALANCER_TARGET])
+        assert 1 <= connections.count(address) <= 3
+    view = sites.fetch_view()
+    assert view["verdict"] == "unserved"
+    assert_names(view["sentence"], address[1], "node1")
 
 
 @pytest.mark.parametrize(
