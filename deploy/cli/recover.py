@@ -101,4 +101,11 @@ def build_own_endpoints(
     """Return the content of `endpoints.json` for a cluster that `azure up` did not create."""
     settings = replace(load_settings(config, {}), cluster_port=cluster.settings.cluster_port)
     address = parse_balancer_address(balancer)
+    if "ports" not in settings.explicit_names:
+        click.echo(
+            "warning: no settings file names the cluster's `ports`, so `status` tests port 80 of"
+            f" {address}. If clients use another port, repeat this command with --config and the"
+            " cluster's cluster.toml.",
+            err=True,
+        )
     return build_endpoints(settings, parse_forwarded_ports(settings), address, cluster.web_site)

@@ -82,3 +82,17 @@ def test_state_directory_of_another_cluster_is_not_overwritten(operator):
     output = operator.deploy("recover", release["nodes"]["node1"]["public_ip"]).expect_error()
     assert_names(output, operator.state)
     assert cached.read_text() == other
+
+
+def test_recover_says_that_it_assumes_port_80_and_its_advice_works(operator):
+    operator.write_settings(ports=["5432"], cluster_port=8001)
+    operator.run("up", "--yes").expect_success()
+    new = buy_computer(operator)
+    config = (new.folder / "cluster.toml").rename(new.folder / "kept.toml")
+    address = read_release(operator)["nodes"]["node1"]["public_ip"]
+    recover = ["recover", f"azureuser@{address}", "--load-balancer=10.1.0.9"]
+    # With a site directory, `recover` downloads nothing from the web site.
+    (new.state / "site").mkdir(parents=True)
+    assert_names(new.deploy(*recover).expect_success(), "`ports`", 80, "--config")
+    assert "`ports`" not in new.deploy(*recover, f"--config={config}").expect_success()
+    assert new.read_state("endpoints")["load_balancer"] == "tcp://10.1.0.9:5432"
