@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rich.console import Console
 
 from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
 from deploy.cli.options import PATH_TYPE, CommandT, all_setting_options
 from deploy.cluster.settings import Settings, load_settings
+from deploy.display.console import create_plain_console
 from deploy.operations.azure_import import import_azure_operations
 from deploy.state_dir import get_state_dir
 
@@ -122,11 +122,6 @@ def down_command(
     target, settings = resolve_target_and_settings(config, {"name": name, **options})
     operations = import_azure_operations()
     operations.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)
-
-
-def create_plain_console() -> Console:
-    """Return a console that prints text verbatim, without markup, highlighting or line breaks."""
-    return Console(markup=False, highlight=False, soft_wrap=True)
 
 
 def resolve_target_and_settings(

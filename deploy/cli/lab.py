@@ -161,7 +161,7 @@ def up_command(**options: Any) -> None:
         click.get_current_context().exit(1)
     if lab.setup and not (lab.demo or lab.bare or lab.commit):
         for line in fetch_local_data_advice(lab):
-            console.print(line, markup=False, highlight=False, soft_wrap=True)
+            console.print(line)
     _print_suggested_commands(lab)
 
 

@@ -5,13 +5,13 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rich.console import Console
 
 from deploy.cli.options import PATH_TYPE, all_setting_options
 from deploy.cluster.azure_limits import validate_shared_disk_size, validate_subnet_group
 from deploy.cluster.nodes_info import read_nodes
-from deploy.cluster.plan import DEFAULT_NETWORK, Node, build_plan
+from deploy.cluster.plan import DEFAULT_NETWORK, Node, add_peer_rules, build_plan
 from deploy.cluster.settings import load_settings
+from deploy.display.console import create_plain_console
 from deploy.display.plan import print_plan
 from deploy.release.application import build_application_files
 from deploy.release.publish import load_cached_release
@@ -44,6 +44,6 @@ def plan_command(
     for message in review_secrets(settings, release, state.key_file):
         click.echo(message, err=True)
     if as_json:
-        click.echo(json.dumps(plan.to_json(), indent=2))
+        click.echo(json.dumps(add_peer_rules(plan).to_json(), indent=2))
     else:
-        print_plan(plan, Console())
+        print_plan(plan, create_plain_console())

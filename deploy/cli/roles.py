@@ -1,5 +1,6 @@
 """The commands that control which node is active, such as `switchover` and `drain`."""
 
+import shlex
 from collections.abc import Iterator
 
 import click
@@ -108,8 +109,8 @@ def validate_off_argument(_: click.Context, __: click.Parameter, value: str | No
     """Accept only `off` as the argument of `switchover`, and suggest `--to` for anything else."""
     if value not in (None, "off"):
         raise click.BadParameter(
-            f"To switch over to a node, use `switchover --to {value}`. To end a switchover, use"
-            " `switchover off`."
+            f"To switch over to a node, use `switchover --to {shlex.quote(str(value))}`. To end a"
+            " switchover, use `switchover off`."
         )
     return value
 

@@ -21,6 +21,7 @@ from deploy.cluster.plan import (
     is_url,
 )
 from deploy.cluster.ports import format_number_ranges, format_ports
+from deploy.cluster.settings import Settings
 from deploy.display.production import describe_production_gaps
 
 
@@ -33,7 +34,9 @@ def print_plan(plan: Plan, console: Console) -> None:
     )
     console.print(render_firewall_table(plan))
     for line in describe_production_gaps(plan):
-        console.print(line, markup=False, highlight=False, soft_wrap=True)
+        console.print(line)
+    if plan.settings.disk_gib and uses_existing_vms(plan):
+        console.print(describe_required_disk(plan.settings))
 
 
 def render_nodes_table(plan: Plan) -> Table:
@@ -55,6 +58,8 @@ def render_nodes_table(plan: Plan) -> Table:
 def render_summary_table(title: str, rows: Iterable[tuple[str, str]]) -> Table:
     """Return a titled table of labels and values, without column headings."""
     table = Table(title=title, box=box.SIMPLE, show_header=False)
+    table.add_column()
+    table.add_column(overflow="fold")  # Rich would cut off the end of a long URL or resource ID.
     for label, value in rows:
         table.add_row(label, value)
     return table
@@ -125,6 +130,25 @@ def describe_resources(plan: Plan) -> Iterator[tuple[str, str]]:
     yield "system disks", f"{len(plan.nodes)} standard SSDs with {settings.image}"
     if settings.disk_gib:
         yield "shared disk", f"{settings.disk_gib} GiB zone-redundant premium SSD"
+
+
+def describe_required_disk(settings: Settings) -> str:
+    """Return what `disk_gib` demands of VMs that this command does not create."""
+    # This module imports `requests`, which would slow down the start of every command.
+    from agent.config.identity import SHARED_DISK_NAME  # noqa: PLC0415
+
+    if settings.frontend == "dns":
+        step = "VMs in different regions cannot share a disk."
+    else:
+        step = (
+            f"Create one named `{SHARED_DISK_NAME}` in the VMs' resource group, and attach it to"
+            " all of them."
+        )
+    return (
+        f"warning: with disk_gib = {settings.disk_gib}, no node can run your service without a"
+        f" shared disk. {step} If your service keeps its data elsewhere, remove `disk_gib` and"
+        " `directories` before you install the nodes."
+    )
 
 
 def describe_worst_case_times(plan: Plan) -> Iterator[tuple[str, str]]:

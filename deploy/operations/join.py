@@ -4,6 +4,7 @@ Each VM runs its script once. The script installs the files that a new VM would 
 and changes no existing file. `loader.py remove` deletes them again.
 """
 
+import re
 import shlex
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +23,7 @@ from deploy.cluster.plan import Plan, build_plan
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.settings import SETTINGS_FILE, Settings, load_settings
 from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
+from deploy.display.plan import describe_required_disk
 from deploy.operations.apply_release import OperatorSession
 from deploy.operations.publish import publish_to_directory
 from deploy.release.application import build_application_files
@@ -29,6 +31,7 @@ from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
+from deploy.util.environment import quote_path
 from deploy.util.files import read_text_file, write_atomically, write_json
 
 JOIN_SCRIPT_TEMPLATE = CHECKOUT_DIR / "deploy" / "cluster" / "join.sh"
@@ -105,11 +108,11 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
     if settings.frontend == "dns" and address.endswith(TRAFFIC_MANAGER_DOMAIN):
         template_file = script_dir / "traffic-manager.json"
         write_json(template_file, build_traffic_manager_template(plan, address))
-        dns_step = DNS_STEP_MESSAGE.format(file=template_file)
+        dns_step = DNS_STEP_MESSAGE.format(file=quote_path(template_file))
     service_step = MANUAL_SERVICE_MESSAGE
     if settings.has_application and not has_published_application:
         service_step = PUBLISH_SERVICE_MESSAGE.format(
-            config=config or SETTINGS_FILE, name=settings.name
+            config=quote_path(config or SETTINGS_FILE), name=settings.name
         )
     click.echo(
         NEXT_STEPS_MESSAGE.format(
@@ -122,6 +125,8 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
             service_step=service_step,
         )
     )
+    if settings.disk_gib:
+        click.echo(describe_required_disk(settings), err=True)
 
 
 def parse_balancer_address(balancer: str) -> str:
@@ -188,21 +193,19 @@ def render_join_script(
         write_commands.append(f"write {path} {umask} <<'@END@'\n{content}@END@\n")
     disk_commands = ENABLE_DISK_COMMANDS if settings.disk_gib > 0 else ()
     address_key = f"{settings.peer_address}_ip"
-    placeholders = {
-        "@NODE@": node,
-        "@UUID@": identity.PRODUCT_UUID_PATH,
-        "@MACHINE@": nodes[node].get(VM_NAME_KEY, node),
-        "@CLUSTER@": settings.name,
-        "@PORT@": str(settings.cluster_port),
-        "@METADATA@": f"{identity.METADATA_URL}/{identity.INSTANCE_DOCUMENT}",
-        "@SITE@": bootstrap_url,
-        "@PEERS@": " ".join(nodes[name][address_key] for name in nodes if name != node),
-        "@PATHS@": shlex.join(list_reserved_paths(settings, nodes)),
-        "@COMMANDS@": "\n".join(map(shlex.join, disk_commands)),
-        # The files come last, so that nothing in their content is treated as a placeholder.
-        "@FILES@": "".join(write_commands),
+    words = {
+        "NODE": [node],
+        "CLUSTER": [settings.name],
+        "MACHINE": [nodes[node].get(VM_NAME_KEY, node)],
+        "PORT": [str(settings.cluster_port)],
+        "PEERS": [" ".join(nodes[name][address_key] for name in nodes if name != node)],
+        "SITE": [bootstrap_url],
+        "METADATA": [f"{identity.METADATA_URL}/{identity.INSTANCE_DOCUMENT}"],
+        "UUID": [f"/{identity.PRODUCT_UUID_PATH}"],
+        "PATHS": list_reserved_paths(settings, nodes),
     }
-    script = read_text_file(JOIN_SCRIPT_TEMPLATE)
-    for placeholder, value in placeholders.items():
-        script = script.replace(placeholder, value)
-    return script
+    code = {name: shlex.join(values) for name, values in words.items()}
+    code["COMMANDS"] = "\n".join(map(shlex.join, disk_commands))
+    code["FILES"] = "".join(write_commands)
+    # In a single pass, no inserted text is mistaken for another placeholder.
+    return re.sub(r"@([A-Z]+)@", lambda match: code[match[1]], read_text_file(JOIN_SCRIPT_TEMPLATE))

@@ -8,8 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
 from agent.config.release import Release
 from agent.config.settings import Delivery, list_shared_settings
 from agent.util.json_codec import keys_to_attributes
@@ -26,6 +24,7 @@ from deploy.cluster.settings import (
     validate_given_settings,
 )
 from deploy.cluster.setup_files import SetupFiles
+from deploy.display.console import create_plain_console
 from deploy.display.status import create_progress_display
 from deploy.lab import (
     BOOTSTRAP_URL,
@@ -117,7 +116,7 @@ The lab's firewall rules depend on `peer_address`, and are created only once.
 UNSAVED_SETTINGS = ("image", "notify", "patch_window", "secrets", "service", "witness_size")
 """The settings that `lab up` reads, but does not save in the lab's settings.json."""
 
-console = Console(highlight=False, soft_wrap=True)
+console = create_plain_console()
 
 
 def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
@@ -147,9 +146,9 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
         overrides["setup"] = load_setup_files(application, with_demo="demo" in given)
         release = load_cached_release(LAB_STATE_DIR) if existing else None
         for message in review_secrets(application, release, LAB_STATE_DIR / "cluster.key"):
-            console.print(message, markup=False)
+            console.print(message)
     elif config and existing and existing.setup:
-        console.print(KEPT_APPLICATION_WARNING, markup=False)
+        console.print(KEPT_APPLICATION_WARNING)
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 
@@ -160,7 +159,7 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
             f" {existing.checkout}). Run `lab down` first."
         )
     for message in describe_lab_differences(settings, lab.suite):
-        console.print(message, markup=False)
+        console.print(message)
     return replace(lab, plan=replace(plan, settings=settings))
 
 
@@ -311,7 +310,7 @@ def publish_lab_release(lab: Lab) -> Release:
             else:
                 console.print(f"Rolling out a change to one node at a time: {change}")
         for change in compare_applications(current, release, LAB_STATE_DIR / "cluster.key").lines:
-            console.print(change, markup=False)
+            console.print(change)
 
     published = publish_release(
         site, previous, release, key=key, now=now, code=build_agent(), files=files
@@ -431,24 +430,20 @@ def wait_for_application(lab: Lab) -> bool:
     release = load_cached_release(LAB_STATE_DIR)
     application = release.application if release else None
     version = application.version if application else None
-
-    def echo(line: str) -> None:
-        console.print(line, markup=False)
-
-    echo(f"Waiting for all nodes to install version {version} of your service.")
+    console.print(f"Waiting for all nodes to install version {version} of your service.")
     started_at = time.monotonic()
     views = poll_cluster_views(load_cluster_endpoints(LAB_STATE_DIR), MAX_WAIT_SECONDS)
     with create_progress_display(console) as progress:
         progress.add_task("Installing your service", total=None)
-        view = follow_rollout(views, version, echo)
+        view = follow_rollout(views, version, console.print)
     if not is_rollout_complete(view, version):
         for line in describe_rollout_failure(view, version):
-            echo(line)
+            console.print(line)
         return False
     elapsed_seconds = time.monotonic() - started_at
-    echo(f"Your service was installed on all nodes in {elapsed_seconds:.1f} s.")
-    echo(view.summary)
-    echo(f"Clients can reach your service at {_format_client_addresses(lab.plan)}.")
+    console.print(f"Your service was installed on all nodes in {elapsed_seconds:.1f} s.")
+    console.print(view.summary)
+    console.print(f"Clients can reach your service at {_format_client_addresses(lab.plan)}.")
     return True
 
 

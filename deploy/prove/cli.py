@@ -6,8 +6,9 @@ from typing import Any
 
 import click
 
-from deploy.cli.azure import azure_target_options, create_plain_console, resolve_target_and_settings
+from deploy.cli.azure import azure_target_options, resolve_target_and_settings
 from deploy.cli.options import PATH_TYPE, setting_options
+from deploy.display.console import create_plain_console
 
 
 @click.command("prove")

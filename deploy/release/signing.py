@@ -20,6 +20,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from deploy import PROJECT_NAME, CommandError
+from deploy.util.environment import quote_path
 from deploy.util.files import expand_user_path, read_text_file, write_atomically
 
 SIGNER_PRINCIPAL = "operator"
@@ -116,7 +117,7 @@ def read_public_key(path: Path) -> str:
     if private_file.is_file():
         raise CommandError(
             f"The public key file {public_file} does not exist. Create it from the private key with"
-            f" `ssh-keygen -y -f {private_file} > {public_file}`."
+            f" `ssh-keygen -y -f {quote_path(private_file)} > {quote_path(public_file)}`."
         )
     raise CommandError(f"The public key file {public_file} does not exist. Check the path.")
 
@@ -214,12 +215,12 @@ def explain_signing_failure(key: Path, result: "subprocess.CompletedProcess[byte
     if b"too open" in result.stderr:
         return (
             f"Could not sign with {key} because other users can read the file. Run `chmod 600"
-            f" {key}`. If the key is on a Windows drive, copy it to ~/.ssh first."
+            f" {quote_path(key)}`. If the key is on a Windows drive, copy it to ~/.ssh first."
         )
     if "passphrase" in error:
         return (
             f"Could not sign with {key}: {error}. Run the command in a terminal to enter the"
-            f" passphrase, or load the key into ssh-agent with `ssh-add {key}`."
+            f" passphrase, or load the key into ssh-agent with `ssh-add {quote_path(key)}`."
         )
     if "No private key found" in error and key.is_file() and not os.access(key, os.R_OK):
         return (

@@ -26,6 +26,11 @@ def get_program_command() -> str:
     return shlex.join([sys.executable, "-m", "deploy"])
 
 
+def quote_path(path: Path) -> str:
+    """Return a path as one word of a shell command that the operator can copy."""
+    return shlex.quote(str(path))
+
+
 class RootRequiredError(CommandError):
     """Raised by a command that needs root, before it changes anything, so that it can be rerun.
 

@@ -78,6 +78,7 @@ class Host:
         self.root = root
         self.cloud = cloud
         self.key = key
+        self.site_path = ""
         self.web = cloud.site("127.0.0.1")
         self.metadata = f"{self.web.url}/metadata"
         self.programs = root / "bin"
@@ -125,7 +126,8 @@ class Host:
             for number, letter in enumerate("abc", 4)
         }
         nodes["vm-a"]["virtual_machine_name"] = "VM_a.prod"
-        settings = Settings(name="billing", cluster_port=8001, web_site=self.web.url)
+        web_site = self.web.url + self.site_path
+        settings = Settings(name="billing", cluster_port=8001, web_site=web_site)
         state = get_state_dir("billing")
         signers = format_allowed_signers([read_public_key(self.key)])
         code = self.agent().encode()
@@ -133,7 +135,8 @@ class Host:
         site.path.mkdir(parents=True, exist_ok=True)
         wanted = build_first_release(settings, nodes, code, signers, cluster="billing")
         publish_release(site, None, wanted, key=self.key, now=time.time(), code=code)
-        self.web.pages |= {f"/{name}": Page(data) for name, data in read_site_files(site).items()}
+        for name, data in read_site_files(site).items():
+            self.web.pages[f"{self.site_path}/{name}"] = Page(data)
         text = render_join_script("vm-a", nodes, settings, state, signers)
         text = text.replace("http://169.254.169.254/metadata", self.metadata)
         assert "169.254" not in text
@@ -175,6 +178,13 @@ def test_installing_and_removing_agent_preserves_existing_files_on_host(machine)
     assert machine.files() == EXISTING_FILES | FILES_ADDED_LATER
     assert "purge" not in machine.read_calls()
     assert "apt-mark auto apache2 ssl-cert && apt-get autoremove" in removal.stdout
+
+
+def test_join_script_uses_web_site_with_special_characters_verbatim(machine):
+    machine.site_path = """/ann's/"files"/{name}/$HOME/`id`/@PEERS@"""
+    joined = machine.join()
+    assert joined.returncode == 0, joined
+    assert "now the node vm-a of the cluster billing." in joined.stdout
 
 
 def test_uninstalling_agent_deletes_its_config_directory(machine):
