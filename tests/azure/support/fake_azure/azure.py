@@ -196,6 +196,11 @@ class FakeAzure:
     unplaced: set[str] = field(default_factory=set)  # VMs whose allocation failed.
     lists_deleted_disks: bool = False  # See Azure/azure-rest-api-specs issue 18993.
     stale_listings: dict[str, Body] = field(default_factory=dict)
+    # The delay until a new group is found (hashicorp/terraform-provider-azurerm issue 18268).
+    new_group_seconds: float = 0.0
+    groups_found_at: float = 0.0  # Until this monotonic time, requests for a group get a 404.
+    listing_seconds: float = 0.0  # The delay until a group lists a resource (Azure/AKS issue 1964).
+    noticed_at: dict[str, float] = field(default_factory=dict)  # When each resource first existed.
     lock: Any = field(default_factory=threading.RLock)
 
     # ------------------------------------------------------------ helpers for tests
@@ -419,7 +424,9 @@ class FakeAzure:
     # ------------------------------------------------------------ long-running operations
 
     def advance(self):
-        """End the operations that are due."""
+        """End the operations that are due, and note the time of each new resource."""
+        for key in self.resources.keys() - self.noticed_at.keys():
+            self.noticed_at[key] = time.monotonic()
         for operation in self.operations.values():
             if not operation.ended and operation.done_at <= time.monotonic():
                 operation.ended = True
@@ -517,7 +524,7 @@ class FakeAzure:
         """Return the resource group that a request names, or raise a 404 error."""
         name = request.names["resource_group_name"]
         group = self.groups.get(name.lower())
-        if group is None:
+        if group is None or time.monotonic() < self.groups_found_at:
             message = f"Resource group '{name}' could not be found."
             raise AzureError(404, "ResourceGroupNotFound", message, headers=GATEWAY)
         return group
@@ -530,6 +537,8 @@ class FakeAzure:
         existing = self.groups.get(name.lower())
         moved = existing is not None and existing["location"] != body["location"]
         refuse_if(moved, "InvalidResourceGroupLocation", name, 409)
+        if existing is None:
+            self.groups_found_at = time.monotonic() + self.new_group_seconds
         self.groups[name.lower()] = {
             "id": f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{name}",
             "name": name,
@@ -567,6 +576,7 @@ class FakeAzure:
         """List the resources of a group, without their properties."""
         prefix = self.require_group(request)["id"].lower() + "/"
         keys = ("id", "name", "type", "location", "tags", "managedBy")
+        cutoff = time.monotonic() - self.listing_seconds
         return Response(
             200,
             {
@@ -574,6 +584,7 @@ class FakeAzure:
                     {key: body[key] for key in keys if key in body}
                     for resource_key, body in (self.stale_listings | self.resources).items()
                     if resource_key.startswith(prefix)
+                    and self.noticed_at.get(resource_key, cutoff) <= cutoff
                 ]
             },
         )
