@@ -76,6 +76,8 @@ def is_service_starting(view: ClusterView) -> bool:
 
 def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None:
     """Return how long an incomplete rollout may stay as it is, or None if it is progressing."""
+    # The rollout does not need a drained node, such as a witness that cannot mount the disk.
+    view = view._replace(nodes=tuple(node for node in view.nodes if not node.drained))
     has_failed = any(has_failed_version(node, version) for node in view.nodes)
     if has_failed:
         return APPLICATION_GRACE_SECONDS
@@ -155,7 +157,7 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
     failed_node = view.active or view.nodes[0].node
     for node in view.nodes:
         reason = node.get_reason_fields("application_due")
-        if has_failed_version(node, version) or has_local_failure(node):
+        if not node.drained and (has_failed_version(node, version) or has_local_failure(node)):
             failed_node = reason.get("node", node.node)
         if message := describe_node_failure(node, version):
             nodes_by_message.setdefault(message, []).append(node.node)

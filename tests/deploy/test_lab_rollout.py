@@ -110,3 +110,21 @@ def test_waiting_for_rollout_ends_if_application_install_script_fails():
     assert follow_rollout(views, "v1", lines.append) is failing
     assert_names(lines[0], failure, " -- cat /etc/bootstrap/setup.said`")
     assert_names("\n".join(describe_rollout_failure(failing, "v1")), failure)
+
+
+def add_failing_witness(view):
+    codes = {"setup": {"code": "setup_failed"}}
+    witness = NodeView("node3", "1", "", "", "passive", "", drained=True, codes=codes)
+    return view._replace(nodes=(*view.nodes, witness))
+
+
+def test_failure_on_witness_does_not_end_wait_for_slow_installation():
+    installing = make_view("nobody", codes={"setup": {"code": "setup_unfinished"}})
+    done = add_failing_witness(make_view(application="v1"))
+    views = [*repeat(add_failing_witness(installing), 1000), done]
+    assert follow_rollout(views, "v1", print) is done
+
+
+def test_failed_rollout_points_to_logs_of_node_that_is_not_drained():
+    view = add_failing_witness(make_view("nobody", codes={"setup": {"code": "setup_failed"}}))
+    assert_names("\n".join(describe_rollout_failure(view, "v1")), "logs node2")
