@@ -169,7 +169,7 @@ def _print_lab_notes(lab: Lab) -> None:
     """Print the lab's limitations compared with Azure, and any customizations of its nodes."""
     udp_numbers = [port.number for port in lab.plan.ports if port.protocol == "Udp"]
     for ports in format_number_ranges(udp_numbers):
-        console.print(f"The lab does not forward UDP port {ports}. UDP works only on Azure.")
+        console.print(f"Unlike Azure's, the lab's load balancer does not forward UDP port {ports}.")
     if lab.lived_in:
         for member in lab.plan.nodes:
             customizations = ", ".join(lab.get_customizations(member.name))

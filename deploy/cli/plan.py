@@ -10,9 +10,11 @@ from deploy.cli.options import PATH_TYPE, all_setting_options
 from deploy.cluster.azure_limits import validate_shared_disk_size, validate_subnet_group
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.plan import DEFAULT_NETWORK, Node, add_peer_rules, build_plan
+from deploy.cluster.service_warnings import get_balancer_address, review_service
 from deploy.cluster.settings import load_settings
 from deploy.display.console import create_plain_console
 from deploy.display.plan import print_plan
+from deploy.lab import LOAD_BALANCER_IP
 from deploy.release.application import build_application_files
 from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
@@ -42,6 +44,12 @@ def plan_command(
     state = get_state_dir(settings.name)
     release = load_cached_release(state.path) if settings.secrets else None
     for message in review_secrets(settings, release, state.key_file):
+        click.echo(message, err=True)
+    # A `check` that was written for the lab may name the lab's load balancer.
+    addresses = [get_balancer_address(state.read_endpoints_or_empty()), LOAD_BALANCER_IP]
+    if settings.frontend == "internal":
+        addresses.append(plan.balancer_ip)
+    for message in review_service(settings.service, addresses):
         click.echo(message, err=True)
     if as_json:
         click.echo(json.dumps(add_peer_rules(plan).to_json(), indent=2))

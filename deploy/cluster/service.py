@@ -52,11 +52,14 @@ class ConfigText:
                 return number
         return key_line
 
+    def locate(self, key: str, value: str = "\n") -> str:
+        """Return the name of the file, with the line of a key or of one of its values."""
+        number = self.find_line_number(key, value)
+        return f"{self.path}, line {number}" if number else str(self.path)
+
     def make_error(self, message: str, key: str, value: str = "\n") -> CommandError:
         """Return an error that names the file, and the line of a key or of one of its values."""
-        number = self.find_line_number(key, value)
-        location = f"{self.path}, line {number}" if number else str(self.path)
-        return CommandError(f"{location}: {message}")
+        return CommandError(f"{self.locate(key, value)}: {message}")
 
 
 @dataclass(frozen=True)

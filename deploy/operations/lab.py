@@ -17,6 +17,7 @@ from deploy.cluster.nodes_info import build_nodes_info, read_nodes
 from deploy.cluster.plan import Node, Plan
 from deploy.cluster.ports import format_number_ranges
 from deploy.cluster.service import Service
+from deploy.cluster.service_warnings import review_service
 from deploy.cluster.settings import (
     Settings,
     list_settings,
@@ -159,6 +160,8 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
             f" {existing.checkout}). Run `lab down` first."
         )
     for message in describe_lab_differences(settings, lab.suite):
+        console.print(message)
+    for message in review_service(settings.service, [cloud_services.get_load_balancer_ip(plan)]):
         console.print(message)
     return replace(lab, plan=replace(plan, settings=settings))
 
@@ -443,15 +446,23 @@ def wait_for_application(lab: Lab) -> bool:
     elapsed_seconds = time.monotonic() - started_at
     console.print(f"Your service was installed on all nodes in {elapsed_seconds:.1f} s.")
     console.print(view.summary)
-    console.print(f"Clients can reach your service at {_format_client_addresses(lab.plan)}.")
+    for line in describe_client_addresses(lab.plan, lab.get_node(str(view.active))):
+        console.print(line)
     return True
 
 
-def _format_client_addresses(plan: Plan) -> str:
-    """Return the load balancer's TCP endpoints as a comma-separated list of IP:PORT."""
-    ip = cloud_services.get_load_balancer_ip(plan)
-    numbers = [port.number for port in plan.ports if port.protocol == "Tcp"]
-    return ", ".join(f"{ip}:{ports}" for ports in format_number_ranges(numbers))
+def describe_client_addresses(plan: Plan, active: Node) -> Iterator[str]:
+    """Yield a sentence on where clients reach the service, for each protocol that it uses."""
+
+    def format_addresses(ip: str | None, protocol: str) -> str:
+        numbers = [port.number for port in plan.ports if port.protocol == protocol]
+        return ", ".join(f"{ip}:{ports}" for ports in format_number_ranges(numbers))
+
+    if addresses := format_addresses(cloud_services.get_load_balancer_ip(plan), "Tcp"):
+        yield f"Clients can reach your service at {addresses}."
+    node_ip = active.private_ip if plan.settings.frontend == "internal" else active.public_ip
+    if addresses := format_addresses(node_ip, "Udp"):
+        yield f"UDP clients must use the active node's own address, which is now {addresses}."
 
 
 def set_node_power(name: str, *, is_on: bool) -> None:
