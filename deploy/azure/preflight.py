@@ -167,15 +167,29 @@ def validate_group_adoption(cluster: AzureCluster, *, adopt: bool) -> None:
 def validate_cluster_key(cluster: AzureCluster, deployed_fingerprint: str | None) -> None:
     """Raise `CommandError` if the local cluster key is missing or differs from the deployed one."""
     key = cluster.state_dir.read_key()
-    if key is not None and compute_key_fingerprint(key) == deployed_fingerprint:
+    if key is not None and is_current_key(cluster, key, deployed_fingerprint):
         return
     problem = "is missing" if key is None else "belongs to another cluster or is outdated"
     address = cluster.get_current_plan().nodes[0].public_ip or "ADDRESS"
     raise CommandError(
         f"The cluster key {cluster.state_dir.key_file} {problem}. To get the key from a node, run"
         f" `active-passive recover {address}`, and try again. Or run `keys rotate` or `keys"
-        " replace` again, if that command was interrupted."
+        " replace` again, if that command was interrupted or failed."
     )
+
+
+def is_current_key(cluster: AzureCluster, key: str, tagged_fingerprint: str | None) -> bool:
+    """Return whether the signed release, or else the group's tag, names this cluster key.
+
+    The tag is stale after an operator who may not write it has changed the key. A first release has
+    no fingerprint, so only the tag decides between two concurrent first runs of `azure up`.
+    """
+    fingerprint = compute_key_fingerprint(key)
+    latest = cluster.latest_release
+    # A release that only this computer has may be that of a deleted cluster with the same name.
+    if latest and latest.etag is not None and latest.release.key_fingerprint:
+        return fingerprint == latest.release.key_fingerprint
+    return fingerprint == tagged_fingerprint
 
 
 def validate_release_is_known(cluster: AzureCluster) -> None:

@@ -37,6 +37,7 @@ from deploy.azure.inventory import (
     inspect_resources,
     is_provisioned,
 )
+from deploy.azure.preflight import is_current_key
 from deploy.azure.resources import (
     OWNER_TAG,
     RESOURCE_TYPES,
@@ -402,7 +403,7 @@ def validate_group_key(cluster: AzureCluster, cluster_key: str) -> None:
     # A resource group that was just created may not be visible yet.
     group = cluster.client.get_group() or {}
     tags = group.get("tags") or {}
-    if "key" in tags and tags["key"] != compute_key_fingerprint(cluster_key):
+    if "key" in tags and not is_current_key(cluster, cluster_key, tags["key"]):
         raise CommandError(CONCURRENT_CHANGE_MESSAGE)
 
 
