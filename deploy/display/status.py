@@ -4,7 +4,7 @@ import math
 import re
 import textwrap
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from itertools import zip_longest
@@ -17,6 +17,7 @@ from rich.text import Text
 
 from agent.installer.description import CHECK_UNIT
 from agent.service.systemd import DISK_UNIT
+from deploy.display.error_lines import ErrorLine, render_error_lines
 from deploy.status.cluster_view import (
     ClusterView,
     DemoWrites,
@@ -26,7 +27,14 @@ from deploy.status.cluster_view import (
 )
 from deploy.status.compat_0_1 import get_version_and_build
 from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import capitalize, collect_reason_codes
+from deploy.status.hints import (
+    ARGUMENTS_PATTERN,
+    LITERAL_BACKTICK,
+    capitalize,
+    collect_reason_codes,
+    escape_backticks,
+    restore_backticks,
+)
 from deploy.status.node_view import NodeView
 from deploy.status.outage import explain_outage
 from deploy.status.port_probe import is_untestable_port
@@ -52,7 +60,7 @@ SERVICE_STATE_BY_CODE = {
     "drained": "drained",
     "no_majority": "no quorum",
 }
-OPERATOR_COMMAND_PATTERN = re.compile(r":? ?`(active-passive [^`]*)`[.,;]?")
+OPERATOR_COMMAND_PATTERN = re.compile(rf":? ?`(active-passive {ARGUMENTS_PATTERN})`[.,;]?")
 
 
 @dataclass(frozen=True)
@@ -66,28 +74,56 @@ class Screen:
 
     def render(self, view: ClusterView) -> Text:
         """Return whether clients are served, the table of nodes, and the problems."""
+        return Text("\n").join([self.render_headline(view), self.render_details(view)])
+
+    def render_headline(self, view: ClusterView) -> Text:
+        """Return whether clients are served, and why not."""
+        return Text("\n").join(self._list_headline_lines(view))
+
+    def render_details(self, view: ClusterView, errors: Sequence[ErrorLine] = ()) -> Text:
+        """Return all that follows the headline, with as many errors as the screen has room for."""
         if view.verdict == Verdict.SERVED:
             problems = find_problems(self.cluster, view.nodes)
-            if problems and problems[0].priority == Priority.CLUSTER_FAULT:  # No failover helps.
-                lines = self._wrap(view.summary, "bold yellow")
-            else:
-                sentences = [view.summary, _describe_redundancy(view)]
-                lines = self._wrap_sentences(sentences, "bold green")
-            lines += self._wrap(describe_trial(view.nodes), "bold")
             remedy = ""
         else:
             _, remedy, problems = explain_outage(self.cluster, view.nodes, view.frontend_error)
-            lines = self._wrap(view.summary, "bold red")
-        lines += [Text(), *_render_table(view)]
+        table = [Text(), *_render_table(view)]
+        advice = []
         if remedy:
-            lines += [Text(), *self._wrap(f"{remedy}.")]
+            advice += [Text(), *self._wrap(f"{remedy}.")]
         if facts := list(_describe_running_service(view)):
-            lines += [Text(), *self._wrap_sentences(facts)]
-        lines += self._render_problems(problems, MAX_SCREEN_LINES - self._count_rows(lines))
+            advice += [Text(), *self._wrap_sentences(facts)]
+        headline = self._list_headline_lines(view)
+        free_rows = MAX_SCREEN_LINES - self._count_rows([*headline, *table, *advice])
+
+        # In an outage, the errors explain the headline. Otherwise they explain the first problem.
+        reserved = self._render_hidden_count(len(problems)) if problems else []
+        if problems and view.verdict == Verdict.SERVED:
+            reserved += [Text(), *self._render_problem(problems[0])]
+        error_rows = MAX_SCREEN_LINES if self.is_verbose else free_rows - self._count_rows(reserved)
+        error_lines = render_error_lines(errors, max(self.width, MIN_WRAP_COLUMNS), error_rows)
+        problem_lines = self._render_problems(problems, free_rows - self._count_rows(error_lines))
+        lines = [*table, *error_lines, *advice, *problem_lines]
+        if view.verdict == Verdict.SERVED:
+            lines = [*table, *advice, *problem_lines, *error_lines]
         if self.is_verbose:
             for detail in _list_details(view):
-                lines += [Text(), *self._wrap(detail)]
+                lines += [Text(), *self._wrap(escape_backticks(detail))]
         return Text("\n").join(lines)
+
+    def _list_headline_lines(self, view: ClusterView) -> list[Text]:
+        """Return the lines that say whether clients are served."""
+        if view.verdict != Verdict.SERVED:
+            outage = explain_outage(self.cluster, view.nodes, view.frontend_error)
+            quotes_backticks = LITERAL_BACKTICK in outage.summary
+            summary = escape_backticks(view.summary) if quotes_backticks else view.summary
+            return self._wrap(summary, "bold red")
+        problems = find_problems(self.cluster, view.nodes)
+        if problems and problems[0].priority == Priority.CLUSTER_FAULT:  # No failover helps.
+            lines = self._wrap(view.summary, "bold yellow")
+        else:
+            lines = self._wrap_sentences([view.summary, _describe_redundancy(view)], "bold green")
+        return lines + self._wrap(describe_trial(view.nodes), "bold")
 
     def _render_problems(self, problems: list[Problem], free_rows: int) -> list[Text]:
         """Return the problems that fit into the free rows, and say how to see any others."""
@@ -144,7 +180,7 @@ class Screen:
                     break_on_hyphens=False,
                     max_lines=None if self.is_verbose else MAX_PARAGRAPH_LINES,
                 )
-                lines += [Text(line, style) for line in wrapped]
+                lines += [Text(restore_backticks(line), style) for line in wrapped]
             if command:
                 lines.append(Text(f"  {self._add_cluster_option(command)}", "bold"))
         return lines
@@ -158,12 +194,14 @@ class Screen:
 
     def _count_rows(self, lines: list[Text]) -> int:
         """Return how many rows of the terminal the lines take. A long command takes several."""
-        return sum(math.ceil(len(line) / self.width) or 1 for line in lines)
+        return sum(math.ceil(line.cell_len / self.width) or 1 for line in lines)
 
 
 def _describe_redundancy(view: ClusterView) -> str:
     """Return how long a failover takes, or that none is assured. The problems say why."""
-    if any(node.no_failover for node in view.nodes if node.node == view.active):
+    active = next(node for node in view.nodes if node.node == view.active)
+    failed_names = {node.node for node in view.nodes if node.has_failed_last_start}
+    if active.no_failover or (active.successors and failed_names.issuperset(active.successors)):
         return f"A failure of {view.active} could stop the service."
     seconds = max(node.worst_case_failover_seconds or 0 for node in view.nodes)
     return f"A failover takes at most {seconds:g} s." if seconds else ""
@@ -190,8 +228,8 @@ def _describe_service(node: NodeView, view: ClusterView) -> str:
     """Return the table's entry for the service on a node, such as "running" or "failed"."""
     if node.role == "unknown":
         return "-"
-    if list_failed_units(node):
-        return "failed"
+    if list_failed_units(node) or node.crashes:
+        return "failed" if list_failed_units(node) else "crashed"
     # The reason for the node's role shows states such as "starting", "stopped" and "drained".
     role_codes = collect_reason_codes(node.get_reason_fields("reason"))
     cause = node.get_reason_fields("reason").get("cause", {})
@@ -203,7 +241,7 @@ def _describe_service(node: NodeView, view: ClusterView) -> str:
         return "down" if node.outage else "running"
     successors = next((peer.successors for peer in view.nodes if peer.node == view.active), None)
     is_ruled_out = successors is not None and node.node not in successors
-    if is_ruled_out or node.unfit_reason or node.installation_problem:
+    if is_ruled_out or node.unfit_reason or node.installation_problem or node.has_failed_last_start:
         return "not ready"
     return "last resort" if node.is_declining_role else "ready"
 
@@ -286,7 +324,7 @@ def create_progress_display(console: Console) -> Progress:
     """Return a display with a spinner and a timer for each running step, on terminals only."""
     return Progress(
         SpinnerColumn(),
-        TextColumn("{task.description}"),
+        TextColumn("{task.description}", markup=False),
         TimeElapsedColumn(),
         console=console,
         transient=True,

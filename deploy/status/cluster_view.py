@@ -28,7 +28,7 @@ from deploy.status.fetch import (
     parse_json_object,
     sanitize_text,
 )
-from deploy.status.hints import format_hint, format_name_list
+from deploy.status.hints import format_hint, format_name_list, restore_backticks
 from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
 from deploy.status.outage import explain_outage
 from deploy.status.port_probe import PortProbe, is_service_port_tested
@@ -235,7 +235,7 @@ def build_cluster_view(
                 " may fail."
             )
     else:
-        summary = explain_outage(cluster, nodes, frontend_error).summary
+        summary = restore_backticks(explain_outage(cluster, nodes, frontend_error).summary)
     return ClusterView(
         verdict=verdict,
         summary=summary,

@@ -76,7 +76,12 @@ def _find_nodes_with_unknown_role(
     for node in nodes:
         if node.role != "unknown":
             continue
-        if node.responds_to_probe or node.is_refusing_connections:
+        if node.is_refusing_connections and cluster.is_node_off(node.node):
+            # A container that has shut down leaves its network behind, which refuses connections.
+            message = f"{node.node} is powered off. In the lab, a reboot also leaves a node off"
+            remedy = f"to start it, run `active-passive lab on {node.node}`"
+            yield Problem(Priority.LOST_CONTACT, message, remedy, (node.node,))
+        elif node.responds_to_probe or node.is_refusing_connections:
             message, remedy = _explain_missing_status(cluster, node)
             yield Problem(Priority.LOST_CONTACT, message, remedy, (node.node,))
         elif any(peer.peer_responses.get(node.node) == PEER_RESPONDS for peer in nodes):

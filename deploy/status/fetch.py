@@ -5,7 +5,7 @@ import json
 import socket
 import statistics
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
@@ -49,6 +49,7 @@ class ClusterEndpoints:
     collector: str | None = None  # The URL that reports which node writes in the lab's demo.
     web_site: str = ""  # The URL from which the nodes fetch releases.
     is_dns_frontend: bool = False  # Clients use a DNS name instead of a load balancer.
+    is_node_off: Callable[[str], bool] = lambda _name: False  # Only the lab can tell.
 
     @property
     def is_lab(self) -> bool:

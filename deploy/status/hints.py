@@ -26,12 +26,16 @@ LONG_TERM_PASSIVE_CODES = {
 """The codes with which a node stays passive for a long time, or until it is repaired."""
 
 SHELL_COMMAND = "active-passive shell {} --"
-COMMAND_PATTERN = re.compile(r"`(?P<command>[a-z/][\w/-]* [^=`][^`]*)`")
+ARGUMENTS_PATTERN = r"""(?:'[^']*'|"[^"]*"|[^`'"])+"""
+"""A backtick in a quoted argument, such as a file name, does not end the command."""
+COMMAND_PATTERN = re.compile(rf"`(?P<command>[a-z/][\w/-]* (?!=){ARGUMENTS_PATTERN})`")
 """A command has arguments. This tells it from the name of a setting and from `key = value`."""
 NODE_COMMAND_PATTERN = re.compile(
     rf"(?!`active-passive ){COMMAND_PATTERN.pattern}(?! (?:failed|timed out|did not|could not))"
 )
 """A command to run on a node. An error message that quotes a failed command does not advise it."""
+LITERAL_BACKTICK = "\1"  # No text from a node contains a control character.
+"""Stands for a backtick that marks no command, until the text is printed."""
 
 READ_LOGS = "to see why, run `active-passive logs {node}`"
 FOLLOW_START = "to see what the service is doing, run `active-passive logs {node}`"
@@ -149,6 +153,16 @@ def wrap_node_commands(text: str, selectors: Sequence[str]) -> str:
     return NODE_COMMAND_PATTERN.sub(wrap_command, text)
 
 
+def escape_backticks(text: str) -> str:
+    """Keep a text that may quote a name of the user's choice from offering any command."""
+    return text.replace("`", LITERAL_BACKTICK)
+
+
+def restore_backticks(text: str) -> str:
+    """Undo `escape_backticks`, once the commands in a text have been found."""
+    return text.replace(LITERAL_BACKTICK, "`")
+
+
 def capitalize(text: str) -> str:
     """Begin a text with a capital. Its first word must not be the name of a node or a unit."""
     return text[:1].upper() + text[1:]
@@ -165,3 +179,11 @@ def format_name_list(names: Sequence[str]) -> str:
     if len(names) == 1:
         return names[0]
     return f"{', '.join(names[:-1])} and {names[-1]}"
+
+
+def format_age(seconds: float) -> str:
+    """Return a duration in the largest unit of which it has at least two, such as "90 min"."""
+    for unit, unit_seconds in (("days", 86_400), ("hours", 3600), ("min", 60)):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds // unit_seconds:.0f} {unit}"
+    return f"{seconds:.0f} s"

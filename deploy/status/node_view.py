@@ -153,6 +153,15 @@ class NodeView(NamedTuple):
     successors: Annotated[tuple[str, ...] | None, "successors", OMIT_IF_DEFAULT] = None
     # The updated peers, one of which has to serve before this node installs the OS updates too.
     peers_on_trial: Annotated[tuple[str, ...], "updates_on_trial", OMIT_IF_DEFAULT] = ()
+    # Agents up to 0.12.1 do not report the next fields. The first has the node that last served
+    # clients, and those that have held the role since.
+    recently_active: Annotated[tuple[str, ...] | None, "recently_active", OMIT_IF_DEFAULT] = None
+    # How long ago, at most, the service began to fail in the node's last turn, if it did.
+    failing_seconds: Annotated[float | None, "failing_seconds", OMIT_IF_DEFAULT] = None
+    # How often each unit has crashed that systemd is restarting on this elected node.
+    crashes: Annotated[Mapping[str, int], "crashes", OMIT_IF_DEFAULT] = {}
+    check_failure: Annotated[str | None, "check_failure", OMIT_IF_DEFAULT] = None
+    stopped_units: Annotated[tuple[str, ...], "stopped_units", OMIT_IF_DEFAULT] = ()
     # The reason code and fields of each message above, by JSON key. See docs/codes.md.
     codes: Annotated[Mapping[str, Any], "codes"] = {}
 
@@ -170,6 +179,23 @@ class NodeView(NamedTuple):
     def is_elected(self) -> bool:
         """Whether the node is active, or is starting the service."""
         return self.role == "active" or self.reason_code == "starting"
+
+    @property
+    def is_awaiting_service(self) -> bool:
+        """Whether the node is elected, and is waiting for a unit or for the service check."""
+        cause = self.get_reason_fields("outage").get("cause", {})
+        is_restarting = cause.get("code") in ("service_late", "service_starting")
+        return self.reason_code == "starting" or (self.role == "active" and is_restarting)
+
+    @property
+    def is_failing_its_turn(self) -> bool:
+        """Whether the node is elected, and a unit has failed or crashed there."""
+        return self.is_elected and bool(self.failed_units or self.crashes)
+
+    @property
+    def has_failed_last_start(self) -> bool:
+        """Whether the node lost the active role while its service was failing."""
+        return any(warning.code == "last_start_failed" for warning in self.warnings)
 
     @property
     def responds_to_probe(self) -> bool:

@@ -8,6 +8,7 @@ from deploy.status.hints import (
     MAKE_ACTIVE,
     WATCH,
     capitalize,
+    escape_backticks,
     find_remedy,
     wrap_node_commands,
 )
@@ -48,6 +49,9 @@ def explain_outage(
     trial = describe_trial(nodes)
     if active and frontend_error and not active.reports_outage:
         cause, remedy = _explain_frontend_error(cluster, active, frontend_error)
+        if successor := _find_successor_of_planned_move(active, nodes):
+            cause = f"The service is moving from {active.node} to {successor.node}"
+            remedy = f"To follow the move, {WATCH}"
         return Outage(_join_sentences(NOT_SERVED, trial, cause), remedy, problems)
 
     causes = _select_causes(problems, nodes, is_trial=bool(trial))
@@ -62,7 +66,7 @@ def explain_outage(
         summary = _join_sentences(verdict, trial, *(messages or [active.outage or active.reason]))
     else:
         election = _describe_election(nodes, is_cause_known=bool(causes))
-        summary = _join_sentences(NOT_SERVED, trial, *messages, election)
+        summary = _join_sentences(NOT_SERVED, trial, *messages, escape_backticks(election))
         remedy = remedy or f"To follow the failover, {WATCH}"
     steps = [remedy, describe_end_of_turn(nodes)]
 
@@ -79,6 +83,26 @@ def explain_outage(
     return Outage(summary, ". ".join(filter(None, steps)), others)
 
 
+def collect_recently_active_nodes(nodes: Sequence[NodeView]) -> set[str]:
+    """Return the node that last served clients and those elected since, or nothing if unknown."""
+    names = {name for node in nodes if node.has_fresh_status for name in node.recently_active or ()}
+    if names:  # The reports may be a cycle behind.
+        names.update(node.node for node in nodes if node.is_elected)
+    return names
+
+
+def _find_successor_of_planned_move(active: NodeView, nodes: Sequence[NodeView]) -> NodeView | None:
+    """Return the node to which the active one, whose status lags behind, is handing over."""
+    if "job" in active.get_reason_fields("reason"):
+        return None  # The move is waiting for a job, so the service should still be reachable.
+    for node in nodes:
+        is_canary = node.get_reason_fields("application_due").get("code") == "application_on_trial"
+        is_next = node.reason_code in ("waits_for_votes", "starting") or is_canary
+        if is_next and node.can_take_over:
+            return node
+    return None
+
+
 def _join_sentences(*sentences: str) -> str:
     """Join the sentences that are not empty, and end each with one period."""
     return " ".join(f"{sentence.rstrip('.')}." for sentence in sentences if sentence)
@@ -92,10 +116,20 @@ def _select_causes(
     The list has the most likely cause, if there is one. If that is a fault of the whole cluster,
     such as a full disk, the list also has the resulting failure of the service.
     """
-    suspects = [problem for problem in problems if problem.can_cause_outage]
+    recent_names = collect_recently_active_nodes(nodes)
+
+    def is_older(problem: Problem) -> bool:
+        """Return whether a problem is only of nodes that have had no part in this outage."""
+        if problem.priority == Priority.CLUSTER_FAULT or not (problem.nodes and recent_names):
+            return False
+        return recent_names.isdisjoint(problem.nodes)
+
+    suspects = sorted((problem for problem in problems if problem.can_cause_outage), key=is_older)
     lost_contacts = [problem for problem in suspects if problem.priority == Priority.LOST_CONTACT]
     faults = [problem for problem in suspects if problem not in lost_contacts]
-    active_names = {node.node for node in nodes if node.role == "active"}
+    active_names = {
+        node.node for node in nodes if node.role == "active" or node.is_failing_its_turn
+    }
     if active_names or (is_trial and _has_quorum(nodes)):
         # An active node has a quorum, so what is wrong with the other nodes does not stop it.
         # Nor is that why a trial has moved the service.
@@ -109,6 +143,9 @@ def _select_causes(
     elif not any(node.can_take_over for node in nodes) and not _is_outage_uncertain(nodes):
         # The remaining nodes have a quorum, so their own faults matter more than a lost node.
         suspects = faults + lost_contacts
+    elif not _is_outage_uncertain(nodes):
+        # A node can take over, so an older problem has neither begun the outage nor prolongs it.
+        suspects = [problem for problem in suspects if not is_older(problem)]
     if suspects and suspects[0].priority == Priority.CLUSTER_FAULT:
         failures = [problem for problem in suspects if problem.priority == Priority.NODE_FAULT]
         return [suspects[0], *failures[:1]]
@@ -165,6 +202,8 @@ def _describe_election(nodes: Sequence[NodeView], *, is_cause_known: bool) -> st
         return f"A quorum needs {len(nodes) // 2 + 1} of {len(nodes)} nodes in contact"
     if is_cause_known and not any(node.can_take_over for node in nodes):
         return ""  # The cause has ruled out all nodes, so no failover is coming.
+    if is_cause_known and any(node.is_failing_its_turn for node in nodes):
+        return ""  # The cause says how the start is going.
     for step in ("starting", "stopping", "just_booted"):  # The most advanced step comes first.
         for node in nodes:
             if node.reason_code == step:

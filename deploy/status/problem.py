@@ -32,6 +32,7 @@ class Problem(NamedTuple):
     nodes: tuple[str, ...] = ()
     is_verbatim: bool = False  # The texts say themselves on which node to type their commands.
     brief: str = ""  # This one line replaces both texts, except with `--verbose`.
+    is_disruptive: bool = False  # The remedy takes a node out of service, or may break it.
     repair_node: str = ""  # If this is set, the commands are for this one of the nodes only.
 
     @property

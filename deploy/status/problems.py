@@ -1,7 +1,6 @@
 """List the cluster's problems, each once and with one remedy."""
 
 import math
-import re
 from collections.abc import Iterator, Sequence
 
 from deploy.status.compat_0_12 import correct_legacy_advice
@@ -19,8 +18,6 @@ from deploy.status.reported_problems import find_quorum_problems, find_reported_
 from deploy.status.trial import describe_trial
 
 LOG_MARGIN_HOURS = 0.25  # An error precedes the failover, and the operator needs time to react.
-DISRUPTIVE_COMMAND_PATTERN = re.compile(r"\breboot$|apt-get dist-upgrade|systemctl start setup\b")
-"""These commands take a node out of service, or may break it."""
 
 
 def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:
@@ -44,30 +41,21 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
     return [_finish_wording(problem, nodes) for problem in _stagger_repairs(problems, nodes)]
 
 
-def _find_disruptive_command(problem: Problem) -> str | None:
-    """Return the command in a remedy that must not run on several nodes at once, or None."""
-    if problem.is_verbatim or not problem.nodes:
-        return None
-    commands = NODE_COMMAND_PATTERN.findall(problem.remedy)
-    return next(filter(DISRUPTIVE_COMMAND_PATTERN.search, commands), None)
-
-
 def _stagger_repairs(problems: list[Problem], nodes: Sequence[NodeView]) -> Iterator[Problem]:
-    """Yield the problems, with each disruptive command offered for only one node.
+    """Yield the problems, with disruptive remedies offered for only one node.
 
     Two nodes that reboot together can cost the quorum. That is also true of drained nodes, because
     they vote. The node with the most serious problem comes first, and preferably a passive one.
     """
     active_names = {node.node for node in nodes if node.role == "active"}
     for problem in problems:
-        command = _find_disruptive_command(problem)
-        if command is None:
+        if not problem.is_disruptive:
             yield problem
             continue
         *_, first_node = min(
             (other.priority, name in active_names, name)
             for other in problems
-            if _find_disruptive_command(other) == command
+            if other.is_disruptive
             for name in other.nodes
         )
         if first_node not in problem.nodes:

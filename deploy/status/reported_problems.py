@@ -7,10 +7,12 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from agent.installer.description import CHECK_UNIT
+from agent.service.failures import describe_crashes
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import NodeWarning
 from deploy.status.compat_0_10 import list_all_failed_units, list_all_warnings
 from deploy.status.compat_0_11 import has_legacy_remedy, may_await_job
+from deploy.status.compat_0_12 import has_unmarked_disruptive_remedy
 from deploy.status.hints import (
     READ_LOGS,
     RUN_CHECK,
@@ -18,7 +20,9 @@ from deploy.status.hints import (
     ReasonFields,
     capitalize,
     collect_reason_codes,
+    escape_backticks,
     find_remedy,
+    format_age,
     format_name_list,
 )
 from deploy.status.node_view import NodeView
@@ -36,6 +40,7 @@ OUTAGE_WARNING_CODES = {
     "disk_owner_differs",
     "disk_owner_missing",
     "file_missing",
+    "last_start_failed",
     "port_in_use",
     "port_loopback_only",
     "setup_changes_hidden",
@@ -50,6 +55,8 @@ PAST_EVENT_BY_CODE = {
     "stop_killed": "the service was killed on {node}, and may have lost data",
 }
 """The one line for each warning about an event that is over."""
+CODES_THAT_QUOTE_FILE_NAMES = {"health_check_failed", "installer_failed", "resting"}
+"""The message of such a reason may contain any character that a user has put into a name."""
 BACKOFF_CODE = "resting"
 TEMPORARY_REASON_CODES = {
     "application_heard_of",
@@ -80,6 +87,7 @@ def find_reported_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     for node in nodes:
         yield from _convert_warnings(node)
     yield from _find_failed_units(nodes)
+    yield from _find_crashes(nodes)
     yield from _find_drained_nodes(nodes)
     yield from _find_nodes_that_avoid_serving(nodes)
     yield from _find_rollout_problems(nodes)
@@ -98,7 +106,7 @@ def find_quorum_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
             yield Problem(Priority.LOST_CONTACT, node.reason, remedy, (node.node,))
         elif node.no_failover and not all(peer.drained for peer in nodes if peer is not node):
             remedy = "to see why, run `active-passive check`"
-            yield Problem(Priority.WARNING, node.no_failover, remedy)
+            yield Problem(Priority.WARNING, escape_backticks(node.no_failover), remedy)
 
 
 def _convert_warnings(node: NodeView) -> Iterator[Problem]:
@@ -118,8 +126,16 @@ def _convert_warnings(node: NodeView) -> Iterator[Problem]:
         elif _may_cause_outage(node, warning):
             priority = Priority.POSSIBLE_CAUSE
         is_verbatim = has_legacy_remedy(node, str(warning))
-        brief = _summarize_past_event(node, warning)
-        yield Problem(priority, message, warning.remedy, (node.node,), is_verbatim, brief)
+        is_disruptive = warning.is_disruptive or has_unmarked_disruptive_remedy(node, warning)
+        yield Problem(
+            priority,
+            message if is_verbatim else escape_backticks(message),  # Only the remedy has commands.
+            warning.remedy,
+            (node.node,),
+            is_verbatim,
+            brief=_summarize_past_event(node, warning),
+            is_disruptive=is_disruptive and not is_verbatim,
+        )
 
 
 def _may_cause_outage(node: NodeView, warning: NodeWarning) -> bool:
@@ -134,15 +150,7 @@ def _summarize_past_event(node: NodeView, warning: NodeWarning) -> str:
     if not (warning.code in PAST_EVENT_BY_CODE and warning.happened_at and node.clock_seconds):
         return ""
     event = PAST_EVENT_BY_CODE[warning.code].format(node=node.node, unit=warning.unit)
-    return f"{_format_age(max(0, node.clock_seconds - warning.happened_at))} ago, {event}"
-
-
-def _format_age(seconds: float) -> str:
-    """Return a duration in the largest unit of which it has at least two, such as "90 min"."""
-    for unit, unit_seconds in (("days", 86_400), ("hours", 3600), ("min", 60)):
-        if seconds >= 2 * unit_seconds:
-            return f"{seconds // unit_seconds:.0f} {unit}"
-    return f"{seconds:.0f} s"
+    return f"{format_age(max(0, node.clock_seconds - warning.happened_at))} ago, {event}"
 
 
 def _convert_reason(
@@ -163,6 +171,8 @@ def _convert_reason(
     if ends_by_itself or priority == Priority.PROGRESS:
         priority = Priority.PROGRESS
         default_remedy = f"to follow the progress, {WATCH}"  # There is nothing to repair.
+    if codes & CODES_THAT_QUOTE_FILE_NAMES:
+        text = escape_backticks(text)
     message = f"On {NODE_NAMES_PLACEHOLDER}, {text}"
     if has_legacy_remedy(node, text):
         return Problem(priority, message, nodes=(node.node,), is_verbatim=True)
@@ -194,8 +204,12 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     service_units = sorted({unit for name in service_nodes for unit in units_by_node[name]})
     active_names = {node.node for node in nodes if node.role == "active"}
 
-    def build_problem(failure: str, names: list[str], advice: str = "") -> Problem:
+    def build_problem(
+        failure: str, names: list[str], detail: str = "", advice: str = ""
+    ) -> Problem:
         message = f"{failure} on {NODE_NAMES_PLACEHOLDER}"
+        if detail:
+            message += f": {detail}"
         # The active node has made the latest attempt, so its log shows the present cause.
         log_node = next((name for name in names if name in active_names), names[0])
         remedy = find_remedy({"code": "service_failed"}, log_node)
@@ -209,7 +223,19 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         yield build_problem(f"{format_name_list(service_units)} failed", service_nodes)
     if check_nodes:
         advice = BUSY_SERVICE_REMEDY if len(check_nodes) > 1 else ""
-        yield build_problem("The service stopped answering its check", check_nodes, advice)
+        details = {node.check_failure for node in nodes if node.node in check_nodes}
+        detail = ", or ".join(sorted(filter(None, details)))
+        yield build_problem("The service failed its check", check_nodes, detail, advice)
+
+
+def _find_crashes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
+    """Yield a problem for an elected node on which systemd is restarting units that crashed."""
+    for node in nodes:
+        if node.crashes:
+            crashes = " and ".join(describe_crashes(*item) for item in node.crashes.items())
+            message = f"On {NODE_NAMES_PLACEHOLDER}, {crashes}"
+            remedy = READ_LOGS.format(node=node.node)
+            yield Problem(Priority.NODE_FAULT, message, remedy, (node.node,))
 
 
 def _find_drained_nodes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -263,6 +289,8 @@ def _is_duplicate_of_other_problem(node: NodeView, reason: ReasonFields) -> bool
         return True
     if code == "service_failed" and (node.failed_units or list_failed_units(node)):
         return True
+    if code in ("service_late", "service_starting") and node.crashes:
+        return True
     # The progress of a rollout explains why a node waits, but not a backoff after a failure.
     waiting_codes = (collect_reason_codes(reason) & TEMPORARY_REASON_CODES) - {BACKOFF_CODE}
     if node.rollout_message and waiting_codes:
@@ -284,7 +312,7 @@ def _find_rollout_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
         if failed_node:
             # Every node repeats the failure, and old agents use other words, so show only one.
             reported_failures.add(failed_node)
-            message = f"The rollout has stopped, because {node.rollout_message}"
+            message = f"The rollout has stopped, because {escape_backticks(node.rollout_message)}"
             remedy = find_remedy(reason, failed_node)
             yield Problem(Priority.NODE_FAULT, message, remedy, (failed_node,))
         else:
