@@ -3,7 +3,9 @@
 import contextlib
 import json
 import shlex
+import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -11,15 +13,21 @@ from click.core import ParameterSource
 from rich.console import Console
 
 from agent.util.json_codec import to_json
+from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option, list_local_clusters
 from deploy.cli.options import (
     DURATION_TYPE,
     PATH_TYPE,
 )
+from deploy.display.error_lines import ErrorLine
 from deploy.display.history import render_history_table, save_history_plot
 from deploy.display.status import Screen, print_status_changes, show_live_status
 from deploy.lab import LAB_STATE_DIR
-from deploy.status.cluster_view import Verdict, fetch_cluster_view, poll_cluster_views
+from deploy.lab.process import is_running
+from deploy.operations.failure_lines import fetch_error_lines
+from deploy.operations.node_access import open_node_access
+from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view, poll_cluster_views
+from deploy.status.failing_nodes import find_failing_nodes
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.history import fetch_history
 
@@ -39,7 +47,21 @@ def create_screen(console: Console, state_dir: Path, *, verbose: bool) -> Screen
     if click.get_current_context().get_parameter_source("state_dir") == ParameterSource.COMMANDLINE:
         is_named = state_dir in (LAB_STATE_DIR, *list_local_clusters().values())
         option = shlex.join(["--cluster", state_dir.name if is_named else str(state_dir)])
-    return Screen(load_cluster_endpoints(state_dir), console.width, verbose, option)
+    cluster = load_cluster_endpoints(state_dir)
+    if state_dir == LAB_STATE_DIR:
+        cluster = replace(cluster, is_node_off=lambda name: not is_running(name))
+    return Screen(cluster, console.width, verbose, option)
+
+
+def fetch_errors_for_terminal(state_dir: Path, view: ClusterView) -> list[ErrorLine]:
+    """Return the errors in the journals of the failing nodes, if the output is a terminal."""
+    failing_nodes = find_failing_nodes(view)
+    # A journal may contain secrets. With FORCE_COLOR, Rich takes even a pipe for a terminal.
+    if not failing_nodes or not sys.stdout.isatty():
+        return []
+    with contextlib.suppress(CommandError):
+        return fetch_error_lines(open_node_access(state_dir), failing_nodes)
+    return []
 
 
 @click.command("status")
@@ -59,7 +81,9 @@ def status_command(context: click.Context, state_dir: Path, as_json: bool, verbo
     if as_json:
         click.echo(json.dumps(to_json(view), indent=2))
     else:
-        console.print(screen.render(view), soft_wrap=True)
+        console.print(screen.render_headline(view), soft_wrap=True)
+        errors = fetch_errors_for_terminal(state_dir, view)
+        console.print(screen.render_details(view, errors), soft_wrap=True)
     context.exit(0 if view.verdict == Verdict.SERVED else EXIT_NOT_SERVED)
 
 

@@ -2,17 +2,18 @@
 
 import json
 import math
+import os
 import queue
 import re
 import subprocess
 import tempfile
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from datetime import datetime, timedelta, timezone
 from functools import partial
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from threading import Thread
 from typing import IO, NamedTuple
 
@@ -28,6 +29,7 @@ from deploy.operations.node_access import (
     NodeAccessError,
     encode_call,
 )
+from deploy.status.failing_nodes import SETUP_UNIT
 from deploy.status.fetch import PARSE_ERRORS
 
 MAX_ENTRIES_PER_NODE = 50_000
@@ -40,14 +42,21 @@ SCREEN_COLUMNS = 80
 SCREEN_ROWS = 21  # This leaves room for a heading and the prompt.
 INCIDENT_DURATION = timedelta(minutes=5)
 MAX_EXIT_DELAY = timedelta(seconds=5)  # An older error does not explain why a unit has failed.
-TALKATIVE_UNITS = {"loader.service", "patch.service", "setup.service"}
+TALKATIVE_UNITS = {"loader.service", "patch.service", SETUP_UNIT}
 """These units mention errors even when all is well, so they count only if they have failed."""
 ERROR_PATTERN = re.compile(
     r"error\b|exception\b|fatal|panic|emerg|^E: "
-    r"|invalid\b|unrecognized|denied|no such|no space|not found|already in use",
+    r"|invalid\b|unrecognized|denied(?! execution)|no such|no space|not found|already in use",
     re.IGNORECASE,
 )
-"""Most programs write to standard error, whose lines all get the same priority in the journal."""
+"""Most programs write to standard error, whose lines all get the same priority in the journal.
+
+Each installation of a package says that policy-rc.d "denied execution", which is no error.
+"""
+SETUP_FAILURE_PATTERN = re.compile(r"The installation \(.+\) failed\. Retrying")
+"""setup.py repeats a failed attempt by itself, so systemd reports no failure of its unit."""
+CHECK_REPORT_PREFIX = "The service "
+"""This tells the lines of the check program from the output of the operator's check command."""
 
 PROMPT_HINT = (
     " To confirm the nodes' host keys, run `active-passive shell all -- true`. To use a key that"
@@ -63,7 +72,19 @@ class JournalEntry(NamedTuple):
     source: str
     message: str
     cursor: str
-    failed_unit: str = ""  # In this entry, systemd reports that the unit has failed.
+    failed_unit: str = ""  # This entry reports that the unit has failed.
+
+    @property
+    def kind(self) -> str:
+        """The message without its numbers, such as times and PIDs, which differ in each repeat."""
+        return re.sub(r"\d+", "", self.message)
+
+
+class JournalQuery(NamedTuple):
+    """The entries to read from a node's journal."""
+
+    options: list[str]  # These are options of `journalctl`.
+    units: tuple[str, ...] = ()  # The default is all units of the cluster and of the service.
 
 
 class JournalEnd(NamedTuple):
@@ -90,11 +111,11 @@ def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow
             click.echo("\nThe latest errors, repeated from above:")
             print_entries(errors)
         return
-    options = {}
+    queries = {}
     for name, entries in entries_by_node.items():
         start = f"--after-cursor={entries[-1].cursor}" if entries else since
-        options[name] = ["--follow", "--no-tail", start]
-    for batch in read_journals(access, options):
+        queries[name] = JournalQuery(["--follow", "--no-tail", start])
+    for batch in read_journals(access, queries):
         print_entries([event for event in batch if isinstance(event, JournalEntry)])
         for event in batch:
             if isinstance(event, JournalEnd):
@@ -112,20 +133,28 @@ def find_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
     last_entries: dict[tuple[str, str], JournalEntry] = {}
     last_errors: dict[tuple[str, str], JournalEntry] = {}
     for entry in entries:
-        last_entries[entry.node, entry.source] = entry
         if entry.failed_unit:
             last_error = last_errors.get((entry.node, entry.failed_unit))
-            if not last_error or entry.time - last_error.time > MAX_EXIT_DELAY:
+            is_explained = last_error and entry.time - last_error.time <= MAX_EXIT_DELAY
+            if not is_explained or entry.failed_unit in TALKATIVE_UNITS:
                 errors.append(last_entries.get((entry.node, entry.failed_unit), entry))
             errors.append(entry)
-        elif entry.source not in ignored_units and ERROR_PATTERN.search(entry.message):
+            continue
+        last_entries[entry.node, entry.source] = entry
+        if entry.source not in ignored_units and ERROR_PATTERN.search(entry.message):
             last_errors[entry.node, entry.source] = entry
             errors.append(entry)
     return sorted(errors, key=lambda entry: entry.time)
 
 
-def select_latest_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
-    """Return as many different errors of the latest incident as fit on one screen.
+def is_consequence(error: JournalEntry) -> bool:
+    """Return whether an entry only reports that a unit or the service check has failed."""
+    is_check_report = error.source == CHECK_UNIT and error.message.startswith(CHECK_REPORT_PREFIX)
+    return bool(error.failed_unit) or is_check_report
+
+
+def rank_latest_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return the different errors of the latest incident, beginning with each unit's newest.
 
     The units take turns, because the one that fails as a consequence often says the most.
     """
@@ -134,17 +163,21 @@ def select_latest_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
     errors_by_source: dict[str, dict[str, JournalEntry]] = {}
     for error in reversed(errors):
         if error.time >= failures[-1].time - INCIDENT_DURATION:
-            # One line each is enough from systemd and the check, which report consequences.
-            is_consequence = error.failed_unit or error.source == CHECK_UNIT
-            kind = "" if is_consequence else re.sub(r"\d+", "", error.message)
+            # One report of a failure is enough for each unit.
+            kind = error.failed_unit if is_consequence(error) else error.kind
             errors_by_source.setdefault(error.source, {}).setdefault(kind, error)
+    turns = zip_longest(*(distinct.values() for distinct in errors_by_source.values()))
+    return [error for error in chain.from_iterable(turns) if error]
+
+
+def select_latest_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return as many different errors of the latest incident as fit on one screen."""
     selected = []
     free_rows = SCREEN_ROWS
-    for turn in zip_longest(*(distinct.values() for distinct in errors_by_source.values())):
-        for error in filter(None, turn):
-            if count_rows(error) <= free_rows:
-                selected.append(error)
-                free_rows -= count_rows(error)
+    for error in rank_latest_errors(entries):
+        if count_rows(error) <= free_rows:
+            selected.append(error)
+            free_rows -= count_rows(error)
     return selected[::-1]
 
 
@@ -160,7 +193,7 @@ def read_past_entries(
     entries = {name: deque[JournalEntry](maxlen=MAX_ENTRIES_PER_NODE) for name in names}
     unfinished = set(names)
     deadline = time.monotonic() + READ_TIMEOUT_SECONDS
-    for batch in read_journals(access, {name: [since] for name in names}):
+    for batch in read_journals(access, {name: JournalQuery([since]) for name in names}):
         for event in batch:
             if isinstance(event, JournalEntry):
                 entries[event.node].append(event)
@@ -181,32 +214,40 @@ def read_past_entries(
 
 
 def read_journals(
-    access: NodeAccess, options_by_node: Mapping[str, list[str]]
-) -> Iterator[list[JournalEntry | JournalEnd]]:
+    access: NodeAccess, queries: Mapping[str, JournalQuery], *, may_prompt: bool = True
+) -> Generator[list[JournalEntry | JournalEnd], None, None]:
     """Run `journalctl` on several nodes, and yield their output in batches until all have ended."""
     events: queue.SimpleQueue[JournalEntry | JournalEnd] = queue.SimpleQueue()
     # Several ssh processes cannot share the terminal for their questions.
-    ssh_options = ["-T", "-oBatchMode=yes"] if len(options_by_node) > 1 else ["-T"]
+    ssh_options = ["-T"] if may_prompt and len(queries) == 1 else ["-T", "-oBatchMode=yes"]
+    # The `ssh` for a jump host does not inherit BatchMode. It cannot ask without a terminal,
+    # which a new session lacks, and without a dialog.
+    environment = None if may_prompt else os.environ | {"SSH_ASKPASS_REQUIRE": "never"}
     with ExitStack() as cleanup:
-        for name, options in options_by_node.items():
+        for name, query in queries.items():
             try:
                 command = access.build_command(name, PROGRAM_ARGV, ssh_options)
             except NodeAccessError as error:
                 events.put(JournalEnd(name, str(error)))
                 continue
             request = cleanup.enter_context(tempfile.TemporaryFile())
-            request.write(encode_call(node_program.print_journal, options))
+            request.write(encode_call(node_program.print_journal, query.options, query.units))
             request.seek(0)
             errors = cleanup.enter_context(tempfile.TemporaryFile())
             process = subprocess.Popen(
-                command, stdin=request, stdout=subprocess.PIPE, stderr=errors
+                command,
+                stdin=request,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env=environment,
+                start_new_session=not may_prompt,
             )
             arguments = (access, name, process, errors, events)
             thread = Thread(target=forward_entries, args=arguments, daemon=True)
             thread.start()
             cleanup.callback(thread.join, MERGE_SECONDS)
             cleanup.callback(process.terminate)
-        running_count = len(options_by_node)
+        running_count = len(queries)
         while running_count:
             time.sleep(MERGE_SECONDS)
             batch = [events.get() for _ in range(events.qsize())]
@@ -248,13 +289,16 @@ def parse_entry(node: str, line: bytes) -> JournalEntry:
     source = fields.get("_SYSTEMD_UNIT")
     if source in (None, "init.scope"):
         source = fields.get("SYSLOG_IDENTIFIER", "")
+    failed_unit = fields.get("UNIT", "") if "UNIT_RESULT" in fields else ""
+    if source == SETUP_UNIT and SETUP_FAILURE_PATTERN.match(str(message)):
+        failed_unit = SETUP_UNIT
     return JournalEntry(
         datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, timezone.utc),
         node,
         str(source),
         str(message),
         str(fields["__CURSOR"]),
-        str(fields.get("UNIT", "")) if "UNIT_RESULT" in fields else "",
+        str(failed_unit),
     )
 
 

@@ -114,9 +114,12 @@ def list_units() -> list[str]:
     return sorted({unit.replace("@.", "@*.") for unit in units}.union(UNLISTED_UNITS))
 
 
-def print_journal(options: list[str]) -> None:
-    """Replace this process with a `journalctl` that prints the units' entries as JSON lines."""
+def print_journal(options: list[str], units: list[str]) -> None:
+    """Replace this process with a `journalctl` that prints the units' entries as JSON lines.
+
+    If `units` is empty, they are the units of the cluster and of the service.
+    """
     argv = ["journalctl", "--output=json", "--all", "--no-pager", "--quiet", *options]
     argv.append("--output-fields=MESSAGE,SYSLOG_IDENTIFIER,_SYSTEMD_UNIT,UNIT,UNIT_RESULT")
-    argv.extend(f"--unit={unit}" for unit in list_units())
+    argv.extend(f"--unit={unit}" for unit in units or list_units())
     os.execvp(argv[0], argv)  # noqa: S606
