@@ -88,7 +88,7 @@ def fetch_cluster_view(
         statuses = pool.map(fetch_url, [f"{url}/status.json" for url in node_urls])
         frontend = None
         if cluster.is_dns_frontend:
-            frontend = pool.submit(probe_dns_frontend, cluster)
+            frontend = pool.submit(probe_dns_frontend, cluster, port_probe)
         elif cluster.load_balancer.startswith("http:"):
             frontend = pool.submit(fetch_url, f"{cluster.load_balancer.rstrip('/')}/status.json")
         collector = pool.submit(fetch_url, cluster.collector) if cluster.collector else None
