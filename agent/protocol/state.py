@@ -80,6 +80,8 @@ class Backoff(NamedTuple):
     needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
     # How often the limit for this node's next start is doubled. See start_limit.py.
     start_doublings: Annotated[int, "doublings", OMIT_IF_DEFAULT] = 0
+    # A unit has failed during a start on this node, and no node has served since.
+    has_failed_start: Annotated[bool, "failed_start", OMIT_IF_DEFAULT] = False
 
 
 class JobWait(NamedTuple):

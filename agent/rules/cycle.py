@@ -108,6 +108,7 @@ def build_outgoing_markers(
     template = template._replace(
         needed_longer_start=state.backoff.needed_longer_start,
         start_doublings=state.backoff.start_doublings,
+        has_failed_start=state.backoff.has_failed_start,
         silent_peers=tuple(peer for peer in context.peers if peer not in state.acked_ms),
     )
     if observation.service.state == ServiceState.RUNNING:

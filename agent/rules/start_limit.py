@@ -1,14 +1,29 @@
-"""Count the starts that were late, so that a long recovery gets enough time in the end.
+"""Decide how long a start may take, so that a long recovery gets enough time in the end.
 
-Each node's first start in an outage has `start_seconds`. A node whose start was late gets more time
-in its next turn: the limit doubles once for each late start so far, on any node. Three nodes that
-are always late thus get 1, 1, 1, 2, 4, 8, 16, ... times `start_seconds`.
+A unit that fails during a start may be broken, or may need a database that is still recovering. A
+recovery is the same on all nodes, so each node tries once before any of them waits for one.
+
+Otherwise each node's first start in an outage has `start_seconds`. A node whose start was late gets
+more time in its next turn: the limit doubles once for each late start so far, on any node. Three
+nodes that are always late thus get 1, 1, 1, 2, 4, 8, 16, ... times `start_seconds`.
 """
 
 from dataclasses import replace
 
 from agent.protocol.marker import Markers
+from agent.protocol.rank import Tier
 from agent.protocol.state import Backoff, ElectionState, RolePhase
+
+
+def should_let_peer_try(backoff: Backoff, markers: Markers) -> bool:
+    """Return whether a failed unit ends this node's start, because a peer has yet to try.
+
+    A node gives way only once in an outage, since the peer may be unable to take its turn.
+    """
+    if backoff.has_failed_start:
+        return False
+    fit_peers = [peer for peer in markers.values() if peer.rank.tier < Tier.UNFIT]
+    return not all(peer.has_failed_start for peer in fit_peers)
 
 
 def record_late_start(backoff: Backoff, markers: Markers) -> Backoff:
@@ -21,22 +36,22 @@ def record_successful_start(backoff: Backoff) -> Backoff:
     """Return the backoff of a node that serves clients."""
     if backoff.late_starts:
         backoff = backoff._replace(late_starts=0, needed_longer_start=True)
-    return backoff._replace(start_doublings=0)
+    return backoff._replace(start_doublings=0, has_failed_start=False)
 
 
 def excuse_late_starts(state: ElectionState, markers: Markers) -> ElectionState:
     """Return the state without the late starts that a peer's success has made irrelevant.
 
-    Once a peer serves, the limit is `start_seconds` again. If that peer had been late too, the
-    cause was common to all nodes, such as the recovery of a database after a crash, and this node's
-    late starts no longer count against it.
+    Once a peer serves, this node's next start is the first of a new outage. If that peer had been
+    late too, the cause was common to all nodes, such as the recovery of a database after a crash,
+    and this node's late starts no longer count against it.
     """
     if state.role == RolePhase.SERVING:
         return state
     # A node reports `needed_longer_start` only while it serves, so this one withdraws its report.
     backoff = state.backoff._replace(needed_longer_start=False)
     if any(peer.is_active and peer.is_serving for peer in markers.values()):
-        backoff = backoff._replace(start_doublings=0)
+        backoff = backoff._replace(start_doublings=0, has_failed_start=False)
     if any(peer.needed_longer_start and not peer.node_outage for peer in markers.values()):
         backoff = backoff._replace(late_starts=0)
     return replace(state, backoff=backoff)

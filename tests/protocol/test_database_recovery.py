@@ -100,6 +100,19 @@ def test_pulled_in_database_does_not_delay_failover_of_application_that_has_serv
     assert measure_recovery(simulation, 60) < 30
 
 
+@LISTED_OR_NOT
+def test_broken_standby_gives_way_again_in_each_later_outage(is_listed):
+    simulation = start_application(Database(is_listed))
+    change_contexts(simulation, drained=("node3",))
+    starts = record_service_starts(simulation)
+    simulation.set_service_fault(["node2"], "fails")
+    for _ in range(2):
+        simulation.fail_service("node1")
+        assert measure_recovery(simulation, 60) < 30
+    assert starts == ["node2", "node1", "node2", "node1"]
+    assert not simulation.nodes["node2"].state.backoff.late_starts
+
+
 def test_optional_exporter_does_not_lengthen_turn_of_broken_server():
     simulation = start_application(None)
     start_target = simulation._start_target

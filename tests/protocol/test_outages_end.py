@@ -153,14 +153,16 @@ def test_second_server_does_not_keep_role_on_node_whose_main_server_is_broken(ho
 
 
 @pytest.mark.parametrize("is_listed", [True, False], ids=["listed", "pulled in"])
-def test_broken_application_beside_running_database_keeps_its_turn_for_start_seconds(is_listed):
-    """Nothing tells that application from one whose database is recovering."""
+def test_last_node_to_fail_beside_running_database_keeps_its_turn_for_start_seconds(is_listed):
+    """Nothing tells an application that is broken everywhere from one whose database recovers."""
     simulation = start_cluster(replace(DATABASE, database=Database(is_listed)))
+    starts = record_service_starts(simulation)
     simulation.set_service_fault(simulation.order, "fails")
-    simulation.run_for(20)
-    simulation.set_service_fault(["node1"], "")
+    simulation.run_for(30)
+    assert starts == ["node2", "node3", "node1"]
+    simulation.set_service_fault(["node2"], "")
     assert 30 < measure_recovery(simulation, 90) < 60 + 10
-    assert list_serving_nodes(simulation) == ["node1"]
+    assert list_serving_nodes(simulation) == ["node2"]
 
 
 @seeds(3, 12)

@@ -21,6 +21,24 @@ CONTROL = Mutation(
 # Each of these changes a row of the decision tables (test_decide.py).
 DECISIONS = by_name(
     Mutation(
+        "should_let_peer_try",
+        "backoff.has_failed_start",
+        "False",
+        name="a node gives way for ever to a peer that never tries",
+    ),
+    Mutation(
+        "should_let_peer_try",
+        "peer.rank.tier < Tier.UNFIT",
+        "True",
+        name="a node interrupts a recovery to let a witness try",
+    ),
+    Mutation(
+        "detect_slow_start",
+        "should_let_peer_try(state.backoff, view.markers)",
+        "False",
+        name="a broken start keeps its turn although a peer has yet to try",
+    ),
+    Mutation(
         "update_job_wait",
         "state.rank.tier == view.markers[successor].rank.tier == Tier.NORMAL",
         "state.rank.tier == Tier.NORMAL",
