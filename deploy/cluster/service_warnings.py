@@ -48,10 +48,8 @@ def find_apt_source(service: Service) -> str | None:
         for apt_path in map(PurePosixPath, APT_SOURCE_PATHS):
             if PurePosixPath(target).is_relative_to(apt_path):
                 return target
-            if (
-                apt_path.is_relative_to(target)
-                and (local_path / apt_path.relative_to(target)).exists()
-            ):
+            is_inside = apt_path.is_relative_to(target)
+            if is_inside and (local_path / apt_path.relative_to(target)).exists():
                 return target
     return None
 

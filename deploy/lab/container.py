@@ -77,6 +77,8 @@ def start_container(container: Container, *arguments: str) -> None:
     command = [
         "env",
         "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1",
+        # Only /proc/sys/net becomes writable, which belongs to the container's network namespace.
+        "SYSTEMD_NSPAWN_API_VFS_WRITABLE=network",
         *NSPAWN_COMMAND,
         f"--directory={container.root}",
         f"--machine={NAME_PREFIX}{container.name}",
