@@ -11,6 +11,7 @@ from deploy.root_command import root_command
 from tests.docs.support.documents import (
     CHECKOUT,
     DOCUMENT_NAMES,
+    FENCED_BLOCK,
     extract_code,
     is_valid_link,
     read_document,
@@ -100,7 +101,7 @@ def test_documented_repository_paths_exist(name):
 @for_each_document
 def test_markdown_tables_have_header_and_equal_column_counts(name):
     """GitHub ends a table at an empty line, and shows the remaining rows as plain text."""
-    tables = re.findall(r"(?:^\|.*\n)+", read_document(name), re.MULTILINE)
+    tables = re.findall(r"(?:^\|.*\n)+", FENCED_BLOCK.sub("", read_document(name)), re.MULTILINE)
     assert [table for table in tables if "\n|---" not in table] == []
     for table in tables:
         column_counts = {re.sub(r"`[^`]*`", "", row).count("|") for row in table.splitlines()}
