@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from agent.reporting.outages import format_outage_length
+from agent.reporting.outages import STABLE_UPTIME_SECONDS, format_outage_length
 from agent.util.clocks import format_utc
 from deploy import CommandError
 from deploy.status.hints import collect_reason_codes
@@ -92,7 +92,10 @@ def describe_failure_events(history: RoleHistory) -> Iterator[tuple[float, str]]
 def describe_outage(outage: RecordedOutage) -> str:
     """Return when clients were not served, for how long, and why."""
     if outage.seconds is None:
-        summary = "an outage began, whose end no node has seen"
+        summary = (
+            "an outage began, whose end no node has recorded. The nodes do that once the service"
+            f" has run for up to {STABLE_UPTIME_SECONDS:.0f} s"
+        )
     else:
         precision = "at least " if outage.is_lower_bound else ""
         summary = f"an outage lasted {precision}{format_outage_length(outage.seconds)}"
