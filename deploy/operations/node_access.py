@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+import click
+
 from agent.config.release import Release
 from agent.util.json_codec import from_json
 from deploy import CommandError
@@ -241,6 +243,8 @@ def find_active_node(state_dir: Path, access: NodeAccess) -> str:
     cluster = load_cluster_endpoints(state_dir)
     deadline = time.monotonic() + DISK_MOVE_SECONDS
     view = fetch_cluster_view(cluster)
+    if not find_disk_holder(view) and is_disk_moving(view):
+        click.echo("Waiting for a node to mount the shared disk, which is full.", err=True)
     while not find_disk_holder(view) and is_disk_moving(view) and time.monotonic() < deadline:
         time.sleep(1)
         view = fetch_cluster_view(cluster)
