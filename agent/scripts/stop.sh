@@ -20,6 +20,7 @@
 #     starts         Exists while units may start. It holds the stop timeout in seconds, then the names of the units.
 #     stops          The file `starts`, renamed. It exists until the units have stopped.
 #     groups         The cgroups of the units, one per line.
+#     leaving        Exists during a shutdown (handover.service).
 #     frozen         The term whose probe could not be removed because the file system was frozen.
 #     killed         The units that failed while they were being stopped. See generator.sh.
 #     overran        The units that were killed before they had stopped, each with the limit that it exceeded. The
@@ -157,6 +158,49 @@ list_failed_units() {
     list_units failed $units | cut -d ' ' -f 1
 }
 
+# This awk program reads the properties of all units that have a stop job. It prints each unit of the service that has
+# not begun to stop, unless another unit of the service must stop before it, directly or through other units.
+# `systemctl show` quotes the names in a list if they contain a backslash, so both characters are ignored.
+# shellcheck disable=SC2016 # The variables belong to awk.
+next_units_program='
+function normalize(names) { gsub(/["\\]/, "", names); return names }
+function mark_later(unit,    names, count, i) {
+    count = split(after[unit], names, " ")
+    for (i = 1; i <= count; i++) {
+        if ((names[i] in after) && !(names[i] in is_later)) {
+            is_later[names[i]] = 1
+            mark_later(names[i])
+        }
+    }
+}
+BEGIN { RS = ""; FS = "\n"; listed = " " normalize(ENVIRON["units"]) " " }
+{
+    split("", value)
+    for (i = 1; i <= NF; i++) value[substr($i, 1, index($i, "=") - 1)] = substr($i, index($i, "=") + 1)
+    unit = normalize(value["Id"])
+    after[unit] = normalize(value["After"])
+    if (index(listed, " " unit " ") || value["Slice"] == "active.slice") {
+        own[unit] = value["ActiveState"] == "deactivating" ? "" : value["Id"]
+    }
+}
+END {
+    for (unit in own) mark_later(unit)
+    for (unit in own) if (own[unit] != "" && !(unit in is_later)) print own[unit]
+}'
+
+# In a shutdown, a unit's stop job waits for those of all units that are ordered after it. The agent can be one of them,
+# for example through nss-lookup.target and Apache, but it waits for the service to stop. So let each unit stop as soon
+# as the service's own order allows. systemd merges the request into the waiting job, which then ignores all ordering.
+release_waiting_stops() {
+    stopping=$(timeout "$stop_seconds" systemctl list-jobs --no-legend --full | awk '$3 == "stop" { print $2 }')
+    [ -n "$stopping" ] || return
+    properties=$(timeout "$stop_seconds" systemctl show --property=Id,ActiveState,Slice,After -- $stopping) || return
+    next_units=$(printf '%s\n' "$properties" | units=$units awk "$next_units_program")
+    if [ -n "$next_units" ]; then
+        timeout 2 systemctl stop --no-block --job-mode=ignore-dependencies -- $next_units
+    fi
+}
+
 # ---- Step 1: as the keeper, wait until the lease expires.
 
 trap fence_immediately EXIT
@@ -245,7 +289,15 @@ if has_time_left; then
     failed_before=$(list_failed_units)
     running_apaches=$(list_units active apache2*.service | cut -d ' ' -f 1)
 fi
+# A shutdown may also begin while the service is stopping for another reason.
+while sleep 0.2 && [ -e stops ]; do
+    if [ -e leaving ]; then
+        release_waiting_stops
+    fi
+done &
+releaser_pid=$!
 timeout "$stop_seconds" systemctl stop active.slice $units
+kill "$releaser_pid"
 
 # A dependency may have stopped Apache along with the service, but the cluster needs it. An Apache that belongs to the
 # service does not start here, because `starts` is gone.

@@ -129,6 +129,20 @@ class Case(NamedTuple):
 
 
 RESTARTS = "[Service]\nRestart=always\nRestartSec=0\n" + LOOP
+STOPS_AFTER_CLIENT = """[Service]
+ExecStart=/bin/sh -c 'touch {root}/runs; exec sleep 1000'
+ExecStop=/bin/mv {root}/client_stopped {root}/stopped_in_order
+"""
+STOPS_SLOWLY = """[Service]
+ExecStart=/bin/sleep 1000
+ExecStop=/bin/sh -c 'sleep 2; touch {root}/client_stopped'
+"""
+AWAITS_SERVICE = "[Service]\nExecStart=/bin/sleep 1000\nExecStop=/bin/sleep 1000\n"
+# In a planned stop the agent renews the lease, so only the stop timeout limits the stop.
+SHUT_DOWN = """sed -i 's/^2/10/' /run/bootstrap/starts
+echo "7 $((now + 50)) $((now + 2000))" > /run/bootstrap/lease
+touch /run/bootstrap/leaving
+systemctl start --no-block --job-mode=replace-irreversibly shutdown.target"""
 WRITER = {"writer.service": PART + "[Service]\n" + LOOP}
 CASES = {
     "ignores SIGTERM": Case(WRITER, overran="writer.service lease"),
@@ -188,6 +202,19 @@ CASES = {
         {"writer.service": PART + RESTARTS},
         meanwhile="""(until [ -e /run/bootstrap/keeper ]; do sleep 0.01; done
             rm -r /run/bootstrap) &""",
+    ),
+    "shutdown with unit ordered before the agent": Case(
+        {
+            "dns.service": PART + "Before=lookup.target\n" + STOPS_AFTER_CLIENT,
+            r"my\x2dclient.service": PART + "After=lookup.target\n" + STOPS_SLOWLY,
+            "active.target.d/more.conf": "[Unit]\nWants=my\\x2dclient.service\n",
+            "lookup.target": "[Unit]\nConflicts=shutdown.target\n",
+            "agent.service": "[Unit]\nAfter=lookup.target\nWants=lookup.target\n" + AWAITS_SERVICE,
+        },
+        first="""ln -s '../my\\x2dclient.service' $1/units/active.target.wants
+            systemctl start agent.service""",
+        meanwhile=SHUT_DOWN,
+        later="test -e $1/stopped_in_order",
     ),
     "process moved to session scope": Case({"writer.service": PART + "[Service]\n" + IN_A_SESSION}),
 }

@@ -1,0 +1,88 @@
+"""A shutdown stops name servers cleanly, although they are ordered before Apache and the agent."""
+
+import pytest
+
+from tests.lab.prepare import NAME_SERVERS
+from tests.lab.support.cluster import CHECKOUT
+from tests.lab.support.marks import with_no_lab
+from tests.lab.support.service_lab import ROLLOUT_SECONDS, ServiceLab
+from tests.lab.support.upgrades import (
+    extract_release_with_lab,
+    publish_from,
+    repeat_slow_self_checks,
+    skip_without_commit,
+)
+from tests.support.released import PREVIOUS_RELEASE
+
+STOPS_PATH = "var/lib/stops"
+FILES = {
+    "cluster.toml": f"""\
+ports = ["8080"]
+
+[service]
+packages = {list(NAME_SERVERS)}
+units = ["dnsmasq", "unbound", "web"]
+
+[service.files]
+"/etc/dnsmasq.d/port.conf" = "dnsmasq.conf"
+"/etc/unbound/unbound.conf.d/port.conf" = "unbound.conf"
+"/etc/systemd/system/dnsmasq.service.d/record.conf" = "record.conf"
+"/etc/systemd/system/unbound.service.d/record.conf" = "record.conf"
+"/etc/systemd/system/web.service.d/record.conf" = "record.conf"
+""",
+    "dnsmasq.conf": "port=5301\n",
+    "unbound.conf": "server:\n  port: 5302\n",
+    "record.conf": f"""\
+[Service]
+ExecStopPost=+/bin/sh -c 'echo %N $$SERVICE_RESULT >> /{STOPS_PATH}'
+""",
+    # This unit needs name lookups until its slow stop has ended.
+    "web.service": """\
+[Unit]
+After=nss-lookup.target
+[Service]
+ExecStart=/usr/bin/python3 -m http.server 8080
+ExecStop=/usr/bin/sleep 4
+""",
+}
+
+
+def upgrade_agent(lab):
+    """Publish this checkout's agent, and wait until it has passed its trial on all nodes."""
+    old_build = lab.fetch_status("node1")["generation"]
+    publish_from(CHECKOUT)
+
+    def is_upgraded():
+        repeat_slow_self_checks(lab)
+        return all(
+            status.get("generation") != old_build and status.get("release", {}).get("proven")
+            for status in map(lab.fetch_status, lab.nodes)
+        )
+
+    lab.wait_for("the new agent on all nodes", is_upgraded, ROLLOUT_SECONDS)
+
+
+def reboot_active_node(lab):
+    """Reboot node1, and return the results of the stops that had ended when a peer took over."""
+    lab.fail_back()
+    stops = lab.get_root("node1") / STOPS_PATH
+    stops.write_text("")
+    lab.shell("node1", "systemctl", "--no-block", "reboot")
+    lab.wait_until_active("node2", "node3")
+    return stops.read_text().splitlines()
+
+
+# A faster test is in tests/agent/scripts/test_keeper.py.
+@with_no_lab
+@pytest.mark.long
+@skip_without_commit(PREVIOUS_RELEASE)
+def test_reboot_of_upgraded_node_stops_name_servers_cleanly_and_in_order(tmp_path):
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    extract_release_with_lab(PREVIOUS_RELEASE, tmp_path / "released")
+    with ServiceLab(tmp_path, period_seconds=6).run(tmp_path / "released") as lab:
+        upgrade_agent(lab)
+        stops = reboot_active_node(lab)
+        assert sorted(stops) == ["dnsmasq success", "unbound success", "web success"]
+        assert stops[0] == "web success"
+        assert not (lab.get_root("node1") / "etc/bootstrap/killed_stop.json").exists()
