@@ -21,7 +21,7 @@ from agent.service.systemd import ACTIVE_TARGET
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 from agent.util.reason import Reason
-from agent.util.systemctl import run_systemd_command, try_systemctl
+from agent.util.systemctl import run_systemd_command, start_unless_running, try_systemctl
 
 SETUP_GRACE_SECONDS = 600.0
 """How long `setup.py` may continue for another version. Stopping apt leaves broken packages."""
@@ -101,9 +101,13 @@ def record_manual_installation(paths: Paths, checksums: str) -> None:
     write_atomic(paths.setup_checksums, checksums, sync=True)
 
 
-def clear_application_failures(paths: Paths) -> None:
-    """Reset a failed setup.py and failed units, so that they don't count against a new version."""
+def clear_setup_failure(paths: Paths) -> None:
+    """Forget a failure of setup.py, so that it does not count against a new attempt."""
     (paths.config_dir / "setup.failed").unlink(missing_ok=True)
+
+
+def reset_failed_units(paths: Paths) -> None:
+    """Reset the service's failed units, so that they don't count against a new attempt."""
     if units := known_units(paths):
         try_systemctl("reset-failed", *units)
 
@@ -119,7 +123,7 @@ def start_application_setup(paths: Paths, state: ApplicationState) -> None:
         run_systemd_command("systemctl", "stop", "setup.service")
         schedule_removal_of_old_files(paths)
         select_application_version(paths, state)
-    run_systemd_command("systemctl", "start", "--no-block", "setup.service")
+    start_unless_running(paths, "setup.service")
 
 
 def has_setup_started_recently(paths: Paths) -> bool:

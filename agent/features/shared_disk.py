@@ -28,6 +28,7 @@ from agent.util.commands import run_command
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
 from agent.util.systemctl import run_systemd_command
+from agent.util.systemd_queue import SYSTEMD_QUEUE
 
 DISK_REFRESH_SECONDS = 60
 DISK_CHECK_TIMEOUT_SECONDS = 90
@@ -63,11 +64,16 @@ class SharedDiskFeature(Feature):
         service = result.view.observation.service
         if result.state.has_role or service.state != ServiceState.STOPPED or not flag.exists():
             return
-        with contextlib.suppress(OSError):  # systemd may be busy, and the next cycle tries again.
-            if service.failed_units:
-                run_systemd_command("systemctl", "reset-failed", *service.failed_units)
-            flag.unlink()
-            logging.info("Another node took over the shared disk while this node was using it")
+
+        def reset_units() -> None:
+            with contextlib.suppress(OSError):  # systemd may be busy. A later cycle tries again.
+                if service.failed_units:
+                    run_systemd_command("systemctl", "reset-failed", *service.failed_units)
+                flag.unlink()
+                logging.info("Another node took over the shared disk while this node was using it")
+
+        # After a promotion, the reset could hide a new failure.
+        SYSTEMD_QUEUE.submit("disk_takeover", reset_units, blocks_promotion=True)
 
     def convert_finding(self, finding: DiskFinding) -> NodeWarning:
         """Convert a problem that the program `disk.py` has found on the shared disk to a warning.
@@ -113,9 +119,11 @@ class SharedDiskFeature(Feature):
         if self.node.has_outdated_files:  # An outdated disk.py may lack these commands.
             return True
         if self.has_disk and self.is_check_due():
-            self.start_disk_program("refresh")
+            SYSTEMD_QUEUE.submit("disk_task", lambda: self.start_disk_program("refresh"))
         elif not self.has_disk and self.active_peer_has_disk:
-            self.start_disk_program("link-unit")
+            SYSTEMD_QUEUE.submit(
+                "disk_task", lambda: self.start_disk_program("link-unit"), blocks_promotion=True
+            )
         return True
 
     def is_check_due(self) -> bool:

@@ -13,12 +13,13 @@ from typing import Any
 
 from agent.application.election import adjust_rank_for_application
 from agent.application.installation import (
-    clear_application_failures,
+    clear_setup_failure,
     describe_forgotten_unit,
     find_application_error,
     is_setup_retrying,
     is_version_installed,
     record_manual_installation,
+    reset_failed_units,
     start_application_setup,
 )
 from agent.application.manifest import ManifestDecrypter
@@ -59,8 +60,10 @@ from agent.util.background import BackgroundWorker
 from agent.util.containment import contain
 from agent.util.reason import Reason
 from agent.util.state_file import StateFile
+from agent.util.systemd_queue import SYSTEMD_QUEUE
 
 ROLLOUT_TASK = "application_rollout"
+SETUP_TASK = "application_setup"
 
 
 def get_active_term(result: CycleResult) -> int:
@@ -127,6 +130,8 @@ class ApplicationUpdateFeature(FitnessCheck):
         version = application.version
         if version == self.state.version:
             return
+        if SYSTEMD_QUEUE.has_task(SETUP_TASK):
+            return  # That task may be about to replace the list of installed files.
         checksums = self.decrypter.decrypt(application, timeout_seconds)
         if checksums is None:
             return
@@ -280,11 +285,24 @@ class ApplicationUpdateFeature(FitnessCheck):
 
         The attempt is saved before setup.py starts, so that the node resumes it after a crash.
         """
-        if self.may_begin_attempt(result) or self.may_replace_first_version(result):
+        if SYSTEMD_QUEUE.has_task(SETUP_TASK):
+            return
+        is_new_attempt = self.may_begin_attempt(result) or self.may_replace_first_version(result)
+        if is_new_attempt:
             self.saved.commit(begin_installation_attempt(self.state))
-            clear_application_failures(self.paths)
-        if self.should_start_setup():
-            start_application_setup(self.paths, self.state)
+            clear_setup_failure(self.paths)
+        state = self.state
+        needs_setup = self.should_start_setup()
+
+        def send_commands() -> None:
+            if is_new_attempt:
+                reset_failed_units(self.paths)
+            if needs_setup:
+                with contextlib.suppress(OSError):  # The next pass tries again.
+                    start_application_setup(self.paths, state)
+
+        if is_new_attempt or needs_setup:
+            SYSTEMD_QUEUE.submit(SETUP_TASK, send_commands, blocks_promotion=True)
 
     def may_begin_attempt(self, result: CycleResult) -> bool:
         """Return whether this node has a new order to install the application, and may obey it."""

@@ -15,12 +15,14 @@ from agent.rules.effects import CycleResult
 from agent.rules.explain import format_node_outages
 from agent.rules.update_order import describe_update_blocker, find_update_due_reason
 from agent.update.compat_0_9 import has_same_fault_message
+from agent.update.trial import UPDATE_TASK
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import from_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.string_enum import StringEnum
-from agent.util.systemctl import run_systemd_command
+from agent.util.systemctl import run_systemd_command, start_unless_running
+from agent.util.systemd_queue import SYSTEMD_QUEUE
 
 
 class PatchStep(StringEnum):
@@ -240,6 +242,8 @@ def advance_patching(
     """
     # Turn Ubuntu's own daily upgrades off if the cluster has a window for updates.
     sync_patch_window_flag(paths, release)
+    if SYSTEMD_QUEUE.has_task(UPDATE_TASK):
+        return  # patch.sh must find the step for which it was started.
     progress = read_patch_progress(paths)
     wall_seconds = time.time()
     # `due_at` identifies the newest round, which may be a dry run. `is_install_due` ignores dry
@@ -272,7 +276,11 @@ def advance_patching(
         start_patch_service(paths, progress)  # The listing may have been interrupted.
     elif is_turn_to_patch(result):
         if progress.step == PatchStep.REBOOTING:
-            run_systemd_command("systemctl", "reboot")
+            SYSTEMD_QUEUE.submit(
+                UPDATE_TASK,
+                lambda: run_systemd_command("systemctl", "reboot"),
+                blocks_promotion=True,
+            )
         else:
             start_patch_service(paths, PatchProgress(progress.due_at, PatchStep.INSTALLING))
 
@@ -286,7 +294,11 @@ def start_patch_service(paths: Paths, progress: PatchProgress) -> None:
     """Save the step to perform, and have systemd start `patch.sh` unless it is already running."""
     if read_patch_progress(paths) != progress:
         save_patch_progress(paths, progress)
-    run_systemd_command("systemctl", "start", "--no-block", "patch.service")
+    SYSTEMD_QUEUE.submit(
+        UPDATE_TASK,
+        lambda: start_unless_running(paths, "patch.service"),
+        blocks_promotion=progress.step == PatchStep.INSTALLING,
+    )
 
 
 def format_patch_retry_hint(missing_peers: list[str]) -> str:

@@ -39,6 +39,7 @@ from agent.util.commands import COMMAND_TIMEOUT_SECONDS
 from agent.util.containment import TASK_ERRORS
 from agent.util.files import hash_file, read_optional_text
 from agent.util.paths import Paths
+from agent.util.systemd_queue import SYSTEMD_QUEUE
 
 
 @dataclass
@@ -145,14 +146,18 @@ class SelfUpdater:
         # After an error, the trial is neither advanced nor extended, so it ends in a rollback.
         if not self.trial_id or has_new_task_errors(self.paths):
             return
-        with contextlib.suppress(OSError):
-            has_checked_for_release = not self.first_request.is_pending
-            if not saw_majority or not has_checked_for_release:
-                # Such an agent could never be updated again. But the network may be at fault, so
-                # the rollback is postponed for a limited time.
-                extend_trial(self.trial_id, self.paths)
-            elif features_succeeded:
+        has_checked_for_release = not self.first_request.is_pending
+        if not saw_majority or not has_checked_for_release:
+            # Such an agent could never be updated again. But the network may be at fault, so the
+            # rollback is postponed for a limited time.
+            SYSTEMD_QUEUE.submit("trial_extension", self._try_extend_trial)
+        elif features_succeeded:
+            with contextlib.suppress(OSError):
                 record_good_trial_run(self.trial_id, self.last_good_trial_id, self.paths)
+
+    def _try_extend_trial(self) -> None:
+        with contextlib.suppress(OSError):  # systemd may be busy, and the next pass tries again.
+            extend_trial(self.trial_id, self.paths)
 
 
 def delete_old_releases(paths: Paths, generation: int) -> None:
@@ -203,5 +208,5 @@ def update_agent_if_due(paths: Paths, release: Release, result: CycleResult) -> 
     rollback_timer = paths.agent_unit.parent / "undo.timer"
     if release.build != result.context.software.build and rollback_timer.exists():
         replace_agent(release, paths)
-    else:
-        start_installer(paths)
+    elif not paths.lock_wanted_flag.exists():  # Otherwise the installer is waiting already.
+        SYSTEMD_QUEUE.submit(UPDATE_TASK, lambda: start_installer(paths), blocks_promotion=True)

@@ -3,10 +3,13 @@
 import contextlib
 import os
 import socket
+from pathlib import Path
 
+from agent.util.files import read_optional_text
+from agent.util.paths import Paths
 from agent.util.programs import ProgramError, ProgramTimeoutError, run_program
 
-# The election cycle is blocked while systemd accepts a command, so this timeout is short.
+# The commands of a promotion or a demotion block the election cycle, so this timeout is short.
 SYSTEMD_COMMAND_TIMEOUT_SECONDS = 2.0
 SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # This applies to `systemctl show`.
 SYSTEMCTL_VARIABLES = {
@@ -40,6 +43,13 @@ def try_systemctl(*arguments: str) -> None:
         run_systemd_command("systemctl", *arguments)
 
 
+def start_unless_running(paths: Paths, unit: str) -> None:
+    """Have systemd start one of the cluster's services, unless it has processes already."""
+    processes = Path(paths.root, "sys/fs/cgroup/system.slice", unit, "cgroup.procs")
+    if not read_optional_text(processes):
+        run_systemd_command("systemctl", "start", "--no-block", unit)
+
+
 def notify_watchdog() -> None:
     """Reset systemd's watchdog timer, and extend the timeout of a stop job (see sd_notify(3))."""
     address = os.environ.get("NOTIFY_SOCKET")
@@ -48,5 +58,6 @@ def notify_watchdog() -> None:
     interval_usec = os.environ.get("WATCHDOG_USEC", "0")
     message = f"WATCHDOG=1\nEXTEND_TIMEOUT_USEC={interval_usec}"
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.settimeout(0)  # The socket's queue can fill up while systemd reloads.
         # A leading "@" stands for the null byte of an abstract socket address.
         sender.sendto(message.encode(), address.replace("@", "\0", 1))

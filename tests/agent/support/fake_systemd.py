@@ -11,6 +11,7 @@ from multiprocessing.connection import Client, Listener
 from pathlib import Path
 
 from tests.agent.support import loader
+from tests.agent.support.main_thread import report_blocking_call
 
 TARGET = loader.ACTIVE_TARGET
 STOP = loader.STOP_UNIT
@@ -37,6 +38,7 @@ def write_program(path, script):
 
 def call_systemd(address, clock, *argv):
     """Replace `run_systemd_command` in a run's process, by forwarding calls to the fake."""
+    report_blocking_call(argv)
     with Client(address) as connection:
         connection.send(argv)
         late_seconds, output = connection.recv()
@@ -89,6 +91,7 @@ class Systemd:
         self.is_responding = True
         self.verbs_to_drop = []  # Each entry makes one call with that verb time out.
         self.busy_until = 0.0  # Responses are delayed until this time on the agent's clock.
+        self.delay_call = lambda _call: 0.0  # Returns the seconds that a command line takes.
         self.ends_leases = True  # Whether a test keeper removes the staged probe.
         self.listener = Listener(self.address)
         threading.Thread(target=self._serve, daemon=True).start()
@@ -102,8 +105,9 @@ class Systemd:
             with connection, suppress(OSError, EOFError):
                 argv = connection.recv()
                 late_seconds = self.busy_until - loader.read_boot_clock()
+                late_seconds = max(late_seconds, self.delay_call(" ".join(argv)))
                 try:
-                    connection.send((max(0.0, late_seconds), self.execute(*argv)))
+                    connection.send((late_seconds, self.execute(*argv)))
                 except OSError as error:
                     connection.send((0, error))
 

@@ -45,6 +45,7 @@ from tests.agent.support.fake_clock import (
 )
 from tests.agent.support.fake_systemd import SYSTEMD_RUN, Systemd, call_systemd, write_program
 from tests.agent.support.loader import SOURCE
+from tests.agent.support.main_thread import watch_programs
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
 from tests.support.messages import list_reason_codes
 from tests.support.patching import ExistingGlobals
@@ -252,6 +253,7 @@ def _run_agent(root, fakes, clock, steps, argv, *, is_current):
         install_clock(agent, clock)
     for name, wrap in _HOOKS.items():
         setattr(agent, name, wrap(getattr(agent, name)))
+    watch_programs()
     sys.exit(agent.main(list(argv)))
 
 
