@@ -1,0 +1,75 @@
+"""Test what a node publishes about a service that fails to start, also after losing the role."""
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.node_warnings import read_warnings
+
+UNIT = "db.service"
+
+
+@pytest.fixture
+def world(world):
+    """Return node1 of three, which is starting its service."""
+    world.join_unit(UNIT)
+    world.systemd.state_after_start = "activating"
+    return world
+
+
+def hand_over(world):
+    """Drain the node, so that it loses the role without a failure, and let node2 take over."""
+    world.adopt_release(world.make_release(drained=("node1",)))
+    world.set_peer_voting("node2", is_candidate=True)
+    world.run()
+    world.systemd.properties.clear()
+    world.set_peer_active("node2", is_serving=True)
+    world.run()
+
+
+def test_crashes_are_counted_and_remembered_until_the_node_serves(world):
+    world.systemd.properties[UNIT] = {"NRestarts": "2", "SubState": "auto-restart"}
+    world.run()
+    assert world.read_status()["crashes"] == {UNIT: 3}
+    assert "db.service has crashed 3 times" in world.read_status()["outage"]
+    assert world.read_status()["recently_active"] == ["node1"]
+
+    hand_over(world)
+    assert "crashed 3 times" in read_warnings(world)["last_start_failed"]["message"]
+    assert world.read_status()["recently_active"] == ["node2"]
+
+    world.adopt_release(world.make_release())
+    world.systemd.state_after_start = "active"
+    world.set_peer_voting("node2")
+    world.run()
+    world.run()
+    assert world.is_active
+    assert world.read_status()["failing_seconds"] is None
+    hand_over(world)
+    assert "last_start_failed" not in read_warnings(world)
+
+
+def test_failure_that_ends_the_turn_at_once_has_a_time(world):
+    """Without it, `status` would show the errors of earlier turns too."""
+    world.systemd.state_after_start = "active"
+    world.run()
+    world.systemd.units[UNIT] = "failed"
+    world.systemd.properties[UNIT] = {loader.INACTIVE_ENTER: "1500000"}  # This precedes the stop.
+    world.set_peer_voting("node2", is_candidate=True)
+    world.run()
+    assert not world.is_active
+    assert world.read_status()["failing_seconds"] > 0
+
+
+def test_interrupted_start_without_a_failure_leaves_no_warning(world):
+    world.run()
+    hand_over(world)
+    assert "leaves_role" in world.read_codes()
+    assert "last_start_failed" not in read_warnings(world)
+
+
+@pytest.mark.parametrize("record", ["hunter2 500", "status hunter2", "status 500 hunter2", None])
+def test_only_a_known_record_of_the_check_is_published(world, record):
+    if record:
+        world.paths.check_failure.write_text(record)
+    units = {loader.SERVICE_CHECK_UNIT: loader.Unit({"ActiveState": "failed"})}
+    assert loader.read_check_failure(world.paths, units) == ""
