@@ -21,6 +21,7 @@ from deploy.azure.client import (
     POLL_INTERVAL_SECONDS,
     REQUEST_TIMEOUT_SECONDS,
     TRANSIENT_ERROR_CODES,
+    AzureClient,
     is_transient_error,
     iter_backoff_delays,
     retry_transient_errors,
@@ -28,7 +29,7 @@ from deploy.azure.client import (
 from deploy.azure.closed_storage import explain_closed_storage
 from deploy.azure.diff import describe_differences, merge_desired
 from deploy.azure.error_hints import expand_hint_commands
-from deploy.azure.error_text import get_error_code
+from deploy.azure.error_text import format_azure_error, get_error_code
 from deploy.azure.inventory import (
     AzureCluster,
     build_settings_tags,
@@ -460,10 +461,18 @@ def run_with_blob_data_role(
             raise
         try:
             cluster.client.assign_blob_data_role(account)
-        except HttpResponseError:
-            # Few users may assign roles. The hint for the original error says whom to ask.
-            raise error from None
+        except HttpResponseError as refusal:
+            raise CommandError(explain_refused_role(cluster.client, refusal, error)) from refusal
         retry_until_role_applies(tracker, operation)
+
+
+def explain_refused_role(client: AzureClient, refusal: Exception, upload_error: Exception) -> str:
+    """Return why the storage role could not be assigned, and what the operator can do."""
+    prefix = "Could not assign the role Storage Blob Data Contributor:"
+    if get_error_code(refusal) != "AuthorizationFailed":
+        return f"{prefix} {client.format_error_with_hint(refusal)}"
+    # Few users may assign roles. The hint for the upload's error says whom to ask.
+    return f"{prefix} {format_azure_error(refusal)}\n{client.format_error_with_hint(upload_error)}"
 
 
 def retry_until_role_applies(tracker: StepTracker, operation: Callable[[], object]) -> None:
