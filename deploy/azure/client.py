@@ -16,6 +16,7 @@ from azure.core.pipeline import PipelineRequest, PipelineResponse
 from azure.core.pipeline.policies import (
     ContentDecodePolicy,
     HeadersPolicy,
+    HTTPPolicy,
     ProxyPolicy,
     RedirectPolicy,
     RequestIdPolicy,
@@ -72,6 +73,12 @@ REQUEST_TIMEOUT_SECONDS = 300.0
 """The timeout of one request, including all throttling and retries."""
 
 MAX_RETRIES = 10
+
+NEW_GROUP_SECONDS = 180.0
+"""Azure may answer 404 for a new resource group for this long, even after it has shown the group.
+
+See hashicorp/terraform-provider-azurerm issue 18268.
+"""
 
 TRANSIENT_ERROR_CODES = frozenset(
     {
@@ -136,6 +143,27 @@ class BoundedRetryPolicy(RetryPolicy[Any, Any]):
         return super().is_retry(settings, response)
 
 
+class ExpectedGroupPolicy(HTTPPolicy[Any, Any]):
+    """A policy that repeats a request while Azure denies a resource group that must exist."""
+
+    def __init__(self, is_group_expected: Callable[[], bool]) -> None:
+        super().__init__()
+        self._is_group_expected = is_group_expected
+
+    def send(self, request: PipelineRequest[Any]) -> PipelineResponse[Any, Any]:
+        """Send the request until Azure finds the group, or the group is no longer expected."""
+        delays = iter_backoff_delays()
+        while True:
+            response = self.next.send(request)
+            if response.http_response.status_code != 404 or not self._is_group_expected():
+                return response
+            response.http_response.read()
+            error = HttpResponseError(response=response.http_response)
+            if get_error_code(error) != "ResourceGroupNotFound":
+                return response
+            time.sleep(next(delays))
+
+
 class ApiVersionPolicy(SansIOHTTPPolicy[Any, Any]):
     """A policy that pins API versions, because most SDK clients ignore `api_version`."""
 
@@ -175,6 +203,9 @@ class AzureClient:
         self.suggest_policy_fix: Callable[[list[Violation], str], str] = (
             lambda violations, _step_name: format_exemption_hint(self.scope, violations)
         )
+        # This is true once this client has sent a PUT for the group, unless Azure refused it.
+        self.may_have_created_group = False
+        self._group_expected_until = 0.0
         self.credential = target.create_credential()
         self.token_scope = f"{target.arm_endpoint.rstrip('/')}/.default"
         self.resource_client = self.create_sdk_client(
@@ -223,7 +254,9 @@ class AzureClient:
             polling_interval=POLL_INTERVAL_SECONDS,
             connection_timeout=10,
             read_timeout=60,
-            policies=build_pipeline_policies(self.credential, self.token_scope),
+            policies=build_pipeline_policies(
+                self.credential, self.token_scope, self.is_group_expected
+            ),
             **options,
         )
 
@@ -279,13 +312,30 @@ class AzureClient:
         """Fetch the resource group, or return None if it does not exist."""
         return get_or_none(lambda: self.resource_client.resource_groups.get(self.scope.group))
 
+    def expect_group(self, seconds: float) -> None:
+        """Repeat, for this long, each request to which Azure answers that the group is missing."""
+        self._group_expected_until = time.monotonic() + seconds
+
+    def is_group_expected(self) -> bool:
+        """Return whether a 404 for the resource group is probably only a delay within Azure."""
+        return time.monotonic() < self._group_expected_until
+
     def put_group(self, body: Body) -> None:
         """Create the resource group, or update its tags."""
-        group = self.resource_client.resource_groups.create_or_update(self.scope.group, body)
+        self.may_have_created_group = True
+        try:
+            group = self.resource_client.resource_groups.create_or_update(self.scope.group, body)
+        except HttpResponseError as error:
+            is_refused = 400 <= (error.status_code or 0) < 500
+            self.may_have_created_group = not is_refused
+            raise
         require_id(group.as_dict())
+        self.expect_group(NEW_GROUP_SECONDS)
 
     def delete_group(self) -> None:
         """Delete the resource group with everything in it, and wait until it is gone."""
+        if self.is_group_expected():
+            self.expect_group(NEW_GROUP_SECONDS)  # Earlier requests may have used up the time.
         try:
             wait_for_operation(self.resource_client.resource_groups.begin_delete(self.scope.group))
         except HttpResponseError:
@@ -293,7 +343,9 @@ class AzureClient:
             group = self.get_group()
             if group and get_provisioning_state(group) != "Deleting":
                 raise
+            self.expect_group(0)
             wait_until(lambda: self.get_group() is None, f"deletion of {self.scope.group}")
+        self.expect_group(0)
 
     def list_group_resources(self) -> list[Body]:
         """List the ID, name, type and tags of every resource in the group, whoever created it."""
@@ -563,7 +615,9 @@ def parse_capability_list(text: str) -> frozenset[str]:
     return frozenset(name.strip().upper() for name in text.split(","))
 
 
-def build_pipeline_policies(credential: CachingCredential, token_scope: str) -> list[Any]:
+def build_pipeline_policies(
+    credential: CachingCredential, token_scope: str, is_group_expected: Callable[[], bool]
+) -> list[Any]:
     """Return the HTTP pipeline policies for an Azure SDK client, outermost first.
 
     The SDK's policy for registering resource providers is left out, because it would change the
@@ -577,6 +631,7 @@ def build_pipeline_policies(credential: CachingCredential, token_scope: str) -> 
         ProxyPolicy(),
         ContentDecodePolicy(),
         ResponseCheckPolicy(),
+        ExpectedGroupPolicy(is_group_expected),
         RedirectPolicy(),
         BoundedRetryPolicy(
             retry_total=MAX_RETRIES, retry_status=MAX_RETRIES, timeout=REQUEST_TIMEOUT_SECONDS
