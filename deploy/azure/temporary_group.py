@@ -4,13 +4,19 @@ Its VMs cost money and hold nothing of value, so a foreign resource must not kee
 """
 
 import re
+import time
 from contextlib import suppress
 from functools import partial
 
 from azure.core.exceptions import HttpResponseError
 
 from agent.config.identity import SHARED_DISK_NAME
-from deploy.azure.client import AzureClient, retry_transient_errors, wait_for_operation
+from deploy.azure.client import (
+    NEW_GROUP_SECONDS,
+    AzureClient,
+    retry_transient_errors,
+    wait_for_operation,
+)
 from deploy.azure.inventory import has_owner_tag
 from deploy.azure.resources import (
     LOAD_BALANCER_IP_NAME,
@@ -20,6 +26,7 @@ from deploy.azure.resources import (
     Body,
     Resource,
 )
+from deploy.state_dir import StateDir
 
 TEMPORARY_GROUP_PREFIX = "prove-"
 TEMPORARY_GROUP_TAG = "temporary-cluster"
@@ -61,6 +68,15 @@ DATALESS_TYPES = frozenset(
 """Policies add resources of these types, which are mere settings. Any other type may hold data."""
 
 
+def estimate_hidden_seconds(name: str, state_dir: StateDir) -> int:
+    """Return for how long Azure may still deny a group that `azure prove` has just requested."""
+    if not name.startswith(TEMPORARY_GROUP_PREFIX) or not state_dir.key_file.exists():
+        return 0
+    # The cluster key is generated right before the request for the group.
+    age_seconds = max(0.0, time.time() - state_dir.key_file.stat().st_mtime)
+    return max(0, round(NEW_GROUP_SECONDS - age_seconds))
+
+
 def is_temporary_group(client: AzureClient) -> bool:
     """Return whether the client's resource group exists and was created by `azure prove`."""
     name = client.scope.group
@@ -69,6 +85,17 @@ def is_temporary_group(client: AzureClient) -> bool:
     with client.translate_errors("Azure"):
         group = client.get_group() or {}
     return has_owner_tag(group) and group["tags"].get(TEMPORARY_GROUP_TAG) == name
+
+
+def list_temporary_resources(client: AzureClient) -> list[Body]:
+    """Fetch the resources in the group, including disks and storage accounts that are brand new.
+
+    The group's own list can lag by minutes (Azure/AKS issue 1964).
+    """
+    bodies = client.list_group_resources()
+    for kind in ("disk", "storage account"):
+        bodies += client.list_resources(kind).values()
+    return list({body["id"].lower(): body for body in bodies}.values())
 
 
 def is_own_resource(body: Body) -> bool:
@@ -81,7 +108,8 @@ def is_own_resource(body: Body) -> bool:
             continue
         if kind == "disk" and OS_DISK_PATTERN.fullmatch(body["name"]):
             return True
-        return has_owner_tag(body) and re.fullmatch(pattern, body["name"]) is not None
+        # Azure may return a name in another case than it was created with.
+        return has_owner_tag(body) and bool(re.fullmatch(pattern, body["name"], re.IGNORECASE))
     return False
 
 

@@ -55,7 +55,9 @@ from deploy.azure.response_check import translate_decode_errors
 from deploy.azure.teardown import list_deletable_resources, validate_no_new_resources
 from deploy.azure.temporary_group import (
     delete_temporary_resources,
+    estimate_hidden_seconds,
     is_temporary_group,
+    list_temporary_resources,
     may_hold_foreign_data,
 )
 from deploy.cluster.operating_systems import find_image_system
@@ -385,6 +387,9 @@ def delete_cluster(
     state_dir = get_state_dir(name)
     with state_dir.lock():
         client = connect_to_azure(target, name)
+        if hidden_seconds := estimate_hidden_seconds(name, state_dir):
+            console.print(f"The group is new, so Azure may need {hidden_seconds} s to find it.")
+            client.expect_group(hidden_seconds)
         if is_temporary_group(client):
             kept = delete_temporary_cluster(client, console, disk=disk, yes=yes)
             state_dir.remove()
@@ -417,7 +422,7 @@ def delete_temporary_cluster(
     """Delete the cluster of `azure prove`, and return the foreign resources that may hold data."""
     name = client.scope.group
     with client.translate_errors("Azure"):
-        resources = client.list_group_resources()
+        resources = list_temporary_resources(client)
     if not disk:
         validate_no_shared_disk(name, resources)
     kept = [body for body in resources if may_hold_foreign_data(body)]
@@ -431,7 +436,7 @@ def delete_temporary_cluster(
     if not yes:
         confirm_deletion(name, "the test cluster of `azure prove`")
         with client.translate_errors("Azure"):
-            validate_no_new_resources(resources, client.list_group_resources())
+            validate_no_new_resources(resources, list_temporary_resources(client))
     started_at = time.monotonic()
     with client.translate_errors(f"deleting {name}"), console.status(f"deleting {name} ..."):
         delete_temporary_resources(client, keep_group=bool(kept))
