@@ -7,20 +7,12 @@ import click
 
 from deploy.cli.cluster_selection import release_options
 from deploy.cli.options import PATH_TYPE
-from deploy.operations.apply_release import (
-    ClusterSession,
-    open_release_site,
-    require_latest_release,
-    require_root_for_lab,
-    resolve_signing_key,
-)
-from deploy.operations.drill import Drill, choose_drill_target, execute_drill
+from deploy.operations.apply_release import ClusterSession, require_root_for_lab
+from deploy.operations.drill import run_drill
 from deploy.operations.drill_report import (
     format_report_lines,
     render_report_html,
 )
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
 from deploy.util.files import write_atomically
 
 EXIT_DRILL_FAILED = 1
@@ -46,17 +38,8 @@ def drill_command(session: ClusterSession, report_file: Path | None, *, crash: b
     The exit code is 0 if the outages were within the cluster's worst-case limits, 1 if not, and 2
     on an error or if no other node could take over.
     """
-    state_dir = session.state_dir
-    require_root_for_lab(state_dir)
-    view = fetch_cluster_view(load_cluster_endpoints(state_dir))
-    with open_release_site(state_dir) as site:
-        key = resolve_signing_key(session.signing_key, state_dir)
-        release = require_latest_release(site, state_dir, key).release
-    successor = choose_drill_target(view, release, crash=crash)
-    drill = Drill(session, release, view.active or "", is_crash_drill=crash)
-    if crash:
-        drill.validate_power_control()
-    report = execute_drill(drill, successor, view)
+    require_root_for_lab(session.state_dir)
+    report = run_drill(session, crash=crash)
     if report_file is None:
         start_minute = report.started_at[: len("YYYY-MM-DDTHH:MM")].replace(":", "")
         report_file = Path(f"drill-{start_minute}Z.html")

@@ -3,6 +3,7 @@
 import signal
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import chain
 
@@ -15,7 +16,9 @@ from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.apply_release import (
     ChangeRequest,
     ClusterSession,
+    open_release_site,
     publish_change,
+    require_latest_release,
     resolve_signing_key,
     wait_until_applied,
 )
@@ -38,7 +41,7 @@ from deploy.operations.lab import handle_termination_signals, set_node_power
 from deploy.release.edit import ReleaseEdit, format_key_label, set_preferred_node
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import ClusterView, Verdict, poll_cluster_views
+from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view, poll_cluster_views
 from deploy.status.fetch import load_cluster_endpoints
 
 PREFERENCE_TTL_SECONDS = 600
@@ -58,6 +61,7 @@ class Drill:
     release: Release  # The drill does not edit its order, drained nodes or failback rule.
     original_node: str
     is_crash_drill: bool  # Power the node off instead of doing a planned switchover.
+    is_disposable: bool = False  # The cluster will be deleted after a signal, instead of restored.
 
     def wait_until(self, condition: Callable[[ClusterView], bool], seconds: float) -> ClusterView:
         """Poll the cluster until `condition` holds or time is up, and return its last status."""
@@ -230,10 +234,13 @@ def measure_round_trip(
     """Fail over and back. Return both measurements, and whether the original node serves again.
 
     The cluster is restored even after an error or a signal, and further signals are ignored then.
+    For a disposable cluster, the caller handles signals, and an interrupt ends the drill at once.
     """
     node = drill.original_node
     description = f"Crash of {node}" if drill.is_crash_drill else f"Switchover from {node}"
-    with handle_termination_signals(signal.default_int_handler):
+    handle_signals = nullcontext if drill.is_disposable else handle_termination_signals
+    must_restore = True
+    with handle_signals(signal.default_int_handler):
         time.sleep(SETTLE_SECONDS)
         try:
             failover, _ = measure_move(
@@ -242,12 +249,16 @@ def measure_round_trip(
                 lambda: drill.move_role_away(successor),
                 client_limit_seconds,
             )
+        except KeyboardInterrupt:
+            must_restore = not drill.is_disposable
+            raise
         finally:
-            with handle_termination_signals(signal.SIG_IGN):
-                drill.session.echo(f"Restoring the cluster: making {node} active again.")
-                failback, view = measure_move(
-                    sampler, f"Failback to {node}", drill.restore_cluster, client_limit_seconds
-                )
+            if must_restore:
+                with handle_signals(signal.SIG_IGN):
+                    drill.session.echo(f"Restoring the cluster: making {node} active again.")
+                    failback, view = measure_move(
+                        sampler, f"Failback to {node}", drill.restore_cluster, client_limit_seconds
+                    )
     return [failover, failback], get_serving_node(view) == node
 
 
@@ -258,6 +269,20 @@ def compute_outage_limit_seconds(release: Release, view: ClusterView) -> float:
         # The service only begins to start within the failover time, and clients wait for it too.
         limit = max(limit, (node.worst_case_failover_seconds or 0.0) + (node.start_seconds or 0))
     return limit
+
+
+def run_drill(session: ClusterSession, *, crash: bool, is_disposable: bool = False) -> DrillReport:
+    """Run a drill and return its report, or raise `CommandError` if a drill would be unsafe."""
+    state_dir = session.state_dir
+    view = fetch_cluster_view(load_cluster_endpoints(state_dir))
+    with open_release_site(state_dir) as site:
+        key = resolve_signing_key(session.signing_key, state_dir)
+        release = require_latest_release(site, state_dir, key).release
+    successor = choose_drill_target(view, release, crash=crash)
+    drill = Drill(session, release, view.active or "", crash, is_disposable)
+    if crash:
+        drill.validate_power_control()
+    return execute_drill(drill, successor, view)
 
 
 def execute_drill(drill: Drill, successor: str, view: ClusterView) -> DrillReport:
