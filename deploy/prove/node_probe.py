@@ -17,8 +17,10 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from http.client import HTTPException
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.request import ProxyHandler, Request, build_opener
 
 CONFIG_DIR = Path("/etc/bootstrap")
 RUNTIME_DIR = Path("/run/bootstrap")
@@ -27,6 +29,9 @@ RESULTS_FILE = STATUS_FILE.with_name("prove.json")
 VALUES_PAGE = STATUS_FILE.with_name("prove-values.json")
 SHARED_VALUES_FILE = Path("/var/lib/prove/values")
 DEDICATED_PAGES_DIR = Path("/var/www/bootstrap")  # It exists if `cluster_port` is not 80.
+BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
+EVENTS_URL = "http://169.254.169.254/metadata/scheduledevents?api-version=2020-07-01"
+MAX_EVENTS_BYTES = 1 << 20
 COMMAND = f"/usr/bin/python3 -B {CONFIG_DIR.as_posix()}/setup/{Path(__file__).name}"
 UNIT_FILE = Path("/etc/systemd/system/prove.service")
 UNIT_TEXT = f"""\
@@ -42,7 +47,7 @@ WantedBy=multi-user.target
 MAX_EARLY_SECONDS = 0.1
 BLOCK_BYTES = 4096
 POLL_INTERVAL_SECONDS = 0.5  # This is short enough to see every election cycle of the agent.
-POLLS_PER_DISK_CHECK = 20
+POLLS_PER_SLOW_CHECK = 20
 STAT_STARTTIME_INDEX = 19  # This counts the fields of /proc/PID/stat after the command name.
 
 
@@ -106,14 +111,31 @@ def record_run_delay(results: dict[str, Any]) -> None:
         delays.setdefault(str(scheduled_at), round(max(0.0, delay_seconds), 2))
 
 
+def read_init_start_seconds() -> float:
+    """Return when PID 1 started on the boot clock, which a lab container shares with its host."""
+    init_stat = Path("/proc/1/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
+    return int(init_stat[STAT_STARTTIME_INDEX]) / os.sysconf("SC_CLK_TCK")
+
+
+def record_boot(results: dict[str, Any]) -> None:
+    """Record in `results` a text that changes at every boot."""
+    boot = f"{BOOT_ID_FILE.read_text(encoding='utf-8').strip()} {read_init_start_seconds()}"
+    if results.get("boot", boot) != boot:
+        results.setdefault("events_seconds", None)  # The VM is not new any more.
+    results["boot"] = boot
+
+
 def record_scheduled_events_delay(results: dict[str, Any]) -> None:
     """Record in `results` how long after boot Azure's Scheduled Events service first answered."""
     if "events_seconds" in results or not (RUNTIME_DIR / "announced.json").exists():
         return
-    # A lab container shares the host's boot clock, so measure from the start of PID 1.
-    init_stat = Path("/proc/1/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
-    booted_at = int(init_stat[STAT_STARTTIME_INDEX]) / os.sysconf("SC_CLK_TCK")
-    results["events_seconds"] = round(time.clock_gettime(time.CLOCK_BOOTTIME) - booted_at)
+    # The agent has had a response, but it takes a 404 for an empty list of events.
+    request = Request(EVENTS_URL, headers={"Metadata": "true"})
+    with build_opener(ProxyHandler({})).open(request, timeout=1) as response:
+        document = json.loads(response.read(MAX_EVENTS_BYTES))
+    if isinstance(document["Events"], list):
+        seconds = time.clock_gettime(time.CLOCK_BOOTTIME) - read_init_start_seconds()
+        results["events_seconds"] = round(seconds)
 
 
 def record_disk_state(results: dict[str, Any]) -> None:
@@ -182,13 +204,14 @@ def publish_results_forever() -> None:
     with suppress(OSError, ValueError):
         results = read_json(RESULTS_FILE)
     results.pop("first_run_at", None)  # Each boot has its own.
+    record_boot(results)
     for count in itertools.count():
-        recorders = [record_run_delay, record_scheduled_events_delay]
-        if count % POLLS_PER_DISK_CHECK == 0:
-            recorders.append(record_disk_state)
+        recorders = [record_run_delay]
+        if count % POLLS_PER_SLOW_CHECK == 0:
+            recorders += [record_scheduled_events_delay, record_disk_state]
         for record in recorders:
             # The agent may not have written its files yet.
-            with suppress(OSError, ValueError, KeyError, TypeError):
+            with suppress(OSError, HTTPException, ValueError, KeyError, TypeError):
                 record(results)
         publish_page(RESULTS_FILE, results)
         time.sleep(POLL_INTERVAL_SECONDS)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from deploy.prove import node_probe
+from tests.support.http_server import NOT_FOUND, Page, open_web_servers
 
 RESERVATIONS = {
     "unreserved": (0, None, False),
@@ -76,3 +77,39 @@ def test_reboot_keeps_earlier_delays_and_adds_none_for_its_first_run(node, monke
     boot(1007.0, 1020.4)
     boot(1102.0, 1120.3)
     assert json.loads(results_file.read_text())["late_seconds"] == {"1020": 0.4, "1120": 0.3}
+
+
+@pytest.mark.parametrize(
+    ("response", "is_answer"),
+    [
+        (Page('{"DocumentIncarnation": 0, "Events": []}'), True),
+        (NOT_FOUND, False),
+        (Page("{}"), False),
+    ],
+    ids=["no events", "not found", "no list"],
+)
+def test_only_a_list_of_events_counts_as_response_of_scheduled_events(
+    node, monkeypatch, response, is_answer
+):
+    (node / "announced.json").write_text('""')
+    monkeypatch.setattr(node_probe, "RESULTS_FILE", node / "prove.json")
+    monkeypatch.setattr(node_probe, "POLL_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(node_probe, "itertools", SimpleNamespace(count=lambda: [0]))
+    monkeypatch.setattr(node_probe, "record_disk_state", lambda _: None)  # There is no disk.
+    with open_web_servers() as web:
+        site = web.site("127.0.0.1")
+        site.pages["/events"] = response
+        monkeypatch.setattr(node_probe, "EVENTS_URL", f"{site.url}/events")
+        node_probe.publish_results_forever()
+    assert site.asked[0].headers["Metadata"] == "true"
+    assert ("events_seconds" in json.loads((node / "prove.json").read_text())) == is_answer
+
+
+def test_scheduled_events_are_timed_only_in_the_first_boot(node, monkeypatch):
+    monkeypatch.setattr(node_probe, "BOOT_ID_FILE", node / "boot_id")
+    results = {}
+    for boot_id, is_first_boot in (("a", True), ("a", True), ("b", False)):
+        (node / "boot_id").write_text(boot_id)
+        node_probe.record_boot(results)
+        assert ("events_seconds" not in results) == is_first_boot
+    assert results["events_seconds"] is None
