@@ -4,10 +4,12 @@ import time
 
 import requests
 
-from deploy.azure.reconcile import ROLE_WAIT, SETUP_STEP
-from deploy.operations.azure import delete_cluster
-from deploy.prove.report import Finding
+from deploy.azure.client import NEW_GROUP_SECONDS
+from deploy.azure.reconcile import ROLE_WAIT, SETUP_STEP, Action
+from deploy.operations.azure import delete_temporary_cluster
+from deploy.prove.report import CheckSkippedError, Finding, NotMeasuredError
 from deploy.prove.temporary_cluster import TemporaryCluster
+from deploy.release.publish import CACHED_RELEASE_FILE
 
 CREATION_LIMIT_SECONDS = 900
 FIRST_UPLOAD_LIMIT_SECONDS = 150
@@ -22,17 +24,30 @@ def check_cluster_creation(cluster: TemporaryCluster) -> Finding:
     started_at = time.monotonic()
     cluster.reconcile()
     cluster.created_at = time.monotonic()
-    seconds = cluster.created_at - started_at - cluster.step_seconds.get(ROLE_WAIT, 0.0)
-    return Finding(
-        f"after {seconds:.0f} s", seconds <= CREATION_LIMIT_SECONDS, cluster.step_seconds
-    )
+    role_seconds = cluster.step_seconds.get(ROLE_WAIT, 0.0)
+    seconds = cluster.created_at - started_at - role_seconds
+    observed = f"after {seconds:.0f} s"
+    if role_seconds:
+        observed += f", plus {role_seconds:.0f} s of waiting for the storage role"
+    return Finding(observed, seconds <= CREATION_LIMIT_SECONDS, cluster.step_seconds)
 
 
 def check_first_upload(cluster: TemporaryCluster) -> Finding:
-    """Check that the new storage account accepted the first release within the time limit."""
+    """Check that the new storage account accepted the first release within the time limit.
+
+    The web site may have become ready at any time during the wait for the storage role.
+    """
     steps = cluster.step_seconds
-    seconds = steps[SETUP_STEP] + steps["release"] - steps.get(ROLE_WAIT, 0.0)
-    return Finding(f"after {seconds:.0f} s", seconds <= FIRST_UPLOAD_LIMIT_SECONDS)
+    role_seconds = steps.get(ROLE_WAIT, 0.0)
+    seconds = steps[SETUP_STEP] + steps["release"]
+    is_in_time = seconds <= FIRST_UPLOAD_LIMIT_SECONDS
+    if not role_seconds:
+        return Finding(f"after {seconds:.0f} s", is_in_time)
+    if is_in_time:
+        return Finding(f"within {seconds:.0f} s, with the wait for the storage role", is_in_time)
+    if seconds - role_seconds > FIRST_UPLOAD_LIMIT_SECONDS:
+        return Finding(f"after at least {seconds - role_seconds:.0f} s", is_in_time)
+    raise NotMeasuredError(f"the wait of {role_seconds:.0f} s for the storage role hid the delay")
 
 
 def check_release_fetch(cluster: TemporaryCluster) -> Finding:
@@ -45,10 +60,12 @@ def check_release_fetch(cluster: TemporaryCluster) -> Finding:
     codes = [first.status_code, second.status_code]
     seconds = max(first.elapsed, second.elapsed).total_seconds()
     is_expected = codes == [200, 304] and seconds <= RELEASE_FETCH_LIMIT_SECONDS
+    observed = f"HTTP status {codes[0]}, then {codes[1]}, each within {seconds:.1f} s"
+    if first.ok and first.content != (cluster.state.path / CACHED_RELEASE_FILE).read_bytes():
+        observed += "; the file is not the current release"
+        is_expected = False
     raw = {"codes": codes, "headers": sorted(first.headers), "seconds": round(seconds, 2)}
-    return Finding(
-        f"HTTP status {codes[0]}, then {codes[1]}, each within {seconds:.1f} s", is_expected, raw
-    )
+    return Finding(observed, is_expected, raw)
 
 
 def check_zone_placement(cluster: TemporaryCluster) -> Finding:
@@ -63,32 +80,32 @@ def check_up_is_idempotent(cluster: TemporaryCluster) -> Finding:
     """Check that a second `azure up` would change nothing."""
     _, changes = cluster.compute_changes()
     differences = {
-        name: [change.action, *change.details] for name, change in changes.items() if change.details
+        name: [change.action, *change.details]
+        for name, change in changes.items()
+        if change.action != Action.LEAVE or change.details
     }
     observed = "nothing"
     if differences:
-        observed = f"Azure reports other settings than were requested for {', '.join(differences)}"
+        observed = f"Azure's state differs from the request for {', '.join(differences)}"
     return Finding(observed, not differences, differences)
 
 
 def check_cluster_deletion(cluster: TemporaryCluster) -> Finding:
     """Delete the test cluster and its local state, and check that only foreign data remains."""
+    if not cluster.may_exist:
+        with cluster.state.lock():
+            cluster.state.remove()
+        raise CheckSkippedError("the resource group was not created, so there is nothing to delete")
     cloud = cluster.cloud
     started_at = time.monotonic()
-    kept = delete_cluster(
-        cluster.target, cluster.settings.name, cluster.console, disk=True, yes=True
-    )
+    cloud.expect_group(NEW_GROUP_SECONDS)
+    with cluster.state.lock():
+        kept = delete_temporary_cluster(cloud, cluster.console, disk=True, yes=True)
+        cluster.state.remove()
+    if not kept and cloud.get_group() is not None:
+        return Finding("the resource group still exists", is_expected=False)
+    cluster.may_exist = False
     if kept:
         types = ", ".join(sorted({body["type"] for body in kept}))
         return Finding(f"yes, but the group stays for foreign resources: {types}", is_expected=True)
-    is_gone = cloud.get_group() is None
-    if is_gone:
-        # `azure down` keeps the state if Azure has refused to create the group.
-        with cluster.state.lock():
-            cluster.state.remove()
-    observed = (
-        f"after {time.monotonic() - started_at:.0f} s"
-        if is_gone
-        else "the resource group still exists"
-    )
-    return Finding(observed, is_gone)
+    return Finding(f"after {time.monotonic() - started_at:.0f} s", is_expected=True)

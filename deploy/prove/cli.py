@@ -15,7 +15,8 @@ from deploy.display.console import create_plain_console
 @click.option(
     "--config",
     type=PATH_TYPE,
-    help="Settings file from which to take region, size, image, tags, ssh_from and cluster_port.",
+    help="Settings file from which to take region, size, image, tags, ssh_from, cluster_port,"
+    " period_seconds, look_seconds and pause_seconds.",
 )
 @setting_options("region", "size")
 @azure_target_options
@@ -35,7 +36,11 @@ def prove_command(config: Path | None, file: Path | None, *, yes: bool, **option
     If you lack the role Storage Blob Data Contributor, the command assigns it to you, on the
     temporary storage account only.
 
-    The exit code is 0 if all checks pass, 1 if any does not, and 2 on an error.
+    Ctrl-C and SIGTERM stop the checks, and the cluster is then deleted. A second signal stops the
+    deletion too, and prints the command that finishes it.
+
+    The exit code is 0 if all checks pass, 1 if any fails or is skipped, and 2 on an error. A figure
+    that the wait for the role hides is "not measured", which is no failure.
     """
     target, settings = resolve_target_and_settings(config, options)
     from deploy.prove.run import run_acceptance_test  # noqa: PLC0415 - needs Azure's packages

@@ -30,6 +30,7 @@ def poll_in_background(poll: Callable[[], str], interval_seconds: float) -> Iter
     stop = Event()
 
     def run() -> None:
+        results.append(poll())
         while not stop.wait(interval_seconds):
             results.append(poll())
 

@@ -2,30 +2,24 @@
 
 import io
 import json
-import tempfile
 import time
 from collections import Counter
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
 
-from agent.util.json_codec import keys_to_attributes, to_json
-from deploy.cli.drill import drill_command
+from agent.util.json_codec import to_json
 from deploy.cli.roles import order_command
-from deploy.operations.drill_report import DrillMove, DrillReport, list_anomalies
 from deploy.prove import node_checks
-from deploy.prove.client import (
-    fetch_responding_node,
-    poll_in_background,
-    poll_on_persistent_connection,
-)
-from deploy.prove.report import Finding
+from deploy.prove.client import fetch_responding_node, poll_on_persistent_connection
+from deploy.prove.drills import is_faster_than_lease_expiry, judge_drill, observe_drill
+from deploy.prove.node_checks import fetch_boot_ids, get_active_term, require_ready_cluster
+from deploy.prove.report import CheckSkippedError, Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
 from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
+from deploy.status.hints import collect_reason_codes
 from deploy.status.node_view import NodeView
 
 BALANCER_REQUEST_COUNT = 100
@@ -33,13 +27,12 @@ MIN_ACTIVE_RESPONSES = 95
 ORDER_LIMIT_SECONDS = 100
 HANDOVER_LIMIT_SECONDS = 120
 VM_DELETION_LIMIT_SECONDS = 360
-VM_RESTART_TIMEOUT_SECONDS = 960  # Azure waits 15 minutes for a VM to acknowledge a restart.
 EXTRA_TAG = "proved=yes"
 
 
 def check_balancer_routing(cluster: TemporaryCluster) -> Finding:
     """Check that the load balancer sends new connections to the active node and to no other."""
-    active = fetch_cluster_view(cluster.endpoints).active or "nobody"
+    active, _ = require_ready_cluster(cluster)
     responders = Counter(
         fetch_responding_node(cluster.endpoints.load_balancer)
         for _ in range(BALANCER_REQUEST_COUNT)
@@ -52,22 +45,27 @@ def check_balancer_routing(cluster: TemporaryCluster) -> Finding:
     return Finding(f"{counts}; {active} is active", is_expected, dict(responders))
 
 
-def invoke_json_command(
-    command: click.Command, cluster: TemporaryCluster, *args: str
-) -> tuple[int, Any]:
-    """Run a subcommand on the test cluster with `--json`, and return its exit code and output."""
+def invoke_json_command(command: click.Command, cluster: TemporaryCluster, *args: str) -> Any:
+    """Run a subcommand on the test cluster with `--json`, and return its output."""
     cluster_args = ["--cluster", str(cluster.state.path), "--key", cluster.settings.signing_key]
-    with redirect_stdout(io.StringIO()) as stdout:
-        exit_code = command.main([*args, *cluster_args, "--json"], standalone_mode=False)
-    return exit_code or 0, json.loads(stdout.getvalue())
+    # `command.main` would turn Ctrl-C into an ordinary exception.
+    with (
+        redirect_stdout(io.StringIO()) as stdout,
+        suppress(click.exceptions.Exit),
+        command.make_context(command.name, [*args, *cluster_args, "--json"]) as context,
+    ):
+        command.invoke(context)
+    return json.loads(stdout.getvalue())
 
 
 def check_order_change(cluster: TemporaryCluster) -> Finding:
     """Swap the two least preferred nodes, and check that all nodes get the new order in time."""
     first, *others = [node.name for node in cluster.endpoints.nodes]
     started_at = time.monotonic()
-    exit_code, output = invoke_json_command(order_command, cluster, first, *reversed(others))
+    output = invoke_json_command(order_command, cluster, first, *reversed(others))
     seconds = time.monotonic() - started_at
+    if not output["changes"]:
+        raise CheckSkippedError("the nodes already had this order")
     lagging_nodes = [
         name for name, node in output["nodes"].items() if not node["reached"] or node["why_not"]
     ]
@@ -76,163 +74,129 @@ def check_order_change(cluster: TemporaryCluster) -> Finding:
         if lagging_nodes
         else f"applied on all nodes after {seconds:.0f} s"
     )
-    is_expected = exit_code == 0 and not lagging_nodes and seconds <= ORDER_LIMIT_SECONDS
+    is_expected = output["done"] and not lagging_nodes and seconds <= ORDER_LIMIT_SECONDS
     return Finding(observed, is_expected, output)
-
-
-def parse_node_only_report(drill_json: dict[str, Any]) -> DrillReport:
-    """Parse `drill --json` output without client downtime, so that only the nodes are judged."""
-    moves = [
-        DrillMove(**keys_to_attributes(DrillMove, move | {"clients_seconds": None}))
-        for move in drill_json["moves"]
-    ]
-    extra_keys = ("is_passed", "behind_load_balancer")
-    fields = {name: value for name, value in drill_json.items() if name not in extra_keys}
-    return DrillReport(**keys_to_attributes(DrillReport, fields | {"moves": moves}))
-
-
-def compute_balancer_lags(drill_json: dict[str, Any]) -> list[float]:
-    """Return how many seconds the load balancer lagged behind each failover of a drill."""
-    lags = []
-    for move in drill_json["moves"]:
-        client_downtime = move["clients_seconds"] or 0.0
-        lags.append(max(client_downtime - move["nodes_seconds"], 0.0))
-    return lags
-
-
-def describe_drill(drill_json: dict[str, Any], passive_responders: set[str]) -> str:
-    """Summarize a failover drill in one line: the clients' downtime, then anything unexpected."""
-    moves = drill_json["moves"]
-    waits = " and ".join(f"{move['clients_seconds'] or 0.0:.1f}" for move in moves)
-    lags = " and ".join(f"{seconds:.1f}" for seconds in compute_balancer_lags(drill_json))
-    parts = [f"the outages lasted {waits} s", f"the load balancer lagged by {lags} s"]
-    anomalies = list_anomalies(parse_node_only_report(drill_json))
-    parts.extend(anomaly.removesuffix(".") for anomaly in anomalies)
-    longest_gap = max(move["nodes_seconds"] for move in moves)
-    if longest_gap > drill_json["nodes_limit_seconds"]:
-        parts.append(f"no node was active for {longest_gap:.1f} s")
-    if passive_responders:
-        parts.append(
-            f"the load balancer also sent clients to {', '.join(passive_responders)}, which"
-            " was never active"
-        )
-    if drill_json["answers_of_two"]:
-        parts.append("TWO NODES WERE ACTIVE AT THE SAME TIME")
-    if not drill_json["is_as_before"]:
-        parts.append("the cluster was not restored to its original state")
-    return "; ".join(parts)
-
-
-def run_drill(cluster: TemporaryCluster, *drill_args: str) -> Finding:
-    """Run a failover drill, and check that it passes and that no client reaches a passive node.
-
-    Azure deliberately reacts more slowly to a probe that has flapped recently. The load balancer's
-    lag is therefore judged only on the first failover of the first drill, which has no arguments.
-    """
-    poll = partial(fetch_responding_node, cluster.endpoints.load_balancer)
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        poll_in_background(poll, interval_seconds=0.2) as responders,
-    ):
-        page = Path(directory) / "drill.html"
-        _, drill_json = invoke_json_command(
-            drill_command, cluster, "--page", str(page), *drill_args
-        )
-    ever_active = {name for move in drill_json["moves"] for name, _ in move["holders"]}
-    never_active = {node.name for node in cluster.endpoints.nodes} - ever_active
-    passive_responders = never_active.intersection(responders)
-    is_lag_acceptable = True
-    if not drill_args:
-        lag_seconds = compute_balancer_lags(drill_json)[0]
-        is_lag_acceptable = lag_seconds <= node_checks.BALANCER_LAG_LIMIT_SECONDS
-    has_passed = parse_node_only_report(drill_json).has_passed
-    is_expected = has_passed and is_lag_acceptable and not passive_responders
-    raw = drill_json | {"behind_load_balancer": Counter(responders)}
-    return Finding(describe_drill(drill_json, passive_responders), is_expected, raw)
 
 
 def check_switchover(cluster: TemporaryCluster) -> Finding:
     """Check a switchover and the switch back, recording who answers on one open connection."""
+    cluster.switchover_origin = ""
+    active, _ = require_ready_cluster(cluster, served=True)
     with poll_on_persistent_connection(cluster.endpoints.load_balancer) as responders:
-        cluster.persistent_responders = responders
-        return run_drill(cluster)
+        drill = observe_drill(cluster, crash=False)
+    cluster.persistent_responders = responders
+    if drill.responders[drill.successor]:
+        cluster.switchover_origin = active
+    return judge_drill(drill, cluster.settings, is_probe_steady=True)
 
 
 def check_persistent_connection(cluster: TemporaryCluster) -> Finding:
     """Check that the connection held open during the switchover stayed with the original node."""
+    if not cluster.switchover_origin:
+        raise CheckSkippedError("no switchover moved new connections to another node")
     responders = Counter(cluster.persistent_responders)
     observed = ", ".join(f"{name}: {count} times" for name, count in responders.items())
-    # The drill ends by making the original node active again.
-    active = fetch_cluster_view(cluster.endpoints).active
-    return Finding(observed or "no node responded", list(responders) == [active], dict(responders))
+    is_expected = list(responders) == [cluster.switchover_origin]
+    return Finding(observed or "no node responded", is_expected, dict(responders))
 
 
 def check_crash_failover(cluster: TemporaryCluster) -> Finding:
-    """Power off the active VM, and check that another node takes over in time."""
-    active = fetch_cluster_view(cluster.endpoints).active
-    values = node_checks.fetch_disk_values(cluster, active) if active else {}
-    cluster.flushed_value = values.get("flushed", "")
-    finding = run_drill(cluster, "--crash")
-    successor = parse_node_only_report(finding.raw).moves[0].active_node
-    cluster.crash_successor = "" if successor in (active, "nobody") else successor
+    """Power off the active VM, and check that clients reach another node in time."""
+    cluster.crash_successor = ""
+    active, _ = require_ready_cluster(cluster, served=True)
+    cluster.flushed_value = node_checks.fetch_disk_values(cluster, active).get("flushed", "")
+    drill = observe_drill(cluster, crash=True)
+    finding = judge_drill(drill, cluster.settings, is_probe_steady=False)
+    if not is_faster_than_lease_expiry(drill.report.moves[0], cluster.settings):
+        cluster.crash_successor = drill.successor
+    elif finding.is_expected:
+        raise CheckSkippedError(f"{active} had time to hand over, so it did not just lose power")
     return finding
 
 
 def check_tag_change(cluster: TemporaryCluster) -> Finding:
     """Add a tag with `azure up`, and check that no node goes down and no failover happens."""
-    before = fetch_cluster_view(cluster.endpoints)
+    active, before = require_ready_cluster(cluster)
+    boots_before = fetch_boot_ids(cluster)
+    tags_before = fetch_network_tags(cluster)
     cluster.settings = replace(cluster.settings, tags=(*cluster.settings.tags, EXTRA_TAG))
     cluster.reconcile()
     after = fetch_cluster_view(cluster.endpoints)
-    is_same_node = after.active is not None and before.active == after.active
-    is_same_term = node_checks.get_active_term(before) == node_checks.get_active_term(after)
-    unreachable = [node.node for node in after.nodes if not node.is_reachable]
-    is_expected = is_same_node and is_same_term and not unreachable
-    if is_expected:
-        observed = "the VMs kept running, without a failover"
-    elif unreachable:
-        observed = f"no response from {', '.join(unreachable)}. {after.summary}"
-    else:
+    raw = to_json(after)
+    if silent := [node.node for node in after.nodes if not node.has_fresh_status]:
+        observed = f"no current status from {', '.join(silent)}. {after.summary}"
+        return Finding(observed, is_expected=False, raw=raw)
+    if after.active != active or get_active_term(after) != get_active_term(before):
         observed = f"the active node did not stay active. {after.summary}"
-    return Finding(observed, is_expected, to_json(after))
+        return Finding(observed, is_expected=False, raw=raw)
+    boots = fetch_boot_ids(cluster)
+    if restarted := [name for name in boots if boots[name] != boots_before[name]]:
+        return Finding(f"{', '.join(restarted)} restarted", is_expected=False, raw=raw)
+    tags = fetch_network_tags(cluster)
+    if unchanged := [name for name in tags if tags[name] == tags_before.get(name)]:
+        raise CheckSkippedError(f"the tags of {', '.join(unchanged)} did not change")
+    return Finding("the VMs kept running, without a failover", is_expected=True, raw=raw)
+
+
+def fetch_network_tags(cluster: TemporaryCluster) -> dict[str, Any]:
+    """Return the tags of the VMs' network interfaces and of the load balancer, by name.
+
+    `azure up` leaves the tags of an existing VM alone.
+    """
+    cloud = cluster.cloud
+    with cloud.translate_errors("Azure"):
+        bodies = cloud.list_resources("network interface") | cloud.list_resources("load balancer")
+    return {name: body.get("tags") for name, body in bodies.items()}
 
 
 def check_restart_handover(cluster: TemporaryCluster) -> Finding:
-    """Restart the active VM, and check that another node takes over before it stops."""
-    view = fetch_cluster_view(cluster.endpoints)
-    old_active = view.active
-    if old_active is None:
-        return Finding(
-            "no node was active before the restart", is_expected=False, raw=to_json(view)
-        )
+    """Restart the active VM, and check that Azure's announcement lets it hand over in time."""
+    old_active, _ = require_ready_cluster(cluster)
+    old_boot = fetch_boot_ids(cluster)[old_active]
     restart = cluster.begin_vm_restart(old_active)
+    finding = observe_handover(cluster, old_active)
+    cluster.wait_for_vm_restart(old_active, restart)
+    if not get_node_view(wait_until_served(cluster, old_active), old_active).has_fresh_status:
+        observed = f"{finding.observed}; {old_active} did not come back"
+        return Finding(observed, is_expected=False, raw=finding.raw)
+    if finding.is_expected and fetch_boot_ids(cluster, old_boot)[old_active] == old_boot:
+        raise CheckSkippedError(f"{finding.observed}, but {old_active} was not restarted")
+    return finding
+
+
+def observe_handover(cluster: TemporaryCluster, old_active: str) -> Finding:
+    """Check that the active node learns of a scheduled event, and runs until another is active."""
     started_at = time.monotonic()
     missed_polls = 0
+    is_announced = False
     for view in poll_cluster_views(cluster.endpoints, HANDOVER_LIMIT_SECONDS):
-        if view.active not in (None, old_active):
-            break
-        if not get_node_view(view, old_active).is_reachable:
+        node = get_node_view(view, old_active)
+        is_announced |= "azure_event" in collect_reason_codes(node.get_reason_fields("reason"))
+        if not node.has_fresh_status:
             missed_polls += 1
+        has_moved = view.active not in (None, old_active)
+        has_stopped_early = missed_polls > 1  # A single request may get lost.
+        if has_moved and (node.role == "passive" or has_stopped_early):
+            break
     seconds = time.monotonic() - started_at
-    has_moved = view.active not in (None, old_active)
-    has_stopped_early = missed_polls > 1
-    restart.wait(VM_RESTART_TIMEOUT_SECONDS)
-    is_back = get_node_view(wait_until_served(cluster, old_active), old_active).is_reachable
     observed = (
         f"{view.active} took over after {seconds:.0f} s"
         if has_moved
         else f"no node took over within {seconds:.0f} s"
     )
+    if not is_announced:
+        observed += f"; {old_active} reported no announcement by Azure"
     if has_stopped_early:
         observed += f"; {old_active} stopped before the handover"
-    return Finding(observed, has_moved and not has_stopped_early and is_back, to_json(view))
+    return Finding(observed, has_moved and is_announced and not has_stopped_early, to_json(view))
 
 
 def check_vm_replacement(cluster: TemporaryCluster) -> Finding:
     """Delete a passive VM, and check that `azure up` soon recreates it with the same addresses."""
     nodes_before = cluster.endpoints.nodes
-    active = fetch_cluster_view(cluster.endpoints).active
+    active, _ = require_ready_cluster(cluster)
     name = next(node.name for node in reversed(nodes_before) if node.name != active)
+    old_boot = fetch_boot_ids(cluster)[name]
     started_at = time.monotonic()
     cluster.delete_vm(name)
     deleted_at = time.monotonic()
@@ -241,7 +205,11 @@ def check_vm_replacement(cluster: TemporaryCluster) -> Finding:
     recovery_seconds = time.monotonic() - deleted_at
     deletion_seconds = deleted_at - started_at
     has_same_addresses = cluster.endpoints.nodes == nodes_before
-    is_back = get_node_view(view, name).is_reachable
+    is_back = get_node_view(view, name).has_fresh_status
+    if is_back:
+        wait_until_installed(cluster, name)
+        if fetch_boot_ids(cluster, old_boot)[name] == old_boot:
+            raise CheckSkippedError(f"{name} kept running, so it was not replaced")
     observed = f"deleted after {deletion_seconds:.0f} s, "
     observed += (
         f"running again {recovery_seconds:.0f} s later"
@@ -258,14 +226,21 @@ def check_vm_replacement(cluster: TemporaryCluster) -> Finding:
 
 
 def wait_until_served(cluster: TemporaryCluster, name: str) -> ClusterView:
-    """Wait until clients are served and the named node is reachable, and return the cluster status.
+    """Wait until clients are served and the named node's agent runs, and return the cluster status.
 
     On timeout, return the last status that was fetched.
     """
     for view in poll_cluster_views(cluster.endpoints, node_checks.SERVING_LIMIT_SECONDS):
-        if view.verdict == "served" and get_node_view(view, name).is_reachable:
+        if view.verdict == "served" and get_node_view(view, name).has_fresh_status:
             break
     return view
+
+
+def wait_until_installed(cluster: TemporaryCluster, name: str) -> None:
+    """Give a new node, whose agent already runs, time to install the test service."""
+    for view in poll_cluster_views(cluster.endpoints, node_checks.SERVING_LIMIT_SECONDS):
+        if node_checks.is_ready(get_node_view(view, name)):
+            return
 
 
 def get_node_view(view: ClusterView, name: str) -> NodeView:

@@ -5,19 +5,24 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import permutations
 from typing import Any
 
 from agent.util.json_codec import to_json
 from deploy import CommandError
 from deploy.cluster.plan import Probe
 from deploy.prove.node_probe import RESULTS_FILE, VALUES_PAGE
-from deploy.prove.report import Finding
+from deploy.prove.report import CheckSkippedError, Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
-from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
+from deploy.status.cluster_view import ClusterView, poll_cluster_views
 from deploy.status.fetch import PARSE_ERRORS, fetch_from_all_nodes, fetch_url, parse_json_object
+from deploy.status.node_view import NodeView
 
 SERVING_LIMIT_SECONDS = 300
+# Azure sends a probe once per interval, and waits for up to one interval for the response.
 BALANCER_LAG_LIMIT_SECONDS = 2 * Probe.interval_seconds
+# A check waits this long for the cluster to recover from the previous check.
+RECOVERY_TIMEOUT_SECONDS = 120
 SCHEDULED_EVENTS_LIMIT_SECONDS = 360
 # With any settings, the nodes' election cycles can be this far out of step without harm.
 RUN_DELAY_LIMIT_SECONDS = 0.5
@@ -28,20 +33,50 @@ RESERVATION_CONFLICT_ERRNO = "EBADE"
 
 
 def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
-    """Check that the new cluster serves clients in time and that all its nodes become reachable."""
+    """Check that the new cluster serves clients in time, and that all its nodes become ready."""
     seconds = math.inf
-    for view in poll_cluster_views(cluster.endpoints, SERVING_LIMIT_SECONDS):
+    is_settled = False
+    # The last VM may still be installing while the first two serve clients.
+    for view in poll_cluster_views(cluster.endpoints, 2 * SERVING_LIMIT_SECONDS):
         if view.verdict == "served":
             seconds = min(seconds, time.monotonic() - cluster.created_at)
-            if has_settled(view):
+            is_settled = has_settled(view)
+            if is_settled:
                 break
-    unreachable = [node.node for node in view.nodes if not node.is_reachable]
-    observed = view.summary
+    parts = [view.summary]
     if seconds < math.inf:
-        observed = f"{seconds:.0f} s after the VMs were created"
-    if unreachable:
-        observed += f"; no response from {', '.join(unreachable)}"
-    return Finding(observed, seconds <= SERVING_LIMIT_SECONDS and not unreachable, to_json(view))
+        parts = [f"{seconds:.0f} s after the VMs were created"]
+    unready = [node.node for node in view.nodes if not is_ready(node)]
+    if unready:
+        parts.append(f"not ready to take over: {', '.join(unready)}")
+    elif not is_settled:
+        parts.append(f"{view.nodes[0].node} is the preferred node, but does not serve clients")
+    return Finding("; ".join(parts), seconds <= SERVING_LIMIT_SECONDS and is_settled, to_json(view))
+
+
+def is_ready(node: NodeView) -> bool:
+    """Return whether a node reports its role, and nothing that keeps it from being active."""
+    return node.role != "unknown" and not node.unfit_reason
+
+
+def require_ready_cluster(
+    cluster: TemporaryCluster, *, served: bool = False
+) -> tuple[str, ClusterView]:
+    """Return the active node and the cluster's status, once all nodes are ready.
+
+    With `served`, clients must also reach the active node. Skip the check if that does not happen.
+    """
+    for view in poll_cluster_views(cluster.endpoints, RECOVERY_TIMEOUT_SECONDS):
+        unready = [node.node for node in view.nodes if not is_ready(node)]
+        if view.active is None:
+            reason = "the cluster had no single active node"
+        elif unready:
+            reason = f"these nodes were not ready: {', '.join(unready)}"
+        elif served and view.verdict != "served":
+            reason = f"clients did not reach {view.active}"
+        else:
+            return view.active, view
+    raise CheckSkippedError(f"before the check, {reason}")
 
 
 def has_settled(view: ClusterView) -> bool:
@@ -49,16 +84,16 @@ def has_settled(view: ClusterView) -> bool:
 
     The VMs finish their installation in any order, so a new cluster often begins with a failback.
     """
-    if any(node.unfit_reason or not node.is_reachable for node in view.nodes):
+    if not all(map(is_ready, view.nodes)):
         return False
     preferred = view.nodes[0]
     return (preferred.serving_seconds or 0) > BALANCER_LAG_LIMIT_SECONDS
 
 
 def fetch_node_pages(
-    cluster: TemporaryCluster, page_name: str, is_ready: Callable[[dict[str, Any]], bool] = bool
+    cluster: TemporaryCluster, page_name: str, is_complete: Callable[[dict[str, Any]], bool] = bool
 ) -> dict[str, dict[str, Any]]:
-    """Fetch a JSON page from every node until all satisfy `is_ready`, and return them by node name.
+    """Fetch a JSON page from every node until all satisfy `is_complete`, and return them by node.
 
     On timeout, return the pages as they are, or raise `CommandError` if a node does not serve the
     page.
@@ -74,7 +109,7 @@ def fetch_node_pages(
         }
         has_timed_out = time.monotonic() > deadline
         if pages.keys() == responses.keys() and (
-            has_timed_out or all(map(is_ready, pages.values()))
+            has_timed_out or all(map(is_complete, pages.values()))
         ):
             return pages
         if has_timed_out:
@@ -106,10 +141,11 @@ def check_instance_metadata(cluster: TemporaryCluster) -> Finding:
 
 def check_peer_connectivity(cluster: TemporaryCluster) -> Finding:
     """Check that every node reports that it can reach each of its peers."""
+    require_ready_cluster(cluster)  # An outdated status would not describe the present.
+    pages = fetch_node_pages(cluster, "status.json")
     links = {
-        f"{name} to {peer}": peer_status
-        for name, page in fetch_node_pages(cluster, "status.json").items()
-        for peer, peer_status in page["peers"].items()
+        f"{name} to {peer}": pages[name]["peers"].get(peer, {"sees": False})
+        for name, peer in permutations(pages, 2)
     }
     broken_links = [link for link, peer_status in links.items() if not peer_status["sees"]]
     observed = (
@@ -138,13 +174,13 @@ def check_scheduled_events(cluster: TemporaryCluster) -> Finding:
 
 def check_run_delays(cluster: TemporaryCluster) -> Finding:
     """Check that 95% of the agent's timer-driven runs started on time."""
-    pages = fetch_node_pages(cluster, RESULTS_FILE.name)
+    pages = fetch_node_pages(cluster, RESULTS_FILE.name, lambda page: "late_seconds" in page)
     delays_by_node = {name: page.get("late_seconds", {}) for name, page in pages.items()}
+    if silent_nodes := [name for name, delays in delays_by_node.items() if not delays]:
+        raise CheckSkippedError(f"no start was measured on {', '.join(silent_nodes)}")
     delays = sorted(
         delay for node_delays in delays_by_node.values() for delay in node_delays.values()
     )
-    if not delays:
-        delays = [math.inf]
     percentile_95 = delays[95 * len(delays) // 100]
     observed = f"95 % within {percentile_95:.2f} s; the longest delay was {delays[-1]:.2f} s"
     return Finding(observed, percentile_95 <= RUN_DELAY_LIMIT_SECONDS, delays_by_node)
@@ -152,8 +188,9 @@ def check_run_delays(cluster: TemporaryCluster) -> Finding:
 
 def check_disk_fencing(cluster: TemporaryCluster) -> Finding:
     """Check that the active node reserved the shared disk and that other nodes' writes failed."""
+    active, view = require_ready_cluster(cluster)
     # The active node uses its election term as the reservation key.
-    term = get_active_term(fetch_cluster_view(cluster.endpoints))
+    term = get_active_term(view)
     pages = fetch_node_pages(cluster, RESULTS_FILE.name, lambda page: page.get("reserved") == term)
     write_results: Counter[str] = Counter()
     mismatches = []
@@ -164,8 +201,21 @@ def check_disk_fencing(cluster: TemporaryCluster) -> Finding:
             mismatches.append(f"unexpected disk reservation on {name}: {disk_state}")
     observed = ", ".join(mismatches) or "the active node has reserved the disk"
     observed += f"; results of the other nodes' writes: {dict(write_results) or 'none'}"
-    is_expected = not mismatches and set(write_results) == {RESERVATION_CONFLICT_ERRNO}
+    is_expected = not mismatches and set(write_results) <= {RESERVATION_CONFLICT_ERRNO}
+    untested = [name for name in pages if name != active and not pages[name].get("late_writes")]
+    if is_expected and untested:
+        raise CheckSkippedError(f"no write was tried on {', '.join(untested)}")
     return Finding(observed, is_expected, pages)
+
+
+def fetch_boot_ids(cluster: TemporaryCluster, outdated_id: str = "") -> dict[str, str]:
+    """Return a text for each node that changes at every boot. Wait for `outdated_id` to change."""
+    pages = fetch_node_pages(
+        cluster, RESULTS_FILE.name, lambda page: page.get("boot", outdated_id) != outdated_id
+    )
+    if silent_nodes := [name for name, page in pages.items() if "boot" not in page]:
+        raise CheckSkippedError(f"no boot was reported by {', '.join(silent_nodes)}")
+    return {name: page["boot"] for name, page in pages.items()}
 
 
 def fetch_disk_values(cluster: TemporaryCluster, name: str) -> dict[str, Any]:
@@ -186,10 +236,10 @@ def fetch_disk_values(cluster: TemporaryCluster, name: str) -> dict[str, Any]:
 def check_flushed_value(cluster: TemporaryCluster) -> Finding:
     """Check that the node which took over after the power-off read its predecessor's value."""
     successor = cluster.crash_successor
-    if not cluster.flushed_value:
-        return Finding("no node reported a value before the power-off", is_expected=False)
     if not successor:
-        return Finding("no other node took over after the power-off", is_expected=False)
+        raise CheckSkippedError("no node took over after a loss of power")
+    if not cluster.flushed_value:
+        raise CheckSkippedError("the active node reported no value before it lost power")
     page = fetch_disk_values(cluster, successor)
     raw = {"flushed": cluster.flushed_value, "found": page.get("found")}
     if not page:

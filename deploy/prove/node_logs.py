@@ -37,14 +37,14 @@ SSH_OPTIONS = (
 )
 
 
-def fetch_node_logs(cluster: TemporaryCluster) -> tuple[str, list[str]]:
+def fetch_node_logs(cluster: TemporaryCluster, timeout_seconds: float) -> tuple[str, list[str]]:
     """Return the nodes' logs as one text, and the names of the nodes that did not send them all.
 
     For such a node, the text has what arrived within the time limit, and the error of `ssh`.
     """
     access = NodeAccess(read_nodes_info(cluster.state.nodes_file), user=ADMIN_USERNAME)
     options = [*SSH_OPTIONS, "-i", cluster.settings.signing_key]
-    deadline = time.monotonic() + LOGS_TIMEOUT_SECONDS
+    deadline = time.monotonic() + timeout_seconds
     sections = []
     failed_nodes = []
     with ExitStack() as cleanup:

@@ -29,12 +29,26 @@ REDACTION_PATTERNS = {
 VERDICT_EXPECTED = "as expected"
 VERDICT_DIFFERENT = "different"
 VERDICT_SKIPPED = "not asked"
+VERDICT_NOT_MEASURED = "not measured"
 VERDICT_LABELS = {
     VERDICT_EXPECTED: "as expected",
     VERDICT_DIFFERENT: "different",
     VERDICT_SKIPPED: "skipped",
+    VERDICT_NOT_MEASURED: "not measured",
 }
 """How each verdict of the JSON report is shown to people."""
+
+
+class CheckSkippedError(Exception):
+    """The situation that a check is about did not occur. The message says why, for the report."""
+
+    verdict = VERDICT_SKIPPED
+
+
+class NotMeasuredError(CheckSkippedError):
+    """The wait for the storage role hid a check's figure, which is normal in a first run."""
+
+    verdict = VERDICT_NOT_MEASURED
 
 
 class Finding(NamedTuple):
@@ -55,6 +69,11 @@ class CheckResult:
     verdict: Annotated[str, "verdict"]
     seconds: Annotated[float, "seconds"]
     raw: Annotated[Any, "raw"] = None
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether this result makes the whole test fail."""
+        return self.verdict not in (VERDICT_EXPECTED, VERDICT_NOT_MEASURED)
 
 
 class Redactor:
@@ -102,13 +121,11 @@ def render_report_html(
     results: list[CheckResult], metadata: Mapping[str, str], json_file_name: str
 ) -> str:
     """Render the check results and the test's metadata as a self-contained HTML page."""
-    css_class = (
-        "kept" if all(result.verdict == VERDICT_EXPECTED for result in results) else "broken"
-    )
+    css_class = "broken" if any(result.is_failure for result in results) else "kept"
     result_rows = "".join(
         f"<tr><td>{escape(result.question)}<td>{escape(result.expected)}"
         f"<td>{escape(result.observed)}"
-        f'<td class="{"kept" if result.verdict == VERDICT_EXPECTED else "broken"}">'
+        f'<td class="{"broken" if result.is_failure else "kept"}">'
         f"{VERDICT_LABELS[result.verdict]}"
         for result in results
     )
@@ -121,7 +138,8 @@ def render_report_html(
         "<p>The tests of azure-active-passive-cluster use a simulated Azure. This report checks the"
         " same assumptions against the real Azure. <b>As expected</b> means that the assumption"
         " holds. <b>Different</b> means that the assumption is wrong, or that Azure had a temporary"
-        " problem. <b>Skipped</b> means that an earlier problem prevented the check.</p>"
+        " problem. <b>Skipped</b> means that an earlier problem prevented the check."
+        " <b>Not measured</b> means that the wait for the storage role hid the figure.</p>"
         "<p>To help other users, attach this report and the raw results in"
         f" {escape(json_file_name)} to an issue in the project's repository. Both files leave out"
         " your subscription, addresses, keys and tags. Review them before you publish them.</p>"

@@ -1,7 +1,9 @@
 """The disposable cluster that `azure prove` tests, with its own resource group and SSH key."""
 
+import json
 import secrets
 from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -9,14 +11,16 @@ from urllib.parse import urlsplit
 from azure.core.polling import LROPoller
 from rich.console import Console
 
+from deploy import CommandError
 from deploy.azure.client import AzureClient, AzureTarget, wait_for_operation
 from deploy.azure.inventory import AzureCluster
 from deploy.azure.prove_hints import register_prove_hints
 from deploy.azure.reconcile import Change
 from deploy.azure.temporary_group import TEMPORARY_GROUP_PREFIX, TEMPORARY_GROUP_TAG
+from deploy.cluster.plan import merge_address_ranges
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.service import ConfigText, Service, parse_service
-from deploy.cluster.settings import Settings
+from deploy.cluster.settings import INTERNET, PUBLIC_IP_LOOKUP_URL, SETTINGS_FILE, Settings
 from deploy.operations import azure
 from deploy.prove import node_probe
 from deploy.release.signing import GENERATED_KEY_NAME, ensure_generated_key, read_public_key
@@ -36,6 +40,10 @@ INHERITED_SETTINGS = (
     "pause_seconds",
 )
 """The settings that the test cluster copies from the operator's configuration."""
+
+PRIVATE_NETWORKS = tuple(
+    map(IPv4Network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16"))
+)
 
 SERVICE_UNIT = "prove-value.service"
 SERVICE_UNIT_TEXT = f"""\
@@ -58,6 +66,10 @@ class TemporaryCluster:
     step_seconds: dict[str, float] = field(default_factory=dict)
     # This monotonic time is 0 until the cluster has been created.
     created_at: float = 0.0
+    # This is true from the request for the resource group until its confirmed deletion.
+    may_exist: bool = False
+    # The switchover moved the role and the load balancer's new connections away from this node.
+    switchover_origin: str = ""
     # These nodes answered on the connection that stayed open during the switchover.
     persistent_responders: list[str] = field(default_factory=list)
     # The active node had flushed this value to the shared disk before it lost power.
@@ -102,6 +114,7 @@ class TemporaryCluster:
                     azure_cluster, self.console, may_assign_role=True
                 )
             finally:
+                self.may_exist |= azure_cluster.client.may_have_created_group
                 self.save_http_frontend()
 
     def save_http_frontend(self) -> None:
@@ -120,6 +133,11 @@ class TemporaryCluster:
         with self.cloud.translate_errors(name):
             return vms.begin_restart(self.settings.name, name)
 
+    def wait_for_vm_restart(self, name: str, restart: LROPoller[None]) -> None:
+        """Wait until Azure reports that it has restarted a VM."""
+        with self.cloud.translate_errors(name):
+            wait_for_operation(restart)
+
     def delete_vm(self, name: str) -> None:
         """Delete a VM and wait until it is gone. Azure notifies the VM first."""
         vms = self.cloud.compute.virtual_machines
@@ -135,6 +153,7 @@ def plan_temporary_cluster(
     Its SSH key and its unit file are written to `key_dir`, which must last as long as the cluster.
     """
     operator_ranges = tuple(map(azure.resolve_address, operator_settings.ssh_from))
+    validate_public_source(operator_ranges)
     values: dict[str, Any] = {name: getattr(operator_settings, name) for name in INHERITED_SETTINGS}
     group = f"{TEMPORARY_GROUP_PREFIX}{secrets.token_hex(4)}"
     values |= {
@@ -152,6 +171,19 @@ def plan_temporary_cluster(
     cluster = TemporaryCluster(target, settings, console)
     _, cluster.planned_changes = cluster.compute_changes()
     return cluster
+
+
+def validate_public_source(ssh_from: tuple[str, ...]) -> None:
+    """Raise `CommandError` if `ssh_from` excludes this computer by having no public address."""
+    for source in merge_address_ranges("ssh_from", ssh_from):
+        if source == INTERNET or not any(map(IPv4Network(source).subnet_of, PRIVATE_NETWORKS)):
+            return
+    raise CommandError(
+        f"Nothing was created, because ssh_from = {json.dumps(ssh_from)} has no public address."
+        " `azure prove` reaches its nodes over the Internet, even if your own cluster is private."
+        f' Add this computer\'s public address or "{PUBLIC_IP_LOOKUP_URL}" to ssh_from in the'
+        f" settings file ({SETTINGS_FILE}, unless you gave --config)."
+    )
 
 
 def build_test_service(directory: Path) -> Service:

@@ -12,7 +12,13 @@ from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.policies import GROUP, deny
 from tests.azure.support.helpers import list_mutations
 from tests.azure.support.matchers import is_delete, match_put
-from tests.azure.support.prove import init_mariadb, install_ssh, parse_cleanup_command
+from tests.azure.support.prove import (
+    assert_nothing_remains,
+    init_mariadb,
+    install_ssh,
+    parse_cleanup_command,
+)
+from tests.support.messages import assert_names
 
 LAST_VM_ERROR = "OSProvisioningTimedOut"
 ALERT = "Microsoft.Insights/metricAlerts"
@@ -65,11 +71,6 @@ def list_remaining(azure):
     return [body["name"] for body in azure.snapshot()["resources"].values()]
 
 
-def assert_nothing_remains(user):
-    assert user.azure.snapshot()["groups"] == {}
-    assert not [*user.state.parent.glob("prove-*")]
-
-
 @pytest.mark.parametrize(("options", "typed"), [([], "y\n"), (["--yes"], "")])
 def test_owner_gets_storage_role_on_temporary_account_only(user, options, typed):
     user.azure.allowed_data_actions = ()
@@ -78,6 +79,39 @@ def test_owner_gets_storage_role_on_temporary_account_only(user, options, typed)
     (path,) = [one.path for one in list_mutations(user.azure) if "/roleAssignments/" in one.path]
     assert re.search(r"/prove-\w+/providers/Microsoft.Storage/storageAccounts/\w+/providers", path)
     assert_nothing_remains(user)
+
+
+@pytest.mark.parametrize(
+    ("code", "status", "needs_owner"),
+    [("AuthorizationFailed", 403, True), ("RoleAssignmentLimitExceeded", 400, False)],
+)
+def test_failed_role_assignment_shows_its_error(user, code, status, needs_owner):
+    user.azure.allowed_data_actions = ()
+    fault = Fault(match_put("/roleAssignments/"), "refused", 1, code, "The reason.", status=status)
+    user.azure.faults.append(fault)
+    output = user.run("prove", "--yes", "--page", "page.html").output
+    assert f"{code}: The reason." in output
+    assert ("az role assignment create" in output) == needs_owner
+    assert code in (user.folder / "page.html").read_text()
+    assert_nothing_remains(user)
+
+
+@pytest.mark.parametrize(
+    ("ssh_from", "is_refused"),
+    [
+        (["10.20.0.0/16", "192.168.1.5/32"], True),
+        (["10.20.0.0/16", "198.51.100.0/24"], False),
+        (["0.0.0.0/0"], False),
+        (["Internet"], False),
+    ],
+)
+def test_private_ssh_from_is_refused_before_anything_is_created(operator, ssh_from, is_refused):
+    operator.write_settings(ssh_from=ssh_from)
+    outcome = operator.run("prove", typed="n\n")
+    assert outcome.code == (2 if is_refused else 130), outcome.output
+    if is_refused:
+        assert_names(outcome.output, "ssh_from", "cluster.toml", *ssh_from)
+    assert list_mutations(operator.azure) == []
 
 
 OBSTACLES = {
@@ -166,6 +200,26 @@ def test_foreign_resource_that_may_hold_data_stays_and_is_named(user, resource_t
     assert "payroll" not in (user.folder / "page.json").read_text()
     assert "payroll" in user.deploy(*parse_cleanup_command(output)).expect_success()
     assert list_remaining(user.azure) == ["payroll"]
+
+
+@pytest.mark.parametrize("resource_type", [DISK, "Microsoft.Storage/storageAccounts"])
+def test_foreign_data_that_the_group_does_not_list_yet_stays(user, resource_type):
+    user.azure.listing_seconds = 600
+    before_last_vm(user.azure, lambda: add_resource(user.azure, resource_type, "payroll"))
+    output = user.run("prove", "--yes").output
+    assert list_remaining(user.azure) == ["payroll"], output
+    assert "payroll" in output
+
+
+def test_own_resources_are_deleted_if_azure_changes_the_case_of_their_names(user):
+    def change_case():
+        for kind, name in (("publicIPAddresses", "node1PublicIp"), ("disks", "active")):
+            user.azure.get_resource(kind, name)["name"] = name.swapcase()
+
+    user.azure.gate = lambda request: request.path.endswith("/resources") and change_case()
+    user.run("prove", "--yes")
+    assert user.azure.log.list_requests("DELETE")
+    assert_nothing_remains(user)
 
 
 def test_foreign_disk_is_not_deleted_with_its_vm(user):

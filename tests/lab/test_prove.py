@@ -1,11 +1,12 @@
 """`azure prove` from end to end, against a fake resource manager whose VMs really boot.
 
-tests/azure/test_prove.py has the tests that need no nodes.
+tests/azure/test_prove*.py have the tests that need no nodes.
 """
 
 import json
 import os
 import re
+import signal
 import subprocess
 import time
 from contextlib import contextmanager
@@ -15,21 +16,16 @@ import pytest
 
 pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extra `azure`")
 
-from deploy.azure.client import AzureTarget
-from deploy.cli.azure import create_plain_console
-from deploy.cluster.settings import load_settings
 from deploy.lab import cloud_services, container, network, node, rootfs
 from deploy.lab.disk import SHARED_DIR
 from deploy.prove import failover_checks, node_checks
 from deploy.prove.checks import CREATION_CHECK, DELETION_CHECK
 from deploy.prove.failover_checks import wait_until_served
-from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED
-from deploy.prove.run import CheckRunner
-from deploy.prove.temporary_cluster import plan_temporary_cluster
+from deploy.prove.report import VERDICT_DIFFERENT, VERDICT_EXPECTED, VERDICT_SKIPPED
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
-from tests.azure.support.fake_azure.operator import Operator
-from tests.azure.support.prove import find_row, init_mariadb, verdict
+from tests.azure.support.fake_azure.operator import Operator, wait_for_outcome
+from tests.azure.support.prove import find_row, init_mariadb, plan_runner, verdict
 from tests.lab.support.booting_azure import open_booting_azure
 from tests.lab.support.marks import NO_LAB
 from tests.support.packaging import build_wheel, install_package
@@ -68,12 +64,7 @@ def booting_operator(request, machine, azures_address, certificate, tmp_path_fac
 def runner(booting_operator):
     """Yield a check runner for a serving cluster that this process has created."""
     with patch.dict(os.environ, booting_operator.environment):
-        target = AzureTarget(SUBSCRIPTION, booting_operator.azure.url, booting_operator.azure.url)
-        settings = load_settings(booting_operator.folder / "cluster.toml", {})
-        cluster = plan_temporary_cluster(
-            target, settings, create_plain_console(), booting_operator.folder
-        )
-        check_runner = CheckRunner(cluster, booting_operator.folder / "page.html")
+        check_runner = plan_runner(booting_operator)
         assert verdict(check_runner, CREATION_CHECK) == VERDICT_EXPECTED
         yield check_runner
         assert verdict(check_runner, DELETION_CHECK) == VERDICT_EXPECTED
@@ -113,6 +104,28 @@ def test_prove_command_finds_no_deviation_when_azure_behaves_correctly(booting_o
     assert SUBSCRIPTION not in text
     assert re.findall(r"\d+\.\d+\.\d+\.\d+", text) == []
     print(output.read_text())
+
+
+@pytest.mark.sample(1)
+def test_signal_during_power_loss_deletes_cluster_without_restoring_it(booting_operator):
+    azure = booting_operator.azure
+    later_paths = []
+
+    def terminate_at_power_off(request):
+        if request.path.endswith("/powerOff"):
+            azure.gate = lambda later: later_paths.append(later.path)
+            os.kill(process.pid, signal.SIGTERM)
+
+    with patch_azure(azure, gate=terminate_at_power_off, role_at=0):
+        process, output = booting_operator.start("prove", "--yes", "--page", "stopped.html")
+        process.join(PROVE_TIMEOUT_SECONDS)
+        outcome = wait_for_outcome(process, output)
+    assert outcome.code == 1, outcome.output
+    assert azure.snapshot()["groups"] == {}
+    assert not [path for path in later_paths if path.endswith("/start")]
+    *_, crash, deletion = json.loads((output.parent / "stopped.json").read_text())["checks"]
+    assert crash["question"] == find_row(failover_checks.check_crash_failover).question
+    assert (crash["verdict"], deletion["verdict"]) == (VERDICT_SKIPPED, VERDICT_EXPECTED)
 
 
 # ---- Each check detects the fault that it is meant for

@@ -3,7 +3,34 @@
 import os
 import shlex
 
+from deploy.azure.client import AzureTarget
+from deploy.cli.azure import create_plain_console
+from deploy.cluster.settings import load_settings
 from deploy.prove.checks import CLUSTER_CHECKS
+from deploy.prove.run import CheckRunner
+from deploy.prove.temporary_cluster import plan_temporary_cluster
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+
+
+def plan_runner(operator):
+    """Return a check runner for a cluster that does not exist yet.
+
+    This process must have the operator's environment.
+    """
+    target = AzureTarget(SUBSCRIPTION, operator.azure.url, operator.azure.url)
+    settings = load_settings(operator.folder / "cluster.toml", {})
+    cluster = plan_temporary_cluster(target, settings, create_plain_console(), operator.folder)
+    return CheckRunner(cluster, operator.folder / "page.html")
+
+
+def assert_nothing_remains(operator):
+    assert operator.azure.snapshot()["groups"] == {}
+    assert not [*operator.state.parent.glob("prove-*")]
+
+
+def change_probe_interval(azure):
+    probes = azure.get_resource("loadBalancers", "loadBalancer")["properties"]["probes"]
+    probes[0]["properties"]["intervalInSeconds"] = 15
 
 
 def find_row(function):
