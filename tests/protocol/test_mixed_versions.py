@@ -28,11 +28,11 @@ from tests.protocol.support.old_releases import (
     make_record,
     replace_agent,
 )
-from tests.protocol.support.recent_releases import Agent010, Agent011, PreviousAgent
+from tests.protocol.support.recent_releases import Agent010, Agent011, Agent012, PreviousAgent
 from tests.protocol.support.releases import make_release
 
 PACE = replace(DEFAULT_PACE, pause_seconds=5)
-RECENT_RELEASES = (Agent010, Agent011, PreviousAgent)
+RECENT_RELEASES = (Agent010, Agent011, Agent012, PreviousAgent)
 RELEASES = pytest.mark.parametrize(
     "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b, *RECENT_RELEASES]
 )
@@ -161,6 +161,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent010, 10),
         (Agent011, 0),
         (Agent011, 10),
+        (Agent012, 10),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],

@@ -6,8 +6,9 @@ import pytest
 
 from deploy.util.checkout import CHECKOUT_DIR
 
-PREVIOUS_RELEASE = "27ebcd4a"
+PREVIOUS_RELEASE = "ead3b7cd"
 """The commit of the latest release, from which users upgrade to this checkout."""
+COMMIT_0_12 = "27ebcd4a"
 COMMIT_0_11 = "93eab3dd"
 COMMIT_0_10 = "4db22674"
 COMMIT_0_9 = "8edd5820"

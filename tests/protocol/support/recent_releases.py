@@ -7,7 +7,7 @@ import dataclasses
 import functools
 
 from tests.protocol.support.old_releases import get, get_fields, load_released_agent
-from tests.support.released import COMMIT_0_10, COMMIT_0_11, PREVIOUS_RELEASE
+from tests.support.released import COMMIT_0_10, COMMIT_0_11, COMMIT_0_12, PREVIOUS_RELEASE
 
 
 class PreviousAgent:
@@ -58,6 +58,12 @@ class PreviousAgent:
                     effect = steps.send(self.old_observation(observation))
         except StopIteration:
             return
+
+
+class Agent012(PreviousAgent):
+    """An adapter that gives the agent of 0.12.0 the interface of the current agent."""
+
+    commit = COMMIT_0_12
 
 
 class Agent011(PreviousAgent):
