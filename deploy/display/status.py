@@ -46,6 +46,7 @@ from deploy.status.trial import describe_trial
 MAX_SCREEN_LINES = 24
 MIN_WRAP_COLUMNS = 20  # textwrap needs room for the mark of a shortened paragraph.
 MAX_PARAGRAPH_LINES = 5
+MIN_ERROR_ROWS = 5
 MAX_RECENT_CHANGES = 5
 SHOW_ALL_COMMAND = "active-passive status --verbose"
 PAST_EVENTS_HEADING = "Earlier events, which `status --verbose` explains:"
@@ -95,12 +96,7 @@ class Screen:
             advice += [Text(), *self._wrap_sentences(facts)]
         headline = self._list_headline_lines(view)
         free_rows = MAX_SCREEN_LINES - self._count_rows([*headline, *table, *advice])
-
-        # In an outage, the errors explain the headline. Otherwise they explain the first problem.
-        reserved = self._render_hidden_count(len(problems)) if problems else []
-        if problems and view.verdict == Verdict.SERVED:
-            reserved += [Text(), *self._render_problem(problems[0])]
-        error_rows = MAX_SCREEN_LINES if self.is_verbose else free_rows - self._count_rows(reserved)
+        error_rows = self._count_rows_for_errors(view, problems, free_rows)
         error_lines = render_error_lines(errors, max(self.width, MIN_WRAP_COLUMNS), error_rows)
         problem_lines = self._render_problems(problems, free_rows - self._count_rows(error_lines))
         lines = [*table, *error_lines, *advice, *problem_lines]
@@ -110,6 +106,21 @@ class Screen:
             for detail in _list_details(view):
                 lines += [Text(), *self._wrap(escape_backticks(detail))]
         return Text("\n").join(lines)
+
+    def _count_rows_for_errors(
+        self, view: ClusterView, problems: list[Problem], free_rows: int
+    ) -> int:
+        """Return how many of the free rows the journal's errors may take from the problems."""
+        if self.is_verbose:
+            return MAX_SCREEN_LINES
+        if not problems:
+            return free_rows
+        rows = free_rows - self._count_rows(self._render_hidden_count(len(problems)))
+        if view.verdict != Verdict.SERVED:
+            return rows  # The errors explain the headline, so they matter most.
+        rows -= self._count_rows([Text(), *self._render_problem(problems[0])])
+        spare_rows = free_rows - self._count_rows(self._render_problems(problems, free_rows))
+        return max(spare_rows, min(rows, MIN_ERROR_ROWS))
 
     def _list_headline_lines(self, view: ClusterView) -> list[Text]:
         """Return the lines that say whether clients are served."""

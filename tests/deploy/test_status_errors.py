@@ -85,9 +85,10 @@ def test_error_of_all_nodes_appears_once_on_the_first_screen(cluster, journal):
     assert max(map(len, screen.splitlines())) <= 80
 
 
-def test_many_errors_displace_neither_the_problem_nor_its_commands(cluster, journal):
+def test_many_errors_displace_no_problem_of_a_served_cluster(cluster, journal):
     journal([say(f"worker{n}.service", "error " * 500) for n in range(50)])
     cluster.set_status("node2", "passive", **fail_units("mariadb.service"))
+    cluster.set_status("node3", "passive", drained=True)
     exit_code, screen = run_in_terminal(cluster)
     assert exit_code == 0
     assert read_errors(screen)
