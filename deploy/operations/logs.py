@@ -53,8 +53,10 @@ ERROR_PATTERN = re.compile(
 
 Each installation of a package says that policy-rc.d "denied execution", which is no error.
 """
-SETUP_FAILURE_PATTERN = re.compile(r"The installation \(.+\) failed\. Retrying")
-"""setup.py repeats a failed attempt by itself, so systemd reports no failure of its unit."""
+SETUP_FAILURE_PATTERN = re.compile(
+    r"The installation \(.+\) failed\.|\S+ failed \(exit code \d+\)\.$"
+)
+"""setup.py and the installer report a failure so. systemd does not, because setup.py retries."""
 CHECK_REPORT_PREFIX = "The service "
 """This tells the lines of the check program from the output of the operator's check command."""
 

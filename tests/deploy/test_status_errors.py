@@ -154,6 +154,7 @@ def test_last_words_of_failed_setup_script_are_shown(cluster, journal, tmp_path)
     lines = [
         "invoke-rc.d: policy-rc.d denied execution of start.",
         "I miss the licence key.",
+        "setup.sh failed (exit code 1).",
         "The installation (setup.sh) failed. Retrying in 10 s.",
     ]
     journal([say("setup.service", line) for line in lines])
