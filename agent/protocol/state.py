@@ -80,8 +80,10 @@ class Backoff(NamedTuple):
     needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
     # How often the limit for this node's next start is doubled. See start_limit.py.
     start_doublings: Annotated[int, "doublings", OMIT_IF_DEFAULT] = 0
-    # A unit has failed during a start on this node, and no node has served since.
+    # A unit has failed during a start on this node, which has not served since.
     has_failed_start: Annotated[bool, "failed_start", OMIT_IF_DEFAULT] = False
+    # Such a start has ended a turn of this node, and no node has served since.
+    has_given_way: Annotated[bool, "gave_way", OMIT_IF_DEFAULT] = False
 
 
 class JobWait(NamedTuple):

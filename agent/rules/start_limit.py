@@ -18,9 +18,10 @@ from agent.protocol.state import Backoff, ElectionState, RolePhase
 def should_let_peer_try(backoff: Backoff, markers: Markers) -> bool:
     """Return whether a failed unit ends this node's start, because a peer has yet to try.
 
-    A node gives way only once in an outage, since the peer may be unable to take its turn.
+    A peer whose start has failed in an earlier outage is probably still broken, and gets no try. A
+    node gives way only once in an outage, since the peer may be unable to take its turn.
     """
-    if backoff.has_failed_start:
+    if backoff.has_given_way:
         return False
     fit_peers = [peer for peer in markers.values() if peer.rank.tier < Tier.UNFIT]
     return not all(peer.has_failed_start for peer in fit_peers)
@@ -36,7 +37,7 @@ def record_successful_start(backoff: Backoff) -> Backoff:
     """Return the backoff of a node that serves clients."""
     if backoff.late_starts:
         backoff = backoff._replace(late_starts=0, needed_longer_start=True)
-    return backoff._replace(start_doublings=0, has_failed_start=False)
+    return backoff._replace(start_doublings=0, has_failed_start=False, has_given_way=False)
 
 
 def excuse_late_starts(state: ElectionState, markers: Markers) -> ElectionState:
@@ -51,7 +52,7 @@ def excuse_late_starts(state: ElectionState, markers: Markers) -> ElectionState:
     # A node reports `needed_longer_start` only while it serves, so this one withdraws its report.
     backoff = state.backoff._replace(needed_longer_start=False)
     if any(peer.is_active and peer.is_serving for peer in markers.values()):
-        backoff = backoff._replace(start_doublings=0, has_failed_start=False)
+        backoff = backoff._replace(start_doublings=0, has_given_way=False)
     if any(peer.needed_longer_start and not peer.node_outage for peer in markers.values()):
         backoff = backoff._replace(late_starts=0)
     return replace(state, backoff=backoff)

@@ -114,6 +114,20 @@ def test_broken_standby_gives_way_again_in_each_later_outage(is_listed):
     assert not simulation.nodes["node2"].state.backoff.late_starts
 
 
+@LISTED_OR_NOT
+def test_recovery_is_not_interrupted_for_standby_that_is_known_to_be_broken(is_listed):
+    simulation = start_application(Database(is_listed, recovery_seconds=10))
+    simulation.set_service_fault(["node3"], "fails")
+    change_contexts(simulation, preferred_node="node3")
+    simulation.run_for(30)
+    change_contexts(simulation, preferred_node=None)
+    simulation.run_for(60)
+    starts = record_service_starts(simulation)
+    simulation.crash("node1")
+    assert measure_recovery(simulation, 60) < 45
+    assert starts == ["node2"]
+
+
 def test_recovery_ends_beside_older_agent_that_never_reports_a_failed_start():
     """The older agent does not wait for a recovery either."""
     conditions = replace(SHOP, database=Database(recovery_seconds=90), extra_units=(DISK, CHECK))

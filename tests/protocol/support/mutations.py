@@ -22,7 +22,7 @@ CONTROL = Mutation(
 DECISIONS = by_name(
     Mutation(
         "should_let_peer_try",
-        "backoff.has_failed_start",
+        "backoff.has_given_way",
         "False",
         name="a node gives way for ever to a peer that never tries",
     ),
