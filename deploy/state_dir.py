@@ -36,8 +36,9 @@ class StateDir:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        # Releases are written here if the operator's own web server hosts them.
-        self.site_dir = path / SITE_DIR_NAME
+        self.default_site_dir = path / SITE_DIR_NAME
+        # This file says where this computer has the site directory and the signing key.
+        self.local_paths_file = path / "local_paths.json"
         # This file lists the nodes in order of preference.
         self.nodes_file = path / "nodes_info.json"
         # This file holds the cluster's URLs and its location in Azure.
@@ -53,6 +54,7 @@ class StateDir:
         # This file holds the settings that no release carries, as they were last deployed.
         self.settings_file = path / "settings.json"
         self.files = (
+            self.local_paths_file,
             self.settings_file,
             self.nodes_file,
             self.endpoints_file,
@@ -63,6 +65,37 @@ class StateDir:
             path / CACHED_RELEASE_FILE,
             path / PENDING_PUBLICATION_FILE,
         )
+
+    @property
+    def site_dir(self) -> Path:
+        """The directory to which releases are written if the operator's web server hosts them."""
+        return self._read_local_path("site") or self.default_site_dir
+
+    def write_site_dir(self, directory: Path) -> None:
+        """Save the directory to which later commands write releases."""
+        # The default is not saved, so that a copy of the state directory uses its own.
+        is_default = directory.resolve() == self.default_site_dir.resolve()
+        self._write_local_path("site", None if is_default else directory)
+
+    def read_signing_key_path(self) -> Path | None:
+        """Return the saved path of the operator's signing key, or None if there is no such file."""
+        key = self._read_local_path("signing_key")
+        return key if key and key.is_file() else None
+
+    def write_signing_key_path(self, key: Path) -> None:
+        """Save the path of an SSH key that the nodes trust."""
+        self._write_local_path("signing_key", key)
+
+    def _read_local_paths(self) -> dict[str, Any]:
+        return read_json_object(self.local_paths_file) if self.local_paths_file.exists() else {}
+
+    def _read_local_path(self, name: str) -> Path | None:
+        value = self._read_local_paths().get(name)
+        return Path(str(value)) if value else None
+
+    def _write_local_path(self, name: str, path: Path | None) -> None:
+        paths = self._read_local_paths() | {name: str(path.absolute()) if path else None}
+        write_json(self.local_paths_file, paths, directory_mode=0o700)
 
     def ensure_initial_signers(self, public_key: str | None = None) -> str:
         """Return the `allowed_signers` text for the cluster's first release, or "" if absent.
@@ -198,11 +231,11 @@ class StateDir:
         """Delete the cluster's state files. Releasing the lock then removes the empty directory."""
         for file in self.files:
             file.unlink(missing_ok=True)
-        if self.site_dir.is_symlink():
+        if self.default_site_dir.is_symlink():
             # The link's target belongs to the operator.
-            self.site_dir.unlink()
-        elif self.site_dir.is_dir():
-            shutil.rmtree(self.site_dir)
+            self.default_site_dir.unlink()
+        elif self.default_site_dir.is_dir():
+            shutil.rmtree(self.default_site_dir)
 
     def remove_if_empty(self) -> None:
         """Remove the state directory if it contains only the lock file."""

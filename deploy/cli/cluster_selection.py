@@ -15,13 +15,14 @@ import click
 
 from deploy import CommandError
 from deploy.cli.options import CommandFunction, key_option, parse_path
-from deploy.cluster.settings import SETTINGS_FILE, Settings, read_cluster_toml
+from deploy.cluster.settings import CLUSTER_NAME_PATTERN, SETTINGS_FILE, Settings, read_cluster_toml
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.apply_release import ClusterSession
+from deploy.release.publish import load_cached_release
 from deploy.release.signing import RECOVER_HINT
 from deploy.state_dir import StateDir, get_state_dir
-from deploy.util.environment import get_program_command
+from deploy.util.environment import get_program_command, quote_path
 
 CLUSTER_ENV_VAR = "ACTIVE_PASSIVE_CLUSTER"
 CLUSTER_OPTION_HELP = (
@@ -70,7 +71,8 @@ def resolve_cluster(name_or_path: str, *, allow_new: bool = False) -> Path:
         if LAB_NAME in clusters:
             raise CommandError(
                 f"Both the local lab and another cluster are named {LAB_NAME}. Select one by its"
-                f" state directory: --cluster {LAB_STATE} or --cluster {clusters[LAB_NAME]}."
+                f" state directory: --cluster {LAB_STATE} or --cluster"
+                f" {quote_path(clusters[LAB_NAME])}."
             )
         return LAB_STATE
     if name_or_path in clusters:
@@ -80,10 +82,42 @@ def resolve_cluster(name_or_path: str, *, allow_new: bool = False) -> Path:
         names.insert(0, LAB_NAME)
     if path.exists() or (allow_new and not names):
         return path
+    validate_addresses_are_known(name_or_path)
     message = f"Cluster {name_or_path!r} is not known on this computer. {RECOVER_HINT}"
     if names:
         message += f" To select a known cluster, use {format_cluster_options(names)}."
     raise CommandError(message)
+
+
+def resolve_cluster_for_directory(name_or_path: str, config: Path | None) -> Path:
+    """Return the state directory for `publish --to --cluster`, where the cluster may be new."""
+    is_name = CLUSTER_NAME_PATTERN.fullmatch(name_or_path) and name_or_path != LAB_NAME
+    if not is_name or name_or_path in list_local_clusters():
+        return resolve_cluster(name_or_path, allow_new=True)
+    local = StateDir(Path(name_or_path))
+    if local.key_file.exists() or local.endpoints_file.exists():
+        return local.path
+    state = get_state_dir(name_or_path)
+    if state.path.exists():
+        return state.path
+    if local.path.exists():
+        return local.path
+    if name_or_path != read_cluster_name(config or SETTINGS_FILE):
+        resolve_cluster(name_or_path, allow_new=True)  # This reports a mistyped name.
+    return state.path
+
+
+def validate_addresses_are_known(name: str) -> None:
+    """Raise `CommandError` if only `publish --to` has written the named cluster's records."""
+    state = get_state_dir(name)
+    is_name = CLUSTER_NAME_PATTERN.fullmatch(name)
+    if is_name and state.local_paths_file.exists() and load_cached_release(state.path):
+        raise CommandError(
+            f"This computer does not know the load balancer of cluster {name} yet. When the nodes"
+            f" are running, run `{get_program_command()} recover ADDRESS --load-balancer ADDRESS`"
+            " with the addresses of a node and of the load balancer. Until then, use `publish"
+            " --to`."
+        )
 
 
 def format_cluster_options(names: Iterable[str]) -> str:
@@ -103,10 +137,11 @@ def resolve_configured_cluster(name: str, file: Path, clusters: Mapping[str, Pat
     """
     if name in clusters:
         return clusters[name]
+    validate_addresses_are_known(name)
     raise CommandError(
         f"{file} is for cluster {name}, which is not known on this computer. No lab is running"
-        f" either. To start one, run `{get_program_command()} lab up --config {file}`."
-        f" {RECOVER_HINT} To select a different cluster, use --cluster."
+        f" either. To start one, run `{get_program_command()} lab up --config"
+        f" {quote_path(file)}`. {RECOVER_HINT} To select a different cluster, use --cluster."
     )
 
 

@@ -1,25 +1,26 @@
 """The `agent` and `user-data` commands, which print the files that a node is installed from."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
 from agent.config.keys import read_key
+from agent.config.release import Release
+from deploy import CommandError
+from deploy.cli.cluster_selection import get_state_root
 from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
-from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
-from deploy.cluster.settings import LOADER_CONF_SETTINGS, load_settings
-from deploy.lab import BOOTSTRAP_URL
-from deploy.operations.apply_release import resolve_signing_key
+from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
+from deploy.operations.named_cluster import open_cluster_for_user_data
 from deploy.release.application import build_application_files
 from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent, validate_key_is_current
-from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
-from deploy.release.signing import format_allowed_signers, read_public_key
-from deploy.state_dir import get_state_dir
-from deploy.util.checkout import DEFAULT_NODES_FILE
+from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
+from deploy.state_dir import StateDir, get_state_dir
+from deploy.util.files import write_json
 
 CLUSTER_KEY_HELP = (
     "File with the cluster key, the secret that the nodes share. Default: cluster.key in the"
@@ -41,22 +42,21 @@ def agent_command() -> None:
 @click.option(
     "--nodes-info",
     type=PATH_TYPE,
-    default=DEFAULT_NODES_FILE,
-    help="JSON file with the names and addresses of the nodes.",
+    help="JSON file with the names and addresses of the nodes. Default: the nodes that this"
+    " computer knows for the cluster, or else nodes_info.json.",
 )
 @click.option(
     "--bootstrap-url",
-    default=BOOTSTRAP_URL,
-    show_default=True,
-    help="URL from which the node downloads its configuration and updates.",
+    help="URL from which the node downloads its configuration and updates. Default: the cluster's"
+    " release web site, or else the web_site setting, followed by /bootstrap.",
 )
 @click.option("--cluster-key", "key_file", type=PATH_TYPE, help=CLUSTER_KEY_HELP)
 @setting_options("name", *LOADER_CONF_SETTINGS, "setup", "secrets")
 @key_option
 def user_data_command(
     node: str,
-    nodes_info: Path,
-    bootstrap_url: str,
+    nodes_info: Path | None,
+    bootstrap_url: str | None,
     key_file: Path | None,
     *,
     key: str,
@@ -72,31 +72,41 @@ def user_data_command(
     computer has one, from cluster.toml, or from the defaults, in that order.
     """
     overrides = {name: value for name, value in options.items() if value not in (None, ())}
-    state = get_state_dir(load_settings(None, overrides).name)
-    key_dir = key_file.parent if key_file else state.path
-    release = load_cached_release(key_dir)
-    if release:
-        published = {name: release.settings.by_name[name] for name in RELEASE_CLUSTER_SETTINGS}
-        overrides = {"name": release.cluster} | published | overrides
-    settings = build_plan(load_settings(None, overrides)).settings
+    cluster = open_cluster_for_user_data(load_settings(None, overrides), key_file)
+    state = cluster.state or get_state_dir(cluster.settings.name)
+    release = cluster.release
+    settings = build_plan(load_node_settings(overrides, state, release)).settings
     setup_files = build_application_files(settings)
+    validate_cluster_key_file(release, key_file or state.key_file)
     for message in review_secrets(settings, release, key_file or state.key_file):
         click.echo(message, err=True)
+    nodes = cluster.find_nodes(nodes_info, bootstrap_url)
+    if not nodes_info:
+        for warning in cluster.describe_ignored_nodes_file(nodes):
+            click.echo(warning, err=True)
+    bootstrap_url = bootstrap_url or cluster.find_bootstrap_url(nodes)
+    signing_key = None
     if release:
-        validate_key_is_current(release, key_file or state.key_file)
         allowed_signers = release.allowed_signers
     else:
-        public_key = read_public_key(resolve_signing_key(key, key_dir))
-        allowed_signers = format_allowed_signers([public_key])
+        signing_key = cluster.find_signing_key(key)
+        allowed_signers = format_allowed_signers([read_public_key(signing_key)])
     user_data = render_user_data(
         node,
-        read_nodes_info(nodes_info),
+        nodes,
         settings,
         bootstrap_url=bootstrap_url,
         cluster_key=read_key(key_file).hex() if key_file else state.ensure_key(),
         allowed_signers=allowed_signers,
         setup=setup_files,
     )
+    is_new_cluster = state.path.parent == get_state_root() and not state.endpoints_file.exists()
+    if signing_key and is_new_cluster:
+        # The first release must agree with the nodes that boot from this document.
+        state.write_signing_key_path(signing_key)
+        state.write_settings(settings)
+        if nodes_info:
+            write_json(state.nodes_file, nodes, directory_mode=0o700)
     if key_file is None:
         click.echo(f"The user data contains the cluster key from {state.key_file}.", err=True)
     if omitted_paths := find_omitted_setup_files([user_data], setup_files):
@@ -109,3 +119,31 @@ def user_data_command(
         )
     # Write bytes, because Windows would translate the line endings of text.
     click.echo(user_data.encode(), nl=False)
+
+
+def load_node_settings(
+    options: dict[str, Any], state: StateDir, release: Release | None
+) -> Settings:
+    """Return a node's settings from the options, the release, cluster.toml and the saved ones."""
+    if not release:
+        return load_settings(None, options)
+    published = {name: release.settings.by_name[name] for name in RELEASE_CLUSTER_SETTINGS}
+    settings = load_settings(None, {"name": release.cluster} | published | options)
+    # No release carries these settings, but a node needs them.
+    saved = state.read_settings() | state.read_endpoints_or_empty()
+    missing: dict[str, Any] = {
+        name: int(saved[name])
+        for name in ("cluster_port", "disk_gib")
+        if name not in settings.explicit_names and str(saved.get(name)).isdecimal()
+    }
+    return replace(settings, **missing)
+
+
+def validate_cluster_key_file(release: Release | None, key_file: Path) -> None:
+    """Raise `CommandError` if a new node would get another cluster key than the release uses."""
+    if not release:
+        return
+    is_encrypted = release.application or release.encrypted_webhook_url
+    if is_encrypted and not key_file.exists():
+        raise CommandError(f"The cluster key file {key_file} does not exist. {RECOVER_HINT}")
+    validate_key_is_current(release, key_file)

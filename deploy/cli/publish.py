@@ -7,15 +7,15 @@ import click
 from deploy import CommandError
 from deploy.cli.cluster_selection import (
     CLUSTER_ENV_VAR,
-    resolve_cluster,
+    resolve_cluster_for_directory,
     select_cluster_for_publish,
 )
 from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.settings import SETTINGS_FILE
 from deploy.operations.apply_release import ClusterSession, OperatorSession
-from deploy.operations.publish import publish_to_cluster, publish_to_directory
+from deploy.operations.publish import publish_to_cluster
+from deploy.operations.publish_directory import publish_to_directory
 from deploy.release.publish import DirectorySite
-from deploy.state_dir import StateDir
 
 
 @click.command("publish")
@@ -24,7 +24,8 @@ from deploy.state_dir import StateDir
     "directory",
     type=PATH_TYPE,
     help="Write the release to this directory, which your own web server serves, and do not wait"
-    " for the nodes. By default, the release is uploaded to the release web site.",
+    " for the nodes. Later commands such as `drain` write to the same directory. By default, the"
+    " release is uploaded to the release web site.",
 )
 @click.option(
     "--cluster",
@@ -32,12 +33,14 @@ from deploy.state_dir import StateDir
     metavar="NAME|DIRECTORY",
     help=f"Name or state directory of the cluster. Default: {CLUSTER_ENV_VAR}, the running lab, the"
     " cluster named in the settings file, or the only cluster that this computer manages. If both"
-    " the lab and another cluster could be meant, the command asks, or fails without a terminal.",
+    " the lab and another cluster could be meant, the command asks, or fails without a terminal."
+    " With --to, the command never falls back to the lab or to the only cluster.",
 )
 @click.option(
     "--nodes-info",
     type=PATH_TYPE,
-    help="JSON file with new addresses for the nodes, listed in order of preference.",
+    help="JSON file with new addresses for the nodes, listed in order of preference. A first"
+    " release with --to uses the nodes that `user-data` was given, or else nodes_info.json.",
 )
 @click.option(
     "--config",
@@ -88,16 +91,9 @@ def publish_command(
             " cannot be combined with --to."
         )
     if directory:
-        state_dir = resolve_cluster(cluster, allow_new=True) if cluster else None
+        state_dir = resolve_cluster_for_directory(cluster, config) if cluster else None
         site = DirectorySite(directory)
         publish_to_directory(OperatorSession(key, as_json), site, state_dir, nodes_info, config)
-        if state_dir and StateDir(state_dir).read_endpoints_or_empty().get("storage"):
-            click.echo(
-                f"The nodes of cluster {state_dir.name} download releases from its Azure storage"
-                f" account. Copy the files from {directory} to that account before you make another"
-                " change to the cluster.",
-                err=True,
-            )
     else:
         session = ClusterSession(key, as_json, select_cluster_for_publish(cluster, config))
         publish_to_cluster(session, nodes_info, config, installed=installed)

@@ -83,7 +83,7 @@ def recover_command(
             )
             state.write_region(region)
         write_state_dir(state, cluster, endpoints)
-        if not endpoints.get("storage") and not state.site_dir.exists():
+        if not endpoints.get("storage"):
             restore_site_dir(session, state, cluster)
     session.echo(f"Recovered release {cluster.release.generation} and its key into {state.path}.")
     if install_key:

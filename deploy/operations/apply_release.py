@@ -28,10 +28,10 @@ from deploy.release.edit import (
     ReleaseEdit,
     describe_release_changes,
     drop_expired_directives,
+    is_allowed_signer,
 )
 from deploy.release.publish import (
     AGENT_DOWNGRADE_WARNING,
-    SITE_DIR_NAME,
     UPDATE_TOOL_HINT,
     DirectorySite,
     Publication,
@@ -41,6 +41,7 @@ from deploy.release.publish import (
     download_application_files,
     fetch_and_cache_release,
     is_agent_downgrade,
+    load_cached_release,
     publish_release,
     upload_changed_files,
 )
@@ -62,7 +63,7 @@ from deploy.status.fetch import (
 from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import NodeView
 from deploy.util.checkout import CHECKOUT_DIR
-from deploy.util.environment import RootRequiredError
+from deploy.util.environment import RootRequiredError, quote_path
 
 EXIT_NOT_APPLIED = 1
 """The exit code if a reachable node does not apply the release in time."""
@@ -130,8 +131,27 @@ class ClusterSession(OperatorSession):
         return math.ceil(self.now()) + seconds
 
 
-def resolve_signing_key(key_option: str, state_dir: Path | None) -> Path:
-    """Return the SSH key that signs releases: from `--key`, from `cluster.toml`, or a default."""
+def resolve_signing_key(key_option: str, state_dir: Path) -> Path:
+    """Return the configured SSH key, or the cluster's saved one if only that may sign releases.
+
+    The saved key is the one that `join` or `publish --to` has used, perhaps from a `--config` file.
+    """
+    saved_key = StateDir(state_dir).read_signing_key_path()
+    release = load_cached_release(state_dir) if saved_key and not key_option else None
+    if not saved_key or not release:
+        return find_configured_signing_key(key_option, state_dir)
+    with suppress(CommandError):
+        key = find_configured_signing_key("", state_dir)
+        if is_allowed_signer(key, release.allowed_signers):
+            return key
+    with suppress(CommandError):
+        if is_allowed_signer(saved_key, release.allowed_signers):
+            return saved_key
+    return find_configured_signing_key("", state_dir)
+
+
+def find_configured_signing_key(key_option: str, state_dir: Path | None) -> Path:
+    """Return the SSH key from `--key`, from `cluster.toml`, or a default."""
     if key_option or not SETTINGS_FILE.exists():
         return find_signing_key(key_option, state_dir)
     config = read_cluster_toml(SETTINGS_FILE)
@@ -144,12 +164,18 @@ def resolve_signing_key(key_option: str, state_dir: Path | None) -> Path:
 @contextmanager
 def open_release_site(state_dir: Path) -> Iterator[ReleaseSite]:
     """Open the site from which a cluster fetches releases: a local directory or Azure storage."""
-    site_dir = state_dir / SITE_DIR_NAME
-    if site_dir.is_dir():
-        yield DirectorySite(site_dir)
+    state = StateDir(state_dir)
+    if state.site_dir.is_dir():
+        yield DirectorySite(state.site_dir)
         return
+    if state.site_dir != state.default_site_dir:
+        raise CommandError(
+            f"The cluster's releases were last published to {state.site_dir}, but that directory"
+            " does not exist. Restore or mount it, or choose another one with `publish --to"
+            f" DIRECTORY --cluster {quote_path(state_dir)}`."
+        )
     # Read these first, so that a wrong cluster is reported even without the Azure packages.
-    endpoints = StateDir(state_dir).read_azure_endpoints()
+    endpoints = state.read_azure_endpoints()
     with import_azure_operations().open_blob_site(endpoints) as site:
         yield site
 
@@ -241,11 +267,13 @@ def announce_and_publish(
     code: bytes | None = None,
     files: Mapping[str, bytes] = {},
     installed_signer: str = "",
+    has_unapplied_input: bool = False,
 ) -> Publication:
     """Print how a release differs from the previous one, then sign, upload and cache it.
 
     `folder` is the cluster's state directory, `code` is a new agent, and `files` are further files
-    to upload. See `publish_release`.
+    to upload. See `publish_release`. `has_unapplied_input` means that the operator was warned about
+    a file or setting that the release leaves out.
     """
     now = session.now()
     old_release = previous.release if previous else None
@@ -281,7 +309,12 @@ def announce_and_publish(
     cache_release(folder, publication.after)
 
     current = publication.after.release
-    if publication.after is previous:
+    if publication.after is previous and has_unapplied_input:
+        session.echo(
+            f"No new release was published, so {current.cluster} stays at release"
+            f" {current.generation}."
+        )
+    elif publication.after is previous:
         session.echo(
             f"Nothing to change: release {current.generation} of {current.cluster} is already up to"
             " date."
@@ -324,6 +357,24 @@ def list_release_warnings(
         yield warning
 
 
+def refresh_key_tag(session: ClusterSession) -> None:
+    """Try to write the new cluster key's fingerprint into the tag of an Azure resource group.
+
+    An operator with the role Reader may not do that, so `azure up` also accepts the fingerprint in
+    the signed release.
+    """
+    state = StateDir(session.state_dir)
+    if not state.is_on_azure:
+        return
+    try:
+        import_azure_operations().update_key_tag(state.read_azure_endpoints(), state.read_key())
+    except CommandError:
+        session.echo(
+            "The resource group's tag `key` could not be updated, and still names an earlier"
+            " cluster key. That affects only `azure up` of version 0.12.1 or older."
+        )
+
+
 def wait_and_report(
     session: ClusterSession,
     publication: Publication,
@@ -337,8 +388,8 @@ def wait_and_report(
     """
     release = publication.after.release
     state = StateDir(session.state_dir)
-    if release.cluster_key and state.is_on_azure:
-        import_azure_operations().update_key_tag(state.read_azure_endpoints(), state.read_key())
+    if release.cluster_key:
+        refresh_key_tag(session)
     try:
         view = wait_until_applied(session, release, request)
     except KeyboardInterrupt:

@@ -25,7 +25,7 @@ from deploy.cluster.settings import SETTINGS_FILE, Settings, load_settings
 from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
 from deploy.display.plan import describe_required_disk
 from deploy.operations.apply_release import OperatorSession
-from deploy.operations.publish import publish_to_directory
+from deploy.operations.publish_directory import publish_to_directory
 from deploy.release.application import build_application_files
 from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import DirectorySite, load_cached_release

@@ -1,6 +1,5 @@
 """Publish a release with this checkout's agent, and with new settings or application files."""
 
-import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -14,7 +13,7 @@ from agent.config.release import Release
 from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.util.json_codec import values_by_key
 from deploy import CommandError
-from deploy.cluster.nodes_info import read_nodes_info
+from deploy.cluster.nodes_info import NodesInfo, read_nodes_info
 from deploy.cluster.settings import (
     SETTINGS_FILE,
     Settings,
@@ -43,17 +42,15 @@ from deploy.operations.undelivered_settings import describe_undelivered_settings
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
     AGENT_UPDATE_FIRST_HINT,
-    APPLICATION_SETTINGS,
     ReleaseDraft,
     build_agent,
     build_first_release,
     build_next_release,
     describe_release_changes,
-    has_service_config,
     set_agent_and_addresses,
     set_node_order,
 )
-from deploy.release.publish import SITE_DIR_NAME, DirectorySite, fetch_and_cache_release
+from deploy.release.publish import SITE_DIR_NAME, fetch_and_cache_release
 from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir
@@ -65,14 +62,16 @@ from deploy.status.cluster_view import (
 from deploy.status.compat_0_5 import list_unsupported_settings
 from deploy.status.compat_0_8 import validate_agents_support_application
 from deploy.status.fetch import load_cluster_endpoints
-from deploy.util.checkout import DEFAULT_NODES_FILE
 from deploy.util.environment import get_program_command
 from deploy.util.files import write_json
 
+MISSING_KEY_HINT = (
+    "Set `name` in the settings file, or select the cluster's state directory with --cluster. For a"
+    f" new cluster, first run `user-data`, which creates the key. {RECOVER_HINT}"
+)
 MISSING_CLUSTER_KEY_WARNING = (
     "warning: the new version was not published, because encrypting it requires the"
-    " cluster key. The nodes keep their current version. To publish the new version, select the"
-    f" cluster's state directory with --cluster. {RECOVER_HINT}"
+    f" cluster key. The nodes keep their current version. {MISSING_KEY_HINT}"
 )
 NEW_AGENT_NOTICE = (
     "This release also replaces the agent on the nodes with the one of this installation (version"
@@ -97,6 +96,7 @@ class PreparedChange(NamedTuple):
     release: Release
     files: dict[str, bytes]
     request: ChangeRequest
+    has_unapplied_input: bool
 
 
 def load_validated_settings(config: Path | None, options: Mapping[str, str]) -> Settings:
@@ -109,51 +109,22 @@ def load_validated_settings(config: Path | None, options: Mapping[str, str]) -> 
     return settings
 
 
-def publish_to_directory(
-    session: OperatorSession,
-    site: DirectorySite,
-    state_dir: Path | None,
-    nodes_info: Path | None,
-    config: Path | None,
-    *,
-    with_application: bool = True,
-) -> Release:
-    """Write a release to a web server's directory and return it, without waiting for the nodes."""
-    key = resolve_signing_key(session.signing_key, state_dir)
-    try:
-        previous = fetch_and_cache_release(site, state_dir, key)
-        settings = load_validated_settings(config, {})
-        if previous:
-            release = prepare_agent_update(session, previous.release, nodes_info)
-        else:
-            nodes_file = nodes_info or DEFAULT_NODES_FILE
-            release = prepare_first_release(settings, nodes_file, settings.name, key)
-        if previous and config and state_dir:
-            warn_about_undelivered_settings(settings, release, state_dir)
-        if previous and not config and not has_service_config(release):
-            # Do not add an application to an existing cluster unless --config asks for it.
-            explicit_names = settings.explicit_names - set(APPLICATION_SETTINGS)
-            settings = replace(settings, explicit_names=explicit_names, secrets=())
-        if not with_application:
-            explicit_names = settings.explicit_names - {"setup"}
-            settings = replace(settings, explicit_names=explicit_names, secrets=())
-        release, files, _ = apply_config_file(release, config or SETTINGS_FILE, settings, state_dir)
-        publication = announce_and_publish(
-            session,
-            site,
-            previous,
-            release,
-            key=key,
-            code=build_agent(),
-            files=files,
-            folder=state_dir,
-        )
-    except OSError as error:
-        raise CommandError(f"Could not write the release to {site.location}: {error}.") from error
-    release = publication.after.release
-    if session.as_json:
-        click.echo(json.dumps({"cluster": release.cluster, "generation": release.generation}))
-    return release
+def record_published_nodes(state: StateDir, nodes_info: Path | None) -> None:
+    """Make `status` and `shell` use the addresses that were published with `--nodes-info`."""
+    # The lab's file describes the lab's own network.
+    if nodes_info and state.path != LAB_STATE_DIR:
+        write_json(state.nodes_file, read_nodes_info(nodes_info), directory_mode=0o700)
+
+
+def has_cluster_key(state_dir: Path | None) -> bool:
+    """Return whether there is a state directory with a cluster key."""
+    return state_dir is not None and StateDir(state_dir).read_key() is not None
+
+
+def lacks_key_for_application(settings: Settings, state_dir: Path | None) -> bool:
+    """Return whether the settings describe an application that this computer cannot encrypt."""
+    is_wanted = "setup" in settings.explicit_names and settings.has_application
+    return is_wanted and not has_cluster_key(state_dir)
 
 
 def apply_config_file(
@@ -173,18 +144,17 @@ def apply_config_file(
     """
     if settings.name != release.cluster or not config.exists():
         return ReleaseDraft(release, {}, "")
-    has_key = state_dir is not None and StateDir(state_dir).read_key() is not None
+    has_key = has_cluster_key(state_dir)
     if "notify" in settings.explicit_names and not has_key:
         raise CommandError(
-            "The cluster key is required to encrypt the `notify` setting. Select the cluster's"
-            f" state directory with --cluster. {RECOVER_HINT}"
+            "The cluster key is required to encrypt the `notify` setting. " + MISSING_KEY_HINT
         )
     if settings.secrets and not has_key:
         raise CommandError(
-            "The cluster key is required to encrypt the files in the `secrets` setting. Select the"
-            f" cluster's state directory with --cluster. {RECOVER_HINT}"
+            "The cluster key is required to encrypt the files in the `secrets` setting. "
+            + MISSING_KEY_HINT
         )
-    if "setup" in settings.explicit_names and settings.has_application and not has_key:
+    if lacks_key_for_application(settings, state_dir):
         settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
         click.echo(MISSING_CLUSTER_KEY_WARNING, err=True)
     setup_files: SetupFiles = {}
@@ -211,12 +181,13 @@ def publish_to_cluster(
         previous = fetch_and_cache_release(site, session.state_dir, key)
         files: dict[str, bytes] = {}
         request = DEFAULT_REQUEST
+        has_unapplied_input = False
         if previous is None:
             release = prepare_first_release_for_running_nodes(state, nodes_info, config, key)
         else:
             release = prepare_agent_update(session, previous.release, nodes_info)
             if config:
-                release, files, request = prepare_config_change(
+                release, files, request, has_unapplied_input = prepare_config_change(
                     session, release, config, installed=installed
                 )
             else:
@@ -230,25 +201,21 @@ def publish_to_cluster(
             code=build_agent(),
             files=files,
             folder=session.state_dir,
+            has_unapplied_input=has_unapplied_input,
         )
-    if nodes_info and state.is_on_azure:
-        write_json(state.nodes_file, read_nodes_info(nodes_info), directory_mode=0o700)
+    record_published_nodes(state, nodes_info)
     wait_and_report(session, publication, request, unreachable_exit_code=0)
 
 
-def load_settings_for_cluster(config: Path, cluster: str) -> Settings:
-    """Load a `--config` file, and raise `CommandError` if it is meant for another cluster."""
+def validate_config_fits_cluster(config: Path, cluster: str) -> None:
+    """Raise `CommandError` if a settings file is meant for another cluster."""
     # A file without a name fits any cluster, and the lab accepts the file of any cluster.
-    overrides = {}
-    if "name" not in read_cluster_toml(config) or cluster == LAB_NAME:
-        overrides["name"] = cluster
-    settings = load_validated_settings(config, overrides)
-    if settings.name != cluster:
+    name = read_cluster_toml(config).get("name", cluster)
+    if cluster not in (name, LAB_NAME):
         raise CommandError(
-            f"{config} is for cluster {settings.name}, but the selected cluster is {cluster}. Use"
-            " another file, or select another cluster with --cluster."
+            f"{config} is for cluster {name}, but the selected cluster is {cluster}. Use another"
+            " file, or select another cluster with --cluster."
         )
-    return settings
 
 
 def prepare_config_change(
@@ -258,8 +225,11 @@ def prepare_config_change(
 
     `installed` means that the operator has already installed the application on the nodes.
     """
-    settings = load_settings_for_cluster(config, release.cluster)
-    warn_about_undelivered_settings(settings, release, session.state_dir)
+    settings = load_validated_settings(config, {"name": release.cluster})
+    validate_config_fits_cluster(config, release.cluster)
+    warnings = list(describe_undelivered_settings(settings, release, StateDir(session.state_dir)))
+    for warning in warnings:
+        click.echo(warning, err=True)
     is_lab = session.state_dir == LAB_STATE_DIR
     if is_lab:
         settings = adapt_settings_to_lab(settings)
@@ -289,10 +259,10 @@ def prepare_config_change(
         release = release._replace(application=application)
 
     if deferred:
-        return PreparedChange(release, files, AGENT_FIRST_REQUEST)
-    if files:
-        return PreparedChange(release, files, RolloutMonitor(session).build_request())
-    return PreparedChange(release, files, DEFAULT_REQUEST)
+        return PreparedChange(release, files, AGENT_FIRST_REQUEST, has_unapplied_input=True)
+    request = RolloutMonitor(session).build_request() if files else DEFAULT_REQUEST
+    has_unapplied_input = bool(warnings) or lacks_key_for_application(settings, session.state_dir)
+    return PreparedChange(release, files, request, has_unapplied_input)
 
 
 def adapt_settings_to_lab(settings: Settings) -> Settings:
@@ -300,12 +270,6 @@ def adapt_settings_to_lab(settings: Settings) -> Settings:
     for message in describe_lab_differences(settings, require_lab().suite):
         click.echo(message, err=True)
     return omit_patch_window(settings)
-
-
-def warn_about_undelivered_settings(settings: Settings, release: Release, state_dir: Path) -> None:
-    """Name each changed setting that publishing a release does not apply."""
-    for warning in describe_undelivered_settings(settings, release, StateDir(state_dir)):
-        click.echo(warning, err=True)
 
 
 def validate_setup_may_be_skipped(settings: Settings) -> None:
@@ -342,10 +306,9 @@ def print_config_drift(session: ClusterSession, release: Release) -> None:
             )
 
 
-def prepare_first_release(settings: Settings, nodes_info: Path, cluster: str, key: Path) -> Release:
+def prepare_first_release(settings: Settings, nodes: NodesInfo, cluster: str, key: Path) -> Release:
     """Return the first release of a cluster, with `key` as the only allowed signing key."""
     signers = format_allowed_signers([read_public_key(key)])
-    nodes = read_nodes_info(nodes_info)
     return build_first_release(settings, nodes, build_agent(), signers, cluster=cluster)
 
 
@@ -363,7 +326,8 @@ def prepare_first_release_for_running_nodes(
             f" release would give the cluster a new ID. {RECOVER_HINT}"
         )
     validate_timing_matches_nodes(view, settings)
-    return prepare_first_release(settings, nodes_info or state.nodes_file, cluster_name, key)
+    nodes = read_nodes_info(nodes_info or state.nodes_file)
+    return prepare_first_release(settings, nodes, cluster_name, key)
 
 
 def prepare_agent_update(

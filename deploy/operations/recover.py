@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from agent.config.release import Release, parse_cluster_id
+from agent.config.release import MAX_RELEASE_BYTES, Release, parse_cluster_id
 from agent.config.settings import AgentSettings, build_agent_settings, parse_conf_text
 from deploy import CommandError
 from deploy.cluster.setup_files import MAX_SETUP_FILE_BYTES
@@ -15,9 +15,9 @@ from deploy.operations.apply_release import (
     ClusterSession,
     OperatorSession,
     announce_and_publish,
+    find_configured_signing_key,
     open_release_site,
     require_latest_release,
-    resolve_signing_key,
     wait_and_report,
 )
 from deploy.operations.node_access import NodeAccess, call_nodes, validate_majority
@@ -32,6 +32,7 @@ from deploy.release.edit import (
     deserialize_release,
     drop_expired_directives,
     format_key_label,
+    is_same_cluster,
 )
 from deploy.release.publish import (
     CACHED_RELEASE_FILE,
@@ -124,14 +125,6 @@ def inspect_running_cluster(
     )
 
 
-def is_same_cluster(release: Release, other: Release) -> bool:
-    """Return whether two releases have the same cluster name and the same cluster ID."""
-    has_same_id = parse_cluster_id(release.allowed_signers) == parse_cluster_id(
-        other.allowed_signers
-    )
-    return release.cluster == other.cluster and has_same_id
-
-
 def choose_key(
     release: Release, holder: Mapping[str, Any], answers: Iterable[Mapping[str, Any]]
 ) -> str:
@@ -166,9 +159,17 @@ def write_state_dir(state: StateDir, cluster: RunningCluster, endpoints: Mapping
 
 
 def restore_site_dir(session: OperatorSession, state: StateDir, cluster: RunningCluster) -> None:
-    """Copy the current release's files from the operator's own web server to the site directory."""
+    """Copy the current release from the operator's web server, if the site directory lacks it."""
     release = cluster.release
+    if not state.site_dir.is_dir():  # The state directory may be a copy from another computer.
+        state.write_site_dir(state.default_site_dir)
     site = DirectorySite(state.site_dir)
+    if current := site.read(CURRENT_RELEASE_PATH, MAX_RELEASE_BYTES):
+        local_release = deserialize_release(current.data, f"{site.location}/{CURRENT_RELEASE_PATH}")
+        is_ahead = local_release.generation > release.generation
+        is_foreign = not is_same_cluster(local_release, release)
+        if is_ahead or is_foreign or current.data == cluster.release_data:
+            return
     site.write(get_release_path(release.generation), cluster.release_data)
     paths = [get_signature_path(release.generation)]
     paths.append(get_agent_path(release.files[AGENT_FILE_NAME].sha256))
@@ -183,12 +184,16 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
                 f"warning: could not download {cluster.web_site}/{path}. To write the missing files"
                 " again, run `active-passive publish --config cluster.toml`."
             )
+            # Without this file, the next command publishes the release again under a new number.
+            (site.path / CURRENT_RELEASE_PATH).unlink(missing_ok=True)
             break
         site.write(path, data)
     else:
-        # Without this file, the next command publishes the release again under a new number.
         site.write(CURRENT_RELEASE_PATH, cluster.release_data)
-    session.echo(f"Configure your web server to serve {state.site_dir} at {cluster.web_site}/.")
+    session.echo(
+        f"This computer publishes releases to {state.site_dir}. Serve that directory at"
+        f" {cluster.web_site}/, or copy its files to that web server after each change."
+    )
 
 
 def download(url: str) -> bytes | None:
@@ -210,7 +215,7 @@ def download(url: str) -> bytes | None:
 
 def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> None:
     """Make the nodes trust the operator's SSH key, publish a release that lists it, and exit."""
-    key = resolve_signing_key(session.signing_key, session.state_dir)
+    key = find_configured_signing_key(session.signing_key, session.state_dir)
     public_key = read_public_key(key)
     line = format_allowed_signers([public_key], parse_cluster_id(cluster.release.allowed_signers))
     with open_release_site(session.state_dir) as site:

@@ -16,6 +16,9 @@ REMEDY_BY_DELIVERY = {
     Delivery.CREATION: "Only a new cluster can have another value.",
 }
 LAB_REMEDY = "To apply the setting, run `lab down` and `lab up`."
+OWN_VMS_REMEDY = (
+    "The cluster runs on VMs that you created, so apply the setting with your own tools."
+)
 KEPT_APPLICATION_WARNING = (
     "warning: the settings file has neither [service] nor `setup`, so the nodes keep running the"
     " service that they have."
@@ -34,6 +37,7 @@ def describe_undelivered_settings(
         yield KEPT_APPLICATION_WARNING
     deployed = read_deployed_settings(release, state)
     is_lab = release.cluster == LAB_CLUSTER_NAME
+    is_on_azure = "resource_group" in state.read_endpoints_or_empty()
     for name in list_settings(*UNPUBLISHED_DELIVERIES):
         is_unused = is_lab and name not in deployed  # The lab has no VM size, for example.
         if name not in settings.explicit_names or is_unused:
@@ -42,7 +46,12 @@ def describe_undelivered_settings(
         wanted = format_setting_value(getattr(settings, name))
         if is_same_value(name, wanted, deployed.get(name, format_setting_value(setting.default))):
             continue
-        remedy = LAB_REMEDY if is_lab else REMEDY_BY_DELIVERY[setting.metadata["delivery"]]
+        delivery = setting.metadata["delivery"]
+        remedy = REMEDY_BY_DELIVERY[delivery]
+        if is_lab:
+            remedy = LAB_REMEDY
+        elif not is_on_azure and delivery != Delivery.CREATION:
+            remedy = OWN_VMS_REMEDY  # `azure up` would create a second cluster.
         current = (
             f"has {deployed[name] or 'none'}" if name in deployed else "may have another value"
         )

@@ -102,6 +102,14 @@ def is_same_release(release: Release, other: Release | None) -> bool:
     return other is not None and serialize_release(release) == serialize_release(other)
 
 
+def is_same_cluster(release: Release, other: Release) -> bool:
+    """Return whether two releases have the same cluster name and the same cluster ID."""
+    has_same_id = parse_cluster_id(release.allowed_signers) == parse_cluster_id(
+        other.allowed_signers
+    )
+    return release.cluster == other.cluster and has_same_id
+
+
 def deserialize_release(data: bytes, source: str) -> Release:
     """Parse the content of `release.json`, raising a `CommandError` that names `source`."""
     try:
@@ -473,23 +481,27 @@ def reencrypt_release(
 
 
 def validate_key_is_current(release: Release, key_file: Path) -> None:
-    """Raise `CommandError` if `keys replace` has replaced the cluster key in `key_file`."""
+    """Raise `CommandError` if the release names another cluster key than the one in `key_file`."""
     if not release.key_fingerprint:
         return
     key = read_text_file(key_file).strip() if key_file.exists() else ""
     if compute_key_fingerprint(key) != release.key_fingerprint:
         raise CommandError(
-            f"{key_file} does not contain the current cluster key, because `keys replace` has"
-            f" replaced that key. {RECOVER_HINT}"
+            f"{key_file} does not contain the current cluster key, because `keys replace` or `keys"
+            f" rotate` has replaced that key. {RECOVER_HINT}"
         )
 
 
 def validate_may_sign(release: Release, key: Path) -> None:
     """Raise `CommandError` unless a release allows an SSH key to sign the next release."""
-    public_key = read_public_key(key)
-    signers = parse_allowed_signers(release.allowed_signers)
-    if not any(is_same_key(signer, public_key) for signer in signers):
+    if not is_allowed_signer(key, release.allowed_signers):
         raise CommandError(format_signer_error(release.allowed_signers, key))
+
+
+def is_allowed_signer(key: Path, allowed_signers: str) -> bool:
+    """Return whether an `allowed_signers` text lists the SSH key in a file."""
+    public_key = read_public_key(key)
+    return any(is_same_key(signer, public_key) for signer in parse_allowed_signers(allowed_signers))
 
 
 def format_signer_error(allowed_signers: str, key: Path) -> str:

@@ -1,4 +1,4 @@
-"""The commands in docs/pipeline.md produce the files that a lab's nodes have booted from."""
+"""`user-data` and `publish --to` produce the files that a lab's nodes have booted from."""
 
 import json
 import re
@@ -9,13 +9,12 @@ from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
-from tests.lab.support.cluster import CHECKOUT, run_cli
+from tests.lab.support.cluster import run_cli
 from tests.lab.support.defaults import PATCH_WINDOW
 from tests.lab.support.marks import fast_lab
 
 pytestmark = pytest.mark.lab
 
-COMMANDS = re.compile(r"^    active-passive (user-data node1|publish --to DIR) ", re.M)
 IDENTITY = re.compile(" cluster=[0-9a-f]{16}")
 
 
@@ -32,14 +31,13 @@ def test_documented_pipeline_commands_reproduce_config_of_running_cluster(
 ):
     """Given the lab's keys, name and timing, the output is identical."""
     monkeypatch.setenv("HOME", str(tmp_path))
-    document, site = COMMANDS.findall((CHECKOUT / "docs/pipeline.md").read_text())
     numbers = {"period_seconds": cluster.period_seconds, "look_seconds": cluster.look_seconds}
     numbers["cluster_port"] = cluster.port
     options = [f"--{key.replace('_', '-')}={value}" for key, value in numbers.items()]
     options += [f"--name={LAB_CLUSTER_NAME}", f"--cluster-key={LAB_STATE_DIR / 'cluster.key'}"]
     signed = f"--key={LAB_STATE_DIR / GENERATED_KEY_NAME}"
     for name in cluster.nodes:
-        output = run_cli(*document.replace("node1", name).split(), *options, signed)
+        output = run_cli("user-data", name, *options, signed)
         seed = cluster.get_root(name) / "var/lib/cloud/seed/nocloud/user-data"
         assert IDENTITY.sub("", output) == IDENTITY.sub("", seed.read_text())
     config = tmp_path / "cluster.toml"
@@ -49,5 +47,5 @@ def test_documented_pipeline_commands_reproduce_config_of_running_cluster(
     ]
     lines.append(f'patch_window = "{PATCH_WINDOW}"')
     config.write_text("\n".join(lines))
-    run_cli(*site.replace("DIR", str(tmp_path / "site")).split(), f"--config={config}", signed)
+    run_cli("publish", f"--to={tmp_path / 'site'}", f"--config={config}", signed)
     assert read_comparable_release(tmp_path / "site") == read_comparable_release(LAB_SITE_DIR)

@@ -1,0 +1,217 @@
+"""Test where `user-data`, `publish --to` and `join` find the cluster, its nodes and its keys."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from deploy.lab import BOOTSTRAP_URL
+from deploy.release.edit import deserialize_release
+from deploy.release.signing import read_public_key
+from deploy.state_dir import get_state_dir
+from tests.support.messages import assert_names
+from tests.support.routes import make_nodes, parse_first_boot_files
+from tests.support.ssh_keys import make_ssh_key
+
+pytestmark = pytest.mark.slow
+
+NODES = make_nodes({"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.13"})
+MOVED = make_nodes({"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.23"})
+WEB_SITE = "http://127.40.0.80:8080"
+NAME_LINE = 'name = "ledger"\n'
+SETTINGS = f'{NAME_LINE}cluster_port = 8011\nweb_site = "{WEB_SITE}"\n'
+UP_TO_DATE = "Nothing to change"
+
+
+@pytest.fixture(autouse=True)
+def project(home, tmp_path, monkeypatch):  # noqa: ARG001 - the SSH key
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+    Path("cluster.toml").write_text(SETTINGS)
+    Path("nodes_info.json").write_text(json.dumps(NODES))
+    Path("setup.sh").write_text("#!/bin/sh\n")
+
+
+@pytest.fixture
+def run(run_cli):
+    """Return a function that runs a command line, expects success, and returns all output."""
+
+    def run_line(line):
+        code, out, err = run_cli(*line.split())
+        assert code == 0, err
+        return out + err
+
+    return run_line
+
+
+@pytest.fixture
+def boot(run_cli):
+    """Return a function that runs `user-data`, and returns the node's configuration files."""
+
+    def read_files(options=""):
+        code, out, err = run_cli("user-data", "db-a", *options.split())
+        assert code == 0, err
+        return parse_first_boot_files(out)
+
+    return read_files
+
+
+def read_release(site="www"):
+    return deserialize_release(Path(site, "bootstrap/release.json").read_bytes(), "the site")
+
+
+@pytest.mark.parametrize("command", ["user-data node1", "publish --to www"])
+def test_sample_nodes_are_refused_beside_own_web_site(expect_error, command):
+    Path("nodes_info.json").unlink()
+    assert_names(expect_error(*command.split()), WEB_SITE, "nodes_info.json", "--nodes-info")
+    assert not Path("www").exists()
+
+
+def test_url_of_lab_is_refused_beside_own_nodes(expect_error, boot):
+    Path("cluster.toml").write_text(NAME_LINE)
+    assert_names(expect_error("user-data", "db-a"), "web_site", "--bootstrap-url")
+    assert BOOTSTRAP_URL in boot(f"--bootstrap-url {BOOTSTRAP_URL}")["loader.conf"]
+
+
+def test_sample_nodes_cause_warning_beside_settings_file(run):
+    Path("cluster.toml").write_text(NAME_LINE)
+    Path("nodes_info.json").unlink()
+    assert_names(run("publish --to www"), "warning", "nodes_info.json")
+
+
+def test_first_release_has_nodes_and_signing_key_of_user_data(run, boot, tmp_path):
+    key = make_ssh_key(tmp_path / "other", "other")
+    Path("moved.json").write_text(json.dumps(MOVED))
+    boot(f"--nodes-info moved.json --key {key}")
+    assert_names(run("publish --to www"), "warning", "--nodes-info nodes_info.json")
+    assert read_release().nodes == MOVED
+    assert read_public_key(key) in read_release().allowed_signers
+
+
+def test_unnamed_nodes_file_never_replaces_published_addresses(run, boot):
+    run("publish --to www")
+    Path("nodes_info.json").write_text(json.dumps(MOVED))
+    output = run("publish --to www")
+    assert_names(output, "--nodes-info nodes_info.json")
+    assert UP_TO_DATE not in output
+    assert read_release().nodes == json.loads(boot()["nodes_info.json"]) == NODES
+    run("publish --to www --nodes-info nodes_info.json")
+    assert read_release().nodes == json.loads(boot()["nodes_info.json"]) == MOVED
+    assert UP_TO_DATE in run("publish --to www")
+
+
+def test_user_data_needs_only_name_of_known_cluster(run, boot):
+    run("join nodes_info.json --load-balancer 127.40.0.9")
+    expected = parse_first_boot_files((get_state_dir("ledger").path / "join/db-a.sh").read_text())
+    for name in ("cluster.toml", "nodes_info.json"):
+        Path(name).unlink()
+    assert boot("--name ledger") == expected
+
+
+def test_only_known_cluster_is_not_chosen_without_its_name(run):
+    run("join nodes_info.json --load-balancer 127.40.0.9")
+    state = get_state_dir("ledger")
+    before = (state.path / "release.json").read_bytes()
+    Path("cluster.toml").write_text(SETTINGS.replace(NAME_LINE, ""))
+    assert state.read_key() not in run("user-data db-a")
+    run("publish --to www")
+    assert read_release().cluster != "ledger"
+    assert (state.path / "release.json").read_bytes() == before
+
+
+@pytest.mark.parametrize("name_line", [NAME_LINE, ""])
+def test_cluster_name_selects_state_directory_of_user_data(run, boot, name_line):
+    Path("cluster.toml").write_text(SETTINGS.replace(NAME_LINE, name_line) + 'setup = "setup.sh"')
+    boot("--name ledger")
+    run("publish --to www --cluster ledger")
+    assert read_release().cluster == "ledger"
+    assert read_release().application
+    assert not Path("ledger").exists()
+
+
+def test_secrets_before_user_data_name_the_missing_step(expect_error):
+    Path("password").write_text("secret\n")
+    Path("cluster.toml").write_text(f'{SETTINGS}setup = "setup.sh"\nsecrets = "password"')
+    assert_names(expect_error("publish", "--to", "www"), "`user-data`")
+
+
+@pytest.mark.parametrize(
+    ("edit", "options"),
+    [
+        ('setup = "setup.sh"', ""),  # The release has no service yet.
+        ('setup = "setup.sh"', "--config cluster.toml"),  # There is no cluster key.
+        ('ports = ["5432"]', "--config cluster.toml"),
+    ],
+)
+def test_unapplied_file_causes_warning_and_is_not_up_to_date(run, edit, options):
+    run("publish --to www")
+    Path("cluster.toml").write_text(SETTINGS + edit)
+    output = run(f"publish --to www {options}")
+    assert read_release().generation == 1
+    assert "warning" in output
+    assert UP_TO_DATE not in output
+    assert "azure up" not in output
+
+
+def test_file_of_another_cluster_is_not_applied(run, expect_error):
+    run("publish --to www")
+    Path("cluster.toml").write_text('name = "shop"\npause_seconds = 9')
+    error = expect_error("publish", "--to", "www", "--config", "cluster.toml")
+    assert_names(error, "shop", "ledger")
+    assert_names(run("publish --to www"), "warning", "cluster.toml", "ledger")
+    assert read_release().generation == 1
+    assert not get_state_dir("shop").path.exists()
+
+
+def test_empty_directory_does_not_take_over_known_cluster_unasked(run, expect_error):
+    run("publish --to www")
+    state = get_state_dir("ledger")
+    assert_names(expect_error("publish", "--to", "typo"), f"--cluster {state.path}")
+    assert state.site_dir == Path("www").absolute()
+    run(f"publish --to new --cluster {state.path}")
+    assert (read_release("new").generation, state.site_dir) == (2, Path("new").absolute())
+
+
+def test_two_sites_with_one_cluster_name_stay_separate(run):
+    """Version 0.12.1 kept no records of `publish --to`, so this was possible."""
+    run("publish --to staging")
+    shutil.rmtree(get_state_dir("ledger").path)
+    run("publish --to www")
+    Path("cluster.toml").write_text(SETTINGS + "pause_seconds = 9")
+    run("publish --to staging")
+    assert read_release("staging").settings.pause_seconds == 9
+    assert UP_TO_DATE not in run("publish --to www")
+    assert get_state_dir("ledger").site_dir == Path("www").absolute()
+
+
+def test_commands_before_recover_name_the_missing_step(run, expect_error):
+    run("publish --to www")
+    for options in ([], ["--cluster", "ledger"]):
+        assert_names(expect_error("status", *options), "--load-balancer")
+
+
+def test_removing_state_keeps_directory_of_web_server(run):
+    run("publish --to www")
+    get_state_dir("ledger").remove()
+    assert read_release().generation == 1
+
+
+@pytest.mark.parametrize("has_joined_before", [False, True])
+def test_signing_key_of_config_file_is_used_unless_cluster_trusts_another(
+    run, run_cli, home, tmp_path, has_joined_before
+):
+    join = "join nodes_info.json --load-balancer 127.40.0.9"
+    configured_key = make_ssh_key(tmp_path / "other", "other")
+    Path("other.toml").write_text(f'{SETTINGS}signing_key = "{configured_key}"')
+    state = get_state_dir("ledger")
+    if has_joined_before:
+        run(join)
+        state.local_paths_file.unlink()  # Version 0.12.1 did not write this file.
+    run(f"{join} --config other.toml")
+    trusted_key = home / ".ssh/id_ed25519" if has_joined_before else configured_key
+    files = parse_first_boot_files((state.path / "join/db-a.sh").read_text())
+    assert files["allowed_signers"].count("\n") == 1
+    assert read_public_key(trusted_key) in files["allowed_signers"]
+    run_cli("drain", "db-c", "--cluster", "ledger")  # No node is there to confirm it.
+    assert read_release(state.site_dir).drained == ["db-c"]
