@@ -23,7 +23,7 @@ from deploy.release.edit import (
     remove_signer,
     rotate_cluster_key,
 )
-from deploy.release.signing import RECOVER_HINT, read_public_key
+from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint, read_public_key
 from deploy.state_dir import StateDir
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.heartbeat_size import validate_room_for_key
@@ -99,9 +99,15 @@ def keys_rotate_command(session: ClusterSession) -> None:
     validate_room_for_key(load_cluster_endpoints(session.state_dir))
 
     new_key = secrets.token_hex(32)
-    execute_request(
-        session, ChangeRequest(lambda release: rotate_cluster_key(release, new_key, state.key_file))
-    )
+
+    def rotate_key(release: Release) -> Release:
+        release = rotate_cluster_key(release, new_key, state.key_file)
+        if state.is_on_azure:
+            # `azure up` needs this proof of the key if the group's tag cannot be updated.
+            return release._replace(key_fingerprint=compute_key_fingerprint(new_key))
+        return release
+
+    execute_request(session, ChangeRequest(rotate_key))
 
 
 @keys_command.command("replace")

@@ -25,11 +25,11 @@ from deploy.operations.apply_release import (
     ClusterSession,
     announce_and_publish,
     open_release_site,
+    refresh_key_tag,
     require_latest_release,
     require_root_for_lab,
     resolve_signing_key,
 )
-from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.node_access import (
     NodeAccess,
     call_nodes,
@@ -100,8 +100,6 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
             )
     release = publication.after.release
     write_key_file(state.key_file, new_key)
-    if state.is_on_azure:
-        import_azure_operations().update_key_tag(state.read_azure_endpoints(), new_key)
 
     progress = wait_for_new_key(session, access, names, release, new_key)
     signing_nodes = [name for name, answer in progress.items() if answer["signs"]]
@@ -109,6 +107,7 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
     finished = call_nodes(session.echo, access, progress, node_program.install_key, new_key, [])
     state.pending_key_file.unlink()
     session.echo(f"Removed the old cluster keys from {', '.join(finished)}.")
+    refresh_key_tag(session)
     return KeyReplacement(release, list_problems(release, finished, progress))
 
 
