@@ -14,6 +14,7 @@ from agent.config.timing import BASE_TIMING_SETTINGS
 from agent.util.json_codec import values_by_key
 from deploy import CommandError
 from deploy.cluster.nodes_info import NodesInfo, read_nodes_info
+from deploy.cluster.service_warnings import get_balancer_address, review_service
 from deploy.cluster.settings import (
     SETTINGS_FILE,
     Settings,
@@ -140,7 +141,7 @@ def apply_config_file(
 
     The release is unchanged if the file is missing or names another cluster. `deferred_settings`
     are left out, because the agents on the nodes do not support them yet. `is_quiet` omits the
-    messages about secret files.
+    messages about secret files and `[service]`.
     """
     if settings.name != release.cluster or not config.exists():
         return ReleaseDraft(release, {}, "")
@@ -160,9 +161,12 @@ def apply_config_file(
     setup_files: SetupFiles = {}
     if "setup" in settings.explicit_names or settings.secrets:
         setup_files = build_application_files(settings)
-    key_file = StateDir(state_dir or Path()).key_file
+    state = StateDir(state_dir or Path())
+    key_file = state.key_file
     if not is_quiet:
-        for message in review_secrets(settings, release, key_file):
+        messages = review_secrets(settings, release, key_file)
+        balancer = get_balancer_address(state.read_endpoints_or_empty())
+        for message in (*messages, *review_service(settings.service, [balancer])):
             click.echo(message, err=True)
     try:
         return build_next_release(release, settings, setup_files, key_file, deferred_settings)

@@ -9,9 +9,15 @@ from deploy.cli.plan import plan_command
 from deploy.cluster.service_warnings import review_service
 from deploy.cluster.settings import load_settings
 from deploy.lab import LOAD_BALANCER_IP
+from deploy.operations import lab
 from deploy.state_dir import get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
+from tests.deploy import test_application
+from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names
+
+cluster = fake_cluster.cluster
+app = test_application.app
 
 APT_SOURCE = """\
 packages = ["billing"]
@@ -88,6 +94,23 @@ def test_plan_command_warns_without_failing(write_config, address, settings):
     source_warning, check_warning = result.stderr.splitlines()
     assert_names(source_warning, config, "line 7", "/etc/apt/sources.list.d/maker.list")
     assert_names(check_warning, config, "line 5", address, "localhost")
+
+
+def test_lab_up_warns_without_failing(write_config, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(lab, "load_running_lab", lambda: None)
+    monkeypatch.setattr(lab, "LAB_STATE_DIR", tmp_path / "lab")
+    lab.resolve_lab_config(write_config(f'check = "http://{LOAD_BALANCER_IP}:81/"\n{APT_SOURCE}'))
+    assert_names(capsys.readouterr().out, "/etc/apt/sources.list.d/maker.list", LOAD_BALANCER_IP)
+
+
+@pytest.mark.slow
+def test_publish_command_warns_without_failing(app):
+    source = 'files = { "/etc/apt/sources.list.d/maker.list" = "maker.list" }'
+    check = f'check = "{app.cluster.sites.balancer.url}"'
+    (app.folder / "maker.list").write_text("deb https://apt.contoso.com/ stable main\n")
+    service = f'[service]\nunits = ["billing"]\npackages = ["billing"]\n{check}\n{source}'
+    (app.folder / "cluster.toml").write_text(service)
+    assert_names(app.publish(), "/etc/apt/sources.list.d/maker.list", "`check`", "localhost")
 
 
 def test_examples_get_no_warning():
