@@ -21,6 +21,7 @@ from deploy.cluster.settings import SETTINGS_FILE, read_cluster_toml
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.job_notices import describe_job_wait
+from deploy.operations.wait_notices import WaitAnnouncer
 from deploy.release.application_files import encrypt_application_files
 from deploy.release.compat_0_3 import format_timing_warning
 from deploy.release.compat_0_5 import format_old_tool_warning
@@ -435,6 +436,8 @@ def wait_until_applied(
     announced_nodes: set[str] = set()
     announced_delay = None
     known_kills = set(describe_killed_stops(initial_view))
+    awaited_move = request.unfulfilled_message if request.moves_role else ""
+    announcer = WaitAnnouncer(session.echo, release, timeout, awaited_move)
     completed_at = None
     spinner_text = f"Waiting up to {timeout:.0f} s for the nodes to apply the release"
     with console.status(spinner_text) if console.is_terminal else nullcontext():
@@ -463,6 +466,7 @@ def wait_until_applied(
             ):
                 break
             if not is_request_complete(view, release, request):
+                announcer.announce(view, elapsed)
                 continue
             if completed_at is None:
                 completed_at = time.monotonic()
