@@ -24,7 +24,8 @@ class RecentTurns(NamedTuple):
     # The node that last served clients, and those that have held the role since.
     nodes: Annotated[tuple[str, ...], "nodes"] = ()
     term: Annotated[int, "term"] = 0  # The term of this node's last turn.
-    # When, on the raw monotonic clock, that turn began, and since when it has not served.
+    # These times are on the raw monotonic clock. The first is when that turn began, or last began
+    # to serve. Earlier errors are of another incident.
     began_at: Annotated[float | None, "began"] = None
     unserved_since: Annotated[float | None, "unserved_since"] = None
     failure: Annotated[str, "failure"] = ""  # How the service was failing in that turn.
@@ -56,6 +57,8 @@ def record_own_turn(turns: RecentTurns, result: CycleResult) -> RecentTurns:
     if state.term != turns.term:
         turns = turns._replace(term=state.term, began_at=state.phase_since, unserved_since=None)
     if state.role == RolePhase.SERVING and not state.node_outage:
+        if turns.unserved_since is not None:
+            turns = turns._replace(began_at=observation.now_seconds)
         return turns._replace(unserved_since=None, failure="")
     application = result.context.application
     # The rollout reports the failure of a new version.

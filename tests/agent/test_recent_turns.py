@@ -1,5 +1,7 @@
 """Test what a node publishes about a service that fails to start, also after losing the role."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.agent.support import loader
@@ -58,6 +60,24 @@ def test_failure_that_ends_the_turn_at_once_has_a_time(world):
     world.run()
     assert not world.is_active
     assert world.read_status()["failing_seconds"] > 0
+
+
+def test_errors_of_a_start_that_has_succeeded_do_not_count_for_a_later_failure():
+    turns = loader.RecentTurns()
+    outage = loader.Reason("service_failed", "the service failed")
+    cycles = [(100, "starting", outage), (110, "serving", None), (118, "serving", None)]
+    for now, role, node_outage in [*cycles, (120, "serving", outage)]:
+        result = SimpleNamespace(
+            state=SimpleNamespace(term=1, phase_since=100, role=role, node_outage=node_outage),
+            view=SimpleNamespace(
+                observation=SimpleNamespace(now_seconds=now, service=loader.ServiceStatus())
+            ),
+            context=SimpleNamespace(application=None),
+        )
+        turns = loader.record_own_turn(turns, result)
+        if node_outage:
+            turns = turns._replace(unserved_since=now)
+    assert loader.compute_failing_seconds(turns, result) == 10
 
 
 def test_interrupted_start_without_a_failure_leaves_no_warning(world):
