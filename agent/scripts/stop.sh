@@ -158,18 +158,18 @@ list_failed_units() {
     list_units failed $units | cut -d ' ' -f 1
 }
 
-# This awk program reads the properties of all units that have a stop job. It prints each unit of the service that has
-# not begun to stop, unless another unit of the service must stop before it, directly or through other units.
+# This awk program reads the properties of all units that have a stop job. It prints each unit of the service whose stop
+# waits for that of the agent, but not for that of another unit of the service. Both may wait through other units.
 # `systemctl show` quotes the names in a list if they contain a backslash, so both characters are ignored.
 # shellcheck disable=SC2016 # The variables belong to awk.
 next_units_program='
 function normalize(names) { gsub(/["\\]/, "", names); return names }
-function mark_later(unit,    names, count, i) {
+function mark_waiting(unit, marked,    names, count, i) {
     count = split(after[unit], names, " ")
     for (i = 1; i <= count; i++) {
-        if ((names[i] in after) && !(names[i] in is_later)) {
-            is_later[names[i]] = 1
-            mark_later(names[i])
+        if ((names[i] in after) && !(names[i] in marked)) {
+            marked[names[i]] = 1
+            mark_waiting(names[i], marked)
         }
     }
 }
@@ -184,13 +184,16 @@ BEGIN { RS = ""; FS = "\n"; listed = " " normalize(ENVIRON["units"]) " " }
     }
 }
 END {
-    for (unit in own) mark_later(unit)
-    for (unit in own) if (own[unit] != "" && !(unit in is_later)) print own[unit]
+    split("", awaits_agent)
+    split("", awaits_service)
+    mark_waiting("loader.service", awaits_agent)
+    for (unit in own) mark_waiting(unit, awaits_service)
+    for (unit in own) if (own[unit] != "" && (unit in awaits_agent) && !(unit in awaits_service)) print own[unit]
 }'
 
 # In a shutdown, a unit's stop job waits for those of all units that are ordered after it. The agent can be one of them,
-# for example through nss-lookup.target and Apache, but it waits for the service to stop. So let each unit stop as soon
-# as the service's own order allows. systemd merges the request into the waiting job, which then ignores all ordering.
+# for example through nss-lookup.target and Apache, but it waits for the service to stop. So let such a unit stop as
+# soon as the service's own order allows. systemd merges the request into the waiting job, which then ignores ordering.
 release_waiting_stops() {
     stopping=$(timeout "$stop_seconds" systemctl list-jobs --no-legend --full | awk '$3 == "stop" { print $2 }')
     [ -n "$stopping" ] || return

@@ -209,10 +209,20 @@ CASES = {
             r"my\x2dclient.service": PART + "After=lookup.target\n" + STOPS_SLOWLY,
             "active.target.d/more.conf": "[Unit]\nWants=my\\x2dclient.service\n",
             "lookup.target": "[Unit]\nConflicts=shutdown.target\n",
-            "agent.service": "[Unit]\nAfter=lookup.target\nWants=lookup.target\n" + AWAITS_SERVICE,
+            "loader.service": "[Unit]\nAfter=lookup.target\nWants=lookup.target\n" + AWAITS_SERVICE,
         },
         first="""ln -s '../my\\x2dclient.service' $1/units/active.target.wants
-            systemctl start agent.service""",
+            systemctl start loader.service""",
+        meanwhile=SHUT_DOWN,
+        later="test -e $1/stopped_in_order",
+    ),
+    "shutdown with a dump outside the service": Case(
+        {
+            "db.service": PART + STOPS_AFTER_CLIENT,
+            "dump.service": "[Unit]\nAfter=db.service\n" + STOPS_SLOWLY,
+            "loader.service": AWAITS_SERVICE,
+        },
+        first="systemctl start loader.service dump.service",
         meanwhile=SHUT_DOWN,
         later="test -e $1/stopped_in_order",
     ),
