@@ -14,7 +14,7 @@ from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
-from deploy.operations.named_cluster import open_cluster_for_user_data
+from deploy.operations.named_cluster import open_cluster_for_user_data, select_signers_for_nodes
 from deploy.release.application import build_application_files
 from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent, validate_key_is_current
 from deploy.release.published_secrets import review_secrets
@@ -87,7 +87,7 @@ def user_data_command(
     bootstrap_url = bootstrap_url or cluster.find_bootstrap_url(nodes)
     signing_key = None
     if release:
-        allowed_signers = release.allowed_signers
+        allowed_signers = select_signers_for_nodes(release, nodes)
     else:
         signing_key = cluster.find_signing_key(key)
         allowed_signers = format_allowed_signers([read_public_key(signing_key)])

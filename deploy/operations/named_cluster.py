@@ -32,6 +32,7 @@ from deploy.release.publish import CURRENT_RELEASE_PATH, DirectorySite, load_cac
 from deploy.release.signing import (
     find_signing_key,
     format_allowed_signers,
+    parse_allowed_signers,
     read_public_key,
 )
 from deploy.state_dir import StateDir, get_state_dir
@@ -75,10 +76,12 @@ class NamedCluster:
                 f" and addresses in {NODES_FILE_NAME}, or give another file with --nodes-info. See"
                 " docs/pipeline.md."
             )
-        if (self.config or SETTINGS_FILE).exists():
+        is_in_checkout = Path.cwd() == DEFAULT_NODES_FILE.parent
+        if (self.config or SETTINGS_FILE).exists() or not is_in_checkout:
             click.echo(
-                f"warning: there is no {NODES_FILE_NAME}, so the nodes get the addresses of the"
-                " local lab, which do not work on your own VMs. See docs/pipeline.md.",
+                f"warning: you have no {NODES_FILE_NAME} in {Path.cwd()}, so the nodes get the"
+                " addresses of the local lab, which do not work on your own VMs. See"
+                " docs/pipeline.md.",
                 err=True,
             )
         return nodes
@@ -174,6 +177,23 @@ class NamedCluster:
             )
 
 
+def select_signers_for_nodes(release: Release, nodes: NodesInfo) -> str:
+    """Return the release's `allowed_signers`, without the cluster's ID if the nodes are others.
+
+    Two clusters may have the same name, and a node rejects the releases of any other ID.
+    """
+    addresses = {entry["public_ip"] for entry in release.nodes.values()}
+    if any(entry["public_ip"] in addresses for entry in nodes.values()):
+        return release.allowed_signers
+    click.echo(
+        f"warning: no node has an address of the latest release of cluster {release.cluster}, but"
+        " the user data has that cluster's settings and signing keys. Give each cluster a state"
+        " directory of its own.",
+        err=True,
+    )
+    return format_allowed_signers(parse_allowed_signers(release.allowed_signers))
+
+
 def has_lab_addresses(nodes: NodesInfo) -> bool:
     """Return whether all nodes are in the lab's network, as those of the sample node list are."""
     prefix = PUBLIC_NETWORK.removesuffix("0/24")
@@ -248,6 +268,17 @@ def open_cluster_for_site(
 def record_publication(state: StateDir, site: DirectorySite, key: Path) -> None:
     """Make later commands publish to `site` with `key`, unless the cluster's site is fixed."""
     is_fixed = state.path == LAB_STATE_DIR or state.read_endpoints_or_empty().get("storage")
-    if not is_fixed:
-        state.write_site_dir(site.path)
-        state.write_signing_key_path(key)
+    if is_fixed:
+        return
+    previous_dir = state.site_dir
+    state.write_site_dir(site.path)
+    state.write_signing_key_path(key)
+    has_moved = previous_dir.resolve() != site.path.resolve()
+    if has_moved and (previous_dir / CURRENT_RELEASE_PATH).exists():
+        click.echo(
+            f"warning: later commands now write releases to {site.location} instead of"
+            f" {previous_dir}. If your web server still serves {previous_dir}, copy the new files"
+            f" there, and run `active-passive publish --to {quote_path(previous_dir)} --cluster"
+            f" {quote_path(state.path)}`.",
+            err=True,
+        )

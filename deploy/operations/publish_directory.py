@@ -55,7 +55,7 @@ def publish_to_directory(
         previous = fetch_and_cache_release(site, state_dir, key)
         if previous:
             release = prepare_agent_update(session, previous.release, nodes_info)
-            settings, warnings = select_settings_to_publish(cluster, release)
+            settings, warnings = select_settings_to_publish(cluster, release, site)
         else:
             settings = name_new_cluster(cluster)
             release = prepare_first_release(
@@ -107,7 +107,7 @@ def name_new_cluster(cluster: NamedCluster) -> Settings:
 
 
 def select_settings_to_publish(
-    cluster: NamedCluster, release: Release
+    cluster: NamedCluster, release: Release, site: DirectorySite
 ) -> tuple[Settings, list[str]]:
     """Return the settings that `publish --to` applies to a release, and warnings about the rest.
 
@@ -125,7 +125,9 @@ def select_settings_to_publish(
     if settings.name != release.cluster:
         warning = (
             f"warning: {SETTINGS_FILE} was not applied, because it does not have name ="
-            f' "{release.cluster}". To apply a file, give it that name and use --config.'
+            f' "{release.cluster}". To apply a file, give it that name and use --config. If that'
+            " cluster was published by mistake and has no nodes, delete"
+            f" {site.path / 'bootstrap'} instead, and publish again."
         )
         return settings, [warning]
     if has_service_config(release):

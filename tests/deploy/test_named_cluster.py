@@ -164,6 +164,37 @@ def test_file_of_another_cluster_is_not_applied(run, expect_error):
     assert not get_state_dir("shop").path.exists()
 
 
+def test_publishing_from_wrong_directory_is_pointed_out_and_can_be_undone(run, monkeypatch):
+    Path("elsewhere").mkdir()
+    with monkeypatch.context() as patch:
+        patch.chdir("elsewhere")
+        assert_names(run("publish --to ../www"), "warning", "nodes_info.json")
+    assert_names(run("publish --to www"), "warning", "www/bootstrap")
+    shutil.rmtree("www/bootstrap")
+    run("publish --to www")
+    assert list(read_release().nodes) == list(NODES)
+
+
+def test_change_of_release_directory_is_announced_with_the_way_back(run):
+    run("publish --to www")
+    www = Path("www").absolute()
+    assert_names(run("publish --to export --cluster ledger"), f"publish --to {www}")
+    shutil.copytree("export", "www", dirs_exist_ok=True)
+    run(f"publish --to {www} --cluster ledger")
+    assert get_state_dir("ledger").site_dir == www
+
+
+def test_node_of_another_site_with_same_cluster_name_gets_no_foreign_id(run, boot):
+    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
+    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    Path("moved.json").write_text(json.dumps(MOVED))
+    run("publish --to staging")
+    assert "cluster=" not in boot("--nodes-info others.json")["allowed_signers"]
+    assert boot("--nodes-info moved.json")["allowed_signers"] == (
+        read_release("staging").allowed_signers
+    )
+
+
 def test_empty_directory_does_not_take_over_known_cluster_unasked(run, expect_error):
     run("publish --to www")
     state = get_state_dir("ledger")
