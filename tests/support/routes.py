@@ -215,6 +215,7 @@ class StandInNode:
             release={
                 "held": generation,
                 "effective": generation,
+                "waits_for": [],
                 "runs": self.release.build,
                 "proven": True,
             },

@@ -1,0 +1,99 @@
+"""Follow docs/pipeline.md to deploy a template, with only the roles that the page gives."""
+
+import json
+
+import pytest
+
+from tests.azure.support.fake_azure.azure import SUBSCRIPTION
+from tests.azure.support.helpers import send_request
+from tests.azure.support.hints import build_endpoint_options
+from tests.support.routes import (
+    CLUSTER,
+    add_operator,
+    open_network,
+    publish_new_password,
+    read_commands,
+    replace_key,
+)
+
+GROUP = f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{CLUSTER}"
+READER = ("*/read",)
+CONTRIBUTOR = ("*",)
+
+
+@pytest.fixture
+def network(tmp_path):
+    with open_network(tmp_path / "network") as network:
+        yield network
+
+
+def run_as_contributor(pipeline, *request):
+    pipeline.azure.allowed = CONTRIBUTOR
+    response = send_request(pipeline, *request)
+    assert response.ok, response.text
+    pipeline.azure.settle()
+    pipeline.azure.allowed = READER
+
+
+def export_and_deploy(pipeline, operator, **parameters):
+    operator.type(*read_commands("pipeline.md", "Create the cluster"))
+    parameters["clusterKey"] = operator.read_cluster_key()
+    properties = {
+        "mode": "Incremental",
+        "template": json.loads(operator.read("main.json")),
+        "parameters": {name: {"value": value} for name, value in parameters.items()},
+    }
+    path = f"{GROUP}/providers/Microsoft.Resources/deployments/main"
+    run_as_contributor(pipeline, "PUT", path, {"properties": properties}, "2025-04-01")
+
+
+def test_template_route(network, operator):
+    pipeline = operator
+    azure = pipeline.azure
+    azure_options = " ".join(build_endpoint_options(pipeline))
+    environment = pipeline.environment | {"AZURE_OPTIONS": azure_options}
+    ann = network.add_computer("ann", environment)
+    ann.init(region="northeurope", ssh_from=["10.77.0.0/24"], **network.settings)
+
+    def boot(name):
+        address = azure.get_resource("publicIPAddresses", f"{name}PublicIp")["properties"][
+            "ipAddress"
+        ]
+        node = network.boot(name, address, azure.get_custom_data(name), str(pipeline.certificate))
+        assert node.release.nodes[name]["public_ip"] == address
+        return address
+
+    run_as_contributor(pipeline, "PUT", GROUP, {"location": "northeurope"})
+    export_and_deploy(pipeline, ann)
+    ann.type("active-passive azure up --yes")
+    addresses = [boot(name) for name in ("node1", "node2", "node3")]
+    assert network.read_password() == ann.read("db-password")
+    first_tag = azure.groups[CLUSTER]["tags"]["key"]
+    ann.type("active-passive status")
+    publish_new_password(network, ann, "active-passive publish --config cluster.toml")
+    ann.change("active-passive drain node1")
+    assert network.read_release().drained == ["node1"]
+
+    ann.change("active-passive keys rotate")
+    assert {node.read_keys()[-1] for node in network.nodes.values()} == {ann.read_cluster_key()}
+    ann.type("active-passive azure up --yes")
+
+    bob = network.add_computer("bob", environment)
+    add_operator(ann, bob, f"{addresses[1]} {azure_options}")
+    replace_key(network, ann)
+    assert azure.groups[CLUSTER]["tags"]["key"] == first_tag
+    assert "active-passive recover" in bob.type("active-passive azure up --yes", code=2)
+
+    machines = f"{GROUP}/providers/Microsoft.Compute/virtualMachines"
+    run_as_contributor(pipeline, "DELETE", f"{machines}/node2")
+    export_and_deploy(pipeline, ann, newNodes=["node2"])
+    ann.type("active-passive azure up --yes")
+    boot("node2")
+    assert network.nodes["node2"].read_password() == ann.read("db-password")
+
+    # An operator with more rights replaces a VM while the tag is still stale.
+    run_as_contributor(pipeline, "DELETE", f"{machines}/node3")
+    azure.allowed = CONTRIBUTOR
+    ann.type("active-passive azure up --yes")
+    boot("node3")
+    network.assert_only_key(ann.read_cluster_key())
