@@ -55,6 +55,40 @@ def run_join_scripts(network, operator, addresses):
     assert network.read_release().application is None  # A VM may still run the service by itself.
 
 
+def test_own_tools_route(network):
+    ann = prepare_operator(network, ADDRESSES)
+    ann.own_values["/srv/releases"] = network.served.path
+    for command in read_commands("pipeline.md", "Create the VMs with your own tools"):
+        if " recover " in command:
+            for name, address in ADDRESSES.items():
+                network.boot(name, address, ann.read(f"{name}.yaml"))
+        output = ann.type(command)
+        assert " plan " in command or "warning" not in output  # `plan` reminds of the shared disk.
+    assert_nodes_got_own_values(network, ADDRESSES)
+    assert network.nodes["db-c"].read_password() == ann.read("db-password")
+
+    publish_new_password(network, ann, "active-passive publish --to /srv/releases")
+    ann.change("active-passive drain db-a")
+    assert network.read_release().drained == ["db-a"]
+    assert "warning" not in ann.type(PUBLISH)
+
+    bob = network.add_computer("bob")
+    add_operator(ann, bob, f"{ADDRESSES['db-b']} --load-balancer {BALANCER}")
+    bob.type(f"active-passive publish --to {network.served.path}")
+    bob.change("active-passive undrain db-a")
+    assert network.read_release().drained == []
+    replace_key(network, ann)
+
+    moved = ADDRESSES | {"db-c": "127.40.0.23"}
+    ann.write_nodes(make_nodes(moved))
+    ann.type("active-passive publish --nodes-info nodes_info.json")
+    ann.type("active-passive user-data db-c > db-c.yaml")
+    network.boot("db-c", moved["db-c"], ann.read("db-c.yaml"))
+    assert network.read_release().nodes == make_nodes(moved)
+    network.assert_only_key(ann.read_cluster_key())
+    assert moved["db-c"] in ann.type("active-passive shell db-c -- true")
+
+
 def test_join_route(network):
     ann = prepare_operator(network, ADDRESSES)
     for command in read_commands("running-machines.md", "Join"):
