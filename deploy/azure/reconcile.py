@@ -472,7 +472,8 @@ def explain_refused_role(client: AzureClient, refusal: Exception, upload_error: 
     if get_error_code(refusal) != "AuthorizationFailed":
         return f"{prefix} {client.format_error_with_hint(refusal)}"
     # Few users may assign roles. The hint for the upload's error says whom to ask.
-    return f"{prefix} {format_azure_error(refusal)}\n{client.format_error_with_hint(upload_error)}"
+    error, _, hint = client.format_error_with_hint(upload_error).partition("\n")
+    return f"{error}\n{prefix} {format_azure_error(refusal)}\n{hint}"
 
 
 def retry_until_role_applies(tracker: StepTracker, operation: Callable[[], object]) -> None:
