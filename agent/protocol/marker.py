@@ -101,7 +101,7 @@ class Marker(NamedTuple):
     needed_longer_start: Annotated[bool, "longer_start", OMIT_IF_DEFAULT] = False
     # How many starts had been late in this outage when the sender's own last one was.
     start_doublings: Annotated[int, "doublings", OMIT_IF_DEFAULT] = 0
-    # The sender has not served since a unit failed in its start. Agents up to 0.12.1 do not say.
+    # The sender has not served since a start failed on it. Agents up to 0.12.1 do not say.
     has_failed_start: Annotated[bool, "failed_start", OMIT_IF_DEFAULT] = False
     # The peers that do not answer the sender. Agents up to 0.11.0 do not say.
     silent_peers: Annotated[tuple[str, ...], "silent", SPACE_SEPARATED, OMIT_IF_DEFAULT] = ()

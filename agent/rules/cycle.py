@@ -55,6 +55,7 @@ from agent.rules.role import (
     record_failure,
     step_down,
 )
+from agent.rules.start_limit import is_probably_broken
 from agent.rules.update_order import find_peer_with_newer_release
 from agent.rules.votes import relinquish_votes
 from agent.service.status import ServiceState, ServiceStatus
@@ -108,7 +109,7 @@ def build_outgoing_markers(
     template = template._replace(
         needed_longer_start=state.backoff.needed_longer_start,
         start_doublings=state.backoff.start_doublings,
-        has_failed_start=state.backoff.has_failed_start,
+        has_failed_start=is_probably_broken(state.backoff),
         silent_peers=tuple(peer for peer in context.peers if peer not in state.acked_ms),
     )
     if observation.service.state == ServiceState.RUNNING:

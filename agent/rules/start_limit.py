@@ -27,6 +27,15 @@ def should_let_peer_try(backoff: Backoff, markers: Markers) -> bool:
     return not all(peer.has_failed_start for peer in fit_peers)
 
 
+def is_probably_broken(backoff: Backoff) -> bool:
+    """Return whether this node tells its peers that they need not give way to it.
+
+    A start that was late in this outage does not count, because the next one gets more time.
+    """
+    was_late_in_earlier_outage = backoff.late_starts > 0 and not backoff.start_doublings
+    return backoff.has_failed_start or was_late_in_earlier_outage
+
+
 def record_late_start(backoff: Backoff, markers: Markers) -> Backoff:
     """Return the backoff after one more late start. `markers` are the heartbeats of the peers."""
     counts = [backoff.start_doublings, *(peer.start_doublings for peer in markers.values())]

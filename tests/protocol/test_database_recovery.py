@@ -114,14 +114,15 @@ def test_broken_standby_gives_way_again_in_each_later_outage(is_listed):
     assert not simulation.nodes["node2"].state.backoff.late_starts
 
 
+@pytest.mark.parametrize("defect", ["fails", "is not ready"])
 @LISTED_OR_NOT
-def test_recovery_is_not_interrupted_for_standby_that_is_known_to_be_broken(is_listed):
-    simulation = start_application(Database(is_listed, recovery_seconds=10))
-    simulation.set_service_fault(["node3"], "fails")
+def test_recovery_is_not_interrupted_for_standby_that_is_known_to_be_broken(is_listed, defect):
+    simulation = start_application(Database(is_listed, recovery_seconds=10), start_seconds=60)
+    simulation.set_service_fault(["node3"], defect)
     change_contexts(simulation, preferred_node="node3")
     simulation.run_for(30)
     change_contexts(simulation, preferred_node=None)
-    simulation.run_for(60)
+    simulation.run_for(70)
     starts = record_service_starts(simulation)
     simulation.crash("node1")
     assert measure_recovery(simulation, 60) < 45
