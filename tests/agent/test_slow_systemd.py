@@ -162,6 +162,17 @@ def test_node_stays_passive_until_late_installer_has_had_its_turn(world):
 
 
 @pytest.mark.slow
+def test_agent_makes_way_for_installer_at_once_after_undecided_cycle(world):
+    """A cycle that waits for a handover uses up its period, and leaves no time for systemd."""
+    order_agent_files(world)
+    world.set_peer_voting("node2", rank=loader.Rank(loader.Tier.PREFERRED, 0, 1))
+    world.systemd.delay_call = lambda call: 0.03 if loader.INSTALLER_UNIT in call else 0
+    world.advance_to_phase(0.02)
+    assert world.run(WATCHDOG_USEC="1").seconds < PERIOD
+    assert len(world.systemd.installs) == 1
+
+
+@pytest.mark.slow
 def test_agent_sends_all_commands_in_order_before_it_exits(world):
     order_application(world)
     world.systemd.delay_call = lambda call: 0 if " show " in call else 1.5
