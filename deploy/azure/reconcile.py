@@ -29,7 +29,7 @@ from deploy.azure.client import (
 from deploy.azure.closed_storage import explain_closed_storage
 from deploy.azure.diff import describe_differences, merge_desired
 from deploy.azure.error_hints import expand_hint_commands
-from deploy.azure.error_text import format_azure_error, get_error_code
+from deploy.azure.error_text import get_error_code
 from deploy.azure.inventory import (
     AzureCluster,
     build_settings_tags,
@@ -468,12 +468,15 @@ def run_with_blob_data_role(
 
 def explain_refused_role(client: AzureClient, refusal: Exception, upload_error: Exception) -> str:
     """Return why the storage role could not be assigned, and what the operator can do."""
-    prefix = "Could not assign the role Storage Blob Data Contributor:"
-    if get_error_code(refusal) != "AuthorizationFailed":
-        return f"{prefix} {client.format_error_with_hint(refusal)}"
-    # Few users may assign roles. The hint for the upload's error says whom to ask.
-    error, _, hint = client.format_error_with_hint(upload_error).partition("\n")
-    return f"{error}\n{prefix} {format_azure_error(refusal)}\n{hint}"
+    error, _, upload_hint = client.format_error_with_hint(upload_error).partition("\n")
+    reason, _, hint = client.format_error_with_hint(refusal).partition("\n")
+    code = get_error_code(refusal)
+    if code == "RoleAssignmentLimitExceeded":
+        hint = "Ask an owner of the subscription to remove an unused assignment, and try again."
+    elif code == "AuthorizationFailed" or not hint:
+        # Few users may assign roles. The hint for the upload's error says whom to ask.
+        hint = upload_hint
+    return f"{error} Could not assign the role Storage Blob Data Contributor: {reason}\n{hint}"
 
 
 def retry_until_role_applies(tracker: StepTracker, operation: Callable[[], object]) -> None:

@@ -83,7 +83,11 @@ def test_owner_gets_storage_role_on_temporary_account_only(user, options, typed)
 
 @pytest.mark.parametrize(
     ("code", "status", "needs_owner"),
-    [("AuthorizationFailed", 403, True), ("RoleAssignmentLimitExceeded", 400, False)],
+    [
+        ("AuthorizationFailed", 403, True),
+        ("InvalidPrincipalId", 400, True),
+        ("RoleAssignmentLimitExceeded", 400, False),
+    ],
 )
 def test_failed_role_assignment_shows_its_error(user, code, status, needs_owner):
     user.azure.allowed_data_actions = ()
