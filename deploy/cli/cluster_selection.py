@@ -103,7 +103,7 @@ def resolve_cluster_for_directory(name_or_path: str, config: Path | None) -> Pat
     if local.path.exists():
         return local.path
     if name_or_path != read_cluster_name(config or SETTINGS_FILE):
-        resolve_cluster(name_or_path, allow_new=True)  # This reports a mistyped name.
+        return resolve_cluster(name_or_path, allow_new=True)  # This reports a mistyped name.
     return state.path
 
 

@@ -72,7 +72,7 @@ def user_data_command(
     computer has one, from cluster.toml, or from the defaults, in that order.
     """
     overrides = {name: value for name, value in options.items() if value not in (None, ())}
-    cluster = open_cluster_for_user_data(load_settings(None, overrides), key_file)
+    cluster = open_cluster_for_user_data(load_settings(None, overrides), key_file, nodes_info)
     state = cluster.state or get_state_dir(cluster.settings.name)
     release = cluster.release
     settings = build_plan(load_node_settings(overrides, state, release)).settings
@@ -101,7 +101,7 @@ def user_data_command(
         setup=setup_files,
     )
     is_new_cluster = state.path.parent == get_state_root() and not state.endpoints_file.exists()
-    if signing_key and is_new_cluster:
+    if signing_key and is_new_cluster and cluster.state:
         # The first release must agree with the nodes that boot from this document.
         state.write_signing_key_path(signing_key)
         state.write_settings(settings)

@@ -5,6 +5,8 @@ beside the settings. These commands hand out the cluster key, so they never fall
 to the only known cluster.
 """
 
+import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -182,8 +184,7 @@ def select_signers_for_nodes(release: Release, nodes: NodesInfo) -> str:
 
     Two clusters may have the same name, and a node rejects the releases of any other ID.
     """
-    addresses = {entry["public_ip"] for entry in release.nodes.values()}
-    if any(entry["public_ip"] in addresses for entry in nodes.values()):
+    if have_common_address(release.nodes, nodes):
         return release.allowed_signers
     click.echo(
         f"warning: no node has an address of the latest release of cluster {release.cluster}, but"
@@ -194,18 +195,42 @@ def select_signers_for_nodes(release: Release, nodes: NodesInfo) -> str:
     return format_allowed_signers(parse_allowed_signers(release.allowed_signers))
 
 
+def have_common_address(nodes: NodesInfo, others: NodesInfo) -> bool:
+    """Return whether two node lists share an address, and so describe the same cluster."""
+    addresses = {entry["public_ip"] for entry in nodes.values()}
+    return any(entry["public_ip"] in addresses for entry in others.values())
+
+
 def has_lab_addresses(nodes: NodesInfo) -> bool:
     """Return whether all nodes are in the lab's network, as those of the sample node list are."""
     prefix = PUBLIC_NETWORK.removesuffix("0/24")
     return all(entry["public_ip"].startswith(prefix) for entry in nodes.values())
 
 
-def open_cluster_for_user_data(settings: Settings, key_file: Path | None) -> NamedCluster:
-    """Return the cluster that the `--cluster-key` file belongs to, or else the named one."""
+def open_cluster_for_user_data(
+    settings: Settings, key_file: Path | None, nodes_file: Path | None
+) -> NamedCluster:
+    """Return the cluster that the `--cluster-key` file belongs to, or else the named one.
+
+    The result has no state directory if `publish --to` has used the name for other nodes, as when
+    staging and production share a settings file.
+    """
     state = get_state_dir(settings.name)
     if key_file and not is_key_of_named_cluster(key_file, state):
         state = StateDir(key_file.parent)
-    return NamedCluster(settings, None, state, load_cached_release(state.path))
+        return NamedCluster(settings, None, state, load_cached_release(state.path))
+    release = load_cached_release(state.path)
+    if not release or not nodes_file or state.endpoints_file.exists():
+        return NamedCluster(settings, None, state, release)
+    if have_common_address(release.nodes, read_nodes_info(nodes_file)):
+        return NamedCluster(settings, None, state, release)
+    click.echo(
+        f"warning: {nodes_file} has none of the addresses that were published for cluster"
+        f" {settings.name}, so the user data is for a new cluster. Give each cluster a name of its"
+        " own. If the nodes have only moved, run `publish --to` with --nodes-info first.",
+        err=True,
+    )
+    return NamedCluster(settings, None, None, None)
 
 
 def is_key_of_named_cluster(key_file: Path, named: StateDir) -> bool:
@@ -231,8 +256,8 @@ def open_cluster_for_site(
 ) -> NamedCluster:
     """Return the cluster to publish to `site`: the one in `state_dir`, or else the named one.
 
-    The result has no state directory if no cluster is named, or if `site` belongs to another one.
-    Its release may come from `site`, and is then not verified yet.
+    The result has no state directory if no cluster is named, if `site` belongs to another one, or
+    if this user cannot write to it. Its release may come from `site`, and is then not verified yet.
     """
     file = site.read(CURRENT_RELEASE_PATH, MAX_RELEASE_BYTES)
     served = None
@@ -245,6 +270,13 @@ def open_cluster_for_site(
     if "name" not in settings.explicit_names or (served and served.cluster != settings.name):
         return NamedCluster(settings, config, None, served)
     state = get_state_dir(settings.name)
+    if not is_writable(state):
+        click.echo(
+            f"warning: {state.path} is not writable, so that state directory is not used. To name"
+            " another one, add --cluster DIRECTORY.",
+            err=True,
+        )
+        return NamedCluster(settings, config, None, served)
     cached = load_cached_release(state.path)
     if cached and served and not is_same_cluster(cached, served):
         click.echo(
@@ -263,6 +295,17 @@ def open_cluster_for_site(
             f" another name in {config or SETTINGS_FILE}."
         )
     return NamedCluster(settings, config, state, cached or served)
+
+
+def is_writable(state: StateDir) -> bool:
+    """Return whether files can be created in a state directory, which need not exist yet."""
+    path = state.path.absolute()
+    nearest = next(candidate for candidate in (path, *path.parents) if os.path.lexists(candidate))
+    try:
+        with tempfile.TemporaryFile(dir=nearest):
+            return True
+    except OSError:
+        return False
 
 
 def record_publication(state: StateDir, site: DirectorySite, key: Path) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from deploy.lab import BOOTSTRAP_URL
 from deploy.release.edit import deserialize_release
+from deploy.release.publish import load_cached_release
 from deploy.release.signing import read_public_key
 from deploy.state_dir import get_state_dir
 from tests.support.messages import assert_names
@@ -193,6 +194,31 @@ def test_node_of_another_site_with_same_cluster_name_gets_no_foreign_id(run, boo
     assert boot("--nodes-info moved.json")["allowed_signers"] == (
         read_release("staging").allowed_signers
     )
+
+
+def test_second_cluster_with_same_settings_file_gets_its_own_nodes_and_key(run, boot):
+    others = {"db-a": "127.41.0.11", "db-x": "127.41.0.12", "db-y": "127.41.0.13"}
+    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    key = make_ssh_key(Path("production").absolute(), "production")
+    run("publish --to staging")
+    state = get_state_dir("ledger")
+    staging_key = state.read_signing_key_path()
+    files = boot(f"--nodes-info others.json --key {key}")
+    assert list(json.loads(files["nodes_info.json"])) == list(others)
+    assert read_public_key(key).split()[1] in files["allowed_signers"]
+    assert state.read_signing_key_path() == staging_key
+    assert list(json.loads(boot()["nodes_info.json"])) == list(NODES)
+
+
+def test_pipeline_without_writable_home_can_publish(run, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "/proc/none")
+    assert_names(run("publish --to www"), "warning", "/proc/none", "--cluster")
+    assert list(read_release().nodes) == list(NODES)
+
+
+def test_new_directory_that_is_not_the_name_of_the_cluster_is_created_here(run):
+    run("publish --to www --cluster records")
+    assert load_cached_release(Path("records")) == read_release()
 
 
 def test_empty_directory_does_not_take_over_known_cluster_unasked(run, expect_error):
