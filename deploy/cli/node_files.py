@@ -72,7 +72,7 @@ def user_data_command(
     computer has one, from cluster.toml, or from the defaults, in that order.
     """
     overrides = {name: value for name, value in options.items() if value not in (None, ())}
-    cluster = open_cluster_for_user_data(load_settings(None, overrides), key_file, nodes_info)
+    cluster = open_cluster_for_user_data(load_settings(None, overrides), key_file, nodes_info, key)
     state = cluster.state or get_state_dir(cluster.settings.name)
     release = cluster.release
     settings = build_plan(load_node_settings(overrides, state, release)).settings

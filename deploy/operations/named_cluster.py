@@ -208,12 +208,12 @@ def has_lab_addresses(nodes: NodesInfo) -> bool:
 
 
 def open_cluster_for_user_data(
-    settings: Settings, key_file: Path | None, nodes_file: Path | None
+    settings: Settings, key_file: Path | None, nodes_file: Path | None, key_option: str
 ) -> NamedCluster:
     """Return the cluster that the `--cluster-key` file belongs to, or else the named one.
 
-    The result has no state directory if `publish --to` has used the name for other nodes, as when
-    staging and production share a settings file.
+    The result has no state directory if `publish --to` has used the name for another cluster, as
+    when staging and production share a settings file.
     """
     state = get_state_dir(settings.name)
     if key_file and not is_key_of_named_cluster(key_file, state):
@@ -222,15 +222,26 @@ def open_cluster_for_user_data(
     release = load_cached_release(state.path)
     if not release or not nodes_file or state.endpoints_file.exists():
         return NamedCluster(settings, None, state, release)
-    if have_common_address(release.nodes, read_nodes_info(nodes_file)):
+    if could_be_same_cluster(release, read_nodes_info(nodes_file), key_option):
         return NamedCluster(settings, None, state, release)
     click.echo(
         f"warning: {nodes_file} has none of the addresses that were published for cluster"
         f" {settings.name}, so the user data is for a new cluster. Give each cluster a name of its"
-        " own. If the nodes have only moved, run `publish --to` with --nodes-info first.",
+        " own.",
         err=True,
     )
     return NamedCluster(settings, None, None, None)
+
+
+def could_be_same_cluster(release: Release, nodes: NodesInfo, key_option: str) -> bool:
+    """Return whether `--nodes-info` and `--key` fit a release, whose nodes may all have moved."""
+    if have_common_address(release.nodes, nodes):
+        return True
+    if nodes.keys() != release.nodes.keys():
+        return False
+    if not key_option:
+        return True
+    return is_allowed_signer(find_signing_key(key_option), release.allowed_signers)
 
 
 def is_key_of_named_cluster(key_file: Path, named: StateDir) -> bool:

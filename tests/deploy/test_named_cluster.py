@@ -196,8 +196,17 @@ def test_node_of_another_site_with_same_cluster_name_gets_no_foreign_id(run, boo
     )
 
 
-def test_second_cluster_with_same_settings_file_gets_its_own_nodes_and_key(run, boot):
-    others = {"db-a": "127.41.0.11", "db-x": "127.41.0.12", "db-y": "127.41.0.13"}
+def test_nodes_that_have_all_moved_trust_the_key_of_their_cluster(run, boot):
+    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
+    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
+    run(f"publish --to www --key {key}")
+    assert read_public_key(key).split()[1] in boot("--nodes-info others.json")["allowed_signers"]
+
+
+@pytest.mark.parametrize("last_name", ["db-c", "db-z"])
+def test_second_cluster_with_same_settings_file_gets_its_own_nodes_and_key(run, boot, last_name):
+    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", last_name: "127.41.0.13"}
     Path("others.json").write_text(json.dumps(make_nodes(others)))
     key = make_ssh_key(Path("production").absolute(), "production")
     run("publish --to staging")
