@@ -1,5 +1,7 @@
 """Test the warning about an Apache that could not restart, and what its unit needs to start."""
 
+import pytest
+
 from agent.update.render_files import render_node_files
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.node_warnings import read_warnings
@@ -15,6 +17,7 @@ def run_until_warning_changes(world, old_warning):
     return world.read_status()
 
 
+@pytest.mark.slow
 def test_passive_node_warns_until_apache_configuration_is_repaired(world):
     world.start_as_passive()
     world.set_peer_active("node2")

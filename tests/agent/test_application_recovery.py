@@ -14,6 +14,8 @@ from tests.agent.support import loader
 from tests.agent.support.world import kill_at_step
 from tests.agent.test_application_update import NEW, OLD, STEP, list_setup_starts
 
+pytestmark = pytest.mark.slow
+
 FIRST, CORRECTED = "1 0a0a0a0a", "2 0b0b0b0b"
 
 
@@ -101,7 +103,6 @@ def test_node_keeps_first_version_if_it_cannot_decrypt_the_corrected_one(world, 
     assert run_and_read_selected_files(world) == OLD
 
 
-@pytest.mark.slow
 def test_installation_of_corrected_version_resumes_after_agent_is_killed(world):
     etc = world.paths.config_dir
     publish(world, FIRST, OLD)

@@ -15,6 +15,8 @@ from tests.agent.support import loader
 from tests.agent.support.world import kill_at_step
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = (f"{hashlib.sha256(text).hexdigest()}  setup.sh" for text in (b"old", b"new"))
 
 STEP = loader.RolloutStep(5, 1, "2 0b0b0b0b", 0, "sets up", "node3", None, 1)
@@ -122,7 +124,6 @@ def test_application_error_is_reported_if_installer_leaves_unit_disabled(
     assert world.read_marker_for("node1").application_error is None
 
 
-@pytest.mark.slow
 def test_application_update_resumes_after_agent_is_killed(world):
     etc = world.paths.config_dir
     adopt_application(world, NEW)

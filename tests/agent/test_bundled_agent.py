@@ -4,9 +4,12 @@ import ast
 import subprocess
 import sys
 
+import pytest
+
 from tests.agent.support.loader import SOURCE
 
 
+@pytest.mark.slow
 def test_agent_runs_from_source_text_without_file_path(open_node):
     world = open_node(period=20, real_clock=True)
     run_it = f"exec(open({str(world.paths.agent_file)!r}).read())"

@@ -34,6 +34,7 @@ def test_check_command_reports_invalid_setting(node):
     assert_names(result.errors, "loader.conf", "health_seconds = soon", "60")
 
 
+@pytest.mark.slow
 def test_check_command_diagnoses_why_node_has_no_quorum(node):
     for peer in node.peers:
         node.set_peer_active(peer, acked_ms={})
@@ -58,6 +59,7 @@ RUN = """Id=shop.service
 ExecStartPost={ path=/usr/bin/docker ; argv[]=/usr/bin/docker run --restart POLICY shop ; }"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [COMPOSED, RUN], ids=["compose", "run"])
 @pytest.mark.parametrize(("policy", "code"), [("always", 2), ("unless-stopped", 2), ("no", 0)])
 def test_check_command_reports_unsafe_docker_restart_policy(node, unit, policy, code):
@@ -74,6 +76,7 @@ def test_check_command_reports_unsafe_docker_restart_policy(node, unit, policy, 
     assert ("shop.service" in result.errors and 'restart: "no"' in result.errors) == bool(code)
 
 
+@pytest.mark.slow
 def test_check_command_fails_once_an_installed_file_is_modified(node):
     node.adopt_release(node.make_release())
     node.install_all_files()
@@ -157,6 +160,7 @@ def test_check_command_ignores_blank_lines_in_file_of_unit_names(node):
     assert_names(node.run("check").journal, "worker.service", "shop.service")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alias_directory", ["lib/systemd/system", "etc/systemd/system"])
 @pytest.mark.parametrize("edited", ["mysql.service", "mariadb.service"])
 @pytest.mark.parametrize("enabled", ["mysql.service", "mariadb.service"])

@@ -389,6 +389,7 @@ def test_public_error_names_only_files_and_settings_that_the_agent_defines(world
     assert publish(path=paths.loader_conf, setting="Stop_seconds2").endswith(" stop_seconds")
 
 
+@pytest.mark.slow
 def test_status_page_does_not_leak_exception_message(world):
     world.run()
     crash = "def record_vm_pauses(*_, **__):\n    raise KeyError('hunter2')"

@@ -52,6 +52,7 @@ def test_garbled_heartbeat_of_one_peer_does_not_demote(world):
     assert read_warnings(world) == {}
 
 
+@pytest.mark.slow
 def test_bug_in_reading_one_peer_costs_only_that_peer(world):
     code = """real_parse_marker = parse_marker
 def parse_marker(context, sender, response):
@@ -67,6 +68,7 @@ def parse_marker(context, sender, response):
     assert "poll_node3" in read_warnings(world)["task_failed"]["message"]
 
 
+@pytest.mark.slow
 def test_broken_status_page_still_shows_role_and_warning_but_no_secret(world):
     break_function(world, "build_status_page")
     world.start_as_active()
@@ -76,6 +78,7 @@ def test_broken_status_page_still_shows_role_and_warning_but_no_secret(world):
     assert "secret" not in world.paths.status.read_text()
 
 
+@pytest.mark.slow
 def test_error_in_measuring_disk_does_not_hide_failed_service(world):
     break_function(world, "measure_disk_usage_percent", "raise OSError(5, 'secret')")
     world.join_unit(UNIT)
@@ -86,6 +89,7 @@ def test_error_in_measuring_disk_does_not_hide_failed_service(world):
     assert '"service_failed"' in world.paths.history.read_text()
 
 
+@pytest.mark.slow
 def test_links_to_dead_share_only_cause_warning(world):
     """A name that is too long fails like a stale NFS handle: not with "No such file"."""
     world.join_unit(UNIT)
@@ -298,6 +302,7 @@ def test_webhook_backoff_does_not_overflow():
 # ---- Files
 
 
+@pytest.mark.slow
 def test_steady_agent_writes_nothing_to_etc(world):
     world.join_unit(UNIT)
     world.adopt_release(world.make_release())
@@ -333,6 +338,7 @@ def test_invalid_byte_in_history_loses_only_its_line(world):
     assert [json.loads(line)["event"] for line in lines] == ["killed", "killed", "role"]
 
 
+@pytest.mark.slow
 def test_release_is_accepted_from_site_with_empty_etag(world):
     release = world.make_release()
     world.publish(release)

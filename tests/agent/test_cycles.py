@@ -14,6 +14,8 @@ import pytest
 from tests.agent.support import loader
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page
 
+pytestmark = pytest.mark.slow
+
 PERIOD = 20
 CYCLE = 2
 
@@ -252,7 +254,6 @@ def test_service_start_is_retried_after_systemd_timeout(node):
     assert len(node.systemd.keepers) == 1
 
 
-@pytest.mark.slow
 def test_timed_out_service_start_is_retried_in_next_agent_loop(node):
     node.systemd.verbs_to_drop = ["set-environment"] * 1000
     node.run()
@@ -409,7 +410,6 @@ def measure_memory_kb(world):
     )
 
 
-@pytest.mark.slow
 def test_agent_stays_within_time_and_memory_limits_with_101_nodes(open_node):
     world = open_node(nodes=101, period=10, cycle_seconds=CYCLE)
     for peer in world.peers[70:]:

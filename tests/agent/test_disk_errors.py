@@ -11,6 +11,8 @@ from tests.agent.support import loader
 from tests.agent.support.world import enter_mount_namespace
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.slow
+
 
 def run_in_mount_namespace(world, prepare):
     """Run the agent after the script `prepare`, then print its pages and lease file."""

@@ -11,6 +11,8 @@ from tests.agent.support.disk_space import fake_disks
 from tests.agent.support.node_warnings import read_warnings
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(world):

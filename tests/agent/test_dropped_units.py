@@ -47,6 +47,7 @@ def test_failure_of_removed_unit_is_reported_if_service_still_requires_it():
     assert "worker.service" in evaluate({"Requires": "worker.service"}, {}).failed_units
 
 
+@pytest.mark.slow
 def test_check_command_does_not_advise_enabling_unit_removed_by_update(world):
     world.paths.agent_unit.with_name("worker.service").write_text(f"[Unit]\nPartOf={TARGET}\n")
     assert "add-wants" in world.run("check").errors

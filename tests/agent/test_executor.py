@@ -220,6 +220,7 @@ def test_executor(world, monkeypatch, check):
     check(Node(world, monkeypatch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXECUTOR)
 def test_mutation_of_executor_is_caught(world, monkeypatch, name):
     check = CHECK_BY_MUTATION[name]

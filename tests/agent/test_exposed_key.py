@@ -45,6 +45,7 @@ def run_until_warning(world, *, is_expected):
     pytest.fail(f"The warnings are still {codes}.")
 
 
+@pytest.mark.slow
 def test_node_warns_until_user_data_is_cleared(world):
     serve_user_data(world, DOCUMENT)
     run_until_warning(world, is_expected=True)

@@ -3,6 +3,8 @@
 import re
 import shutil
 
+import pytest
+
 from deploy.release.bundle import bundle_modules
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
@@ -26,6 +28,7 @@ class Away(Feature):
 '''
 
 
+@pytest.mark.slow
 def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_path):
     for directory in ("agent", "systemd"):
         shutil.copytree(CHECKOUT_DIR / directory, tmp_path / directory)

@@ -50,6 +50,7 @@ def node(tmp_path):
     return Node(tmp_path)
 
 
+@pytest.mark.slow
 def test_health_state_changes_only_after_several_consecutive_results(node):
     node.write_check("disk", "exit 3")
     assert node.run_rounds(2) == ""
@@ -104,6 +105,7 @@ def test_hidden_and_backup_files_are_not_run_as_health_checks(node):
     assert node.run_rounds() == ""
 
 
+@pytest.mark.slow
 def test_hanging_health_check_times_out(node):
     node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
     node.write_check("hangs", "trap '' TERM; echo waits; while :; do read -r _ < /dev/zero; done")
@@ -123,6 +125,7 @@ def test_health_check_output_is_readable_only_by_root(node):
     assert output_file.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["yes", "tr '\\0' x < /dev/zero"])
 def test_health_check_with_endless_output_uses_bounded_memory(node, command):
     node.paths.loader_conf.write_text("[loader]\nhealth_seconds = 1\nunhealthy_after = 1\n")
@@ -179,6 +182,7 @@ def world(world):
     return world
 
 
+@pytest.mark.slow
 def test_non_executable_health_check_only_causes_warning(world):
     checks = world.paths.config_dir / "health.d"
     (checks / "disk").write_text("#!/bin/sh\nexit 1\n")
@@ -194,6 +198,7 @@ def test_non_executable_health_check_only_causes_warning(world):
     assert warning["remedy"] in world.run("check").errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unhealthy", "stays"), [("stay", True), ("stop", False)])
 def test_config_decides_whether_unhealthy_node_stays_active_as_last_resort(world, unhealthy, stays):
     for peer in world.peers:

@@ -44,6 +44,7 @@ def test_promotion_is_recorded_once_with_term_and_quorum(world):
     assert (world.paths.history.stat(), world.paths.history_page.stat()) == before
 
 
+@pytest.mark.slow
 def test_history_records_who_drained_a_node(world):
     world.adopt_release(world.make_release())
     world.run()
@@ -75,6 +76,7 @@ def test_history_entry_for_fencing_carries_time_of_lease_expiry(world):
     assert again["term"] > fence["term"]
 
 
+@pytest.mark.slow
 def test_history_marks_entry_as_late_if_written_after_power_failure(world):
     world.run()
     for path in (world.paths.state, world.paths.probe):
@@ -84,6 +86,7 @@ def test_history_marks_entry_as_late_if_written_after_power_failure(world):
     assert read_history(world)[-1]["is_late"]
 
 
+@pytest.mark.slow
 def test_loss_of_active_peer_is_recorded_with_last_seen_time(node2):
     node2.run()
     node2.advance_clock(2)
@@ -106,6 +109,7 @@ def test_history_records_demotion_without_leaking_invalid_config_value(world):
     assert "secret" not in world.paths.history.read_text()
 
 
+@pytest.mark.slow
 def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
     world.run()
     world.update_state(wall_offset_seconds=world.read_state()["wall_offset_seconds"] + 300)
@@ -120,6 +124,7 @@ def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
     assert list_reason_codes(found["check"], "unfit") == ["health_unknown"]
 
 
+@pytest.mark.slow
 def test_history_is_trimmed_without_losing_recent_role_changes(world):
     world.run()
     context = loader.read_history_context(world.paths)._replace(

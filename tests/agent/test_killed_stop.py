@@ -40,6 +40,7 @@ def report_kill(node, text=KILLED_REDIS):
     return message
 
 
+@pytest.mark.slow
 def test_status_warns_about_killed_unit_for_an_hour_and_keeps_its_key_for_a_day(node):
     message = report_kill(node)
     run_periods(node, 2)
@@ -58,6 +59,7 @@ def test_status_warns_about_killed_unit_for_an_hour_and_keeps_its_key_for_a_day(
     assert "stop_killed" not in node.paths.status.read_text()
 
 
+@pytest.mark.slow
 def test_killed_unit_is_reported_only_after_whole_service_has_stopped(node):
     node.paths.stopping_flag.touch()
     report_kill(node)

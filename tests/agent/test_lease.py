@@ -52,6 +52,7 @@ def test_stall_after_reading_clock_does_not_extend_lease(world, monkeypatch):
     assert world.read_lease_end() <= until_seconds
 
 
+@pytest.mark.slow
 def test_node_gives_up_election_if_fencing_process_cannot_start(
     world,
 ):
@@ -73,6 +74,7 @@ def test_node_gives_up_election_if_fencing_process_cannot_start(
     assert state["failures"] == 1
 
 
+@pytest.mark.slow
 def test_death_of_fencing_process_forces_new_election_term(world):
     world.run()
     first = world.read_status()["term"]

@@ -185,6 +185,7 @@ def move_cgroup_root(root):
     loader.CGROUP_ROOT = root / "sys/fs/cgroup"
 
 
+@pytest.mark.slow
 def test_check_prints_advice_and_still_succeeds(world):
     write_program(world.bin_dir / "apache2ctl", "exit 0")
     world.join_unit("shop.service")

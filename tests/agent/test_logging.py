@@ -52,6 +52,7 @@ def test_log_has_documented_lines_in_order_with_timestamps(open_node, me, peer, 
     assert all(map(line_prefix.match, node.paths.logfile.read_text().splitlines()))
 
 
+@pytest.mark.slow
 def test_agent_logs_to_journal_only_when_its_state_changes(world, monkeypatch):
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")
     assert [world.run().journal for _ in range(2)] == [f"<4>{world.format_role_line()}", ""]
@@ -72,6 +73,7 @@ def test_agent_logs_to_journal_only_when_its_state_changes(world, monkeypatch):
     assert changes == [("passive", "active"), ("passive", "active"), ("active", "passive")]
 
 
+@pytest.mark.slow
 def test_status_and_check_report_log_file_that_cannot_be_written(world):
     world.paths.logfile.mkdir(parents=True)
     run_periods(world, 2)

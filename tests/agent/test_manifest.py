@@ -14,6 +14,8 @@ from agent.util.http_types import CommandTimeoutError
 from agent.util.paths import Paths
 from deploy.release.signing import encrypt_text
 
+pytestmark = pytest.mark.slow
+
 OPENSSL = shutil.which("openssl")
 CHECKSUMS = f"{hashlib.sha256(b'').hexdigest()}  setup.sh"
 WAIT_SECONDS = 60

@@ -11,6 +11,8 @@ from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.slow
+
 TIMER = "invoices.timer"
 JOB = "invoices.service"
 HOUR = 3600
@@ -91,7 +93,6 @@ def test_interrupted_job_reaches_status_history_and_metrics_once(world, due_seco
     assert [*world.read_marker_for("node3").job_schedule.lost_runs] == [JOB]
 
 
-@pytest.mark.slow
 def test_interrupted_job_reaches_webhook_even_if_it_succeeds_right_afterwards(world):
     configure_webhook(world)
     now = int(loader.time.time())
@@ -188,7 +189,6 @@ def test_timer_is_paused_while_handover_waits_for_running_job(world):
     assert [*world.read_marker_for("node2").job_schedule.running_since] == [JOB]
 
 
-@pytest.mark.slow
 def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     begin_wait_for_job(world)
     world.systemd.calendar_output = (
@@ -204,7 +204,6 @@ def test_heartbeat_at_handover_shows_that_timer_job_has_finished(world):
     assert world.read_marker_for("node2").job_schedule.running_since == {}
 
 
-@pytest.mark.slow
 def test_paused_job_timer_resumes_if_handover_is_cancelled(world):
     begin_wait_for_job(world)
     world.set_peer_voting("node2")

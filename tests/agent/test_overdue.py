@@ -18,6 +18,8 @@ from tests.agent.support.notifications import configure_webhook, list_messages, 
 from tests.support.http_server import NOT_FOUND
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.slow
+
 DAY = 86_400
 
 

@@ -103,6 +103,7 @@ def test_step_that_dpkg_has_only_journaled_counts(tmp_path):
     assert read_service_packages(paths)["postgresql-15"].is_half_installed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["half-installed", "unpacked", "half-configured"])
 def test_half_installed_node_stays_passive_even_without_an_active_peer(world, state):
     describe_service(world.root, "postgresql")
@@ -125,6 +126,7 @@ def test_open_apt_and_unrelated_package_block_nothing(world):
     assert read_warnings(world) == {}
 
 
+@pytest.mark.slow
 def test_active_node_delays_a_planned_move_only_while_dpkg_is_at_work(world):
     describe_service(world.root, "postgresql")
     install_postgresql(world.root)
@@ -194,6 +196,7 @@ def test_edit_is_undone_by_a_copy_if_that_restores_the_file(tmp_path, name, scri
     assert command == ("cp /etc/bootstrap/setup/a.conf /etc/edited" if is_copied else None)
 
 
+@pytest.mark.slow
 def test_purged_package_is_reported_until_the_installation_is_repeated(world):
     describe_service(world.root, "postgresql", "virtual-name")
     install_postgresql(world.root)

@@ -40,6 +40,7 @@ def read_with_key(world, page, key):
     return marker._replace(key_id="")
 
 
+@pytest.mark.slow
 def test_heartbeat_always_fits_and_is_readable_with_oldest_and_newest_key(world):
     for key_count in (1, 2, 7, 30):
         for timer_count, outage in ((0, ""), (46, ""), (500, ""), (500, "€" * 5000)):
@@ -59,6 +60,7 @@ def test_heartbeat_loses_nothing_while_newest_copy_fits(world, key_count, timer_
     assert read_with_key(world, world.sign_marker(marker, keys=keys), keys[-1]) == marker
 
 
+@pytest.mark.slow
 def test_node_with_too_many_keys_serves_and_warns(world):
     keys = [bytes.fromhex(world.keys[0]), *make_keys(12)]
     loader.write_keys(keys, world.paths)
@@ -67,6 +69,7 @@ def test_node_with_too_many_keys_serves_and_warns(world):
     assert "heartbeat_shortened" in read_warnings(world)
 
 
+@pytest.mark.slow
 @pytest.mark.wording
 def test_remedy_for_too_many_keys_is_to_retire_them(world):
     loader.write_keys([bytes.fromhex(world.keys[0]), *make_keys(12)], world.paths)

@@ -56,6 +56,7 @@ def serve_bad_page(world, peer, case):
     world.serve_marker(peer, BAD_PEERS[case][0])
 
 
+@pytest.mark.slow
 def test_agent_ignores_misbehaving_peers(open_node):
     world, result, bad = run_with_bad_peers(open_node, BAD_PEERS, serve_bad_page)
     for case, peer in bad.items():
@@ -65,6 +66,7 @@ def test_agent_ignores_misbehaving_peers(open_node):
             assert "/node1.html" in world.cloud.site(world.hosts[peer]).cut_off
 
 
+@pytest.mark.slow
 @pytest.mark.wording
 def test_log_says_how_each_peer_misbehaves(open_node):
     world, result, bad = run_with_bad_peers(open_node, BAD_PEERS, serve_bad_page)
@@ -85,6 +87,7 @@ def test_losing_quorum_demotes_active_node(world):
     assert world.read_state()["failures"] == 0
 
 
+@pytest.mark.slow
 def test_node_resuming_after_lease_expiry_demotes_itself_before_polling(world):
     world.start_as_active()
     world.advance_clock(world.timing.lease_seconds)
@@ -216,6 +219,7 @@ def serve_bad_marker(world, peer, case):
     )
 
 
+@pytest.mark.slow
 def test_invalid_heartbeats_are_ignored_and_logged_once(open_node):
     world, result, bad = run_with_bad_peers(open_node, BAD_MARKERS, serve_bad_marker)
     assert set(bad.values()).isdisjoint(
@@ -225,6 +229,7 @@ def test_invalid_heartbeats_are_ignored_and_logged_once(open_node):
         assert len(find_log_lines(world, result, peer, "WARNING")) == 1, case
 
 
+@pytest.mark.slow
 @pytest.mark.wording
 def test_log_says_why_each_heartbeat_is_invalid(open_node):
     world, result, bad = run_with_bad_peers(open_node, BAD_MARKERS, serve_bad_marker)
@@ -254,6 +259,7 @@ def test_heartbeats_are_compatible_with_oldest_agent_version(world):
     assert all(f'"{name}": ' in published for name in first)
 
 
+@pytest.mark.slow
 def test_peer_with_stale_heartbeat_counts_as_unreachable(world):
     world.run()
     world.serve_marker("node3", Page(world.sign_marker(world.make_marker("node3"))))

@@ -54,6 +54,7 @@ def fail_health_check(world):
     world.paths.health.write_text(f"{loader.read_boot_clock()} 3 0 1\ndisk failed (exit code 1)\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause_fault", "hint"),
     [

@@ -34,6 +34,7 @@ def run_check(world):
         yield run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "location", "advised_url"),
     [
@@ -50,6 +51,7 @@ def test_redirect_to_https_gives_warning_with_better_check(run_check, check, loc
     assert shlex.split(tomllib.loads(setting)["check"])[-2:] == ["::127.0.0.1:", advised_url]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "status", "location"),
     [

@@ -106,6 +106,7 @@ def test_secrets_count_as_outdated_if_older_agent_installed_the_application(
     assert has_outdated_secrets(paths) == is_outdated
 
 
+@pytest.mark.slow
 def test_passive_node_warns_while_environment_file_of_service_is_missing(world):
     write_program(world.bin_dir / "apache2ctl", "exit 0")
     world.join_unit("billing.service")

@@ -47,6 +47,7 @@ def assert_handed_over(world, result, kind):
 # ---- Handover and approval
 
 
+@pytest.mark.slow
 def test_azure_maintenance_event_is_approved_after_handover(world):
     world.announce_events("Freeze")
     assert_handed_over(world, world.run(), "Freeze")
@@ -64,6 +65,7 @@ def test_azure_maintenance_event_is_approved_after_handover(world):
     assert world.is_active
 
 
+@pytest.mark.slow
 def test_azure_event_already_in_progress_is_not_approved(world):
     kinds = ("Preempt", "Reboot", "Redeploy", "Terminate")
     world.announce_events(*kinds, EventStatus="Started", NotBefore="")
@@ -72,6 +74,7 @@ def test_azure_event_already_in_progress_is_not_approved(world):
     assert world.list_approved_events() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("response", [Page("", 500), SILENT])
 def test_failed_approval_of_azure_event_is_retried(world, response):
     world.start_as_passive()
@@ -86,6 +89,7 @@ def test_failed_approval_of_azure_event_is_retried(world, response):
     assert world.list_approved_events() == ["the Freeze", "the Freeze"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("azures_names", [["node1", "Node2"], ["web_1", "Web_2"]])
 def test_azure_event_is_not_approved_while_it_affects_active_peer(world, azures_names):
     """Azure's VM names may differ from the node names, and come in any letter case."""
@@ -104,6 +108,7 @@ def test_azure_event_is_not_approved_while_it_affects_active_peer(world, azures_
     assert world.list_approved_events() == ["the Freeze"]
 
 
+@pytest.mark.slow
 def test_node_approves_its_azure_reboot_only_after_peer_has_rebooted(world):
     """Otherwise both nodes would be down at once, and the third has no majority."""
     world.start_as_passive()
@@ -165,6 +170,7 @@ def test_irrelevant_azure_events_and_metadata_errors_do_not_demote_node(world, a
 # ---- Events from an earlier run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("response", [Page("", 429), SILENT])
 def test_known_azure_event_is_remembered_while_metadata_service_fails(world, response):
     """Otherwise every late response would make the node take the role back briefly."""
@@ -181,6 +187,7 @@ def test_known_azure_event_is_remembered_while_metadata_service_fails(world, res
 # ---- Runs of several cycles
 
 
+@pytest.mark.slow
 def test_slow_scheduled_events_response_is_used_without_asking_again(
     open_node,
 ):

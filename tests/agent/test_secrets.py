@@ -11,6 +11,8 @@ from tests.agent.test_application_update import (
     run_and_read_progress,
 )
 
+pytestmark = pytest.mark.slow
+
 FILES = f"{OLD}\n{'0' * 64}  {SECRET_NAMES_FILE}"
 
 world = test_application_update.world

@@ -24,6 +24,8 @@ from tests.agent.support.loader import SOURCE
 from tests.agent.support.world import REAL_RUN_COMMAND, kill_at_step
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(open_node):
@@ -338,7 +340,6 @@ def test_agent_update_waits_until_previous_node_has_updated(node2):
 # ---- Power loss and full disks
 
 
-@pytest.mark.slow
 def test_power_loss_during_update_leaves_working_agent(world):
     before = world.paths.agent_file.read_text()
     newer = before + "# newer\n"

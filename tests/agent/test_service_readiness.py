@@ -17,6 +17,7 @@ def test_corrupt_list_of_stopped_units_does_not_demote_node(world, text):
     assert loader.read_service_record(world.paths).manually_stopped_units == ()
 
 
+@pytest.mark.slow
 def test_pulled_in_unit_does_not_start_before_it_has_its_guard(open_node):
     """The guard also orders the unit after the shared disk."""
     world = open_node(period=20, cycle_seconds=2)

@@ -73,6 +73,7 @@ def record_dpkg_start(world, earlier_stops="", pid=None):
 # ---- Package updates
 
 
+@pytest.mark.slow
 def test_stop_by_package_keeps_role_is_not_saved_and_ends_with_the_update(world):
     world.run()
     term = world.read_status()["term"]

@@ -73,6 +73,7 @@ def test_only_certain_failure_keeps_passive_node_out_of_planned_moves(world, fai
     assert is_unfit == (failure == PromotionFailure.CERTAIN)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("disk_calls")
 @pytest.mark.parametrize("was_taken", [True, False], ids=["after a long pause", "faulty disk"])
 def test_node_recovers_from_failed_disk_only_if_a_peer_took_it(world, was_taken):
@@ -86,6 +87,7 @@ def test_node_recovers_from_failed_disk_only_if_a_peer_took_it(world, was_taken)
     assert bool(world.read_status()["unfit"]) != was_taken
 
 
+@pytest.mark.slow
 def test_idle_node_starts_no_transient_unit(world, disk_calls):
     """systemd often logs "Failed to open /run/systemd/transient/..." when it removes one."""
     world.join_unit(loader.DISK_UNIT)
@@ -98,6 +100,7 @@ def test_idle_node_starts_no_transient_unit(world, disk_calls):
     assert world.systemd.transient_units == []
 
 
+@pytest.mark.slow
 def test_shared_disk_warnings_are_shown_to_operator(world, disk_calls):
     world.run()
     assert disk_calls == []
@@ -137,6 +140,7 @@ def test_agent_warns_if_bind_paths_is_set_only_on_wrapper_unit(monkeypatch, serv
     assert all(warning.remedy.endswith("disk.py copy /var/spool/postfix`") for warning in warnings)
 
 
+@pytest.mark.slow
 def test_node_says_that_disk_program_has_stopped_the_service(world):
     world.join_unit("shop.service")
     world.run()

@@ -72,6 +72,7 @@ def test_agent_restores_its_pages_without_failover_if_web_root_is_wiped(world):
     assert world.paths.history_page.read_text() == history
 
 
+@pytest.mark.slow
 def test_unprivileged_user_cannot_block_agent_with_file_locks(world):
     if os.geteuid() != 0:
         pytest.skip("needs root, to be somebody else")
@@ -132,6 +133,7 @@ def test_dedicated_apache_leaves_default_document_root_untouched(world):
     )
 
 
+@pytest.mark.slow
 def test_node_stays_passive_until_application_is_installed(world):
     etc = world.paths.config_dir
     (etc / "setup.sha256").write_text(f"{'0' * 64}  setup.sh\n")

@@ -21,6 +21,7 @@ def format_command(arguments, path="/bin/sh"):
     return f"{{ path={path} ; argv[]={path} {arguments} ; ignore_errors=no ; {status} }}"
 
 
+@pytest.mark.slow
 @repeatable
 @given(COMMANDS_BY_UNIT)
 @example([["-c printf GET / HTTP/1.0\r\n\r\n"], ["-c import sys\nprint(1)\nsys.exit()"]])
@@ -40,6 +41,7 @@ def test_exec_start_arguments_cannot_corrupt_other_parsed_unit_properties(comman
     assert loader.parse_show_output("\n".join(blocks)) == expected
 
 
+@pytest.mark.slow
 @repeatable
 @given(ARGUMENTS)
 def test_garbage_at_end_of_systemctl_output_does_not_hide_earlier_units(garbage):

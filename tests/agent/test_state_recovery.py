@@ -34,6 +34,7 @@ def test_longest_vote_duration_is_assumed_if_saved_value_is_corrupt(world, conte
     assert loader.load_promise_duration(world.paths) > 70
 
 
+@pytest.mark.slow
 def test_election_term_survives_reboot(world):
     world.run()
     (term, *candidate) = json.loads(world.paths.highest_voted_term.read_text())
@@ -52,6 +53,7 @@ def test_election_term_survives_reboot(world):
     assert world.read_status()["term"] == (term + 1001)
 
 
+@pytest.mark.slow
 def test_state_from_previous_boot_is_discarded(world):
     """The node removes its probe and starts a new vote holdoff."""
     world.paths.boot_id.parent.mkdir(parents=True)

@@ -67,6 +67,7 @@ def set_listeners(world, monkeypatch, output, inode):
     return calls
 
 
+@pytest.mark.slow
 def test_passive_node_declines_planned_moves_while_service_port_is_taken(node2, monkeypatch):
     node2.join_unit(UNIT)
     node2.set_peer_active("node1", service_ports=("443/tcp",))
@@ -83,6 +84,7 @@ def test_passive_node_declines_planned_moves_while_service_port_is_taken(node2, 
     assert node2.read_marker_for("node1").rank.tier == loader.Tier.NORMAL
 
 
+@pytest.mark.slow
 def test_ports_of_another_version_do_not_block_its_successor(open_node, monkeypatch):
     """The new version has moved port 443 from the service to a proxy that runs on all nodes."""
     node = open_node(me="node3")
@@ -126,6 +128,7 @@ def move_cgroup_root(root):
     loader.CGROUP_ROOT = root / "sys/fs/cgroup"
 
 
+@pytest.mark.slow
 def test_active_node_warns_of_forwarded_port_on_loopback(world, monkeypatch):
     cgroup = Path(world.root, "sys/fs/cgroup/active.slice", UNIT)
     cgroup.mkdir(parents=True)

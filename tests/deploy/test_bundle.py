@@ -84,6 +84,7 @@ def test_bundle_contains_each_of_its_modules_exactly_once(program):
     assert sorted(dump_statements(ast.parse(PROGRAMS[program]))) == sorted(expected)
 
 
+@pytest.mark.slow
 def test_bundle_keeps_only_usage_text_and_module_headings():
     code = ast.parse(SOURCE)
     strings = [
@@ -117,6 +118,7 @@ def test_bundle_has_no_duplicate_or_undefined_names(program):
     assert result.stdout == "All checks passed!\n", result.stderr
 
 
+@pytest.mark.slow
 def test_agent_bundle_does_not_depend_on_python_hash_seed():
     seed = {"PYTHONHASHSEED": "1"}  # The bundle must not depend on the order of sets.
     assert (

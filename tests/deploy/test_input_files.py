@@ -97,6 +97,7 @@ def test_ssh_keygen_error_is_quoted_for_rejected_key(tmp_path, fake_program):
         read_public_key(key)
 
 
+@pytest.mark.slow
 def test_huge_address_and_node_lists_are_processed_quickly():
     """A quadratic algorithm would take minutes and exceed the test timeout."""
     ranges = [f"10.{i >> 8}.{i & 255}.0/25" for i in range(20_000)]

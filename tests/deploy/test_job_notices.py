@@ -21,6 +21,7 @@ def busy_cluster(cluster, monkeypatch):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "code"),
     [(["switchover", "--to", "node2"], 1), (["drain", "node1"], 1), (["patch"], 0)],

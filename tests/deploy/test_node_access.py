@@ -88,6 +88,7 @@ def test_key_is_not_replaced_if_no_node_could_be_active(reached, is_minority):
     assert names(str(raised.value), 3) == is_minority  # Only that refusal counts the nodes.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["setup", "notify"])
 def test_replaced_key_encrypts_nothing(name, key_files):
     release = FIRST_RELEASE._replace(key_fingerprint=compute_key_fingerprint(KEYS[1]))
@@ -100,6 +101,7 @@ def test_replaced_key_encrypts_nothing(name, key_files):
     assert build_next_release(rotated, settings, SETUP, key_files[2]).release != rotated
 
 
+@pytest.mark.slow
 def test_old_salt_cannot_confirm_guess_of_later_secret(key_files):
     secrets = {"password": b"first"}
     first = build_application(SETUP, secrets, None, key_files[0])

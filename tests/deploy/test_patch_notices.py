@@ -31,6 +31,7 @@ def test_patch_in_lab_names_command_that_starts_node(cluster, monkeypatch):
     assert_names(output, "`lab on NODE`")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("node3_is_off")
 def test_patch_does_not_announce_wait_for_skipped_or_drained_node(cluster):
     assert SKIP_COMMAND not in cluster.run_checked("patch", "--without", "node3")
@@ -38,6 +39,7 @@ def test_patch_does_not_announce_wait_for_skipped_or_drained_node(cluster):
     assert SKIP_COMMAND not in cluster.run_checked("patch")
 
 
+@pytest.mark.slow
 def test_patch_does_not_blame_nodes_if_none_is_reachable(cluster):
     for site in cluster.sites.nodes.values():
         site.pages.clear()

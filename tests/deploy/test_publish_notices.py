@@ -20,6 +20,7 @@ def publish_text(cluster, text):
     return cluster.run_checked("publish", "--config", "cluster.toml")
 
 
+@pytest.mark.slow
 def test_new_agent_is_announced_before_the_release_is_signed(cluster, monkeypatch):
     assert publish.NEW_AGENT_NOTICE not in publish_text(cluster, "scheduled_events = false")
     for module in (edit, publish):
@@ -28,6 +29,7 @@ def test_new_agent_is_announced_before_the_release_is_signed(cluster, monkeypatc
     assert output.splitlines()[0] == publish.NEW_AGENT_NOTICE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_lab", "window"), [(True, ""), (False, "Sun 02:00")])
 def test_lab_gets_web_hook_but_no_patch_window(cluster, monkeypatch, is_lab, window):
     if is_lab:

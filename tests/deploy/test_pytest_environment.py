@@ -24,6 +24,7 @@ exec "$@" <&-
 """
 
 
+@pytest.mark.slow
 def test_pytest_resets_unusual_signal_umask_and_locale_settings():
     inner = f"{Path(__file__)}::test_subprocesses_get_default_signals_umask_and_locale"
     pytest_alone = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", inner)
@@ -44,6 +45,7 @@ def test_subprocesses_get_default_signals_umask_and_locale():
     assert Path.home().is_absolute()
 
 
+@pytest.mark.slow
 def test_pytest_is_isolated_from_runtime_files_of_host(tmp_path):
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("only who may mount something has a lab")

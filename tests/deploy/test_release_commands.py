@@ -102,6 +102,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "line"), COMMANDS.values(), ids=COMMANDS)
 def test_admin_commands_print_the_config_change_they_make(words, line, cluster):
     output = cluster.run_checked(*words)
@@ -122,6 +123,7 @@ def offer_updates(cluster):
         site.pages["/updates"] = page
 
 
+@pytest.mark.slow
 def test_dry_run_of_os_patching_lists_updates_per_node(cluster):
     offer_updates(cluster)
     for _ in range(2):
@@ -133,6 +135,7 @@ def test_dry_run_of_os_patching_lists_updates_per_node(cluster):
     assert not cluster.read_release().patch_list_only
 
 
+@pytest.mark.slow
 def test_dry_run_of_os_patching_is_refused_while_patching_is_in_progress(cluster):
     offer_updates(cluster)
     began = int(time.time()) - 60
@@ -156,6 +159,7 @@ def test_dry_run_of_os_patching_is_refused_while_patching_is_in_progress(cluster
     assert result.exit_code == 0, result.output
 
 
+@pytest.mark.slow
 @pytest.mark.wording
 def test_cancelling_os_patching_reports_which_nodes_were_already_updated(cluster):
     request = apply_release.ClusterSession(signing_key="", as_json=False, state_dir=cluster.state)
@@ -171,6 +175,7 @@ def test_cancelling_os_patching_reports_which_nodes_were_already_updated(cluster
     assert "node3 has already installed the updates." in output
 
 
+@pytest.mark.slow
 def test_admin_commands_can_be_undone(cluster):
     before = cluster.read_release()
     for words in (
@@ -189,6 +194,7 @@ def test_admin_commands_can_be_undone(cluster):
     assert is_same_release(after._replace(generation=1, published=before.published), before)
 
 
+@pytest.mark.slow
 def test_maintenance_duration_counts_from_now(cluster):
     for words, seconds in ((["--for", "90s"], 90), (["--for", "2d"], 172_800), ([], 1800)):
         began = time.time()
@@ -241,6 +247,7 @@ def test_config_change_does_not_wait_for_pending_agent_update(cluster):
     assert cluster.sites.fetch_view()["nodes"][1]["release"]["proven"] is False
 
 
+@pytest.mark.slow
 def test_wait_indicator_appears_only_on_terminal(cluster, monkeypatch):
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
@@ -259,6 +266,7 @@ def short_timeout(monkeypatch):
     monkeypatch.setattr(apply_release, "APPLY_SLACK_SECONDS", 1.0)
 
 
+@pytest.mark.slow
 def test_config_change_succeeds_unless_all_nodes_are_unreachable(cluster):
     cluster.sites.nodes["node3"].pages.clear()
     result, messages = run_for_json(cluster, "failback", "never")
@@ -290,6 +298,7 @@ def find_lagging_nodes(cluster):
     return cluster_view.find_lagging_nodes(view, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeout")
 def test_lagging_node_is_reported_with_reason(cluster):
     cluster.release_overrides["node2"], _ = LAGGING_NODES["waits for peers"]
@@ -300,6 +309,7 @@ def test_lagging_node_is_reported_with_reason(cluster):
     assert find_lines(messages, "node2", reasons["node2"])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeout")
 def test_command_says_once_that_release_has_not_reached_a_node(cluster, monkeypatch):
     monkeypatch.setattr(apply_release, "FETCH_PERIODS", 0)
@@ -336,6 +346,7 @@ def test_admin_command_does_not_wait_for_node_that_rejects_config(cluster, monke
     assert time.monotonic() - began < LONG  # The command did not wait for the timeout.
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeout")
 @pytest.mark.parametrize(
     ("words", "forced_active"),
@@ -353,6 +364,7 @@ def test_admin_command_fails_if_requested_handover_does_not_happen(words, forced
     assert list(result["nodes"].values()) == [{"reached": True, "why_not": ""}] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.wording
 @pytest.mark.usefixtures("short_timeout")
 def test_output_says_that_release_is_applied_but_handover_did_not_happen(cluster):
@@ -408,6 +420,7 @@ def test_switchover_with_positional_node_suggests_to_option(cluster):
     assert "`switchover --to node2`" in output
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_timeout")
 def test_switchover_waits_for_slow_service_start(cluster, monkeypatch):
     cluster.start_seconds = 5
@@ -500,6 +513,7 @@ def test_drain_command_fails_if_no_cluster_config_is_published(cluster):
 # ---- Keys
 
 
+@pytest.mark.slow
 def test_only_authorized_keys_can_sign_cluster_config(cluster, tmp_path):
     other_key = make_operators_key(tmp_path / "her", "her@work")
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
@@ -518,6 +532,7 @@ def test_only_authorized_keys_can_sign_cluster_config(cluster, tmp_path):
     assert_names(refused.exception, "her@work", "`keys add`")
 
 
+@pytest.mark.slow
 def test_key_rotation_never_exposes_new_key(cluster):
     output = cluster.run_checked("keys", "rotate")
     new_key = StateDir(cluster.state).read_key()
@@ -534,6 +549,7 @@ def test_key_rotation_never_exposes_new_key(cluster):
 # ---- The publish command
 
 
+@pytest.mark.slow
 def test_publish_command_repairs_damaged_published_files(cluster):
     cluster.run("order", "node2", "node3", "node1")
     cluster.run("failback", "never")
@@ -549,6 +565,7 @@ def test_publish_command_repairs_damaged_published_files(cluster):
     assert list(cluster.read_release().nodes) == ["node2", "node3", "node1"]
 
 
+@pytest.mark.slow
 def test_publishing_older_agent_prints_downgrade_warning(cluster, monkeypatch):
     """This happens with a copy of the command that was not updated."""
     with monkeypatch.context() as newer:

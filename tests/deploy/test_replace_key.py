@@ -62,6 +62,7 @@ def nodes(cluster, tmp_path, monkeypatch):
     return Nodes(cluster, tmp_path, monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rotates", [False, True])
 def test_key_of_interrupted_replacement_is_replaced_too(cluster, nodes, *, rotates):
     leaked_key = nodes.interrupt_replacement(node_program.read_progress)
@@ -75,6 +76,7 @@ def test_key_of_interrupted_replacement_is_replaced_too(cluster, nodes, *, rotat
     assert not (cluster.state / "cluster.key.new").exists()
 
 
+@pytest.mark.slow
 def test_repeated_interruptions_lose_no_key_that_the_release_needs(cluster, nodes, monkeypatch):
     key_file = cluster.state / "cluster.key"
     Path("cluster.toml").write_text(f'notify = "{WEBHOOK_URL}"\n')

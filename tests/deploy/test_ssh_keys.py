@@ -1,5 +1,7 @@
 """Test finding and validating the operator's public SSH key."""
 
+import pytest
+
 from deploy import CommandError
 from deploy.release.signing import read_login_key, read_public_key
 from tests.support.messages import raises_naming
@@ -7,6 +9,7 @@ from tests.support.packaging import run_command
 from tests.support.ssh_keys import make_ssh_key
 
 
+@pytest.mark.slow
 def test_default_ssh_key_selection_skips_types_unsupported_by_azure(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     for kind in ("ecdsa", "rsa"):

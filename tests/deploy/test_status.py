@@ -39,6 +39,7 @@ cluster = fake_nodes.cluster
 # ---- The verdict and the exit code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", VERDICTS)
 def test_status_verdict_and_exit_code_match_cluster_state(case, cluster):
     change, verdict, facts = VERDICTS[case]
@@ -260,6 +261,7 @@ def test_node_status_goes_stale_sooner_with_shorter_election_interval(cluster):
     assert [node["look_seconds"] for node in nodes] == [None, 2, 2]
 
 
+@pytest.mark.slow
 def test_status_times_out_on_trickling_response(cluster, monkeypatch):
     monkeypatch.setitem(fetch_url.__kwdefaults__, "timeout_seconds", FETCH_TIMEOUT_SECONDS)
     both_are_asked = threading.Barrier(2, timeout=30)
@@ -289,6 +291,7 @@ def test_fetch_times_out_on_unresponsive_host():
     assert result.error
 
 
+@pytest.mark.slow
 def test_unreachable_node_is_described_by_its_peers(cluster):
     del cluster.nodes["node1"].pages["/status.json"]
     silent = {"node1": {"sees": False, "silent": "no connection"}}

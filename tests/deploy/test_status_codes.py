@@ -62,6 +62,7 @@ def get_normalized_status(cluster):
     return result.exit_code, re.sub(r"\d+ s ago|[\s─]+", " ", result.output)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_status_output_does_not_depend_on_message_wording(case, cluster):
     CASES[case](cluster)

@@ -58,6 +58,7 @@ def test_watch_command_prints_one_line_per_change_when_piped(cluster):
     assert result.exit_code == 0
 
 
+@pytest.mark.slow
 def test_watch_command_lists_changes_below_table_on_terminal(cluster):
     hand_over_to_node2(cluster)
     result = cluster.run(watch_command, "--seconds", "3", FORCE_COLOR="1")

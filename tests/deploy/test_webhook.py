@@ -17,6 +17,8 @@ from deploy.release.signing import decrypt_text, format_allowed_signers
 from tests.agent.support import loader
 from tests.deploy.support.releases import NODES, OWN_KEY
 
+pytestmark = pytest.mark.slow
+
 WEBHOOK_URL = "https://hooks.example.com/" + "long" * 300
 ENCRYPTED_BY_0_7_0 = "U2FsdGVkX1+0FSUvLQGjMsjDX8ebTpYZTb3nJ1qx+QwBKE+zVzIcIUWJwiQyRd62"
 """A URL as 0.7.0 encrypted it. Nodes of all versions must read the same release."""

@@ -2,12 +2,15 @@
 
 import re
 
+import pytest
+
 from deploy.cluster.settings import Settings
 from tests.docs.support.documents import read_document
 from tests.protocol.support.clusters import seeds
 from tests.protocol.support.pauses import PAUSED, simulate_pause
 
 
+@pytest.mark.slow
 @seeds(2, 40)
 def test_vm_pause_limits_in_readme_match_simulation(seed):
     """The README gives two limits: the guaranteed one, and the one observed in simulations."""

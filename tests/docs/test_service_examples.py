@@ -58,6 +58,7 @@ def test_example_health_check_fails_only_on_low_disk_space(
     assert result.stdout == output
 
 
+@pytest.mark.slow
 def test_example_readiness_loop_waits_until_service_responds_or_exits(tmp_path):
     (script,) = re.findall("`/bin/sh -c '(until .*)'`", read_document(SCRIPTS_PAGE))
     ready_flag = tmp_path / "ready"

@@ -257,6 +257,7 @@ def test_running_lab_keeps_its_release_and_says_so(set_host, lab_dir, tmp_path, 
     assert_names(capsys.readouterr().out, "Debian 13", "`lab down`")
 
 
+@pytest.mark.slow
 @pytest.mark.quick
 def test_lab_release_has_web_hook_and_drained_witness_but_no_patch_window(
     lab_dir, tmp_path, monkeypatch

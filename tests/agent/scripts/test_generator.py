@@ -446,6 +446,7 @@ def test_required_database_is_found_after_byte_order_mark(node):
     assert node.run_generator()["db.service.d/0-start-of-cluster.conf"] == NO_START_TIMEOUT
 
 
+@pytest.mark.slow
 def test_twice_as_many_required_services_take_at_most_twice_the_commands(tmp_path):
     """The agent's requests to systemd wait for the generator, and time out if it is slow."""
 

@@ -65,12 +65,14 @@ def serve_responses(*responses):
         done.set()
 
 
+@pytest.mark.slow
 def test_only_three_failures_in_a_row_end_the_watch(run_check, tmp_path):
     check = "echo >> runs; case $(wc -l < runs) in 3) exit 0 ;; *) exit 1 ;; esac"
     assert run_check("watch", check).returncode == 1
     assert (tmp_path / "runs").read_text().count("\n") == 6
 
 
+@pytest.mark.slow
 def test_longer_silence_allows_more_failures(run_check, tmp_path):
     # Each failure may use up several intervals on a busy machine, but never the last two.
     result = run_check("watch", "echo >> runs; false", 0.25, silent_intervals=8)
@@ -88,6 +90,7 @@ def test_wait_ends_at_first_success(run_check, tmp_path):
     assert (tmp_path / "runs").read_text().count("\n") == 2
 
 
+@pytest.mark.slow
 def test_hanging_check_is_killed_with_children_that_have_left_its_session(run_check, tmp_path):
     child = "trap '' TERM; echo \\$\\$ >> children; exec sleep 100"
     assert run_check("watch", f'(setsid sh -c "{child}" &); sh -c "{child}"').returncode == 1
@@ -104,6 +107,7 @@ def test_url_succeeds_with_redirect_that_is_not_followed(run_check):
     assert requests == ["GET /health?deep=1 HTTP/1.1"] * 2
 
 
+@pytest.mark.slow
 def test_url_fails_with_error_status_garbage_or_endless_response(run_check):
     with serve_responses(b"404 Not Found\r\n\r\n", b"garbage\r\n", None) as (port, _):
         result = run_check("watch", f"http://127.0.0.1:{port}")

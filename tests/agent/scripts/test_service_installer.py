@@ -36,6 +36,7 @@ def make_files_table(*targets):
     return f'units = ["mariadb"]\n[service.files]\n{entries}'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("units", "directory", "unit_text", "owner"),
     [
@@ -62,6 +63,7 @@ def test_wrong_data_directory_is_refused_beside_an_application_too(node, directo
     assert not node.get_path(directory).exists()
 
 
+@pytest.mark.slow
 def test_setup_script_can_overrule_the_refusal_of_a_directory(node):
     table = make_table(["shop", "redis-server"], ["/srv/uploads"])
     problem = node.refuse(table, SHOP_UNIT | {"setup.sh": "#!/bin/sh\n"}, SCRIPT_SETTING)
@@ -70,6 +72,7 @@ def test_setup_script_can_overrule_the_refusal_of_a_directory(node):
     assert "/srv/uploads" in node.read(DECLARATIONS)
 
 
+@pytest.mark.slow
 def test_account_that_another_program_creates_meanwhile_is_not_claimed(node):
     snapshot_accounts(node.root)  # A power cut has left this.
     node.fake_program("systemctl", f"echo other$$:x:2000:0::/: >> /etc/passwd{FAKE_SYSTEMCTL}")
@@ -78,6 +81,7 @@ def test_account_that_another_program_creates_meanwhile_is_not_claimed(node):
     assert load_state_file(node.root, ACCOUNTS_STATE_FILE)["user"]["created"] == ["own"]
 
 
+@pytest.mark.slow
 def test_path_changes_between_file_and_directory(node):
     for target in ("/etc/shop", "/etc/shop/conf.d/a.conf", "/etc/shop"):
         node.install(make_files_table(target), {"source": target})
@@ -101,6 +105,7 @@ def test_refusal_removes_the_start_guard_that_an_earlier_refusal_has_left(node):
     assert node.read("/run/systemctl-calls").endswith("daemon-reload\n")
 
 
+@pytest.mark.slow
 def test_apache_can_still_restart_after_its_configuration_was_refused(node):
     table = make_files_table(SITE)
     assert_names(node.fail(table, {"source": "Misspelled"}), "apache2ctl configtest")
@@ -110,6 +115,7 @@ def test_apache_can_still_restart_after_its_configuration_was_refused(node):
     assert node.read(SITE) == "first"
 
 
+@pytest.mark.slow
 def test_refused_directory_leaves_only_the_earlier_ones_bound_and_apache_running(node):
     node.write("/etc/apache2-bootstrap/apache2.conf")
     node.install(make_table(["mariadb"], ["/var/lib/mysql"]))
@@ -120,6 +126,7 @@ def test_refused_directory_leaves_only_the_earlier_ones_bound_and_apache_running
     assert "apache2" not in node.read("/run/systemctl-calls")
 
 
+@pytest.mark.slow
 def test_file_for_another_version_of_a_package_is_refused_each_time(node):
     node.write("/etc/postgresql/15/main/postgresql.conf")
     right, wrong = (f"/etc/postgresql/{version}/main/conf.d/a.conf" for version in (15, 16))

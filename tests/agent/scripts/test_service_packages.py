@@ -53,6 +53,7 @@ def start_other_installer(root):
     return process
 
 
+@pytest.mark.slow
 def test_servers_and_accounts_of_another_installation_are_left_alone(root):
     with start_other_installer(root):
         packages.install_packages(root, ["shop-server"])

@@ -172,6 +172,7 @@ def test_changes_by_packages_are_left_out_but_not_those_around_them(tmp_path):
     assert f"{shared.local}/apps/after" in output
 
 
+@pytest.mark.slow
 def test_only_the_active_node_warns_and_it_names_a_few_files(world):
     drop_in = world.paths.agent_unit.with_name("active-disk.service.d") / "directories.conf"
     drop_in.parent.mkdir()
