@@ -83,8 +83,7 @@ class ManualStops(Services):
         node.target_reached = True
         node.target_waits = bool(self.conditions.extra_units)
         node.service_starts.clear()
-        if PART in self.conditions.extra_units:
-            node.part_failed = False  # The agent resets failed units.
+        node.part_failed = False  # The agent resets failed units.
         if MAIN not in node.stopped_units:
             self._start_service(node)
         self._update_check(node)

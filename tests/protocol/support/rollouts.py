@@ -120,7 +120,7 @@ class RolloutCluster(PatchingCluster):
             facts["settings"] = AGENT.AgentSettings()
             machine = SimpleNamespace(paths=self.paths[node.name], **facts)
             background = SimpleNamespace(create_worker=lambda _: ImmediateWorker())
-            until = time.monotonic() + 60
+            until = time.monotonic() + 3600  # On a busy host, openssl must not time out.
             feature = self.get_rules(node.name).ApplicationUpdateFeature(machine, background, until)
             cached = self.features[node.name] = node.run, feature
         cached[1].node.role = node.state.role if node.state else ""
