@@ -74,6 +74,12 @@ def is_service_starting(view: ClusterView) -> bool:
     return "starting" in codes and not any(node.is_declining_role for node in view.nodes)
 
 
+def compute_election_grace_seconds(view: ClusterView) -> float:
+    """Return how long the nodes may take to begin serving, which grows with `look_seconds`."""
+    failover_times = [node.worst_case_failover_seconds or 0 for node in view.nodes]
+    return max(APPLICATION_GRACE_SECONDS, 2 * max(failover_times, default=0))
+
+
 def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None:
     """Return how long an incomplete rollout may stay as it is, or None if it is progressing."""
     # The rollout does not need a drained node, such as a witness that cannot mount the disk.
@@ -82,7 +88,7 @@ def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None
     if has_failed:
         return APPLICATION_GRACE_SECONDS
     if is_installed_everywhere(view, version):
-        return None if is_service_starting(view) else APPLICATION_GRACE_SECONDS
+        return None if is_service_starting(view) else compute_election_grace_seconds(view)
     has_ever_served = view.verdict == Verdict.SERVED or any(node.application for node in view.nodes)
     if not has_ever_served and any(has_local_failure(node) for node in view.nodes):
         return FIRST_VERSION_GRACE_SECONDS

@@ -112,6 +112,13 @@ def test_waiting_for_rollout_ends_if_application_install_script_fails():
     assert_names("\n".join(describe_rollout_failure(failing, "v1")), failure)
 
 
+def test_lab_with_long_election_cycles_gets_time_to_elect_a_node():
+    electing = make_view("nobody", application="v1", worst_case_failover_seconds=140)
+    done = make_view(application="v1")
+    assert follow_rollout([*repeat(electing, 140), done], "v1", print) is done
+    assert follow_rollout([*repeat(electing, 1000), done], "v1", print) is electing
+
+
 def add_failing_witness(view):
     codes = {"setup": {"code": "setup_failed"}}
     witness = NodeView("node3", "1", "", "", "passive", "", drained=True, codes=codes)

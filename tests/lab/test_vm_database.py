@@ -26,8 +26,9 @@ from tests.support.scsi_target import find_target_daemon
 # Three emulated VMs starve each other on two cores, so node3 is a container that only votes.
 OTHER_VM = {"node1": "node2", "node2": "node1"}
 WITNESS_SETTING = 'witness_size = "Standard_B2ats_v2"\n'
-CYCLE_SECONDS = 30  # An emulated VM is too slow for the default.
-STEP_TIMEOUT_SECONDS = 600
+# An emulated VM renews its lease late while MariaDB starts. The longest cycle leaves it 11 s.
+CYCLE_SECONDS = 60
+STEP_TIMEOUT_SECONDS = 20 * CYCLE_SECONDS
 FENCED_WRITE_TIMEOUT_SECONDS = 60
 WRITES_PER_STEP = 100
 DISABLE_FLUSH_SQL = (
