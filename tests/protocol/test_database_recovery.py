@@ -129,6 +129,19 @@ def test_recovery_is_not_interrupted_for_standby_that_is_known_to_be_broken(is_l
     assert starts == ["node2"]
 
 
+@seeds(3, 10)
+def test_repaired_node_does_not_give_way_for_its_old_failure_while_systemd_is_slow(seed):
+    simulation = start_application(None, seed=seed)
+    change_contexts(simulation, drained=("node3",))
+    simulation.set_service_fault(["node1"], "fails", 10)
+    simulation.run_for(60)
+    starts = record_service_starts(simulation)
+    simulation.slow_down_systemd(["node1"], 1)
+    simulation.set_service_fault(["node2"], "fails")
+    assert measure_recovery(simulation, 60) < 30
+    assert starts == ["node1"]
+
+
 def test_recovery_ends_beside_older_agent_that_never_reports_a_failed_start():
     """The older agent does not wait for a recovery either."""
     conditions = replace(SHOP, database=Database(recovery_seconds=90), extra_units=(DISK, CHECK))
