@@ -222,7 +222,9 @@ def open_cluster_for_user_data(
     release = load_cached_release(state.path)
     if not release or not nodes_file or state.endpoints_file.exists():
         return NamedCluster(settings, None, state, release)
-    if could_be_same_cluster(release, read_nodes_info(nodes_file), key_option):
+    if could_be_same_cluster(
+        release, read_nodes_info(nodes_file), key_option or settings.signing_key
+    ):
         return NamedCluster(settings, None, state, release)
     click.echo(
         f"warning: {nodes_file} has none of the addresses that were published for cluster"
@@ -233,15 +235,15 @@ def open_cluster_for_user_data(
     return NamedCluster(settings, None, None, None)
 
 
-def could_be_same_cluster(release: Release, nodes: NodesInfo, key_option: str) -> bool:
-    """Return whether `--nodes-info` and `--key` fit a release, whose nodes may all have moved."""
+def could_be_same_cluster(release: Release, nodes: NodesInfo, signing_key: str) -> bool:
+    """Return whether nodes and a signing key fit a release, whose nodes may all have moved."""
     if have_common_address(release.nodes, nodes):
         return True
     if nodes.keys() != release.nodes.keys():
         return False
-    if not key_option:
+    if not signing_key:
         return True
-    return is_allowed_signer(find_signing_key(key_option), release.allowed_signers)
+    return is_allowed_signer(find_signing_key(signing_key), release.allowed_signers)
 
 
 def is_key_of_named_cluster(key_file: Path, named: StateDir) -> bool:

@@ -219,6 +219,15 @@ def test_second_cluster_with_same_settings_file_gets_its_own_nodes_and_key(run, 
     assert list(json.loads(boot()["nodes_info.json"])) == list(NODES)
 
 
+def test_second_cluster_gets_signing_key_from_settings_file(run, boot):
+    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
+    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    key = make_ssh_key(Path("production").absolute(), "production")
+    run("publish --to staging")
+    Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "{key}"\n')
+    assert read_public_key(key).split()[1] in boot("--nodes-info others.json")["allowed_signers"]
+
+
 def test_pipeline_without_writable_home_can_publish(run, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/none")
     assert_names(run("publish --to www"), "warning", "/proc/none", "--cluster")
