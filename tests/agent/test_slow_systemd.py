@@ -188,6 +188,7 @@ def test_agent_sends_all_commands_in_order_before_it_exits(world):
 @pytest.mark.slow
 def test_setup_is_started_again_only_if_it_does_not_run(world):
     order_application(world)
+    world.advance_to_phase(0.02)  # A run with one cycle is too short to begin the installation.
     world.run()
     processes = world.root / "sys/fs/cgroup/system.slice/setup.service/cgroup.procs"
     processes.parent.mkdir(parents=True)
