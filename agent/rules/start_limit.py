@@ -28,9 +28,10 @@ def should_let_peer_try(backoff: Backoff, markers: Markers) -> bool:
 
 
 def is_probably_broken(backoff: Backoff) -> bool:
-    """Return whether this node tells its peers that they need not give way to it.
+    """Return whether this node's last start has failed, or has timed out in an earlier outage.
 
-    A start that was late in this outage does not count, because the next one gets more time.
+    Peers do not end their own start for such a node. A timeout in the present outage does not
+    count, because the next start gets more time. `start_doublings` is 0 once a peer has served.
     """
     was_late_in_earlier_outage = backoff.late_starts > 0 and not backoff.start_doublings
     return backoff.has_failed_start or was_late_in_earlier_outage

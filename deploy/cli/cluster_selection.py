@@ -103,7 +103,8 @@ def resolve_cluster_for_directory(name_or_path: str, config: Path | None) -> Pat
     if local.path.exists():
         return local.path
     if name_or_path != read_cluster_name(config or SETTINGS_FILE):
-        return resolve_cluster(name_or_path, allow_new=True)  # This reports a mistyped name.
+        # The value is the path of a new directory, or else a mistyped name, which is an error.
+        return resolve_cluster(name_or_path, allow_new=True)
     return state.path
 
 

@@ -101,6 +101,7 @@ def user_data_command(
         setup=setup_files,
     )
     is_new_cluster = state.path.parent == get_state_root() and not state.endpoints_file.exists()
+    # Without `cluster.state`, the directory has the records of another cluster of the same name.
     if signing_key and is_new_cluster and cluster.state:
         # The first release must agree with the nodes that boot from this document.
         state.write_signing_key_path(signing_key)

@@ -26,7 +26,7 @@ from tests.support.scsi_target import find_target_daemon
 # Three emulated VMs starve each other on two cores, so node3 is a container that only votes.
 OTHER_VM = {"node1": "node2", "node2": "node1"}
 WITNESS_SETTING = 'witness_size = "Standard_B2ats_v2"\n'
-# An emulated VM renews its lease late while MariaDB starts. The longest cycle leaves it 11 s.
+# An emulated VM is slow. The longest cycle lets it renew its lease up to 11 s late.
 CYCLE_SECONDS = 60
 STEP_TIMEOUT_SECONDS = 20 * CYCLE_SECONDS
 FENCED_WRITE_TIMEOUT_SECONDS = 60
