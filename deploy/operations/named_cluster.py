@@ -222,14 +222,13 @@ def open_cluster_for_user_data(
     release = load_cached_release(state.path)
     if not release or not nodes_file or state.endpoints_file.exists():
         return NamedCluster(settings, None, state, release)
-    if could_be_same_cluster(
-        release, read_nodes_info(nodes_file), key_option or settings.signing_key
-    ):
+    signing_key = key_option or settings.signing_key
+    if could_be_same_cluster(release, read_nodes_info(nodes_file), signing_key):
         return NamedCluster(settings, None, state, release)
     click.echo(
         f"warning: {nodes_file} has none of the addresses that were published for cluster"
         f" {settings.name}, so the user data is for a new cluster. Give each cluster a name of its"
-        " own.",
+        f" own. If the nodes have only moved, add --cluster-key {quote_path(state.key_file)}.",
         err=True,
     )
     return NamedCluster(settings, None, None, None)
@@ -243,7 +242,10 @@ def could_be_same_cluster(release: Release, nodes: NodesInfo, signing_key: str) 
         return False
     if not signing_key:
         return True
-    return is_allowed_signer(find_signing_key(signing_key), release.allowed_signers)
+    try:
+        return is_allowed_signer(find_signing_key(signing_key), release.allowed_signers)
+    except CommandError:  # The user data of a published cluster needs no key on this computer.
+        return True
 
 
 def is_key_of_named_cluster(key_file: Path, named: StateDir) -> bool:

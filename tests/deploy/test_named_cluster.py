@@ -204,6 +204,29 @@ def test_nodes_that_have_all_moved_trust_the_key_of_their_cluster(run, boot):
     assert read_public_key(key).split()[1] in boot("--nodes-info others.json")["allowed_signers"]
 
 
+def test_nodes_that_have_all_moved_need_no_signing_key_on_this_computer(run, boot):
+    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
+    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
+    run(f"publish --to www --key {key}")
+    Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "~/.ssh/on_the_laptop"\n')
+    assert read_public_key(key).split()[1] in boot("--nodes-info others.json")["allowed_signers"]
+
+
+def test_warning_about_new_cluster_has_remedy_for_nodes_that_have_all_moved(run, boot):
+    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
+    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
+    stale_key = make_ssh_key(Path("stale").absolute(), "stale")
+    boot(f"--key {key}")
+    run("publish --to www")
+    Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "{stale_key}"\n')
+    remedy = f"--cluster-key {get_state_dir('ledger').key_file}"
+    assert_names(run("user-data db-a --nodes-info others.json"), "warning", remedy)
+    files = boot(f"--nodes-info others.json {remedy}")
+    assert read_public_key(key).split()[1] in files["allowed_signers"]
+
+
 @pytest.mark.parametrize("last_name", ["db-c", "db-z"])
 def test_second_cluster_with_same_settings_file_gets_its_own_nodes_and_key(run, boot, last_name):
     others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", last_name: "127.41.0.13"}
