@@ -28,6 +28,8 @@ OTHER_VM = {"node1": "node2", "node2": "node1"}
 WITNESS_SETTING = 'witness_size = "Standard_B2ats_v2"\n'
 # An emulated VM is slow. The longest cycle lets it renew its lease up to 11 s late.
 CYCLE_SECONDS = 60
+# `mariadb-admin` alone can take more than the 5 s that one check gets by default.
+SILENCE_SETTING = f"silence_seconds = {2 * CYCLE_SECONDS}\n"
 STEP_TIMEOUT_SECONDS = 20 * CYCLE_SECONDS
 FENCED_WRITE_TIMEOUT_SECONDS = 60
 WRITES_PER_STEP = 100
@@ -49,7 +51,9 @@ def client(monkeypatch, tmp_path):
 def vms(no_lab, client):  # noqa: ARG001 - `no_lab` takes the lab down
     """Yield the example's cluster while the client writes to it."""
     config = Path("cluster.toml")
-    config.write_text(WITNESS_SETTING + config.read_text(encoding="utf-8"), encoding="utf-8")
+    text = config.read_text(encoding="utf-8")
+    text = text.replace("[service]\n", f"[service]\n{SILENCE_SETTING}")
+    config.write_text(WITNESS_SETTING + text, encoding="utf-8")
     arguments = applications.read_lab_arguments("mariadb")
     arguments += [f"--vm={name}" for name in OTHER_VM]
     arguments += [f"--period-seconds={CYCLE_SECONDS}", f"--look-seconds={CYCLE_SECONDS}"]
