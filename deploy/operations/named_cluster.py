@@ -222,29 +222,37 @@ def open_cluster_for_user_data(
     release = load_cached_release(state.path)
     if not release or not nodes_file or state.endpoints_file.exists():
         return NamedCluster(settings, None, state, release)
-    signing_key = key_option or settings.signing_key
-    if could_be_same_cluster(release, read_nodes_info(nodes_file), signing_key):
+    if could_be_same_cluster(release, read_nodes_info(nodes_file), settings, key_option):
         return NamedCluster(settings, None, state, release)
     click.echo(
         f"warning: {nodes_file} has none of the addresses that were published for cluster"
         f" {settings.name}, so the user data is for a new cluster. Give each cluster a name of its"
-        f" own. If the nodes have only moved, add --cluster-key {quote_path(state.key_file)}.",
+        " own. If the nodes have only moved, first run `publish --to` with --nodes-info"
+        f" {quote_path(nodes_file)}.",
         err=True,
     )
     return NamedCluster(settings, None, None, None)
 
 
-def could_be_same_cluster(release: Release, nodes: NodesInfo, signing_key: str) -> bool:
+def could_be_same_cluster(
+    release: Release, nodes: NodesInfo, settings: Settings, key_option: str
+) -> bool:
     """Return whether nodes and a signing key fit a release, whose nodes may all have moved."""
     if have_common_address(release.nodes, nodes):
         return True
     if nodes.keys() != release.nodes.keys():
         return False
-    if not signing_key:
+    if key_option:
+        return is_allowed_signer(find_signing_key(key_option), release.allowed_signers)
+    if not settings.signing_key:
         return True
     try:
-        return is_allowed_signer(find_signing_key(signing_key), release.allowed_signers)
-    except CommandError:  # The user data of a published cluster needs no key on this computer.
+        return is_allowed_signer(find_signing_key(settings.signing_key), release.allowed_signers)
+    except (CommandError, OSError):  # A shared settings file may name another operator's key.
+        click.echo(
+            f"warning: the signing_key {settings.signing_key} cannot be read, so it is not used.",
+            err=True,
+        )
         return True
 
 

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 
 NODES = make_nodes({"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.13"})
 MOVED = make_nodes({"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.23"})
+ALL_MOVED = make_nodes({"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"})
 WEB_SITE = "http://127.40.0.80:8080"
 NAME_LINE = 'name = "ledger"\n'
 SETTINGS = f'{NAME_LINE}cluster_port = 8011\nweb_site = "{WEB_SITE}"\n'
@@ -186,8 +187,7 @@ def test_change_of_release_directory_is_announced_with_the_way_back(run):
 
 
 def test_node_of_another_site_with_same_cluster_name_gets_no_foreign_id(run, boot):
-    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
-    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
     Path("moved.json").write_text(json.dumps(MOVED))
     run("publish --to staging")
     assert "cluster=" not in boot("--nodes-info others.json")["allowed_signers"]
@@ -197,34 +197,41 @@ def test_node_of_another_site_with_same_cluster_name_gets_no_foreign_id(run, boo
 
 
 def test_nodes_that_have_all_moved_trust_the_key_of_their_cluster(run, boot):
-    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
-    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
     key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
     run(f"publish --to www --key {key}")
     assert read_public_key(key).split()[1] in boot("--nodes-info others.json")["allowed_signers"]
 
 
 def test_nodes_that_have_all_moved_need_no_signing_key_on_this_computer(run, boot):
-    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
-    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
     key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
     run(f"publish --to www --key {key}")
     Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "~/.ssh/on_the_laptop"\n')
+    assert_names(run("user-data db-a --nodes-info others.json"), "warning", "on_the_laptop")
     assert read_public_key(key).split()[1] in boot("--nodes-info others.json")["allowed_signers"]
 
 
 def test_warning_about_new_cluster_has_remedy_for_nodes_that_have_all_moved(run, boot):
-    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
-    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
     key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
     stale_key = make_ssh_key(Path("stale").absolute(), "stale")
     boot(f"--key {key}")
     run("publish --to www")
     Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "{stale_key}"\n')
-    remedy = f"--cluster-key {get_state_dir('ledger').key_file}"
-    assert_names(run("user-data db-a --nodes-info others.json"), "warning", remedy)
-    files = boot(f"--nodes-info others.json {remedy}")
+    output = run("user-data db-a --nodes-info others.json")
+    assert_names(output, "warning", "`publish --to` with --nodes-info others.json")
+    run("publish --to www --nodes-info others.json")
+    files = boot("--nodes-info others.json")
     assert read_public_key(key).split()[1] in files["allowed_signers"]
+    assert files["allowed_signers"] == read_release().allowed_signers
+
+
+def test_second_cluster_with_mistyped_key_is_refused(run, expect_error):
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
+    run("publish --to staging")
+    error = expect_error("user-data", "db-a", "--nodes-info", "others.json", "--key", "prodction")
+    assert_names(error, "prodction", "--key")
 
 
 @pytest.mark.parametrize("last_name", ["db-c", "db-z"])
@@ -243,8 +250,7 @@ def test_second_cluster_with_same_settings_file_gets_its_own_nodes_and_key(run, 
 
 
 def test_second_cluster_gets_signing_key_from_settings_file(run, boot):
-    others = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
-    Path("others.json").write_text(json.dumps(make_nodes(others)))
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
     key = make_ssh_key(Path("production").absolute(), "production")
     run("publish --to staging")
     Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "{key}"\n')
