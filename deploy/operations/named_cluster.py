@@ -228,7 +228,7 @@ def open_cluster_for_user_data(
         f"warning: {nodes_file} has none of the addresses that were published for cluster"
         f" {settings.name}, so the user data is for a new cluster. Give each cluster a name of its"
         " own. If the nodes have only moved, first run `publish --to` with --nodes-info"
-        f" {quote_path(nodes_file)}.",
+        f" {quote_path(nodes_file)} --cluster {quote_path(state.path)}.",
         err=True,
     )
     return NamedCluster(settings, None, None, None)
@@ -248,9 +248,10 @@ def could_be_same_cluster(
         return True
     try:
         return is_allowed_signer(find_signing_key(settings.signing_key), release.allowed_signers)
-    except (CommandError, OSError):  # A shared settings file may name another operator's key.
+    except (CommandError, OSError) as error:  # A shared file may name another operator's key.
         click.echo(
-            f"warning: the signing_key {settings.signing_key} cannot be read, so it is not used.",
+            f"warning: the signing_key {settings.signing_key} is not used. If this is a new"
+            f" cluster, correct the following problem, and run `user-data` again.\n{error}",
             err=True,
         )
         return True

@@ -220,8 +220,9 @@ def test_warning_about_new_cluster_has_remedy_for_nodes_that_have_all_moved(run,
     run("publish --to www")
     Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "{stale_key}"\n')
     output = run("user-data db-a --nodes-info others.json")
-    assert_names(output, "warning", "`publish --to` with --nodes-info others.json")
-    run("publish --to www --nodes-info others.json")
+    options = f"--nodes-info others.json --cluster {get_state_dir('ledger').path}"
+    assert_names(output, "warning", "publish --to", options)
+    run(f"publish --to www {options}")
     files = boot("--nodes-info others.json")
     assert read_public_key(key).split()[1] in files["allowed_signers"]
     assert files["allowed_signers"] == read_release().allowed_signers
