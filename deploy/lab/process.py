@@ -5,6 +5,7 @@ even after `lab up` has crashed.
 """
 
 import contextlib
+import errno
 import os
 import subprocess
 import time
@@ -90,7 +91,13 @@ def read_log_tail(log: Path) -> str:
 def is_running(group: str) -> bool:
     """Return whether any process in the cgroup is alive."""
     events = _find_parent_cgroup() / group / "cgroup.events"
-    return events.exists() and "populated 1" in events.read_text(encoding="utf-8")
+    try:
+        return "populated 1" in events.read_text(encoding="utf-8")
+    except OSError as error:
+        # A cgroup that is removed while its file is open causes ENODEV.
+        if error.errno in (errno.ENOENT, errno.ENODEV):
+            return False
+        raise
 
 
 def iter_pids(group: str) -> Iterator[int]:
