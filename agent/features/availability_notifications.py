@@ -138,8 +138,13 @@ def assume_old_agent_has_notified(
 def track_outage_length(state: AvailabilityState, result: CycleResult) -> AvailabilityState:
     """Follow the current outage. When a long one ends, save its length for the next message."""
     outage = state.tracker.outage
-    state = state._replace(tracker=update_outage_tracker(state.tracker, result))
-    if not outage or not outage.is_long or state.tracker.outage:
+    tracker = update_outage_tracker(state.tracker, result)
+    if tracker.outage and state.unreported_outage_seconds:
+        # The webhook has missed the last outage's end, so its readers take the two for one.
+        tracker = tracker._replace(outage=tracker.outage._replace(was_start_seen=False))
+        state = state._replace(is_length_known=False)
+    state = state._replace(tracker=tracker)
+    if not outage or not outage.is_long or tracker.outage:
         return state
     is_up_to_date = collect_current_facts(state.last_sent, result) == state.last_sent
     if is_up_to_date and not result.state.has_role:

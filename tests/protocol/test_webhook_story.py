@@ -122,6 +122,30 @@ def test_webhook_that_was_down_during_an_outage_learns_its_length(cluster, failu
     assert lengths == [pytest.approx(100, abs=10)]
 
 
+@pytest.mark.wording
+@pytest.mark.parametrize(("second_outage", "alarms"), [("short", 1), ("long", 2), ("crash", 2)])
+def test_length_is_a_lower_bound_if_the_webhook_has_missed_a_recovery(
+    cluster, second_outage, alarms
+):
+    """To the web hook's readers, the service is down from the first alarm to the last message."""
+    simulation, hook = cluster
+    simulation.stop_service_manually("node1", 200)
+    simulation.run_for(100)
+    hook.refused_nodes = set(simulation.order)
+    simulation.run_for(200)
+    if second_outage == "crash":
+        simulation.crash("node1")
+        simulation.set_service_fault(simulation.order, "waits", 80)
+    else:
+        simulation.stop_service_manually("node1", 25 if second_outage == "short" else 80)
+    simulation.run_for(20)
+    hook.refused_nodes = set()
+    simulation.run_for(200)
+    *reports, recovery = hook.story[1:]
+    assert [message.reports_outage for message in reports] == [True] * alarms
+    assert "outage of at least" in recovery.text
+
+
 def test_unconfirmed_alarm_of_isolated_node_is_corrected(cluster):
     simulation, hook = cluster
     hook.unconfirmed_nodes = {"node3"}
