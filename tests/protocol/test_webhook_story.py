@@ -146,6 +146,20 @@ def test_length_is_a_lower_bound_if_the_webhook_has_missed_a_recovery(
     assert "outage of at least" in recovery.text
 
 
+def test_only_sender_reports_recovery_as_soon_as_it_reaches_the_active_node(cluster):
+    simulation, hook = cluster
+    hook.refused_nodes = {"node1", "node2"}
+    simulation.stop_service_manually("node1", 100)
+    simulation.run_for(80)
+    simulation.cut("node1", "node3")
+    simulation.run_for(200)
+    assert hook.find_serving_node() == "node1"
+    assert summarize(hook) == [None]
+    simulation.heal()
+    simulation.run_for(30)
+    assert summarize(hook) == [None, "node1"]
+
+
 def test_unconfirmed_alarm_of_isolated_node_is_corrected(cluster):
     simulation, hook = cluster
     hook.unconfirmed_nodes = {"node3"}

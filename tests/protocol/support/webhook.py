@@ -7,6 +7,7 @@ import re
 from itertools import pairwise
 from typing import NamedTuple
 
+from tests.protocol.simulator.network import list_reachable_nodes
 from tests.protocol.simulator.stops import has_stopped_server
 from tests.protocol.simulator.units import MAIN
 
@@ -179,6 +180,9 @@ class Webhook:
         for name in self.absences.keys() - working:
             self.absences[name].append(now)
         can_tell = working - self.refused_nodes - self.lost_nodes
+        if serving:
+            # A node that is cut off from it sees only votes, which prove no running service.
+            can_tell = set(list_reachable_nodes(serving, can_tell, self.simulation.cuts))
         self.record_active_node()
         self.check_outage_is_current(must_report=can_tell and not serving)
         if self.is_last_message_true(serving) or not can_tell:
