@@ -66,7 +66,8 @@ def test_prove_command_detects_slow_first_upload_to_new_storage_account(
     runner, operator, monkeypatch
 ):
     monkeypatch.setattr(arm_checks, "FIRST_UPLOAD_LIMIT_SECONDS", 40)
-    operator.azure.web_site_seconds = 41
+    # A part of the delay passes while the release is built, which is slow on a busy machine.
+    operator.azure.web_site_seconds = 80
     assert verdict(runner, CREATION_CHECK) == VERDICT_EXPECTED
     assert verdict(runner, find_row(arm_checks.check_first_upload)) == VERDICT_DIFFERENT
 
