@@ -46,6 +46,8 @@ class ServiceStatusFeature(FitnessCheck):
         """Return whether it is time to act. Half of `start_seconds` is left for the handover."""
         began_at = self.spell.value.began_at
         limit = min(max(self.settings.start_seconds / 2, MIN_UNKNOWN_SECONDS), MAX_UNKNOWN_SECONDS)
+        # A long cycle may have only one query, and one miss proves nothing.
+        limit = max(limit, 1.5 * self.settings.timing.look_seconds)
         return began_at is not None and read_raw_clock() - began_at >= limit
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:

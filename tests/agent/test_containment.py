@@ -171,6 +171,24 @@ def test_node_that_cannot_query_service_hands_over_to_fit_peer(world):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("missed_queries", "keeps_role"), [(1, True), (4, False)])
+def test_one_missed_query_does_not_move_service_with_longest_cycle(
+    open_node, missed_queries, keeps_role
+):
+    world = open_node(period=60)
+    world.join_unit(UNIT)
+    run_periods(world, 2)
+    assert world.is_active
+    world.set_peer_voting("node2", is_candidate=True)
+    sound_agent = world.paths.agent_file.read_text()
+    break_function(world, "query_units", "raise ArithmeticError")
+    run_periods(world, missed_queries)
+    world.paths.agent_file.write_text(sound_agent)
+    run_periods(world)
+    assert world.is_active == keeps_role
+
+
+@pytest.mark.slow
 def test_node_that_cannot_query_service_keeps_serving_without_fit_peer(world):
     for peer in world.peers:
         world.set_peer_voting(peer, unfit=True)
