@@ -43,7 +43,7 @@ class ServiceStatusFeature(FitnessCheck):
         self.spell = StateFile(self.paths.runtime_dir / "service_unknown.json", UnknownSpell())
 
     def is_unknown_for_too_long(self) -> bool:
-        """Return whether it is time to act. Half of `start_seconds` is left for the handover."""
+        """Return whether the state has been unknown for long enough to let another node serve."""
         began_at = self.spell.value.began_at
         limit = min(max(self.settings.start_seconds / 2, MIN_UNKNOWN_SECONDS), MAX_UNKNOWN_SECONDS)
         # A long cycle may have only one query, and one miss proves nothing.
