@@ -30,6 +30,14 @@ WITNESS_SETTING = 'witness_size = "Standard_B2ats_v2"\n'
 CYCLE_SECONDS = 60
 # `mariadb-admin` alone can take more than the 5 s that one check gets by default.
 SILENCE_SETTING = f"silence_seconds = {2 * CYCLE_SECONDS}\n"
+# The database and its check keep an emulated processor busy. These units must not wait for it.
+ELECTION_UNITS = (
+    "init.scope",
+    "system.slice",
+    "loader.service",
+    "system-apache2.slice",
+    "dbus.service",
+)
 STEP_TIMEOUT_SECONDS = 20 * CYCLE_SECONDS
 FENCED_WRITE_TIMEOUT_SECONDS = 60
 WRITES_PER_STEP = 100
@@ -47,6 +55,13 @@ def client(monkeypatch, tmp_path):
     return DatabaseClient(image)
 
 
+def prioritize_election(cluster, name):
+    """Give the agent, its Apache and systemd most of a VM's processor, also after a power cut."""
+    for unit in ELECTION_UNITS:
+        cluster.shell(name, "systemctl", "set-property", unit, "CPUWeight=1000")
+    cluster.shell(name, "sync")
+
+
 @pytest.fixture
 def vms(no_lab, client):  # noqa: ARG001 - `no_lab` takes the lab down
     """Yield the example's cluster while the client writes to it."""
@@ -62,6 +77,8 @@ def vms(no_lab, client):  # noqa: ARG001 - `no_lab` takes the lab down
     cluster.start_sampling()
     try:
         assert not exit_code, cluster.format_diagnostics()
+        for name in OTHER_VM:
+            prioritize_election(cluster, name)
         publish_release_change(lambda release: set_failback(release, "never"))
         with client.keep_writing():
             cluster.set_patch_window()
