@@ -4,6 +4,7 @@ import pytest
 
 from tests.agent.support import loader
 from tests.agent.support.busy_node import open_busy_node
+from tests.support.sampling import select_cases_for_run
 
 pytestmark = [pytest.mark.slow, pytest.mark.time_limit(300)]
 
@@ -28,6 +29,13 @@ NEEDED_FOR_DEMOTION = (
 )
 """Without these functions, the agent cannot demote the node. The lease then expires by itself."""
 
+ESSENTIAL = (":cast_vote", ":ensure_keeper", ":find_health_failure", ":find_unguarded_unit")
+"""An error in one of these functions must demote the node. Every sample includes them."""
+
+SAMPLED_UNLESS_LONG = pytest.mark.parametrize(
+    "step", [pytest.param(3, id="sample"), pytest.param(1, id="all", marks=pytest.mark.long)]
+)
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
@@ -51,12 +59,13 @@ def list_called_functions(node):
     return sorted(node.called)
 
 
-def test_error_outside_safety_path_keeps_role_and_is_reported(node):
+@SAMPLED_UNLESS_LONG
+def test_error_outside_safety_path_keeps_role_and_is_reported(node, step, pytestconfig):
     functions = [name for name in list_called_functions(node) if name.startswith(CONTAINED)]
     assert len(functions) > 150
     demoting = []
     silent = []
-    for function in functions:
+    for function in select_cases_for_run(pytestconfig, functions, step):
         make_rare_tasks_due(node)
         node.broken = function
         if [node.run(), node.run()] != [0, 0] or not node.passes_probe:
@@ -70,12 +79,15 @@ def test_error_outside_safety_path_keeps_role_and_is_reported(node):
     assert silent == []
 
 
-def test_error_in_safety_path_never_leaves_probe_without_lease(node):
+@SAMPLED_UNLESS_LONG
+def test_error_in_safety_path_never_leaves_probe_without_lease(node, step, pytestconfig):
     functions = [name for name in list_called_functions(node) if not name.startswith(CONTAINED)]
     assert len(functions) > 300
+    chosen = {*select_cases_for_run(pytestconfig, functions, step)}
+    chosen |= {name for name in functions if name.endswith(ESSENTIAL)}
     demoting = []
     left_to_expire = []
-    for function in functions:
+    for function in sorted(chosen):
         make_rare_tasks_due(node)
         node.broken = function
         if node.run() != 0:
@@ -89,8 +101,8 @@ def test_error_in_safety_path_never_leaves_probe_without_lease(node):
         assert not node.passes_probe, function
         assert node.world.read_lease_end() < loader.read_boot_clock(), function
     assert [name for name in left_to_expire if not name.startswith(NEEDED_FOR_DEMOTION)] == []
-    for essential in ("cast_vote", "ensure_keeper", "find_health_failure", "find_unguarded_unit"):
-        assert any(name.endswith(f":{essential}") for name in demoting)
+    for essential in ESSENTIAL:
+        assert any(name.endswith(essential) for name in demoting)
 
 
 @pytest.mark.parametrize("name", ["rules/role.py:decide_role", "runtime/keeper.py:ensure_keeper"])

@@ -196,6 +196,7 @@ def break_and_repair_service(agent, seed):
         simulation.run_for(400)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", AVAILABILITY)
 def test_liveness_check_catches_each_injected_availability_bug(rule):
     broken = load_agent(AVAILABILITY[rule])

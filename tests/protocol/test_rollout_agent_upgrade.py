@@ -88,7 +88,7 @@ class ClusterOfRelease(RolloutCluster):
             ClusterOf06.upgrade_agent(self, node)
 
 
-@pytest.fixture(params=[Agent07, AgentD6d4057b])
+@pytest.fixture(params=[pytest.param(Agent07, marks=LONG), AgentD6d4057b])
 def simulation(request, tmp_path, monkeypatch):
     """Return a settled cluster that runs 0.7.0 or a later release."""
     simulation = ClusterOfRelease(request.param, SERVICE, 1, tmp_path, "one")
