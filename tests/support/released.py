@@ -6,8 +6,10 @@ import pytest
 
 from deploy.util.checkout import CHECKOUT_DIR
 
-PREVIOUS_RELEASE = "ead3b7cd"
+PREVIOUS_RELEASE = "337287ea"
 """The commit of the latest release, from which users upgrade to this checkout."""
+COMMIT_0_13 = "337287ea"
+COMMIT_0_12_1 = "ead3b7cd"
 COMMIT_0_12 = "27ebcd4a"
 COMMIT_0_11 = "93eab3dd"
 COMMIT_0_10 = "4db22674"
