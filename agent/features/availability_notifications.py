@@ -141,6 +141,8 @@ def track_outage_length(state: AvailabilityState, result: CycleResult) -> Availa
     tracker = update_outage_tracker(state.tracker, result)
     if tracker.outage and state.unreported_outage_seconds:
         # The webhook has missed the last outage's end, so its readers take the two for one.
+        # The next message must then say "at least". Clearing `was_start_seen` has that effect if
+        # this outage becomes a long one, and clearing `is_length_known` if it stays short.
         tracker = tracker._replace(outage=tracker.outage._replace(was_start_seen=False))
         state = state._replace(is_length_known=False)
     state = state._replace(tracker=tracker)

@@ -11,7 +11,10 @@ SYSTEMD_BUSY_REASON = Reason(
 
 
 class QueuedCommandsFeature(FitnessCheck):
-    """Makes sure that no installation or reboot that was ordered earlier follows a promotion."""
+    """Delays a promotion while a command for an installation or a reboot is on its way.
+
+    A command that has timed out no longer counts, although systemd may still carry it out.
+    """
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Mark this passive node as unfit while such a command is on its way. It still votes."""

@@ -16,6 +16,7 @@ from agent.util.state_file import StateFile
 
 MIN_UNKNOWN_SECONDS = 10  # A busy systemd may miss a query or two, such as during a reload.
 MAX_UNKNOWN_SECONDS = 30
+MIN_UNKNOWN_CYCLES = 1.5  # A long cycle may have only one query, and one miss proves nothing.
 SERVICE_UNKNOWN_REASON = Reason(
     "service_unknown", "the agent cannot find out whether the service runs"
 )
@@ -46,8 +47,7 @@ class ServiceStatusFeature(FitnessCheck):
         """Return whether the state has been unknown for long enough to let another node serve."""
         began_at = self.spell.value.began_at
         limit = min(max(self.settings.start_seconds / 2, MIN_UNKNOWN_SECONDS), MAX_UNKNOWN_SECONDS)
-        # A long cycle may have only one query, and one miss proves nothing.
-        limit = max(limit, 1.5 * self.settings.timing.look_seconds)
+        limit = max(limit, MIN_UNKNOWN_CYCLES * self.settings.timing.look_seconds)
         return began_at is not None and read_raw_clock() - began_at >= limit
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:

@@ -181,7 +181,8 @@ class Webhook:
             self.absences[name].append(now)
         can_tell = working - self.refused_nodes - self.lost_nodes
         if serving:
-            # A node that cannot reach the serving one sees only votes, which prove no service.
+            # A node that cannot reach the serving one sees only votes, which do not prove that
+            # the service runs.
             can_tell = set(list_reachable_nodes(serving, can_tell, self.simulation.cuts))
         self.record_active_node()
         self.check_outage_is_current(must_report=can_tell and not serving)
