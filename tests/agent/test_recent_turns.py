@@ -6,6 +6,7 @@ import pytest
 
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
+from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
 
 UNIT = "db.service"
 
@@ -47,6 +48,26 @@ def test_crashes_are_counted_and_remembered_until_the_node_serves(world):
     assert world.is_active
     assert world.read_status()["failing_seconds"] is None
     hand_over(world)
+    assert "last_start_failed" not in read_warnings(world)
+
+
+@pytest.mark.slow
+def test_warning_about_failed_start_ends_with_new_version(world):
+    (world.paths.config_dir / "setup.done").touch()
+    world.paths.setup_checksums.write_text(f"{OLD}\n")
+    world.systemd.properties[UNIT] = {"NRestarts": "2", "SubState": "auto-restart"}
+    world.run()
+    hand_over(world)
+    assert "last_start_failed" in read_warnings(world)
+
+    build = loader.hash_file(world.paths.agent_file)[:12]
+    world.peer_builds = dict.fromkeys(world.peers, (build, True))
+    world.set_peer_active("node2", is_serving=True, rollout_step=STEP._replace(node="node1"))
+    adopt_application(world, NEW)
+    for _ in range(3):
+        world.run()
+    assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
+    assert not world.is_active
     assert "last_start_failed" not in read_warnings(world)
 
 

@@ -7,6 +7,7 @@ import socket
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
+from threading import Event
 
 import pytest
 
@@ -150,6 +151,19 @@ def test_promotion_waits_only_for_command_that_would_harm_active_node(world, nam
     arrange(world)
     polls = run_with_slow_command(world, text, on_command=world.make_peers_unfit)
     assert any(has_role for _, has_role in polls) == (name in HARMLESS_COMMANDS)
+
+
+def test_reboot_blocks_promotion_while_it_waits_between_harmless_commands():
+    queue = loader.SystemdQueue()
+    systemd_answers = Event()
+    queue.submit("check of disk", lambda: systemd_answers.wait(SLOW_SECONDS))
+    assert not queue.blocks_promotion
+    queue.submit("reboot", lambda: None, blocks_promotion=True)
+    queue.submit("list of OS updates", lambda: None)
+    assert queue.blocks_promotion
+    systemd_answers.set()
+    queue.advance(SLOW_SECONDS)
+    assert not queue.blocks_promotion
 
 
 @pytest.mark.slow
