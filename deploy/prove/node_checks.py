@@ -36,13 +36,16 @@ def check_cluster_serves(cluster: TemporaryCluster) -> Finding:
     """Check that the new cluster serves clients in time, and that all its nodes become ready."""
     seconds = math.inf
     is_settled = False
+    has_responded = False
     # The last VM may still be installing while the first two serve clients.
     for view in poll_cluster_views(cluster.endpoints, 2 * SERVING_LIMIT_SECONDS):
+        has_responded |= view.is_reachable
         if view.verdict == "served":
             seconds = min(seconds, time.monotonic() - cluster.created_at)
             is_settled = has_settled(view)
             if is_settled:
                 break
+    cluster.has_stayed_silent = not has_responded
     parts = [view.summary]
     if seconds < math.inf:
         parts = [f"{seconds:.0f} s after the VMs were created"]

@@ -68,6 +68,8 @@ class TemporaryCluster:
     created_at: float = 0.0
     # This is true from the request for the resource group until its confirmed deletion.
     may_exist: bool = False
+    # No node reported its status during the whole wait for the new cluster.
+    has_stayed_silent: bool = False
     # The switchover moved the role and the load balancer's new connections away from this node.
     switchover_origin: str = ""
     # These nodes answered on the connection that stayed open during the switchover.

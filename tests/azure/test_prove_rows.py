@@ -360,6 +360,36 @@ def limit_polls(poll):
     return lambda endpoints, seconds: poll(endpoints, seconds if seconds < 60 else 2)
 
 
+def test_cluster_that_never_responds_is_waited_for_only_once(world, monkeypatch):
+    waits = []
+
+    def poll_once(endpoints, seconds):
+        waits.append(seconds)
+        yield failover_checks.fetch_cluster_view(endpoints)
+
+    monkeypatch.setattr(node_checks, "poll_cluster_views", poll_once)
+    monkeypatch.setattr(node_checks, "PAGE_READY_TIMEOUT_SECONDS", 0)
+    world.nodes.powered_off.update(NODES)
+    run_checks_and_clean_up(world.runner)
+    assert sum(waits) <= 600
+    verdicts = [result.verdict for result in world.runner.results]
+    assert verdicts[5:] == [VERDICT_DIFFERENT, *[VERDICT_SKIPPED] * 14, VERDICT_EXPECTED]
+    assert all(name in world.runner.logs_file.read_text() for name in NODES)
+    assert world.azure.snapshot()["groups"] == {}
+
+
+def test_checks_continue_if_one_node_has_responded_once(world, monkeypatch):
+    def poll_until_last_node_fails(endpoints, _seconds):
+        for silent_nodes in (["node1", "node2"], NODES):
+            world.nodes.powered_off.update(silent_nodes)
+            yield failover_checks.fetch_cluster_view(endpoints)
+
+    monkeypatch.setattr(node_checks, "poll_cluster_views", poll_until_last_node_fails)
+    assert verdict(world.runner, ALL_CHECKS[node_checks.check_cluster_serves]) == VERDICT_DIFFERENT
+    world.nodes.powered_off.clear()
+    assert verdict(world.runner, ALL_CHECKS[node_checks.check_run_delays]) == VERDICT_EXPECTED
+
+
 def test_failed_switchover_skips_row_about_open_connection(world):
     deny_blob_access(world)
     switchover = ALL_CHECKS[failover_checks.check_switchover]
