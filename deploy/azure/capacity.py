@@ -15,6 +15,7 @@ from deploy.azure.error_hints import list_tried_values
 from deploy.azure.image import VmImage, resolve_image
 from deploy.azure.inventory import AzureCluster, find_missing_resources
 from deploy.azure.resources import has_allocation_failed
+from deploy.azure.temporary_group import TEMPORARY_GROUP_TAG
 from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
 
@@ -210,10 +211,26 @@ def format_capacity_hint(capacity: Capacity) -> str:
     """Return a hint to use another VM size or region, or to raise a quota that is exceeded."""
     size_options = find_size_options(capacity)
     if size_options:
-        return f"Run `$ azure up {shlex.join(size_options)}`."
+        return format_size_hint(capacity, size_options)
     if capacity.find_exceeded_quotas() and capacity.has_required_zones():
         return QUOTA_INCREASE_HINT
     return format_region_hint(capacity.cluster)
+
+
+def format_size_hint(capacity: Capacity, options: list[str]) -> str:
+    """Return a hint to use another VM size, with a caveat if `azure prove` would test less."""
+    command = f"`$ azure up {shlex.join(options)}`"
+    settings = capacity.cluster.settings
+    is_test_cluster = f"{TEMPORARY_GROUP_TAG}={settings.name}" in settings.tags
+    if is_test_cluster and capacity.find_exceeded_quotas():
+        controllers = capacity.sizes[settings.size].disk_controllers
+        if controllers.isdisjoint(capacity.sizes[options[-1]].disk_controllers):
+            return (
+                f"{QUOTA_INCREASE_HINT}\n{options[-1]} fits the quota, but would not test the disk"
+                f" controller (SCSI or NVMe) of {settings.size}. If your own cluster will use"
+                f" {options[-1]} too, run {command}."
+            )
+    return f"Run {command}."
 
 
 def find_size_options(capacity: Capacity, allowed_sizes: Collection[str] = ()) -> list[str]:

@@ -12,6 +12,7 @@ from deploy.azure.capacity import (
     fetch_retry_capacity,
     find_region_options,
     find_size_options,
+    format_size_hint,
 )
 from deploy.azure.inventory import AzureCluster
 from deploy.azure.policy import Violation, format_exemption_hint
@@ -52,7 +53,7 @@ def suggest_size(cluster: AzureCluster) -> str:
     capacity = fetch_retry_capacity(cluster)
     options = find_size_options(capacity)
     if options:
-        return format_rerun_hint(options)
+        return format_size_hint(capacity, options)
     if capacity.find_exceeded_quotas():
         return QUOTA_INCREASE_HINT
     return suggest_region(cluster)

@@ -23,6 +23,7 @@ from tests.support.messages import assert_names
 LAST_VM_ERROR = "OSProvisioningTimedOut"
 ALERT = "Microsoft.Insights/metricAlerts"
 DISK = "Microsoft.Compute/disks"
+NO_NVME_QUOTA = {"standardFalsv7Family": 0, "standardFasv7Family": 0}
 is_last_vm = match_put("virtualMachines/node3")
 
 
@@ -149,6 +150,22 @@ def test_advice_of_prove_command_works_for_next_run(user, obstacle):
     config = user.folder / "cluster.toml"
     config.write_text("\n".join([*re.findall("tags = {.*}", advice), config.read_text()]))
     assert LAST_VM_ERROR in user.deploy(*argv).output
+
+
+@pytest.mark.parametrize(
+    ("limits", "size", "has_other_disks"),
+    [
+        ({"cores": 4}, "Standard_F1als_v7", True),
+        ({"standardBasv2Family": 4, **NO_NVME_QUOTA}, "Standard_D2s_v5", False),
+    ],
+)
+def test_quota_advice_warns_of_size_with_other_disks(operator, limits, size, has_other_disks):
+    init_mariadb(operator)
+    operator.azure.limits |= limits  # A default cluster leaves four of ten cores.
+    output = operator.run("prove", "--yes").expect_error()
+    assert f"--size {size}" in output
+    assert ("quota-portal" in output.partition("--size")[0]) == has_other_disks
+    assert ("NVMe" in output) == has_other_disks
 
 
 def test_advice_for_closed_storage_does_not_name_temporary_group(user):
