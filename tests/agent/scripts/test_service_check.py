@@ -13,8 +13,10 @@ from agent.installer.check import is_loopback_address
 from agent.service.failures import read_check_failure
 from agent.service.systemd import SERVICE_CHECK_UNIT, Unit
 from agent.util.paths import Paths
+from deploy.operations.logs import is_consequence
 from deploy.release.application import build_program
 from deploy.release.bundle import CHECK_ENTRY_MODULE
+from tests.support.journal import parse_unit_output
 
 PATIENT_SECONDS = 30
 IMPATIENT_SECONDS = 0.5
@@ -142,6 +144,16 @@ def test_agent_learns_exit_code_of_command_until_it_succeeds(run_check, tmp_path
     assert read_published_failure(tmp_path) == "the check ended with exit code 7"
     run_check("wait", "true", PATIENT_SECONDS)
     assert read_published_failure(tmp_path) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "report_count"), [("wait", 1), ("watch", 2)])
+def test_logs_command_tells_reports_from_output_of_check(run_check, mode, report_count):
+    check = "[ -e tried ] || { touch tried; echo Access denied >&2; false; }"
+    result = run_check(mode, check, seconds=1, silent_intervals=1)
+    entries = parse_unit_output(SERVICE_CHECK_UNIT, result.stdout + result.stderr)
+    assert [entry.message for entry in entries if not is_consequence(entry)] == ["Access denied"]
+    assert sum(map(is_consequence, entries)) == report_count
 
 
 def test_port_counts_only_while_it_is_listening(run_check):

@@ -19,11 +19,13 @@ from deploy.cluster.setup_files import (
     map_setup_files_to_site_paths,
     read_setup_files,
 )
+from deploy.operations.logs import find_errors
 from deploy.release.signing import run_openssl_enc
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
 from tests.deploy.support.user_data import make_user_data
 from tests.support.http_server import NOT_FOUND, Page, open_web_servers
+from tests.support.journal import parse_unit_output
 from tests.support.messages import assert_names, raises_naming
 
 pytestmark = pytest.mark.slow
@@ -195,6 +197,12 @@ def test_failed_application_install_is_retried_with_growing_delay(node):
     assert_names(result.output, "setup.sh", 40)
     assert not node.is_done
     assert node.failed == "setup.sh failed (exit code 3)\nno such package\n"
+
+
+def test_logs_command_finds_last_line_of_failed_script(node):
+    node.write_first_boot_files({"setup.sh": b"#!/bin/sh\necho The licence has expired.\nexit 3\n"})
+    entries = parse_unit_output("setup.service", node.run_setup(max_attempts=1).output)
+    assert "The licence has expired." in [error.message for error in find_errors(entries)]
 
 
 def test_dpkg_is_repaired_before_each_install_attempt(node):
