@@ -9,6 +9,7 @@ from agent.installer.accounts import ACCOUNTS_STATE_FILE, snapshot_accounts
 from agent.installer.files import install_files
 from agent.installer.state_files import load_state_file
 from agent.installer.units import START_GUARD_DROP_IN, get_drop_in_path
+from tests.agent.support import loader
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
 from tests.support.messages import assert_names
@@ -53,6 +54,21 @@ def test_missing_directory_is_created_for_the_application(node, units, directory
     output = node.install(make_table(units, [directory]), files)
     assert node.shell(f"stat -c %U {directory}") == owner
     assert_names(output, directory, owner)
+
+
+@pytest.mark.slow
+def test_state_directory_of_a_dynamic_user_is_refused_with_advice_that_works(node):
+    files = {"billing.service": "User=billing\nDynamicUser=yes\nStateDirectory=billing\n"}
+    assert node.refuse(make_table(["billing"], ["/var/lib/billing"]), files).code == "dynamic_user"
+    failure = f"{loader.INSTALLER_NAME} failed (exit code {loader.EXIT_EXPLAINED})"
+    node.write("/etc/bootstrap/setup.failed", failure)
+    paths = loader.Paths(node.root)
+    paths.setup_checksums.touch()
+    node.get_path("/etc/bootstrap/setup.done").unlink()
+    assert_names(loader.find_setup_problem(paths).message, "billing.service", "/var/lib/private")
+
+    files["setup.sh"] = "#!/bin/sh\nmkdir -p /var/lib/private/billing\n"
+    node.install(make_table(["billing"], ["/var/lib/private/billing"]), files, SCRIPT_SETTING)
 
 
 @pytest.mark.parametrize("directory", ["/var/lib/mariadb", "/srv/data"])
