@@ -4,6 +4,7 @@ from agent.application.state import ApplicationStage, ApplicationState
 from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS, RolloutState
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.rules.effects import CycleResult
+from agent.service.failures import WORKER_ADVICE
 from agent.service.status import ServiceState, ServiceStatus, format_units
 from agent.util.reason import Reason
 
@@ -65,11 +66,14 @@ def find_demotion_caused_by_application(election: ElectionState) -> Reason | Non
 def detect_unit_failure(state: ApplicationState, service: ServiceStatus) -> ApplicationState | None:
     """Return `state` marked as failed if a systemd unit is down or has crashed, or else None."""
     if down_units := find_down_application_units(state, service):
-        return state.with_failure(f"{format_units(down_units)} failed or exited", down_units[0])
+        message = f"{format_units(down_units)} failed or exited"
+        if service.may_have_worker:
+            message += f"; {WORKER_ADVICE}"
+        return state.with_failure(message, down_units[0])
     if has_crashed_while_serving(state, service):
-        crashed_units = service.restarted_units
-        message = f"{format_units(crashed_units)} crashed and was restarted"
-        return state.with_failure(message, crashed_units[0])
+        units = service.restarted_units
+        message = f"{format_units(units)} exited and was restarted; {WORKER_ADVICE}"
+        return state.with_failure(message, units[0])
     return None
 
 

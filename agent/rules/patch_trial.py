@@ -14,6 +14,7 @@ from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SE
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import find_rollout_node, is_peer_manually_stopped
+from agent.service.failures import WORKER_ADVICE
 
 MAX_ROLE_LOSSES = 2
 """A node may lose the role for an unrelated reason, so the updates get a second attempt."""
@@ -131,7 +132,7 @@ def find_trial_fault(
     if trial.role_losses >= MAX_ROLE_LOSSES:  # This counts failovers away from updated peers.
         return f"{name} lost the active role before it had served for long enough"
     if name in markers and has_crashed_since(previous, markers[name]):
-        return f"on {name}, the service crashed and was restarted"
+        return f"on {name}, a unit exited and was restarted; {WORKER_ADVICE}"
     # A peer that has lasted is the same node as `previous`, and has sent a heartbeat in this cycle.
     if peer and peer.has_lasted_trial_period and peer.condition == PeerCondition.IMPAIRED:
         return f"on {name}, {markers[name].node_outage or 'the service did not become healthy'}"

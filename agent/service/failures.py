@@ -4,11 +4,12 @@ import re
 import time
 from collections.abc import Iterable
 
-from agent.service.systemd import ACTIVE_ENTER, SERVICE_CHECK_UNIT, Units
+from agent.service.systemd import ACTIVE_ENTER, SERVICE_CHECK_UNIT, Unit, Units
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 
 STABLE_RUN_SECONDS = 60  # A unit that has been up for this long has left its crashes behind.
+WORKER_ADVICE = "if a unit exits on purpose, see docs/service.md#workers"
 CHECK_FAILURE_BY_KIND = {
     "status": "the check got HTTP status {}",
     "exit": "the check ended with exit code {}",
@@ -22,7 +23,7 @@ CHECK_FAILURE_BY_KIND = {
 
 
 def count_crashes(units: Units, names: Iterable[str]) -> dict[str, int]:
-    """Return how often each unit has crashed that systemd is restarting, or has just restarted."""
+    """Return how often each unit has exited that systemd is restarting, or has just restarted."""
     counts = {}
     for name in names:
         unit = units[name]
@@ -38,8 +39,20 @@ def count_crashes(units: Units, names: Iterable[str]) -> dict[str, int]:
 
 
 def describe_crashes(unit: str, count: int) -> str:
-    """Return a clause such as "db.service has crashed 3 times"."""
-    return f"{unit} has crashed {'once' if count == 1 else f'{count} times'}"
+    """Return a clause such as "db.service has exited 3 times".
+
+    systemd counts the restarts after clean exits too, so the clause does not speak of crashes.
+    """
+    return f"{unit} has exited {'once' if count == 1 else f'{count} times'}"
+
+
+def may_exit_on_purpose(unit: Unit, *, is_check_failing: bool) -> bool:
+    """Return whether a unit that systemd has been restarting shows no sign of a crash."""
+    if unit.is_up:  # systemd forgets the exit code when it starts the unit again.
+        return not is_check_failing
+    has_exited = unit.is_failed or unit["SubState"] == "auto-restart"
+    has_no_error = unit["Result"] in ("success", "start-limit-hit")
+    return has_exited and has_no_error and unit["ExecMainStatus"] == "0"
 
 
 def read_check_failure(paths: Paths, units: Units) -> str:

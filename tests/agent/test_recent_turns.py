@@ -33,11 +33,11 @@ def test_crashes_are_counted_and_remembered_until_the_node_serves(world):
     world.systemd.properties[UNIT] = {"NRestarts": "2", "SubState": "auto-restart"}
     world.run()
     assert world.read_status()["crashes"] == {UNIT: 3}
-    assert "db.service has crashed 3 times" in world.read_status()["outage"]
+    assert "db.service has exited 3 times" in world.read_status()["outage"]
     assert world.read_status()["recently_active"] == ["node1"]
 
     hand_over(world)
-    assert "crashed 3 times" in read_warnings(world)["last_start_failed"]["message"]
+    assert "exited 3 times" in read_warnings(world)["last_start_failed"]["message"]
     assert world.read_status()["recently_active"] == ["node2"]
 
     world.adopt_release(world.make_release())
