@@ -16,8 +16,8 @@ KNOWN_SETTINGS = set(
     """
     After Before Description DynamicUser EnvironmentFile ExecStart ExecStartPost ExecStartPre
     ExecStop KillMode LoadCredential NotifyAccess OnCalendar PartOf ReadWritePaths RemainAfterExit
-    Restart RuntimeDirectory RuntimeDirectoryPreserve TimeoutStopSec Type User WantedBy
-    WorkingDirectory
+    Restart RestartSec RuntimeDirectory RuntimeDirectoryPreserve StartLimitIntervalSec
+    TimeoutStopSec Type User WantedBy WorkingDirectory
     """.split()  # noqa: SIM905
 )
 KNOWN_SPECIFIERS = "aAbBCEfgGhHiIjJlLmMnNopPsStTuUvVwW%"
