@@ -37,7 +37,7 @@ class StateDir:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.default_site_dir = path / SITE_DIR_NAME
-        # This file says where this computer has the site directory and the signing key.
+        # This file says where this computer has the site directories and the signing key.
         self.local_paths_file = path / "local_paths.json"
         # This file lists the nodes in order of preference.
         self.nodes_file = path / "nodes_info.json"
@@ -67,12 +67,37 @@ class StateDir:
         )
 
     @property
+    def storage_url(self) -> str:
+        """The URL of the storage account that hosts the cluster's releases, or "" if none does."""
+        return self.read_endpoints_or_empty().get("storage", "")
+
+    @property
     def site_dir(self) -> Path:
-        """The directory to which releases are written if the operator's web server hosts them."""
+        """The main directory for releases if the operator's web server hosts them."""
         return self._read_local_path("site") or self.default_site_dir
 
+    def list_site_dirs(self) -> list[Path]:
+        """Return each directory that may hold the cluster's releases once, `site_dir` first."""
+        directories: dict[str, Path] = {}
+        others = map(Path, self._read_other_sites())
+        for directory in (self.site_dir, self.default_site_dir, *others):
+            directories.setdefault(os.path.realpath(directory), directory)
+        return list(directories.values())
+
+    def remember_site_dir(self, directory: Path) -> None:
+        """Add a directory to those that may hold the cluster's releases."""
+        if directory.resolve() != self.default_site_dir.resolve():
+            sites = sorted({*self._read_other_sites(), str(directory.absolute())})
+            paths = self._read_local_paths() | {"other_sites": sites}
+            write_json(self.local_paths_file, paths, directory_mode=0o700)
+
+    def _read_other_sites(self) -> list[str]:
+        sites = self._read_local_paths().get("other_sites")
+        return list(map(str, sites)) if isinstance(sites, list) else []
+
     def write_site_dir(self, directory: Path) -> None:
-        """Save the directory to which later commands write releases."""
+        """Save the main directory for releases, and remember the previous one."""
+        self.remember_site_dir(self.site_dir)
         # The default is not saved, so that a copy of the state directory uses its own.
         is_default = directory.resolve() == self.default_site_dir.resolve()
         self._write_local_path("site", None if is_default else directory)

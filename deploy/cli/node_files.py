@@ -1,5 +1,6 @@
 """The `agent` and `user-data` commands, which print the files that a node is installed from."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,13 +15,18 @@ from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import find_omitted_setup_files, render_user_data
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
-from deploy.operations.named_cluster import open_cluster_for_user_data, select_signers_for_nodes
+from deploy.operations.new_node import open_cluster_for_node
 from deploy.release.application import build_application_files
-from deploy.release.edit import RELEASE_CLUSTER_SETTINGS, build_agent, validate_key_is_current
+from deploy.release.edit import (
+    RELEASE_CLUSTER_SETTINGS,
+    build_agent,
+    require_node,
+    validate_key_is_current,
+)
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir, get_state_dir
-from deploy.util.files import write_json
+from deploy.util.files import is_writable, write_json
 
 CLUSTER_KEY_HELP = (
     "File with the cluster key, the secret that the nodes share. Default: cluster.key in the"
@@ -72,7 +78,10 @@ def user_data_command(
     computer has one, from cluster.toml, or from the defaults, in that order.
     """
     overrides = {name: value for name, value in options.items() if value not in (None, ())}
-    cluster = open_cluster_for_user_data(load_settings(None, overrides), key_file, nodes_info, key)
+    validate_bootstrap_url(bootstrap_url)
+    cluster, allowed_signers = open_cluster_for_node(
+        load_settings(None, overrides), key_file, nodes_info, bootstrap_url, key
+    )
     state = cluster.state or get_state_dir(cluster.settings.name)
     release = cluster.release
     settings = build_plan(load_node_settings(overrides, state, release)).settings
@@ -87,7 +96,8 @@ def user_data_command(
     bootstrap_url = bootstrap_url or cluster.find_bootstrap_url(nodes)
     signing_key = None
     if release:
-        allowed_signers = select_signers_for_nodes(release, nodes)
+        with cluster.explain_recorded_nodes():
+            require_node(release, node)
     else:
         signing_key = cluster.find_signing_key(key)
         allowed_signers = format_allowed_signers([read_public_key(signing_key)])
@@ -102,7 +112,7 @@ def user_data_command(
     )
     is_new_cluster = state.path.parent == get_state_root() and not state.endpoints_file.exists()
     # Without `cluster.state`, the directory has the records of another cluster of the same name.
-    if signing_key and is_new_cluster and cluster.state:
+    if signing_key and is_new_cluster and cluster.state and is_writable(state.path):
         # The first release must agree with the nodes that boot from this document.
         state.write_signing_key_path(signing_key)
         state.write_settings(settings)
@@ -120,6 +130,15 @@ def user_data_command(
         )
     # Write bytes, because Windows would translate the line endings of text.
     click.echo(user_data.encode(), nl=False)
+
+
+def validate_bootstrap_url(url: str | None) -> None:
+    """Raise `CommandError` if a node could not download releases from a `--bootstrap-url`."""
+    if url and not re.match(r"(?i)https?://[^\s/]", url):
+        raise CommandError(
+            f"Invalid value {url!r} for --bootstrap-url. Use a URL that begins with https:// or"
+            " http://, such as https://releases.example.com/bootstrap."
+        )
 
 
 def load_node_settings(

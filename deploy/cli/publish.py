@@ -24,7 +24,7 @@ from deploy.release.publish import DirectorySite
     "directory",
     type=PATH_TYPE,
     help="Write the release to this directory, which your own web server serves, and do not wait"
-    " for the nodes. Later commands such as `drain` write to the same directory. By default, the"
+    " for the nodes. Later commands such as `drain` also write there. By default, the"
     " release is uploaded to the release web site.",
 )
 @click.option(
@@ -96,4 +96,6 @@ def publish_command(
         publish_to_directory(OperatorSession(key, as_json), site, state_dir, nodes_info, config)
     else:
         session = ClusterSession(key, as_json, select_cluster_for_publish(cluster, config))
-        publish_to_cluster(session, nodes_info, config, installed=installed)
+        publish_to_cluster(
+            session, nodes_info, config, installed=installed, is_key_trusted=bool(cluster)
+        )

@@ -12,7 +12,7 @@ from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.plan import build_endpoints
 from deploy.cluster.ports import parse_forwarded_ports
 from deploy.cluster.settings import load_settings
-from deploy.operations.apply_release import ClusterSession, OperatorSession, resolve_signing_key
+from deploy.operations.apply_release import ClusterSession, OperatorSession
 from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.join import parse_balancer_address
 from deploy.operations.recover import (
@@ -23,6 +23,7 @@ from deploy.operations.recover import (
     validate_state_dir_is_free,
     write_state_dir,
 )
+from deploy.operations.signing_key import resolve_signing_key
 from deploy.release.edit import validate_may_sign
 from deploy.state_dir import get_state_dir
 

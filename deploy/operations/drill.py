@@ -16,10 +16,8 @@ from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.apply_release import (
     ChangeRequest,
     ClusterSession,
-    open_release_site,
     publish_change,
     require_latest_release,
-    resolve_signing_key,
     wait_until_applied,
 )
 from deploy.operations.availability_sampler import (
@@ -38,6 +36,8 @@ from deploy.operations.drill_report import (
 )
 from deploy.operations.eligibility import is_failback_immediate, list_eligible_nodes
 from deploy.operations.lab import handle_termination_signals, set_node_power
+from deploy.operations.release_site import open_release_site
+from deploy.operations.signing_key import resolve_signing_key
 from deploy.release.edit import ReleaseEdit, format_key_label, set_preferred_node
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir

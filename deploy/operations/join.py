@@ -89,6 +89,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
         nodes_file,
         config,
         with_application=has_published_application,
+        is_join=True,
     )
     validate_key_is_current(release, state.key_file)  # The scripts contain the key.
     state.write_cluster_files(nodes, endpoints)

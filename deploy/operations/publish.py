@@ -31,14 +31,14 @@ from deploy.operations.apply_release import (
     ClusterSession,
     OperatorSession,
     announce_and_publish,
-    open_release_site,
     require_root_for_lab,
-    resolve_signing_key,
     wait_and_report,
 )
 from deploy.operations.lab import provide_service_packages
 from deploy.operations.lab_differences import describe_lab_differences, omit_patch_window
+from deploy.operations.release_site import open_release_site
 from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
+from deploy.operations.signing_key import resolve_signing_key
 from deploy.operations.undelivered_settings import describe_undelivered_settings
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
@@ -51,6 +51,7 @@ from deploy.release.edit import (
     set_agent_and_addresses,
     set_node_order,
 )
+from deploy.release.key_evidence import contradicts_key
 from deploy.release.publish import SITE_DIR_NAME, fetch_and_cache_release
 from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
@@ -63,12 +64,13 @@ from deploy.status.cluster_view import (
 from deploy.status.compat_0_5 import list_unsupported_settings
 from deploy.status.compat_0_8 import validate_agents_support_application
 from deploy.status.fetch import load_cluster_endpoints
-from deploy.util.environment import get_program_command
+from deploy.util.environment import get_program_command, quote_path
 from deploy.util.files import write_json
 
 MISSING_KEY_HINT = (
-    "Set `name` in the settings file, or select the cluster's state directory with --cluster. For a"
-    f" new cluster, first run `user-data`, which creates the key. {RECOVER_HINT}"
+    "For a new cluster, set `name` in the settings file, and first run `user-data`, which creates"
+    " the key. If a directory has the cluster.key that your nodes got, select it with --cluster."
+    f" {RECOVER_HINT}"
 )
 MISSING_CLUSTER_KEY_WARNING = (
     "warning: the new version was not published, because encrypting it requires the"
@@ -128,6 +130,24 @@ def lacks_key_for_application(settings: Settings, state_dir: Path | None) -> boo
     return is_wanted and not has_cluster_key(state_dir)
 
 
+def format_key_advice(state: StateDir) -> str:
+    """Return what to do about a cluster key that the nodes may lack."""
+    option = "" if state.endpoints_file.exists() else " --load-balancer ADDRESS"
+    return (
+        f"If your nodes got this key, run `publish` with --cluster {quote_path(state.path)}."
+        f" Otherwise, get their key with `active-passive recover ADDRESS{option}`."
+    )
+
+
+def describe_wrong_key(release: Release, settings: Settings, state: StateDir) -> str:
+    """Return a message if the settings would be encrypted with another key than the release was."""
+    has_application = "setup" in settings.explicit_names and settings.has_application
+    if not (has_application or settings.notify) or not contradicts_key(release, state.key_file):
+        return ""
+    advice = RECOVER_HINT if release.key_fingerprint else format_key_advice(state)
+    return f"{state.key_file} is not the cluster key of release {release.generation}. {advice}"
+
+
 def apply_config_file(
     release: Release,
     config: Path,
@@ -175,9 +195,17 @@ def apply_config_file(
 
 
 def publish_to_cluster(
-    session: ClusterSession, nodes_info: Path | None, config: Path | None, *, installed: bool
+    session: ClusterSession,
+    nodes_info: Path | None,
+    config: Path | None,
+    *,
+    installed: bool,
+    is_key_trusted: bool = True,
 ) -> None:
-    """Publish a release to the cluster's web site, wait for the nodes to apply it, and exit."""
+    """Publish a release to the cluster's web site, wait for the nodes to apply it, and exit.
+
+    Only with `is_key_trusted` may the cluster key replace files that it cannot decrypt.
+    """
     state = StateDir(session.state_dir)
     require_root_for_lab(session.state_dir)
     with open_release_site(session.state_dir) as site:
@@ -190,6 +218,10 @@ def publish_to_cluster(
             release = prepare_first_release_for_running_nodes(state, nodes_info, config, key)
         else:
             release = prepare_agent_update(session, previous.release, nodes_info)
+            if config and not is_key_trusted:
+                settings = load_validated_settings(config, {"name": release.cluster})
+                if problem := describe_wrong_key(release, settings, state):
+                    raise CommandError(problem)
             if config:
                 release, files, request, has_unapplied_input = prepare_config_change(
                     session, release, config, installed=installed

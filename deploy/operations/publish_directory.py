@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import click
@@ -10,10 +11,12 @@ import click
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.cluster.settings import SETTINGS_FILE, Settings
+from deploy.lab import LAB_STATE_DIR
 from deploy.operations.apply_release import OperatorSession, announce_and_publish
-from deploy.operations.named_cluster import NamedCluster, open_cluster_for_site, record_publication
+from deploy.operations.named_cluster import NamedCluster, has_lab_addresses
 from deploy.operations.publish import (
     apply_config_file,
+    describe_wrong_key,
     lacks_key_for_application,
     load_validated_settings,
     prepare_agent_update,
@@ -21,9 +24,23 @@ from deploy.operations.publish import (
     record_published_nodes,
     validate_config_fits_cluster,
 )
+from deploy.operations.site_owner import find_site_owner
 from deploy.operations.undelivered_settings import describe_undelivered_settings
-from deploy.release.edit import APPLICATION_SETTINGS, build_agent, has_service_config
-from deploy.release.publish import DirectorySite, fetch_and_cache_release
+from deploy.release.edit import (
+    APPLICATION_SETTINGS,
+    build_agent,
+    has_service_config,
+    is_allowed_signer,
+)
+from deploy.release.publish import (
+    CACHED_RELEASE_FILE,
+    DirectorySite,
+    SignedRelease,
+    fetch_and_cache_release,
+    load_cached_release,
+    read_unverified_release,
+)
+from deploy.release.site_directories import find_copies, open_one_directory, open_site_directories
 from deploy.state_dir import StateDir, get_state_dir
 
 WITHHELD_APPLICATION_WARNING = (
@@ -40,54 +57,113 @@ def publish_to_directory(
     config: Path | None,
     *,
     with_application: bool = True,
+    is_join: bool = False,
 ) -> Release:
     """Write a release to a web server's directory and return it, without waiting for the nodes.
 
-    Without `state_dir`, the cluster is the one that the settings name.
+    Without `state_dir`, the cluster is the one that the settings name. For `join`, the release also
+    goes to the cluster's other directories.
     """
     settings = load_validated_settings(config, {})
     if not with_application:
         settings = omit_application(settings, ["setup"])
     try:
-        cluster = open_cluster_for_site(settings, config, state_dir, site)
-        state_dir = cluster.state.path if cluster.state else None
+        cluster = open_cluster_for_site(settings, config, state_dir, site, nodes_info)
+        state = cluster.state
+        folder = state.path if state else None
+        is_trial = not state_dir and not nodes_info and is_trial_with_sample(cluster)
         key = cluster.find_signing_key(session.signing_key)
-        previous = fetch_and_cache_release(site, state_dir, key)
-        if previous:
-            release = prepare_agent_update(session, previous.release, nodes_info)
-            settings, warnings = select_settings_to_publish(cluster, release, site)
+        if state and is_join:
+            warn = partial(click.echo, err=True)
+            destination = open_site_directories(state, warn, create_missing=True)
         else:
-            settings = name_new_cluster(cluster)
-            release = prepare_first_release(
-                settings, cluster.find_nodes(nodes_info), settings.name, key
-            )
-            warnings = []
-        if not nodes_info:
-            warnings.extend(cluster.describe_ignored_nodes_file(release.nodes))
+            destination = open_one_directory(state, site)
+        previous = fetch_and_cache_release(destination, folder, key)
+        release, settings, warnings = prepare_release(
+            session, cluster, site, previous, nodes_info=nodes_info, key=key
+        )
+        key_dir = folder
+        is_found_by_name = is_join or not state_dir
+        if state and is_found_by_name and (problem := describe_wrong_key(release, settings, state)):
+            if is_join:  # The scripts would contain the wrong key.
+                raise CommandError(problem)
+            warnings.append(f"warning: {problem}")
+            key_dir = None
         for warning in warnings:
             click.echo(warning, err=True)
-        release, files, _ = apply_config_file(release, config or SETTINGS_FILE, settings, state_dir)
+        release, files, _ = apply_config_file(release, config or SETTINGS_FILE, settings, key_dir)
         publication = announce_and_publish(
             session,
-            site,
+            destination,
             previous,
             release,
             key=key,
             code=build_agent(),
             files=files,
-            folder=state_dir,
-            has_unapplied_input=bool(warnings) or lacks_key_for_application(settings, state_dir),
+            folder=folder,
+            has_unapplied_input=bool(warnings) or lacks_key_for_application(settings, key_dir),
         )
     except OSError as error:
         raise CommandError(f"Could not write the release to {site.location}: {error}.") from error
     release = publication.after.release
-    if cluster.state:
-        record_publication(cluster.state, site, key)
-        record_published_nodes(cluster.state, nodes_info)
-        remind_to_copy_to_storage(cluster.state, site)
+    if state and is_trial and has_lab_addresses(release.nodes):
+        (state.path / CACHED_RELEASE_FILE).unlink()  # It would fix the real cluster's node names.
+    elif state:
+        record_publication(state, site, release, key)
+        record_published_nodes(state, nodes_info)
     if session.as_json:
         click.echo(json.dumps({"cluster": release.cluster, "generation": release.generation}))
     return release
+
+
+def open_cluster_for_site(
+    settings: Settings,
+    config: Path | None,
+    state_dir: Path | None,
+    site: DirectorySite,
+    nodes_info: Path | None,
+) -> NamedCluster:
+    """Return the cluster to publish to `site`. Its release may be the site's unverified one."""
+    served = read_unverified_release(site)
+    if state_dir:
+        state: StateDir | None = StateDir(state_dir)
+    else:
+        state = find_site_owner(settings, site, served, has_node_list=bool(nodes_info))
+    cached = load_cached_release(state.path) if state else None
+    return NamedCluster(settings, config, state, cached or served)
+
+
+def is_trial_with_sample(cluster: NamedCluster) -> bool:
+    """Return whether neither the state directory nor the operator's files list any nodes."""
+    state = cluster.state
+    if not state or state.nodes_file.exists() or load_cached_release(state.path):
+        return False
+    return not cluster.find_local_nodes_file()
+
+
+def prepare_release(
+    session: OperatorSession,
+    cluster: NamedCluster,
+    site: DirectorySite,
+    previous: SignedRelease | None,
+    *,
+    nodes_info: Path | None,
+    key: Path,
+) -> tuple[Release, Settings, list[str]]:
+    """Return the next release, the settings to apply to it, and warnings about unused input."""
+    if previous:
+        if nodes_info:
+            cluster.find_nodes(nodes_info)  # This explains why other node names are refused.
+        release = prepare_agent_update(session, previous.release, nodes_info)
+        settings, warnings = select_settings_to_publish(cluster, release, site)
+    else:
+        settings = name_new_cluster(cluster)
+        nodes = cluster.find_nodes(nodes_info)
+        release = prepare_first_release(settings, nodes, settings.name, key)
+        warnings = []
+    if not nodes_info:
+        warnings.extend(cluster.describe_ignored_nodes_file(release.nodes))
+    return release, settings, warnings
 
 
 def name_new_cluster(cluster: NamedCluster) -> Settings:
@@ -143,12 +219,25 @@ def omit_application(settings: Settings, names: Iterable[str]) -> Settings:
     return replace(settings, explicit_names=settings.explicit_names.difference(names), secrets=())
 
 
-def remind_to_copy_to_storage(state: StateDir, site: DirectorySite) -> None:
-    """Say that a release in a directory does not reach nodes which use an Azure storage account."""
-    if state.read_endpoints_or_empty().get("storage"):
+def record_publication(state: StateDir, site: DirectorySite, release: Release, key: Path) -> None:
+    """Save the directory and the key for later commands, and say where the release is missing."""
+    if state.path == LAB_STATE_DIR:
+        return
+    if state.storage_url:
         click.echo(
             f"The nodes of cluster {state.path.name} download releases from its Azure storage"
             f" account. Copy the files from {site.location} to that account before you make another"
             " change to the cluster.",
+            err=True,
+        )
+        return
+    state.write_site_dir(site.path)
+    if is_allowed_signer(key, release.allowed_signers):
+        state.write_signing_key_path(key)
+    copies = find_copies(state, release)
+    if lagging := [copy.location for copy, held in copies.items() if held != release]:
+        click.echo(
+            f"If the nodes read {' or '.join(lagging)}, copy the files from {site.location} there."
+            " Commands such as `drain` write to all of these directories.",
             err=True,
         )

@@ -15,12 +15,12 @@ from deploy.operations.apply_release import (
     ClusterSession,
     OperatorSession,
     announce_and_publish,
-    find_configured_signing_key,
-    open_release_site,
     require_latest_release,
     wait_and_report,
 )
 from deploy.operations.node_access import NodeAccess, call_nodes, validate_majority
+from deploy.operations.release_site import open_release_site
+from deploy.operations.signing_key import read_key_setting
 from deploy.release.application_files import (
     decrypt_checksums,
     get_application_file_path,
@@ -46,12 +46,14 @@ from deploy.release.publish import (
 from deploy.release.signing import (
     ENCRYPTION_OVERHEAD_BYTES,
     compute_key_fingerprint,
+    find_signing_key,
     format_allowed_signers,
     is_same_key,
     parse_allowed_signers,
     read_public_key,
     write_key_file,
 )
+from deploy.release.site_directories import find_copies
 from deploy.state_dir import StateDir
 from deploy.util.files import write_atomically
 
@@ -162,7 +164,8 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
     """Copy the current release from the operator's web server, if the site directory lacks it."""
     release = cluster.release
     if not state.site_dir.is_dir():  # The state directory may be a copy from another computer.
-        state.write_site_dir(state.default_site_dir)
+        copies = (copy.path for copy in find_copies(state, release))
+        state.write_site_dir(next(copies, state.default_site_dir))
     site = DirectorySite(state.site_dir)
     if current := site.read(CURRENT_RELEASE_PATH, MAX_RELEASE_BYTES):
         local_release = deserialize_release(current.data, f"{site.location}/{CURRENT_RELEASE_PATH}")
@@ -215,7 +218,8 @@ def download(url: str) -> bytes | None:
 
 def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> None:
     """Make the nodes trust the operator's SSH key, publish a release that lists it, and exit."""
-    key = find_configured_signing_key(session.signing_key, session.state_dir)
+    key_path = session.signing_key or read_key_setting(session.state_dir)
+    key = find_signing_key(key_path, session.state_dir)
     public_key = read_public_key(key)
     line = format_allowed_signers([public_key], parse_cluster_id(cluster.release.allowed_signers))
     with open_release_site(session.state_dir) as site:

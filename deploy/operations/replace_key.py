@@ -24,11 +24,9 @@ from deploy.operations.apply_release import (
     APPLY_TIMEOUT_PERIODS,
     ClusterSession,
     announce_and_publish,
-    open_release_site,
     refresh_key_tag,
     require_latest_release,
     require_root_for_lab,
-    resolve_signing_key,
 )
 from deploy.operations.node_access import (
     NodeAccess,
@@ -36,6 +34,8 @@ from deploy.operations.node_access import (
     open_node_access,
     validate_majority,
 )
+from deploy.operations.release_site import open_release_site
+from deploy.operations.signing_key import resolve_signing_key
 from deploy.release.application_files import encrypt_application_files, renew_salt
 from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
 from deploy.release.publish import ReleaseSite, download_application_files

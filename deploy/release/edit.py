@@ -509,7 +509,8 @@ def format_signer_error(allowed_signers: str, key: Path) -> str:
     names = ", ".join(map(format_key_label, parse_allowed_signers(allowed_signers)))
     return (
         f"The key {key} is not allowed to sign releases for this cluster. Ask the owner of an"
-        f" allowed key ({names}) to run `keys add` with your public key."
+        f" allowed key ({names}) to run `keys add` with your public key. If you have such a key,"
+        " select it with signing_key in cluster.toml, or with --key."
     )
 
 

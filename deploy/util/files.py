@@ -187,3 +187,14 @@ def expand_user_path(path: str) -> Path:
             f"Cannot find the home directory for the path {path}. Set the HOME environment"
             " variable, or use an absolute path."
         ) from error
+
+
+def is_writable(directory: Path) -> bool:
+    """Return whether files can be created in a directory, which need not exist yet."""
+    path = directory.absolute()
+    nearest = next(candidate for candidate in (path, *path.parents) if os.path.lexists(candidate))
+    try:
+        with tempfile.TemporaryFile(dir=nearest):
+            return True
+    except OSError:
+        return False

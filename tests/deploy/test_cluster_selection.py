@@ -17,7 +17,7 @@ from deploy.cli.cluster_selection import (
     select_cluster_for_publish,
     select_cluster_for_read,
 )
-from deploy.operations import apply_release as order
+from deploy.operations.signing_key import resolve_signing_key
 from deploy.root_command import root_command
 from deploy.state_dir import get_state_dir
 from tests.support.messages import assert_names, raises_naming
@@ -201,9 +201,9 @@ def test_configured_signing_key_applies_only_to_its_cluster(create_scenario, tmp
     named = make_ssh_key(tmp_path / "mine", "me")
     usual = make_ssh_key(tmp_path / "usual", "me")
     create_scenario(Scenario((MAIL, SHOP), "", f'{NAMED}\nsigning_key = "{named}"'))
-    assert order.resolve_signing_key("", get_state_dir(SHOP).path) == named
+    assert resolve_signing_key("", get_state_dir(SHOP).path) == named
     with pytest.raises(CommandError, match="SSH"):
-        order.resolve_signing_key("", get_state_dir(MAIL).path)
-    assert order.resolve_signing_key(str(usual), get_state_dir(MAIL).path) == usual
+        resolve_signing_key("", get_state_dir(MAIL).path)
+    assert resolve_signing_key(str(usual), get_state_dir(MAIL).path) == usual
     (tmp_path / "cluster.toml").write_text(f'signing_key = "{named}"\n')
-    assert order.resolve_signing_key("", get_state_dir(MAIL).path) == named
+    assert resolve_signing_key("", get_state_dir(MAIL).path) == named

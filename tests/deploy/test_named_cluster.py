@@ -23,6 +23,7 @@ ALL_MOVED = make_nodes({"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "1
 WEB_SITE = "http://127.40.0.80:8080"
 NAME_LINE = 'name = "ledger"\n'
 SETTINGS = f'{NAME_LINE}cluster_port = 8011\nweb_site = "{WEB_SITE}"\n'
+JOIN = "join nodes_info.json --load-balancer 127.40.0.9"
 UP_TO_DATE = "Nothing to change"
 
 
@@ -180,7 +181,7 @@ def test_publishing_from_wrong_directory_is_pointed_out_and_can_be_undone(run, m
 def test_change_of_release_directory_is_announced_with_the_way_back(run):
     run("publish --to www")
     www = Path("www").absolute()
-    assert_names(run("publish --to export --cluster ledger"), f"publish --to {www}")
+    assert_names(run("publish --to export --cluster ledger"), str(www), "copy")
     shutil.copytree("export", "www", dirs_exist_ok=True)
     run(f"publish --to {www} --cluster ledger")
     assert get_state_dir("ledger").site_dir == www
@@ -191,9 +192,18 @@ def test_node_of_another_site_with_same_cluster_name_gets_no_foreign_id(run, boo
     Path("moved.json").write_text(json.dumps(MOVED))
     run("publish --to staging")
     assert "cluster=" not in boot("--nodes-info others.json")["allowed_signers"]
-    assert boot("--nodes-info moved.json")["allowed_signers"] == (
-        read_release("staging").allowed_signers
-    )
+    assert "cluster=" not in boot("--nodes-info moved.json")["allowed_signers"]
+
+
+def test_node_gets_cluster_id_if_url_or_key_directory_identifies_the_cluster(run, boot):
+    run(JOIN)
+    state = get_state_dir("ledger")
+    signers = read_release(state.site_dir).allowed_signers
+    assert boot(f"--bootstrap-url {WEB_SITE}/bootstrap")["allowed_signers"] == signers
+    other_url = f"--bootstrap-url {WEB_SITE}/production/bootstrap"
+    assert "cluster=" not in boot(other_url)["allowed_signers"]
+    shutil.copytree(state.path, "vault")
+    assert boot(f"{other_url} --cluster-key vault/cluster.key")["allowed_signers"] == signers
 
 
 def test_nodes_that_have_all_moved_trust_the_key_of_their_cluster(run, boot):
@@ -225,7 +235,7 @@ def test_warning_about_new_cluster_has_remedy_for_nodes_that_have_all_moved(run,
     run(f"publish --to www {options}")
     files = boot("--nodes-info others.json")
     assert read_public_key(key).split()[1] in files["allowed_signers"]
-    assert files["allowed_signers"] == read_release().allowed_signers
+    assert read_release().allowed_signers.startswith(files["allowed_signers"].splitlines()[0])
 
 
 def test_second_cluster_with_mistyped_key_is_refused(run, expect_error):
