@@ -28,11 +28,17 @@ from tests.protocol.support.old_releases import (
     make_record,
     replace_agent,
 )
-from tests.protocol.support.recent_releases import Agent010, Agent011, Agent012, PreviousAgent
+from tests.protocol.support.recent_releases import (
+    Agent010,
+    Agent011,
+    Agent012,
+    Agent0121,
+    PreviousAgent,
+)
 from tests.protocol.support.releases import make_release
 
 PACE = replace(DEFAULT_PACE, pause_seconds=5)
-RECENT_RELEASES = (Agent010, Agent011, Agent012, PreviousAgent)
+RECENT_RELEASES = (Agent010, Agent011, Agent012, Agent0121, PreviousAgent)
 RELEASES = pytest.mark.parametrize(
     "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b, *RECENT_RELEASES]
 )
@@ -162,6 +168,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent011, 0),
         (Agent011, 10),
         (Agent012, 10),
+        (Agent0121, 10),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],

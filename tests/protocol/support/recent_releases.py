@@ -7,7 +7,13 @@ import dataclasses
 import functools
 
 from tests.protocol.support.old_releases import get, get_fields, load_released_agent
-from tests.support.released import COMMIT_0_10, COMMIT_0_11, COMMIT_0_12, PREVIOUS_RELEASE
+from tests.support.released import (
+    COMMIT_0_10,
+    COMMIT_0_11,
+    COMMIT_0_12,
+    COMMIT_0_12_1,
+    PREVIOUS_RELEASE,
+)
 
 
 class PreviousAgent:
@@ -58,6 +64,12 @@ class PreviousAgent:
                     effect = steps.send(self.old_observation(observation))
         except StopIteration:
             return
+
+
+class Agent0121(PreviousAgent):
+    """An adapter that gives the agent of 0.12.1 the interface of the current agent."""
+
+    commit = COMMIT_0_12_1
 
 
 class Agent012(PreviousAgent):
