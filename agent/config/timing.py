@@ -14,6 +14,7 @@ MIN_READY_CYCLES = 2  # A node counts as healthy after this many consecutive cyc
 BACKOFF_STEPS_SECONDS = (30.0, 900.0, 3600.0)  # For the first, second and any later failure.
 BACKOFF_RESET_SECONDS = 7200.0  # The failure count restarts after this long without a failure.
 MAX_FAILURE_GRACE_SECONDS = 60.0  # The usual limit for which a failing node stays active.
+FAILED_RESTART_GRACE_SECONDS = 20.0  # A node whose restart has failed stays active for this long.
 # No version of the agent promises for longer. Up to 0.4.0, a promise included `stop_seconds`.
 MAX_PROMISE_SECONDS = 207.0
 CANARY_START_TIMEOUT_SECONDS = 600.0  # The time allowed for the first start of a new application.

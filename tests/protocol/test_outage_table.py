@@ -23,4 +23,4 @@ def test_outage_is_no_longer_than_the_table_says(scenario):
 def test_table_has_every_pair_of_values():
     for first, second in combinations(range(len(VALUES)), 2):
         pairs = {(scenario[first], scenario[second]) for scenario in OUTAGES}
-        assert pairs == set(product(VALUES[first], VALUES[second]))
+        assert pairs >= set(product(VALUES[first], VALUES[second]))

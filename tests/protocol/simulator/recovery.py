@@ -31,6 +31,11 @@ class Recoveries(ManualStops):
         super()._stop_service(node)
 
     def _start_target(self, node):
+        self.start_database(node)
+        super()._start_target(node)
+
+    def start_database(self, node):
+        """Start the database, which first recovers its data if that is unclean."""
         node.database_started_at = began_at = self.now
 
         def finish_recovery():
@@ -46,4 +51,3 @@ class Recoveries(ManualStops):
         if seconds := self.get_recovery_seconds(node):
             node.recovery_began_at = began_at
             self._at_clock(node, node.boot_clock(self.now) + seconds, finish_recovery)
-        super()._start_target(node)

@@ -516,7 +516,7 @@ DECISIONS = by_name(
     ),
     Mutation(
         "detect_active_outage",
-        "demote_at if has_fit_peer else math.inf",
+        "demote_at if has_fit_peer(view) else math.inf",
         "demote_at",
         name="a failing Apache demotes the only fit node",
     ),

@@ -13,7 +13,7 @@ import pytest
 from tests.protocol.simulator.conditions import Database
 from tests.protocol.simulator.liveness import SAMPLE_SECONDS
 from tests.protocol.simulator.simulation import Simulation
-from tests.protocol.simulator.units import CHECK, DISK
+from tests.protocol.simulator.units import CHECK, DISK, MAIN
 from tests.protocol.support.bad_updates import UpdatedCluster
 from tests.protocol.support.clusters import AGENT, SHOP, patch_clock_and_systemd
 from tests.protocol.support.releases import make_release, publish
@@ -94,6 +94,14 @@ class MeasuredCluster(Simulation):
         for name, context in self.contexts.items():
             self.contexts[name] = context._replace(drained=names)
 
+    def get_active_node(self):
+        (name,) = self.active()
+        return self.nodes[name]
+
+    def set_database_recovery(self, seconds):
+        database = replace(self.conditions.database, recovery_seconds=seconds)
+        self.conditions = replace(self.conditions, database=database)
+
     def run_until_true(self, condition):
         """Run until the condition holds. Return False if it never does."""
         deadline = self.now + NEVER_SECONDS
@@ -171,6 +179,10 @@ def cut_power(cluster, _scenario):
     cluster.at(cluster.now + POWER_OFF_SECONDS, lambda: cluster.boot("node1"))
 
 
+def crash_server(cluster, _scenario):
+    cluster.fail_service(cluster.get_active_node().name)
+
+
 def hang_service(cluster, scenario):
     node = cluster.nodes["node1"]
     if scenario.check == "yes":
@@ -196,8 +208,7 @@ def publish_bad_version(cluster, _scenario):
 def force_recovery(seconds, cluster, scenario):
     """Cut the power. Without a shared disk, each node's own copy of the data needs the recovery."""
     if scenario.service.endswith(" db"):
-        database = replace(cluster.conditions.database, recovery_seconds=seconds)
-        cluster.conditions = replace(cluster.conditions, database=database)
+        cluster.set_database_recovery(seconds)
     else:
         cluster.server_recovery_seconds = seconds
     cluster.unclean_data.update(cluster.order)
@@ -225,7 +236,7 @@ def break_all_nodes_and_repair_one(cluster, _scenario):
 
 EVENTS = {
     "power cut": cut_power,
-    "crash": lambda cluster, _: cluster.fail_service("node1"),
+    "crash": crash_server,
     "hang": hang_service,
     "bad update": install_bad_update,
     "bad version": publish_bad_version,
@@ -246,7 +257,65 @@ VALUES = Scenario(
     restart=("yes", "no"),
     start_seconds=("60", "300"),
 )
-"""The values that each column of the table can have."""
+"""The values of each column, of which the table has every pair."""
+
+
+# Rarer standbys and events, which have a few rows each. Any node may be active at first.
+
+
+def repair_all_nodes_after_outage(cluster):
+    """Leave the standbys sound, but with an hour of backoff."""
+    nodes = [cluster.nodes["node1"], cluster.nodes["node2"]]
+    cluster.set_service_fault(cluster.order, "ends")
+    assert cluster.run_until_true(lambda: all(node.state.backoff.failures > 3 for node in nodes))
+    cluster.set_service_fault(cluster.order, "")
+    assert cluster.run_until_stable()
+    for node in cluster.nodes.values():
+        node.service_failed = False  # The operator runs `systemctl reset-failed`.
+    assert cluster.run_until_stable()
+
+
+def repair_active_node_after_outage(cluster):
+    repair_all_nodes_after_outage(cluster)
+    passive_names = [name for name in cluster.order if name not in cluster.active()]
+    cluster.set_service_fault(passive_names, "fails")
+
+
+def break_server(cluster, _scenario):
+    cluster.set_service_fault(cluster.active(), "fails")
+
+
+def restart_broken_server(cluster, scenario):
+    break_server(cluster, scenario)
+    cluster.start_unit(cluster.get_active_node().name, MAIN)
+
+
+def leave_data_unclean(event, cluster, scenario):
+    cluster.set_database_recovery(20)
+    cluster.unclean_data.add(DISK)
+    event(cluster, scenario)
+
+
+def recover_database_in_place(cluster, _scenario):
+    node = cluster.get_active_node()
+    cluster.set_database_recovery(90)
+    cluster.unclean_data.add(DISK)
+    cluster.start_database(node)
+    cluster.fail_service(node.name)
+    cluster.start_unit(node.name, MAIN)
+
+
+RARE_STANDBYS = {
+    "repaired": repair_all_nodes_after_outage,
+    "still broken": repair_active_node_after_outage,
+}
+RARE_EVENTS = {
+    "breaks": break_server,
+    "failed restart": restart_broken_server,
+    "breaks, recovery": partial(leave_data_unclean, break_server),
+    "crash, recovery": partial(leave_data_unclean, crash_server),
+    "recovery in place": recover_database_in_place,
+}
 
 
 def create_cluster(scenario, root, monkeypatch):
@@ -277,8 +346,9 @@ def measure_outage(scenario):
         if scenario.nodes == "witness":
             cluster.drain("node3")
         cluster.run_until(61)
-        STANDBYS[scenario.standby](cluster)
-        assert cluster.serves_clients(cluster.nodes["node1"])
+        (STANDBYS | RARE_STANDBYS)[scenario.standby](cluster)
+        assert cluster.serves_clients(cluster.get_active_node())
+        assert cluster.active() == ["node1"] or scenario.event not in VALUES.event
         cluster.unserved_seconds = 0.0
-        EVENTS[scenario.event](cluster, scenario)
+        (EVENTS | RARE_EVENTS)[scenario.event](cluster, scenario)
         return math.ceil(cluster.unserved_seconds) if cluster.run_until_stable() else math.inf
