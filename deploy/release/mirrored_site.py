@@ -46,6 +46,10 @@ class MirroredSite:
             return all(site.compare_and_swap(name, data, tag) for site in self.targets)
         if tag != self._get_etag(self.leader):
             return False
+        # No directory may get the release if another one has changed in the meantime.
+        for site in self.targets:
+            if site.read(name, MAX_RELEASE_BYTES) != self.current_files[site]:
+                return False
         if not all(self._swap_release(site, data) for site in self.targets):
             return False
         self.leader = self.targets[0]

@@ -46,17 +46,23 @@ def validate_site_is_current(site: ReleaseSite, state: StateDir) -> None:
     cached = load_cached_release(state.path)
     copies = find_copies(state, cached)
     holders = [copy for copy, held in copies.items() if is_same_release(held, cached)]
-    served = read_unverified_release(site) if holders else None
+    was_exported = holders or state.site_dir != state.default_site_dir
+    served = read_unverified_release(site) if was_exported else None
     if not cached or not served or not is_same_cluster(served, cached):
         return
     try:
         validate_release_not_older(served, cached, f"{site.location}/{CURRENT_RELEASE_PATH}")
     except CommandError as error:
-        if have_conflict(site, holders[0], served.generation):
-            raise
+        is_related = holders and have_common_address(served.nodes, cached.nodes)
+        if is_related and not have_conflict(site, holders[0], served.generation):
+            remedy = (
+                f"copy the files from {holders[0].location} to {site.location}, and"
+                f" {CURRENT_RELEASE_PATH} last"
+            )
+        else:
+            remedy = f"delete {state.path / CACHED_RELEASE_FILE}, and run `recover ADDRESS`"
         raise CommandError(
-            f"{error} If release {cached.generation} was only written to {holders[0].location},"
-            f" copy the files from there to {site.location}, and {CURRENT_RELEASE_PATH} last."
+            f"{error} If you only wrote release {cached.generation} to another directory, {remedy}."
         ) from error
 
 
