@@ -29,7 +29,12 @@ INTRODUCTION = """\
 
 This page lists every command of `active-passive` with its options. To see the same help in a
 terminal, add `--help` to a command. Options that several commands have are described once, under
-[Shared options](#shared-options) or in [Settings](settings.md)."""
+[Shared options](#shared-options) or in [Settings](settings.md).
+
+<a id="tab-completion"></a>For tab completion in Bash, add this line to `~/.bashrc`:
+
+    eval "$(_ACTIVE_PASSIVE_COMPLETE=bash_source active-passive)"\
+"""
 SHARED_OPTIONS_HEADING = "## Shared options"
 MIN_SHARING_COMMANDS = 3
 """An option is described under that heading if this many commands have the same help for it."""
