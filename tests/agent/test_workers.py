@@ -9,7 +9,7 @@ from tests.agent.support import loader
 pytestmark = pytest.mark.wording
 
 WORKER = "mailer@1.service"
-RECIPE = "docs/service.md#workers"
+RECIPE = '"Workers" in docs/service.md'
 
 
 @pytest.mark.parametrize(
