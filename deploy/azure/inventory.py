@@ -45,7 +45,6 @@ from deploy.release.edit import (
     set_agent_and_addresses,
 )
 from deploy.release.publish import (
-    DirectorySite,
     ReleaseSite,
     SignedRelease,
     fetch_latest_release,
@@ -53,6 +52,7 @@ from deploy.release.publish import (
     load_cached_release,
 )
 from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.release.site_directories import open_site_directories
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import fetch_cluster_view
 from deploy.status.compat_0_5 import list_unsupported_settings
@@ -233,7 +233,7 @@ class AzureCluster:
     def open_site(self) -> ReleaseSite:
         """Return the storage for releases: Azure blobs, or a directory for a custom web server."""
         if self.plan.web_server_url:
-            return DirectorySite(self.state_dir.site_dir)
+            return open_site_directories(self.state_dir, create_missing=True)
         container = create_container_client(self.blob_endpoint, self.client.credential)
         return BlobSite(container, self.build_endpoints()["web_site"])
 

@@ -52,7 +52,6 @@ from deploy.azure.resources import (
     has_identity,
 )
 from deploy.azure.response_check import translate_decode_errors
-from deploy.release.compat_0_5 import format_old_tool_warning
 from deploy.release.edit import (
     build_agent,
     describe_release_changes,
@@ -537,9 +536,6 @@ def plan_release_change(cluster: AzureCluster) -> Change:
     details += compare_applications(
         current_release, draft.release, cluster.state_dir.key_file
     ).lines
-    warning = format_old_tool_warning(latest.release, draft.release)
-    if warning:
-        details.append(warning)
     files = draft.files | collect_companion_files(latest, build_agent())
     if not details:
         details = find_outdated_files(files, cluster.served_digests)
@@ -561,11 +557,13 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
     state_path = cluster.state_dir.path
     site = cluster.open_site()
     with translate_decode_errors(cluster.blob_endpoint):
-        if cluster.site_error:
+        if cluster.site_error or (cluster.plan.web_server_url and not cluster.latest_release):
             # The website was unreadable during planning, but access may have been granted since.
+            # A directory is not read for a new group, but `publish --to` may have written to it.
             cluster.latest_release = fetch_latest_release(
                 site, load_cached_release(state_path), cluster.get_allowed_signers()
             )
+        if cluster.site_error:
             determine_deferred_settings(cluster)
         draft = cluster.build_next_release()
         # A draft is expected here, because earlier steps have assigned all addresses.
