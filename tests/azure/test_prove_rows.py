@@ -7,6 +7,7 @@ import copy
 import os
 import shutil
 import signal
+import time
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
@@ -68,6 +69,7 @@ def world(created, tmp_path, monkeypatch):
     azure.settle()
     vars(azure).update(copy.deepcopy(created.on_azure), allowed_data_actions=("*",))
     cluster = replace(created.cluster, step_seconds=dict(created.cluster.step_seconds))
+    cluster.created_at = time.monotonic()  # Earlier tests must not count as a slow first boot.
     shutil.rmtree(cluster.state.path, ignore_errors=True)
     shutil.copytree(created.local, cluster.state.path)
     monkeypatch.setattr(drill, "SETTLE_SECONDS", 1)
