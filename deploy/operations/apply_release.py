@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import click
-from rich.console import Console
 
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.cluster.settings import SETTINGS_FILE, read_cluster_toml
+from deploy.display.console import create_plain_console
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.job_notices import describe_job_wait
@@ -93,7 +93,8 @@ class OperatorSession:
 
     def echo(self, line: str) -> None:
         """Print a message for the operator, on stderr if stdout is reserved for JSON."""
-        click.echo(line, err=self.as_json)
+        # A spinner replaces these streams to keep its line apart. By default, Click bypasses that.
+        click.echo(line, file=sys.stderr if self.as_json else sys.stdout)
 
     def now(self) -> float:
         """Return the Unix time to use for timestamps in a release."""
@@ -425,7 +426,7 @@ def wait_until_applied(
     Once the request is complete, wait briefly for the load balancer to follow the active node.
     """
     started_at = time.monotonic()
-    console = Console(stderr=True)
+    console = create_plain_console(stderr=session.as_json)
     cluster = load_cluster_endpoints(session.state_dir)
     timeout = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
     # A new active node also needs time to start the service.
@@ -440,7 +441,7 @@ def wait_until_applied(
     announcer = WaitAnnouncer(session.echo, release, timeout, awaited_move)
     completed_at = None
     spinner_text = f"Waiting up to {timeout:.0f} s for the nodes to apply the release"
-    with console.status(spinner_text) if console.is_terminal else nullcontext():
+    with console.status(spinner_text) if console.file.isatty() else nullcontext():
         for poll_count, view in enumerate(poll_cluster_views(cluster, timeout), start=1):
             lagging_nodes = find_lagging_nodes(view, release.generation)
             announce_new_kills(session, view, known_kills)

@@ -1,0 +1,42 @@
+"""Test that a command which waits for the nodes keeps its messages out of the spinner's line."""
+
+import contextlib
+import io
+import re
+
+import pytest
+
+from deploy.root_command import root_command
+from tests.deploy.support import fake_cluster
+
+cluster = fake_cluster.cluster
+
+ERASE_LINE = "\x1b[2K"
+HIDE_CURSOR = "\x1b[?25l"
+
+
+class Terminal(io.TextIOWrapper):
+    def isatty(self):
+        return True
+
+
+def run_drain(cluster, monkeypatch, *options, stdout_class=Terminal):
+    """Return the lines that `drain` leaves on a screen which shows both stdout and stderr."""
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "30")
+    screen = io.BytesIO()
+    stdout = stdout_class(screen, encoding="utf-8", write_through=True)
+    stderr = Terminal(screen, encoding="utf-8", write_through=True)
+    arguments = ["drain", "node1", "--cluster", str(cluster.state), *options]
+    with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
+        assert root_command.main(arguments, standalone_mode=False) == 0
+    output = screen.getvalue().decode().replace(HIDE_CURSOR, "")
+    return [line.rpartition(ERASE_LINE)[2] for line in output.split("\n")]
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)], ids=["text", "json"])
+@pytest.mark.parametrize("stdout_class", [Terminal, io.TextIOWrapper], ids=["terminal", "tee"])
+def test_each_message_has_one_line_of_its_own(cluster, monkeypatch, options, stdout_class):
+    lines = run_drain(cluster, monkeypatch, *options, stdout_class=stdout_class)
+    pattern = re.compile(r" +[\d.]+ s  node\d has applied release 2")
+    assert len(list(filter(pattern.fullmatch, lines))) == 3, lines
