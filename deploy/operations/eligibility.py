@@ -23,3 +23,14 @@ def list_eligible_nodes(view: ClusterView, release: Release) -> list[str]:
         if node.node == view.active or not is_standing_back:
             eligible.add(node.node)
     return [name for name in release.nodes if name in eligible]
+
+
+def describe_imminent_failback(view: ClusterView, release: Release) -> str:
+    """Return which more preferred node is about to take over from the active one, or ""."""
+    if release.preferred or release.find_no_failback_reason(time.time()):
+        return ""
+    delayed_names = {node.node for node in view.nodes if node.is_delaying_failback}
+    names = [name for name in list_eligible_nodes(view, release) if name not in delayed_names]
+    if not names or names[0] == view.active:
+        return ""
+    return f"{names[0]} is due to take over, which interrupts the service"

@@ -56,6 +56,7 @@ from deploy.lab.state import (
 )
 from deploy.lab.variants import old_release, qemu, vm_image
 from deploy.lab.variants.customized_host import PROXIED
+from deploy.operations.eligibility import describe_imminent_failback
 from deploy.operations.lab_differences import (
     choose_suite,
     describe_lab_differences,
@@ -446,6 +447,8 @@ def wait_for_application(lab: Lab) -> bool:
     elapsed_seconds = time.monotonic() - started_at
     console.print(f"Your service was installed on all nodes in {elapsed_seconds:.1f} s.")
     console.print(view.summary)
+    if release and (failback := describe_imminent_failback(view, release)):
+        console.print(f"{failback}.")
     for line in describe_client_addresses(lab.plan, lab.get_node(str(view.active))):
         console.print(line)
     return True

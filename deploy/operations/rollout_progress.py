@@ -7,6 +7,7 @@ from agent.config.release import Application, Release
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
+from deploy.operations.eligibility import describe_imminent_failback
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import find_remedy, format_hint
 from deploy.status.node_view import NodeView
@@ -16,6 +17,8 @@ MAX_OUTAGE_SECONDS = 60.0
 """Once all nodes have the new version, a longer outage than this means that the rollout failed."""
 PLANNED_MOVE_SECONDS = 30.0
 """A rollout moves the service on purpose, so a shorter outage than this needs no explanation."""
+FAILBACK_WAIT_SECONDS = 30.0
+"""A failback that has not begun by then is held up, for example by a job."""
 ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
 
 
@@ -46,6 +49,7 @@ class RolloutMonitor:
         self.has_printed_hidden_changes = False
         # This stays None if the load balancer cannot be reached from this computer.
         self.last_served_at: float | None = None
+        self.failback_due_at: float | None = None
 
     def build_request(self) -> ChangeRequest:
         """Return a request that changes nothing, but waits for the rollout to finish or fail."""
@@ -80,7 +84,17 @@ class RolloutMonitor:
             if not node.drained:
                 self.is_on_all_nodes = False
         self.progress.report("action needed", describe_needed_action(view))
-        return self.is_on_all_nodes and (is_served or self.last_served_at is None)
+        is_finished = self.is_on_all_nodes and (is_served or self.last_served_at is None)
+        return is_finished and not self.should_await_failback(view, release)
+
+    def should_await_failback(self, view: ClusterView, release: Release) -> bool:
+        """Announce a failback that follows the rollout, and return whether to wait for it."""
+        message = describe_imminent_failback(view, release)
+        if not message:
+            return False
+        self.progress.report("failback", message)
+        self.failback_due_at = self.failback_due_at or time.monotonic()
+        return time.monotonic() - self.failback_due_at < FAILBACK_WAIT_SECONDS
 
     def report_outage(self, view: ClusterView) -> None:
         """Print when an outage begins and ends, and its cause if it outlasts a planned move.
@@ -110,7 +124,10 @@ class RolloutMonitor:
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether a node rejected the new version or agent, or a long outage followed it."""
-        if self.is_on_all_nodes and self.measure_outage_seconds() > MAX_OUTAGE_SECONDS:
+        limit_seconds = MAX_OUTAGE_SECONDS
+        if self.failback_due_at:
+            limit_seconds += max(node.start_seconds or 0 for node in view.nodes)
+        if self.is_on_all_nodes and self.measure_outage_seconds() > limit_seconds:
             return True
         lagging_nodes = find_lagging_nodes(view, release.generation)
         for node in view.nodes:

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import signal
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -17,7 +18,8 @@ from deploy.operations import rollout_progress
 from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
-from deploy.status.cluster_view import ClusterView, Verdict
+from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
+from deploy.status.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_cluster
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
@@ -254,6 +256,54 @@ def test_short_outage_during_rollout_is_not_reported_as_fault(monkeypatch):
     monkeypatch.setattr(rollout_progress, "PLANNED_MOVE_SECONDS", -1)
     monitor.report_outage(moving)
     assert "403" in lines[-1]
+
+
+def test_publish_waits_for_the_failback_after_the_rollout(app):
+    app.cluster.forced_active = "node2"
+    polls = count()
+
+    def fail_back_soon(name):
+        if name == "node3" and next(polls) == 4:
+            app.cluster.forced_active = None
+        return app.get_node_status(name)
+
+    app.cluster.extra_status = fail_back_soon
+    assert "served by node1" in app.publish().splitlines()[-1]
+
+
+def test_publish_announces_a_failback_that_is_held_up_and_succeeds(app, monkeypatch):
+    monkeypatch.setattr(rollout_progress, "FAILBACK_WAIT_SECONDS", 0)
+    app.cluster.forced_active = "node2"
+    assert "failback: node1" in app.publish()
+
+
+@pytest.mark.parametrize("command", ["failback never", "switchover --to node2", "drain node1"])
+def test_publish_expects_no_failback_that_the_operator_has_ruled_out(app, command):
+    app.cluster.forced_active = "node2"
+    app.cluster.run_checked(*command.split())
+    assert "failback:" not in app.publish()
+
+
+@pytest.mark.parametrize("code", ["failback_waits", "resting"])
+def test_publish_expects_no_failback_to_a_node_that_stands_back(app, code):
+    app.cluster.forced_active = "node2"
+    fields = {"node1": {"codes": {"reason": {"code": "leaves_role", "cause": {"code": code}}}}}
+    app.cluster.extra_status = lambda name: app.get_node_status(name) | fields.get(name, {})
+    assert "failback:" not in app.publish()
+
+
+def test_slow_start_after_the_failback_does_not_fail_the_rollout(app):
+    app.cluster.start_seconds = 300
+    app.publish()
+    app.cluster.forced_active = "node2"
+    view = fetch_cluster_view(load_cluster_endpoints(app.cluster.state))
+    release = app.cluster.read_release()
+    monitor = rollout_progress.RolloutMonitor(SimpleNamespace(echo=print))
+    assert not monitor.is_complete(view, release)
+    monitor.last_served_at -= 200
+    assert not monitor.has_failed(view, release)
+    monitor.last_served_at -= 200
+    assert monitor.has_failed(view, release)
 
 
 def test_failed_rollout_can_be_retried_by_publishing_again(app):
