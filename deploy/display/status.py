@@ -43,7 +43,7 @@ from deploy.status.problems import find_problems
 from deploy.status.reported_problems import list_failed_units
 from deploy.status.trial import describe_trial
 
-MAX_SCREEN_LINES = 24
+MAX_SCREEN_LINES = 23  # A standard terminal has 24 rows, and the next prompt takes one.
 MIN_WRAP_COLUMNS = 20  # textwrap needs room for the mark of a shortened paragraph.
 MAX_PARAGRAPH_LINES = 5
 MIN_ERROR_ROWS = 5
@@ -214,6 +214,10 @@ def _describe_redundancy(view: ClusterView) -> str:
     failed_names = {node.node for node in view.nodes if node.has_failed_last_start}
     if active.no_failover or (active.successors and failed_names.issuperset(active.successors)):
         return f"A failure of {view.active} could stop the service."
+    standby_names = set(active.successors or (node.node for node in view.nodes)) - {active.node}
+    last_resort_names = {node.node for node in view.nodes if node.is_last_resort}
+    if standby_names <= last_resort_names | failed_names:
+        return f"If the service fails on {view.active}, a failover can take minutes."
     seconds = max(node.worst_case_failover_seconds or 0 for node in view.nodes)
     return f"A failover takes at most {seconds:g} s." if seconds else ""
 

@@ -244,6 +244,16 @@ class NodeView(NamedTuple):
         return not codes.isdisjoint(LONG_TERM_PASSIVE_CODES)
 
     @property
+    def is_delaying_failback(self) -> bool:
+        """Whether only the `failback` delay, which any failure ends, keeps the node passive."""
+        return "failback_waits" in collect_reason_codes(self.get_reason_fields("reason"))
+
+    @property
+    def is_last_resort(self) -> bool:
+        """Whether the node would let a failing active node finish its turn."""
+        return self.reason_code == "leaves_role" and not self.is_delaying_failback
+
+    @property
     def is_stale(self) -> bool:
         """Whether the node's status is outdated, in which case `reachable` has been cleared."""
         return self.is_reachable and self.role == "unknown" and self.reachable is None

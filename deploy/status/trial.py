@@ -31,6 +31,5 @@ def _describe_way_back(node: NodeView, fallback: str) -> str:
     """Return when the cluster ends the trial on a node by itself."""
     way_back = f"the cluster goes back to {fallback}"
     if node.step_down_seconds:
-        # The countdown starts over when a unit restarts, so it is no upper limit.
-        return f"If nothing changes, {way_back} in {node.step_down_seconds:.0f} s."
+        return f"Unless the service starts in time, {way_back}."
     return f"Unless the service runs well for {APPLICATION_TRIAL_SECONDS:.0f} s, {way_back}."

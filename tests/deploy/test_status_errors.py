@@ -81,7 +81,7 @@ def test_error_of_all_nodes_appears_once_on_the_first_screen(cluster, journal):
     assert exit_code == 3
     assert read_errors(screen).count(TYPO) == 1
     assert "mariadb on node1, node2 and node3" in read_errors(screen)
-    assert len(screen.splitlines()) <= 24
+    assert len(screen.splitlines()) <= 23
     assert max(map(len, screen.splitlines())) <= 80
 
 
@@ -93,7 +93,7 @@ def test_many_errors_displace_no_problem_of_a_served_cluster(cluster, journal):
     assert exit_code == 0
     assert read_errors(screen)
     assert screen.startswith(read_screen(cluster))
-    assert len(screen.splitlines()) <= 24
+    assert len(screen.splitlines()) <= 23
 
 
 @pytest.mark.parametrize("options", [(), ("--verbose",), ("--json",)])

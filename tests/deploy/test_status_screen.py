@@ -137,6 +137,14 @@ def test_healthy_cluster_takes_ten_lines_and_gets_no_advice(cluster):
     ]
 
 
+@pytest.mark.parametrize("word_count", [1, 15, 25])
+def test_full_screen_leaves_a_row_for_the_prompt(cluster, word_count):
+    messages = ["failed " * word_count, *(f"job{number} failed" for number in range(12))]
+    warnings = [to_json(NodeWarning("new", message, "")) for message in messages]
+    cluster.set_status("node1", "active", warnings=warnings)
+    assert 20 < len(read_screen(cluster).splitlines()) <= 23
+
+
 def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
     warnings = [
         {"code": "new", "message": f"job{number} {'failed ' * 200}", "remedy": "run `ls -l /`"}
@@ -145,7 +153,7 @@ def test_many_long_problems_fit_one_screen_and_verbose_shows_all(cluster):
     for name in NODES:
         cluster.set_status(name, "passive", warnings=warnings, **fail_units("shop.service"))
     lines = read_screen(cluster).splitlines()
-    assert len(lines) <= 24
+    assert len(lines) <= 23
     assert max(map(len, lines)) <= 80
     assert lines[-1] == "  active-passive status --verbose"
     shown_count = len(re.findall(r"job\d", "".join(lines)))
@@ -434,7 +442,7 @@ def test_lengthened_turn_is_shown_with_its_end_and_how_to_end_it_now(cluster):
     codes = {"reason": {"code": "starting"}, "outage": {"code": "nobody_active", "cause": cause}}
     cluster.set_status("node1", "passive", codes=codes, step_down_seconds=408)
     cluster.set_status("node2", "passive", **stay_passive("it timed out", code="late_start"))
-    assert re.search(r"ends in 40\d s", read_status(cluster))
+    assert re.search(r"has 40\d s left", read_status(cluster))
     assert {"drain node1", "undrain node1"} < set(list_commands(cluster))
 
 

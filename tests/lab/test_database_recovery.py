@@ -77,7 +77,7 @@ def test_pulled_in_database_recovers_after_power_cut(tmp_path, kind, restart, su
         def read_status():
             return " ".join(run_cli("status", code=3).split())
 
-        lab.wait_for("a deadline", lambda: "the turn of node" in read_status(), SLOW_SECONDS)
+        lab.wait_for("a deadline", lambda: "left in its turn" in read_status(), SLOW_SECONDS)
         lab.wait_for("clients served", lab.get_active_nodes, 300)
         active = lab.wait_until_active("node2", "node3")
         recoveries = run_script(lab, active, "cat /srv/active/recoveries").split()

@@ -87,7 +87,7 @@ def wait_for_screen(lab, *patterns):
     def is_shown():
         screen = read_status(in_terminal=True)
         print(screen, flush=True)
-        assert len(screen.splitlines()) <= 24
+        assert len(screen.splitlines()) <= 23
         screens.append(" ".join(screen.replace("\n| ", " ").split()))
         return all(re.search(pattern, screens[-1]) for pattern in patterns)
 

@@ -43,5 +43,5 @@ def test_drain_is_not_advised_beside_unhealthy_node_that_would_not_serve(obstacl
     simulation.set_service_fault(["node2"], "waits", 50)
     simulation.run_for(20)
     advice = describe_end_of_turn([build_view(simulation, name) for name in simulation.nodes])
-    assert "the turn of node2 ends" in advice
+    assert advice.startswith("node2 has ")
     assert "drain" not in advice
