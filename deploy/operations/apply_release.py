@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,25 +16,24 @@ import click
 
 from agent.config.release import Release
 from deploy import CommandError
-from deploy.cluster.settings import SETTINGS_FILE, read_cluster_toml
+from deploy.cluster.settings import SETTINGS_FILE
 from deploy.display.console import create_plain_console
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.job_notices import describe_job_wait
+from deploy.operations.release_site import open_release_site
+from deploy.operations.signing_key import resolve_signing_key
 from deploy.operations.wait_notices import WaitAnnouncer
 from deploy.release.application_files import encrypt_application_files
 from deploy.release.compat_0_3 import format_timing_warning
-from deploy.release.compat_0_5 import format_old_tool_warning
 from deploy.release.edit import (
     ReleaseEdit,
     describe_release_changes,
     drop_expired_directives,
-    is_allowed_signer,
 )
 from deploy.release.publish import (
     AGENT_DOWNGRADE_WARNING,
     UPDATE_TOOL_HINT,
-    DirectorySite,
     Publication,
     ReleaseSite,
     SignedRelease,
@@ -42,12 +41,10 @@ from deploy.release.publish import (
     download_application_files,
     fetch_and_cache_release,
     is_agent_downgrade,
-    load_cached_release,
     publish_release,
     upload_changed_files,
 )
 from deploy.release.published_secrets import compare_applications
-from deploy.release.signing import find_signing_key
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import (
     ClusterView,
@@ -64,7 +61,7 @@ from deploy.status.fetch import (
 from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import NodeView
 from deploy.util.checkout import CHECKOUT_DIR
-from deploy.util.environment import RootRequiredError, quote_path
+from deploy.util.environment import RootRequiredError
 
 EXIT_NOT_APPLIED = 1
 """The exit code if a reachable node does not apply the release in time."""
@@ -131,55 +128,6 @@ class ClusterSession(OperatorSession):
     def compute_expiry(self, seconds: int) -> int:
         """Return the cluster's Unix time `seconds` from now, rounded up to a whole second."""
         return math.ceil(self.now()) + seconds
-
-
-def resolve_signing_key(key_option: str, state_dir: Path) -> Path:
-    """Return the configured SSH key, or the cluster's saved one if only that may sign releases.
-
-    The saved key is the one that `join` or `publish --to` has used, perhaps from a `--config` file.
-    """
-    saved_key = StateDir(state_dir).read_signing_key_path()
-    release = load_cached_release(state_dir) if saved_key and not key_option else None
-    if not saved_key or not release:
-        return find_configured_signing_key(key_option, state_dir)
-    with suppress(CommandError):
-        key = find_configured_signing_key("", state_dir)
-        if is_allowed_signer(key, release.allowed_signers):
-            return key
-    with suppress(CommandError):
-        if is_allowed_signer(saved_key, release.allowed_signers):
-            return saved_key
-    return find_configured_signing_key("", state_dir)
-
-
-def find_configured_signing_key(key_option: str, state_dir: Path | None) -> Path:
-    """Return the SSH key from `--key`, from `cluster.toml`, or a default."""
-    if key_option or not SETTINGS_FILE.exists():
-        return find_signing_key(key_option, state_dir)
-    config = read_cluster_toml(SETTINGS_FILE)
-    is_for_other_cluster = state_dir and config.get("name", state_dir.name) != state_dir.name
-    if state_dir == LAB_STATE or is_for_other_cluster:
-        return find_signing_key("", state_dir)
-    return find_signing_key(str(config.get("signing_key", "")), state_dir)
-
-
-@contextmanager
-def open_release_site(state_dir: Path) -> Iterator[ReleaseSite]:
-    """Open the site from which a cluster fetches releases: a local directory or Azure storage."""
-    state = StateDir(state_dir)
-    if state.site_dir.is_dir():
-        yield DirectorySite(state.site_dir)
-        return
-    if state.site_dir != state.default_site_dir:
-        raise CommandError(
-            f"The cluster's releases were last published to {state.site_dir}, but that directory"
-            " does not exist. Restore or mount it, or choose another one with `publish --to"
-            f" DIRECTORY --cluster {quote_path(state_dir)}`."
-        )
-    # Read these first, so that a wrong cluster is reported even without the Azure packages.
-    endpoints = state.read_azure_endpoints()
-    with import_azure_operations().open_blob_site(endpoints) as site:
-        yield site
 
 
 def require_root_for_lab(state_dir: Path) -> None:
@@ -353,8 +301,6 @@ def list_release_warnings(
             f"warning: all nodes except {undrained_nodes[0]} are drained. If {undrained_nodes[0]}"
             " fails, no other node can take over."
         )
-    if warning := format_old_tool_warning(previous, release):
-        yield warning
     if warning := format_timing_warning(site, previous, release):
         yield warning
 
