@@ -244,7 +244,7 @@ def _describe_service(node: NodeView, view: ClusterView) -> str:
     if node.role == "unknown":
         return "-"
     if list_failed_units(node) or node.crashes:
-        return "failed" if list_failed_units(node) else "crashed"
+        return "failed" if list_failed_units(node) else "exited"
     # The reason for the node's role shows states such as "starting", "stopped" and "drained".
     role_codes = collect_reason_codes(node.get_reason_fields("reason"))
     cause = node.get_reason_fields("reason").get("cause", {})

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from agent.installer.description import CHECK_UNIT
-from agent.service.failures import describe_crashes
+from agent.service.failures import WORKER_ADVICE, describe_crashes
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import NodeWarning
 from deploy.status.compat_0_10 import list_all_failed_units, list_all_warnings
@@ -220,12 +220,20 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     if disk_nodes:
         yield build_problem("The shared disk could not be mounted or stopped working", disk_nodes)
     if service_nodes:
-        yield build_problem(f"{format_name_list(service_units)} failed", service_nodes)
+        advice = _quote_worker_advice([node for node in nodes if node.node in service_nodes])
+        failure = f"{format_name_list(service_units)} failed"
+        yield build_problem(failure, service_nodes, advice=advice)
     if check_nodes:
         advice = BUSY_SERVICE_REMEDY if len(check_nodes) > 1 else ""
         details = {node.check_failure for node in nodes if node.node in check_nodes}
         detail = ", or ".join(sorted(filter(None, details)))
         yield build_problem("The service failed its check", check_nodes, detail, advice)
+
+
+def _quote_worker_advice(nodes: Sequence[NodeView]) -> str:
+    """Return the advice about units that exit on purpose if one of the nodes gives it, or ""."""
+    messages = [text for node in nodes for text in (node.reason, node.unfit_reason or "")]
+    return capitalize(WORKER_ADVICE) if any(WORKER_ADVICE in text for text in messages) else ""
 
 
 def _find_crashes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
@@ -235,6 +243,8 @@ def _find_crashes(nodes: Sequence[NodeView]) -> Iterator[Problem]:
             crashes = " and ".join(describe_crashes(*item) for item in node.crashes.items())
             message = f"On {NODE_NAMES_PLACEHOLDER}, {crashes}"
             remedy = READ_LOGS.format(node=node.node)
+            if advice := _quote_worker_advice([node]):
+                remedy += f". {advice}"
             yield Problem(Priority.NODE_FAULT, message, remedy, (node.node,))
 
 

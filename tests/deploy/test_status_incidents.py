@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from agent.installer.description import CHECK_UNIT
+from agent.service.failures import WORKER_ADVICE
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.display.status import Screen
@@ -53,9 +54,18 @@ def start_service(cluster, name, seconds, role="passive", **fields):
 def test_unit_that_keeps_crashing_is_not_called_starting(cluster, silence, role):
     silence("node3")
     start_service(cluster, "node1", 12, role, crashes={"mariadb.service": 3})
-    assert "mariadb.service has crashed 3 times" in read_headline(cluster)
+    assert "mariadb.service has exited 3 times" in read_headline(cluster)
     assert "starting" not in read_status(cluster)
     assert "drain node1" in list_commands(cluster)
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize("advice", ["", f"; {WORKER_ADVICE}"], ids=["crash", "clean exit"])
+def test_failed_worker_leads_to_the_recipe_only_after_a_clean_exit(cluster, advice):
+    fields = fail_units("mailer.service")
+    fields["unfit"] += advice
+    cluster.set_status("node2", "passive", **fields)
+    assert ("docs/service.md" in read_status(cluster)) == bool(advice)
 
 
 @pytest.mark.parametrize("detail", ["the check got HTTP status 500", None], ids=["new", "old"])

@@ -110,7 +110,7 @@ def test_first_screen_names_the_cause_and_only_a_terminal_gets_the_journal(tmp_p
             run_script(lab, name, "systemd-run python3 /opt/hook.py")
 
         run_script(lab, "node1", "touch /etc/typo; systemctl restart --no-block db")
-        screen = wait_for_screen(lab, r"db.service has crashed \d+ times", "unknown variable")
+        screen = wait_for_screen(lab, r"db.service has exited \d+ times", "unknown variable")
         assert "starting" not in screen
 
         run_cli("switchover", "--to", "node2")
