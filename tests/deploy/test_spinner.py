@@ -3,11 +3,14 @@
 import contextlib
 import io
 import re
+import time
 
 import pytest
 
 from deploy.root_command import root_command
 from tests.deploy.support import fake_cluster
+
+pytestmark = pytest.mark.slow
 
 cluster = fake_cluster.cluster
 
@@ -20,10 +23,17 @@ class Terminal(io.TextIOWrapper):
         return True
 
 
+def answer_slowly(_name):
+    """Give the spinner time to appear."""
+    time.sleep(0.2)
+    return {}
+
+
 def run_drain(cluster, monkeypatch, *options, stdout_class=Terminal):
     """Return the lines that `drain` leaves on a screen which shows both stdout and stderr."""
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "30")
+    cluster.extra_status = answer_slowly
     screen = io.BytesIO()
     stdout = stdout_class(screen, encoding="utf-8", write_through=True)
     stderr = Terminal(screen, encoding="utf-8", write_through=True)

@@ -140,7 +140,7 @@ def test_healthy_cluster_takes_ten_lines_and_gets_no_advice(cluster):
 @pytest.mark.parametrize("word_count", [1, 15, 25])
 def test_full_screen_leaves_a_row_for_the_prompt(cluster, word_count):
     messages = ["failed " * word_count, *(f"job{number} failed" for number in range(12))]
-    warnings = [to_json(NodeWarning("new", message, "")) for message in messages]
+    warnings = [to_json(NodeWarning("new", message, "wait")) for message in messages]
     cluster.set_status("node1", "active", warnings=warnings)
     assert 20 < len(read_screen(cluster).splitlines()) <= 23
 
@@ -428,9 +428,8 @@ def test_trial_and_its_end_are_in_headline_instead_of_older_fault(cluster, subje
         codes["application_due"] = {"code": "application_on_trial", "version": "v2"}
     cluster.set_status("node2", "passive", codes=codes, step_down_seconds=48)
     cluster.set_status("node3", "passive", **fail_units("old.service"))
-    assert re.search(
-        rf"{subject} \w+ on trial on node2.* goes back.* 4\d s", read_headline(cluster)
-    )
+    assert re.search(rf"{subject} \w+ on trial on node2.* goes back", read_headline(cluster))
+    assert re.search(r"node2 has 4\d s left", read_status(cluster))
     assert "old.service" not in read_headline(cluster)
     cluster.set_status("node2", "active", codes=codes | {"reason": {"code": "active"}})
     cluster.balancer.pages["/status.json"] = make_status_page("node2", "active")
