@@ -12,6 +12,7 @@ from agent.installer.units import START_GUARD_DROP_IN, get_drop_in_path
 from tests.agent.support import loader
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
+from tests.support.journal import parse_unit_output
 from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")
@@ -59,7 +60,10 @@ def test_missing_directory_is_created_for_the_application(node, units, directory
 @pytest.mark.slow
 def test_state_directory_of_a_dynamic_user_is_refused_with_advice_that_works(node):
     files = {"billing.service": "User=billing\nDynamicUser=yes\nStateDirectory=billing\n"}
-    assert node.refuse(make_table(["billing"], ["/var/lib/billing"]), files).code == "dynamic_user"
+    output = node.install(
+        make_table(["billing"], ["/var/lib/billing"]), files, code=loader.EXIT_EXPLAINED
+    )
+    assert_names(parse_unit_output("setup.service", output)[-1].message, "/var/lib/private")
     failure = f"{loader.INSTALLER_NAME} failed (exit code {loader.EXIT_EXPLAINED})"
     node.write("/etc/bootstrap/setup.failed", failure)
     paths = loader.Paths(node.root)
