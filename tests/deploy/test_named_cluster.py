@@ -1,14 +1,19 @@
 """Test where `user-data`, `publish --to` and `join` find the cluster, its nodes and its keys."""
 
 import json
+import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from deploy import CommandError
 from deploy.lab import BOOTSTRAP_URL
-from deploy.release.edit import deserialize_release
-from deploy.release.publish import load_cached_release
+from deploy.operations.apply_release import ClusterSession, publish_change
+from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_key
+from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.release.signing import read_public_key
 from deploy.state_dir import get_state_dir
 from tests.support.messages import assert_names
@@ -330,3 +335,175 @@ def test_signing_key_of_config_file_is_used_unless_cluster_trusts_another(
     assert read_public_key(trusted_key) in files["allowed_signers"]
     run_cli("drain", "db-c", "--cluster", "ledger")  # No node is there to confirm it.
     assert read_release(state.site_dir).drained == ["db-c"]
+
+
+# ---- Trials and mistakes
+
+
+@pytest.mark.parametrize("command", ["user-data db-a", JOIN, "publish --to www"])
+def test_trial_with_sample_nodes_does_not_fix_the_names(run, command):
+    Path("cluster.toml").write_text(NAME_LINE)
+    Path("nodes_info.json").rename("later.json")
+    run("publish --to out")
+    Path("cluster.toml").write_text(SETTINGS)
+    Path("later.json").rename("nodes_info.json")
+    assert "127.40.0.11" in run(command)
+
+
+def test_unknown_node_is_not_blamed_on_unused_file(run, expect_error):
+    run("publish --to www")
+    error = expect_error("user-data", "vm-a")
+    assert_names(error, "vm-a", "db-a", str(get_state_dir("ledger").path))
+    assert "nodes_info.json" not in error
+
+
+def test_bootstrap_url_needs_a_scheme(expect_error):
+    url = "releases.example.org/bootstrap"
+    assert_names(expect_error("user-data", "db-a", "--bootstrap-url", url), url, "https://")
+
+
+def test_user_data_works_with_read_only_state_directory(boot):
+    expected = boot()
+    state = get_state_dir("ledger").path
+    command = [sys.executable, "-m", "deploy", "user-data", "db-a"]
+    if os.geteuid() == 0:
+        command = ["setpriv", "--bounding-set=-dac_override", *command]
+    state.chmod(0o500)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    state.chmod(0o700)
+    assert result.returncode == 0, result.stderr
+    assert parse_first_boot_files(result.stdout) == expected
+
+
+def test_untrusted_signing_key_is_not_saved(run):
+    for name in ("right", "wrong"):
+        run(f"publish --to www --key {make_ssh_key(Path(name).absolute(), name)}")
+    Path("cluster.toml").write_text(SETTINGS + "pause_seconds = 9")
+    run("publish --to www")
+    assert read_release().settings.pause_seconds == 9
+
+
+# ---- The cluster key
+
+
+@pytest.fixture
+def joined(run):
+    """Return the state directory of a joined cluster with a service."""
+    Path("cluster.toml").write_text(f'{SETTINGS}setup = "setup.sh"\n')
+    run(JOIN)
+    state = get_state_dir("ledger")
+    assert "0.5.0" not in run(f"publish --to {state.site_dir} --config cluster.toml")
+    return state
+
+
+def change(state, edit):
+    """Publish a change as `drain` does, without waiting for nodes."""
+    publish_change(ClusterSession("", as_json=False, state_dir=state.path), edit)
+
+
+def drain(state, name="db-c"):
+    change(state, lambda release: drain_node(release, name))
+
+
+def test_key_that_cannot_decrypt_the_release_needs_cluster_option(run, expect_error, joined):
+    before = read_release(joined.site_dir).application
+    joined.key_file.write_text("5a" * 32)
+    option = f"--cluster {joined.path}"
+    assert_names(run(f"publish --to {joined.site_dir}"), "warning", option, "recover")
+    for command in ("publish --config cluster.toml", JOIN):
+        assert_names(expect_error(*command.split()), option, "recover")
+    assert read_release(joined.site_dir).application == before
+    assert "warning" in run(f"publish --to {joined.site_dir} {option}")
+    assert read_release(joined.site_dir).application != before
+
+
+def test_key_from_before_a_rotation_proves_the_state_directory(run, joined):
+    old_key = joined.read_key()
+    change(joined, lambda release: rotate_cluster_key(release, "5a" * 32, joined.key_file))
+    drain(joined)
+    shutil.move(joined.site_dir, "www")
+    joined.remove()
+    joined.key_file.write_text(old_key)
+    assert "warning" not in run("publish --to www")
+    assert joined.read_key() == "5a" * 32
+
+
+# ---- Several directories
+
+
+@pytest.fixture
+def exported(run, joined):
+    """Return a joined cluster whose new service version has gone only to the directory `build`."""
+    Path("setup.sh").write_text("#!/bin/sh\necho new\n")
+    run("publish --to build --cluster ledger")
+    return joined
+
+
+def test_command_without_a_change_delivers_release_that_was_only_exported(exported):
+    change(exported, lambda release: release)
+    served = DirectorySite(exported.default_site_dir).list_checksums()
+    assert DirectorySite(Path("build")).list_checksums().items() <= served.items()
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_deleting_bootstrap_retires_a_directory(exported, is_last):
+    drain(exported, "db-b")
+    directories = [Path("build"), exported.default_site_dir]
+    retired, kept = directories if is_last else reversed(directories)
+    shutil.rmtree(retired / "bootstrap")
+    drain(exported)
+    assert read_release(kept).drained == ["db-b", "db-c"]
+    assert not (retired / "bootstrap").exists()
+
+
+@pytest.mark.usefixtures("exported")
+def test_missing_last_directory_is_refused(expect_error):
+    shutil.rmtree("build")
+    assert_names(expect_error("drain", "db-c", "--cluster", "ledger"), "build", "publish --to")
+
+
+def test_older_release_is_refused_although_another_directory_is_current(exported):
+    file = Path("build/bootstrap/release.json")
+    older = file.read_bytes()
+    drain(exported)
+    file.write_bytes(older)
+    with pytest.raises(CommandError) as refusal:
+        drain(exported, "db-b")
+    assert_names(str(refusal.value), str(file), "copy")
+
+
+@pytest.mark.parametrize("was_copied", [True, False])
+def test_release_of_colleague_is_never_overwritten(run, exported, capsys, was_copied):
+    served = exported.default_site_dir
+    if was_copied:
+        shutil.copytree("build", served, dirs_exist_ok=True)
+    Path("bob.toml").write_text("pause_seconds = 9")
+    run(f"publish --to {served} --config bob.toml")
+    with pytest.raises(CommandError):
+        drain(exported, "mistyped")
+    drain(exported)
+    assert read_release(served).settings.pause_seconds == 9
+    assert (read_release(served) == read_release("build")) == was_copied
+    assert was_copied or str(served) in capsys.readouterr().err
+
+
+def test_colleague_who_publishes_meanwhile_in_another_directory_wins(run, exported):
+    drain(exported, "db-b")
+    Path("bob.toml").write_text("pause_seconds = 9")
+
+    def edit(release):
+        run(f"publish --to {exported.default_site_dir} --config bob.toml")
+        return drain_node(release, "db-c")
+
+    with pytest.raises(CommandError):
+        change(exported, edit)
+    drain(exported)
+    release = read_release(exported.default_site_dir)
+    assert (release.settings.pause_seconds, release.drained) == (9, ["db-b", "db-c"])
+
+
+def test_directory_of_other_vms_gets_no_release(run, joined):
+    Path("others.json").write_text(json.dumps(ALL_MOVED))
+    run("publish --to production --nodes-info others.json --cluster ledger")
+    drain(joined)
+    assert read_release(joined.default_site_dir).nodes == NODES
