@@ -2,7 +2,6 @@
 
 import re
 
-from agent.application.compat_0_13 import correct_installer_advice
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME, PROBLEM_FILE_NAME
 from agent.service.records import is_setup_unfinished
@@ -31,7 +30,7 @@ def find_setup_problem(paths: Paths) -> Reason | None:
     if failure.groups() == (INSTALLER_NAME, str(EXIT_EXPLAINED)):
         # The installer of `[service]` words its own explanation, and never quotes a program.
         problem = read_optional_text(paths.config_dir / PROBLEM_FILE_NAME) or reason
-        reason = " ".join(correct_installer_advice(problem).split())[:MAX_PROBLEM_CHARS]
+        reason = " ".join(problem.split())[:MAX_PROBLEM_CHARS]
         cause = Reason("installer_failed", reason)
         return Reason("setup_failed", reason, file=INSTALLER_NAME, cause=cause)
     if failure[2] in ("3", "7"):  # `systemctl is-active` and `curl` exit so if a service is down.

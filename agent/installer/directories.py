@@ -161,8 +161,9 @@ def create_directory(directory: Path, unit: UnitProperties | None) -> None:
         if unit["DynamicUser"] == "yes":
             raise RefusalError(
                 "dynamic_user",
-                f"{unit['Id']} has DynamicUser=yes, so it cannot own {directory}; remove that line,"
-                " or create the directory in a setup script",
+                f"{unit['Id']} has DynamicUser=yes, so it cannot own {directory}; share its state"
+                " directory in /var/lib/private instead, and create that in a setup script: see"
+                " docs/service.md#directories",
             )
         group = unit["Group"]
         if not group:

@@ -19,7 +19,6 @@ from typing import IO, NamedTuple
 
 import click
 
-from agent.application.compat_0_13 import correct_installer_advice
 from agent.installer.description import CHECK_UNIT
 from deploy import CommandError
 from deploy.operations import node_program
@@ -293,10 +292,8 @@ def parse_entry(node: str, line: bytes) -> JournalEntry:
     if source in (None, "init.scope"):
         source = fields.get("SYSLOG_IDENTIFIER", "")
     failed_unit = fields.get("UNIT", "") if "UNIT_RESULT" in fields else ""
-    if source == SETUP_UNIT:
-        message = correct_installer_advice(str(message))
-        if SETUP_FAILURE_PATTERN.match(message):
-            failed_unit = SETUP_UNIT
+    if source == SETUP_UNIT and SETUP_FAILURE_PATTERN.match(str(message)):
+        failed_unit = SETUP_UNIT
     return JournalEntry(
         datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, timezone.utc),
         node,
