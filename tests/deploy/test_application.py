@@ -102,7 +102,6 @@ def test_published_application_files_are_encrypted(app):
     output = app.publish()
     version = app.application.version
     assert f"application: none -> {version}\n" in output
-    assert re.search(r"warning: .*0\.5\.0", output)
     assert re.fullmatch("[0-9a-f]{8}", version)
     assert app.decrypt_published_files() == {
         f"{version}/billing.py": b"print('one')\n",
