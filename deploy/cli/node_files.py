@@ -90,15 +90,15 @@ def user_data_command(
     for message in review_secrets(settings, release, key_file or state.key_file):
         click.echo(message, err=True)
     nodes = cluster.find_nodes(nodes_info, bootstrap_url)
+    if release:
+        with cluster.explain_recorded_nodes():
+            require_node(release, node)
     if not nodes_info:
         for warning in cluster.describe_ignored_nodes_file(nodes):
             click.echo(warning, err=True)
     bootstrap_url = bootstrap_url or cluster.find_bootstrap_url(nodes)
     signing_key = None
-    if release:
-        with cluster.explain_recorded_nodes():
-            require_node(release, node)
-    else:
+    if not release:
         signing_key = cluster.find_signing_key(key)
         allowed_signers = format_allowed_signers([read_public_key(signing_key)])
     user_data = render_user_data(

@@ -42,12 +42,14 @@ def open_cluster_for_node(
         return cluster, release.allowed_signers
     keys = parse_allowed_signers(release.allowed_signers)
     if not nodes_file:
+        # The cluster's first `user-data` has saved the `web_site` of its nodes.
+        if not bootstrap_url and state.read_settings().get("web_site") == settings.web_site:
+            return cluster, release.allowed_signers
         return cluster, format_allowed_signers(keys)
 
     nodes = read_nodes_info(nodes_file)
     own_key = read_untrusted_key(key_option, settings, release.allowed_signers)
-    has_other_signer = own_key and (key_option or settings.signing_key)
-    is_different = has_other_signer or nodes.keys() != release.nodes.keys()
+    is_different = own_key or nodes.keys() != release.nodes.keys()
     if is_different and not have_common_address(release.nodes, nodes):
         click.echo(
             f"warning: {nodes_file} has none of the addresses that were published for cluster"
@@ -57,7 +59,7 @@ def open_cluster_for_node(
             err=True,
         )
         return NamedCluster(settings, None, None, None), ""
-    if own_key:  # It may sign for another cluster of this name.
+    if own_key and key_option:  # A key from the settings may be one that `keys remove` has revoked.
         label = format_key_label(own_key)
         click.echo(f"Until its first release, the node also trusts your key {label}.", err=True)
         keys.append(own_key)
@@ -75,15 +77,17 @@ def is_cluster_certain(state: StateDir, name: str, bootstrap_url: str | None) ->
 
 
 def read_untrusted_key(key_option: str, settings: Settings, signers: str) -> str:
-    """Return the operator's public signing key if `signers` lacks it, or else ""."""
+    """Return the public key of `--key` or `signing_key` if `signers` lacks it, or else ""."""
+    if not key_option and not settings.signing_key:
+        return ""
     try:
         key = find_signing_key(key_option or settings.signing_key)
         return "" if is_allowed_signer(key, signers) else read_public_key(key)
     except (CommandError, OSError) as error:
         if key_option:
             raise
-        if settings.signing_key:  # A shared file may name another operator's key.
-            click.echo(f"warning: the setting signing_key is not used. {error}", err=True)
+        # A shared file may name another operator's key.
+        click.echo(f"warning: the setting signing_key is not used. {error}", err=True)
         return ""
 
 

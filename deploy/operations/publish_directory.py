@@ -13,7 +13,7 @@ from deploy import CommandError
 from deploy.cluster.settings import SETTINGS_FILE, Settings
 from deploy.lab import LAB_STATE_DIR
 from deploy.operations.apply_release import OperatorSession, announce_and_publish
-from deploy.operations.named_cluster import NamedCluster, has_lab_addresses
+from deploy.operations.named_cluster import NamedCluster
 from deploy.operations.publish import (
     apply_config_file,
     describe_wrong_key,
@@ -33,7 +33,6 @@ from deploy.release.edit import (
     is_allowed_signer,
 )
 from deploy.release.publish import (
-    CACHED_RELEASE_FILE,
     DirectorySite,
     SignedRelease,
     fetch_and_cache_release,
@@ -71,7 +70,6 @@ def publish_to_directory(
         cluster = open_cluster_for_site(settings, config, state_dir, site, nodes_info)
         state = cluster.state
         folder = state.path if state else None
-        is_trial = not state_dir and not nodes_info and is_trial_with_sample(cluster)
         key = cluster.find_signing_key(session.signing_key)
         if state and is_join:
             warn = partial(click.echo, err=True)
@@ -85,7 +83,7 @@ def publish_to_directory(
         key_dir = folder
         is_found_by_name = is_join or not state_dir
         if state and is_found_by_name and (problem := describe_wrong_key(release, settings, state)):
-            if is_join:  # The scripts would contain the wrong key.
+            if is_join or release.key_fingerprint:  # The scripts of `join` contain the key.
                 raise CommandError(problem)
             warnings.append(f"warning: {problem}")
             key_dir = None
@@ -106,9 +104,7 @@ def publish_to_directory(
     except OSError as error:
         raise CommandError(f"Could not write the release to {site.location}: {error}.") from error
     release = publication.after.release
-    if state and is_trial and has_lab_addresses(release.nodes):
-        (state.path / CACHED_RELEASE_FILE).unlink()  # It would fix the real cluster's node names.
-    elif state:
+    if state:
         record_publication(state, site, release, key)
         record_published_nodes(state, nodes_info)
     if session.as_json:
@@ -131,14 +127,6 @@ def open_cluster_for_site(
         state = find_site_owner(settings, site, served, has_node_list=bool(nodes_info))
     cached = load_cached_release(state.path) if state else None
     return NamedCluster(settings, config, state, cached or served)
-
-
-def is_trial_with_sample(cluster: NamedCluster) -> bool:
-    """Return whether neither the state directory nor the operator's files list any nodes."""
-    state = cluster.state
-    if not state or state.nodes_file.exists() or load_cached_release(state.path):
-        return False
-    return not cluster.find_local_nodes_file()
 
 
 def prepare_release(

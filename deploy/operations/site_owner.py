@@ -11,7 +11,7 @@ from deploy import CommandError
 from deploy.cluster.settings import Settings
 from deploy.operations.publish import format_key_advice
 from deploy.release.edit import is_same_cluster
-from deploy.release.key_evidence import is_key_of_site
+from deploy.release.key_evidence import depends_on_key, is_key_of_site
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import quote_path
@@ -29,7 +29,7 @@ def find_site_owner(
         objection = "it is not writable. To name another one, add --cluster DIRECTORY."
     elif cached := load_cached_release(state.path):
         objection = compare_clusters(state, cached, site, served, has_node_list=has_node_list)
-    elif not served or is_key_of_site(site, served, state.key_file):
+    elif not served or can_adopt_release(state, site, served):
         return state
     else:
         # After `recover`, the cluster ID shows whether later commands must write there.
@@ -44,6 +44,13 @@ def find_site_owner(
         return state
     click.echo(f"warning: {state.path} is not used, because {objection}", err=True)
     return None
+
+
+def can_adopt_release(state: StateDir, site: DirectorySite, served: Release) -> bool:
+    """Return whether a state directory without a release may take the site's as its own."""
+    if state.key_file.exists():
+        return is_key_of_site(site, served, state.key_file)
+    return depends_on_key(served)  # Such a release exposes any wrong key that is added later.
 
 
 def compare_clusters(

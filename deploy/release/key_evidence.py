@@ -28,19 +28,23 @@ def confirms_key(release: Release, key_file: Path) -> bool:
 
 def contradicts_key(release: Release, key_file: Path) -> bool:
     """Return whether a key file exists, but a release was made with another key."""
-    has_evidence = release.key_fingerprint or release.application or release.encrypted_webhook_url
-    return bool(has_evidence) and key_file.exists() and not confirms_key(release, key_file)
+    return depends_on_key(release) and key_file.exists() and not confirms_key(release, key_file)
+
+
+def depends_on_key(release: Release) -> bool:
+    """Return whether a release shows which cluster key it was made with."""
+    return bool(release.key_fingerprint or release.application or release.encrypted_webhook_url)
 
 
 def is_key_of_site(site: ReleaseSite, release: Release, key_file: Path) -> bool:
-    """Return whether a key fits the site's current `release`, or `keys rotate` has replaced it."""
-    if not key_file.exists():
-        return False
+    """Return whether a key fits the site's current `release`, or was rotated or replaced there."""
     if confirms_key(release, key_file):
         return True
     for generation in range(release.generation, 0, -1)[:MAX_SCANNED_GENERATIONS]:
         with suppress(CommandError):
             earlier = read_unverified_release(site, get_release_path(generation))
             if earlier and earlier.cluster_key and decrypt_text(earlier.cluster_key, key_file):
+                return True
+            if earlier and release.key_fingerprint and confirms_key(earlier, key_file):
                 return True
     return False

@@ -211,6 +211,22 @@ def test_node_gets_cluster_id_if_url_or_key_directory_identifies_the_cluster(run
     assert boot(f"{other_url} --cluster-key vault/cluster.key")["allowed_signers"] == signers
 
 
+def test_node_gets_cluster_id_only_beside_web_site_of_first_nodes(run, boot):
+    boot()
+    run("publish --to www")
+    assert boot()["allowed_signers"] == read_release().allowed_signers
+    Path("cluster.toml").write_text(SETTINGS.replace(WEB_SITE, f"{WEB_SITE}/production"))
+    assert "cluster=" not in boot()["allowed_signers"]
+
+
+def test_node_trusts_unlisted_key_only_if_option_names_it(run, boot, home):
+    run(f"publish --to www --key {make_ssh_key(Path('pipeline').absolute(), 'pipeline')}")
+    key = home / ".ssh/id_ed25519"
+    options = "--nodes-info nodes_info.json"
+    assert read_public_key(key) not in boot(options)["allowed_signers"]
+    assert read_public_key(key) in boot(f"{options} --key {key}")["allowed_signers"]
+
+
 def test_nodes_that_have_all_moved_trust_the_key_of_their_cluster(run, boot):
     Path("others.json").write_text(json.dumps(ALL_MOVED))
     key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
@@ -240,7 +256,7 @@ def test_warning_about_new_cluster_has_remedy_for_nodes_that_have_all_moved(run,
     run(f"publish --to www {options}")
     files = boot("--nodes-info others.json")
     assert read_public_key(key).split()[1] in files["allowed_signers"]
-    assert read_release().allowed_signers.startswith(files["allowed_signers"].splitlines()[0])
+    assert read_release().allowed_signers.startswith(files["allowed_signers"].rstrip())
 
 
 def test_second_cluster_with_mistyped_key_is_refused(run, expect_error):
@@ -340,13 +356,16 @@ def test_signing_key_of_config_file_is_used_unless_cluster_trusts_another(
 # ---- Trials and mistakes
 
 
-@pytest.mark.parametrize("command", ["user-data db-a", JOIN, "publish --to www"])
-def test_trial_with_sample_nodes_does_not_fix_the_names(run, command):
+@pytest.mark.parametrize("command", ["user-data db-a", JOIN])
+def test_names_left_by_trial_are_refused_with_remedy(run, expect_error, command):
     Path("cluster.toml").write_text(NAME_LINE)
     Path("nodes_info.json").rename("later.json")
     run("publish --to out")
     Path("cluster.toml").write_text(SETTINGS)
     Path("later.json").rename("nodes_info.json")
+    state = get_state_dir("ledger").path
+    assert_names(expect_error(*command.split()), "db-a", str(state), "trial")
+    state.rename("trial")
     assert "127.40.0.11" in run(command)
 
 
@@ -426,6 +445,26 @@ def test_key_from_before_a_rotation_proves_the_state_directory(run, joined):
     joined.key_file.write_text(old_key)
     assert "warning" not in run("publish --to www")
     assert joined.read_key() == "5a" * 32
+
+
+def test_job_with_replaced_key_fails(run_cli, joined):
+    old_key = joined.read_key()
+    change(joined, lambda release: release._replace(key_fingerprint="5a" * 8))
+    shutil.move(joined.site_dir, "www")
+    joined.remove()
+    joined.key_file.write_text(old_key)
+    assert run_cli("publish", "--to", "www")[0] == 2
+
+
+def test_home_without_key_notices_restored_backup(run, expect_error, joined):
+    shutil.move(joined.site_dir, "www")
+    shutil.copytree("www", "backup")
+    joined.remove()
+    Path("cluster.toml").write_text(SETTINGS + "pause_seconds = 9")
+    run("publish --to www")
+    shutil.rmtree("www")
+    shutil.move("backup", "www")
+    assert_names(expect_error("publish", "--to", "www"), "www/bootstrap/release.json")
 
 
 # ---- Several directories
