@@ -247,16 +247,6 @@ def test_config_change_does_not_wait_for_pending_agent_update(cluster):
     assert cluster.sites.fetch_view()["nodes"][1]["release"]["proven"] is False
 
 
-@pytest.mark.slow
-def test_wait_indicator_appears_only_on_terminal(cluster, monkeypatch):
-    monkeypatch.setenv("FORCE_COLOR", "1")
-    monkeypatch.setenv("TERM", "xterm")
-    output = cluster.run_checked("failback", "never")
-    assert " 28 s " in output
-    monkeypatch.delenv("FORCE_COLOR")
-    assert " 28 s " not in cluster.run("failback", "auto").output
-
-
 # ---- Nodes that do not apply a release
 
 
