@@ -141,6 +141,11 @@ def open_site_directories(
                 " `recover ADDRESS`."
             )
         warn(f"warning: {copy.location} gets no release, because {reason}")
+    if sources[0] != site:
+        warn(
+            f"warning: {sources[0].location} has a newer release than {site.location}. The next"
+            " release includes its changes, and goes to the cluster's other directories too."
+        )
     if targets[0] != site:
         # Another operator's release is about to be cached, after which `site` would look replaced.
         state.write_site_dir(targets[0].path)

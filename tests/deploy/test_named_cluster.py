@@ -384,9 +384,11 @@ def test_bootstrap_url_needs_a_scheme(expect_error):
 def test_user_data_works_with_read_only_state_directory(boot):
     expected = boot()
     state = get_state_dir("ledger").path
+    for file in state.glob("*.json"):  # A pipeline mounts only the key.
+        file.unlink()
     command = [sys.executable, "-m", "deploy", "user-data", "db-a"]
     if os.geteuid() == 0:
-        command = ["setpriv", "--bounding-set=-dac_override", *command]
+        command = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override", *command]
     state.chmod(0o500)
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     state.chmod(0o700)
@@ -523,7 +525,7 @@ def test_release_of_colleague_is_never_overwritten(run, exported, capsys, was_co
     drain(exported)
     assert read_release(served).settings.pause_seconds == 9
     assert (read_release(served) == read_release("build")) == was_copied
-    assert was_copied or str(served) in capsys.readouterr().err
+    assert str(served) in capsys.readouterr().err
 
 
 def test_colleague_who_publishes_meanwhile_in_another_directory_wins(run, exported):
