@@ -122,9 +122,9 @@ def open_site_directories(
     targets = [copy for copy in sources if copy == site or is_writable(copy.path / "bootstrap")]
     last = DirectorySite(state.site_dir)
     if create_missing:
-        for directory in (last, DirectorySite(state.default_site_dir)):
-            if directory not in targets and not (directory.path / CURRENT_RELEASE_PATH).exists():
-                targets.append(directory)
+        wanted = (last, DirectorySite(state.default_site_dir))
+        empty = [copy for copy in wanted if not (copy.path / CURRENT_RELEASE_PATH).exists()]
+        targets = list(dict.fromkeys([*targets, *empty]))
 
     for copy in dict.fromkeys([last, *copies]):
         if copy in targets:

@@ -16,6 +16,7 @@ from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.release.signing import read_public_key
 from deploy.state_dir import get_state_dir
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.support.messages import assert_names
 from tests.support.routes import make_nodes, parse_first_boot_files
 from tests.support.ssh_keys import make_ssh_key
@@ -381,14 +382,15 @@ def test_bootstrap_url_needs_a_scheme(expect_error):
     assert_names(expect_error("user-data", "db-a", "--bootstrap-url", url), url, "https://")
 
 
-def test_user_data_works_with_read_only_state_directory(boot):
+def test_user_data_works_with_read_only_state_directory(boot, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(CHECKOUT_DIR))
     expected = boot()
     state = get_state_dir("ledger").path
     for file in state.glob("*.json"):  # A pipeline mounts only the key.
         file.unlink()
     command = [sys.executable, "-m", "deploy", "user-data", "db-a"]
     if os.geteuid() == 0:
-        command = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override", *command]
+        command = ["setpriv", "--inh-caps=-all", "--bounding-set=-all", *command]
     state.chmod(0o500)
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     state.chmod(0o700)
