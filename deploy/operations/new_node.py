@@ -59,10 +59,17 @@ def open_cluster_for_node(
             err=True,
         )
         return NamedCluster(settings, None, None, None), ""
-    if own_key and key_option:  # A key from the settings may be one that `keys remove` has revoked.
+    if own_key and key_option:
         label = format_key_label(own_key)
         click.echo(f"Until its first release, the node also trusts your key {label}.", err=True)
         keys.append(own_key)
+    elif own_key:  # A key from the settings may be one that `keys remove` has revoked.
+        click.echo(
+            f"warning: the node will not trust your signing_key, because cluster {settings.name}"
+            " does not. If the node is for another cluster of that name, add --key"
+            f" {quote_path(find_signing_key(settings.signing_key))}",
+            err=True,
+        )
     return cluster, format_allowed_signers(keys)
 
 

@@ -71,11 +71,11 @@ def publish_to_directory(
         state = cluster.state
         folder = state.path if state else None
         key = cluster.find_signing_key(session.signing_key)
+        warn = partial(click.echo, err=True)
         if state and is_join:
-            warn = partial(click.echo, err=True)
             destination = open_site_directories(state, warn, create_missing=True)
         else:
-            destination = open_one_directory(state, site)
+            destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
         release, settings, warnings = prepare_release(
             session, cluster, site, previous, nodes_info=nodes_info, key=key

@@ -73,7 +73,9 @@ def have_conflict(site: ReleaseSite, other: ReleaseSite, generation: int) -> boo
     return len({file.data for file in files if file}) > 1
 
 
-def list_sources(site: DirectorySite, cached: Release, copies: Copies) -> list[DirectorySite]:
+def list_sources(
+    site: DirectorySite, cached: Release, copies: Copies, warn: Callable[[str], None]
+) -> list[DirectorySite]:
     """Return `site` and the copies that share its history, with the one to build on first."""
     current = read_unverified_release(site) or cached
     newer = []
@@ -90,16 +92,23 @@ def list_sources(site: DirectorySite, cached: Release, copies: Copies) -> list[D
             newer.append(copy)
         else:
             others.append(copy)
+    if newer:
+        warn(
+            f"warning: {newer[0].location} has a newer release than {site.location}, which gets"
+            " those changes too."
+        )
     return [*newer, site, *others]
 
 
-def open_one_directory(state: StateDir | None, site: DirectorySite) -> ReleaseSite:
+def open_one_directory(
+    state: StateDir | None, site: DirectorySite, warn: Callable[[str], None]
+) -> ReleaseSite:
     """Return a site that writes only to `site`, but builds on the cluster's newest release."""
     cached = load_cached_release(state.path) if state else None
     if not state or not cached:
         return site
     validate_site_is_current(site, state)
-    return MirroredSite(list_sources(site, cached, find_copies(state, cached)), [site])
+    return MirroredSite(list_sources(site, cached, find_copies(state, cached), warn), [site])
 
 
 def open_site_directories(
@@ -118,7 +127,7 @@ def open_site_directories(
     copies = find_copies(state, cached)
     site = choose_main_directory(state, cached, copies)
     validate_site_is_current(site, state)
-    sources = list_sources(site, cached, copies)
+    sources = list_sources(site, cached, copies, warn)
     targets = [copy for copy in sources if copy == site or is_writable(copy.path / "bootstrap")]
     last = DirectorySite(state.site_dir)
     if create_missing:
@@ -141,11 +150,6 @@ def open_site_directories(
                 " `recover ADDRESS`."
             )
         warn(f"warning: {copy.location} gets no release, because {reason}")
-    if sources[0] != site:
-        warn(
-            f"warning: {sources[0].location} has a newer release than {site.location}. The next"
-            " release includes its changes, and goes to the cluster's other directories too."
-        )
     if targets[0] != site:
         # Another operator's release is about to be cached, after which `site` would look replaced.
         state.write_site_dir(targets[0].path)

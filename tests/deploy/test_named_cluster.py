@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -228,6 +229,13 @@ def test_node_trusts_unlisted_key_only_if_option_names_it(run, boot, home):
     assert read_public_key(key) in boot(f"{options} --key {key}")["allowed_signers"]
 
 
+def test_unlisted_key_of_the_settings_is_not_left_out_silently(run):
+    run("publish --to staging")
+    key = make_ssh_key(Path("production").absolute(), "production")
+    Path("cluster.toml").write_text(f'{SETTINGS}signing_key = "{key}"\n')
+    assert_names(run("user-data db-a --nodes-info nodes_info.json"), f"--key {key}")
+
+
 def test_nodes_that_have_all_moved_trust_the_key_of_their_cluster(run, boot):
     Path("others.json").write_text(json.dumps(ALL_MOVED))
     key = make_ssh_key(Path("pipeline").absolute(), "pipeline")
@@ -257,7 +265,8 @@ def test_warning_about_new_cluster_has_remedy_for_nodes_that_have_all_moved(run,
     run(f"publish --to www {options}")
     files = boot("--nodes-info others.json")
     assert read_public_key(key).split()[1] in files["allowed_signers"]
-    assert read_release().allowed_signers.startswith(files["allowed_signers"].rstrip())
+    signers_without_id = re.sub(r" cluster=\S+", "", read_release().allowed_signers)
+    assert files["allowed_signers"] == signers_without_id
 
 
 def test_second_cluster_with_mistyped_key_is_refused(run, expect_error):
@@ -528,6 +537,17 @@ def test_release_of_colleague_is_never_overwritten(run, exported, capsys, was_co
     assert read_release(served).settings.pause_seconds == 9
     assert (read_release(served) == read_release("build")) == was_copied
     assert str(served) in capsys.readouterr().err
+
+
+def test_publishing_says_that_it_delivers_the_export_of_a_colleague(run):
+    run("publish --to preview")
+    run("publish --to www --cluster ledger")
+    shutil.copytree("www", "preview", dirs_exist_ok=True)
+    shutil.copytree(get_state_dir("ledger").path, "colleague")
+    Path("draft.toml").write_text(f"{SETTINGS}pause_seconds = 9\n")
+    run("publish --to preview --config draft.toml --cluster ./colleague")
+    assert_names(run("publish --to www"), "warning", str(Path("preview").absolute()))
+    assert read_release().settings.pause_seconds == 9
 
 
 def test_colleague_who_publishes_meanwhile_in_another_directory_wins(run, exported):
