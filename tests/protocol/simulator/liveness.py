@@ -16,6 +16,7 @@ SETTLED_SECONDS = 10  # After this time without a fault, a node is known to its 
 EXCEPTIONS = {
     "A manual stop holds the role": "is_held_by_manual_stop",
     "A node with a forgotten stop takes no turn": None,  # `is_eligible` leaves that node out.
+    "The service hangs without a `check`": None,  # Only the outage table has such a hang.
     "A package is half installed": None,  # The simulator has no dpkg.
     "A new version migrates data": "is_starting_canary",
     "The application seems ready, and then exits": None,  # No simulation needs this excuse.
