@@ -33,12 +33,13 @@ from tests.protocol.support.recent_releases import (
     Agent011,
     Agent012,
     Agent0121,
+    Agent013,
     PreviousAgent,
 )
 from tests.protocol.support.releases import make_release
 
 PACE = replace(DEFAULT_PACE, pause_seconds=5)
-RECENT_RELEASES = (Agent010, Agent011, Agent012, Agent0121, PreviousAgent)
+RECENT_RELEASES = (Agent010, Agent011, Agent012, Agent0121, Agent013, PreviousAgent)
 RELEASES = pytest.mark.parametrize(
     "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b, *RECENT_RELEASES]
 )
@@ -169,6 +170,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent011, 10),
         (Agent012, 10),
         (Agent0121, 10),
+        pytest.param(Agent013, 10, marks=pytest.mark.long),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],

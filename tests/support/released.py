@@ -6,8 +6,9 @@ import pytest
 
 from deploy.util.checkout import CHECKOUT_DIR
 
-PREVIOUS_RELEASE = "337287ea"
+PREVIOUS_RELEASE = "64053d4c"
 """The commit of the latest release, from which users upgrade to this checkout."""
+COMMIT_0_13_1 = "64053d4c"
 COMMIT_0_13 = "337287ea"
 COMMIT_0_12_1 = "ead3b7cd"
 COMMIT_0_12 = "27ebcd4a"
