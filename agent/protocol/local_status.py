@@ -79,6 +79,7 @@ class NodeProblems(NamedTuple):
 
     unfit_reason: Reason | None = None  # It cannot serve.
     unhealthy_reason: Reason | None = None  # It has a fault, but serves if no other node can.
+    failed_version_reason: Reason | None = None  # The same, even with `unhealthy = "stop"`.
     avoid_reason: Reason | None = None  # It can serve, but another node should.
     unreachable_reason: Reason | None = None  # Clients could not reach it.
     takeover_blocker: Reason | None = None  # It is passive, and its promotion is certain to fail.

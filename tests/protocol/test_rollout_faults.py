@@ -122,7 +122,7 @@ def test_silently_failing_version_stays_on_one_node(
     if kind is not SetupBlocksNetwork:  # An isolated node2 never learns of the failure.
         assert_names(get_failure_reason(simulation), *facts)
     if kind is ServiceExits:  # `status` names the unit whose journal to read.
-        reason = simulation.contexts["node2"].problems.unhealthy_reason
+        reason = simulation.contexts["node2"].problems.failed_version_reason
         assert reason.code == "application_failed"
         assert reason.fields["unit"] == "writer.service"
     if kind is StartCrashesVm:

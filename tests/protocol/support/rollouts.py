@@ -131,7 +131,11 @@ class RolloutCluster(PatchingCluster):
         reason = AGENT.find_setup_problem(self.paths[node.name])
         unfit = reason and AGENT.parse_reason(f"its application is not set up: {reason}")
         context = with_status(
-            context, unfit_reason=unfit, is_canary=False, rollout_step=AGENT.RolloutStep()
+            context,
+            unfit_reason=unfit or context.problems.unfit_reason,
+            failed_version_reason=None,
+            is_canary=False,
+            rollout_step=AGENT.RolloutStep(),
         )
         self.get_feature(node).node.release = node.current_release
         self.contexts[node.name] = self.get_feature(node).before_cycle(context)
