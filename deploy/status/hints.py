@@ -74,6 +74,10 @@ REMEDY_BY_CODE = {
     "lease_ignored": IN_MESSAGE,
     "leaving": "if the node is not shutting down, run `systemctl start loader.timer`",
     "not_set_up": READ_LOGS,
+    "older_application": (
+        "it catches up when a rollout succeeds. If its old version must never serve, run"
+        " `active-passive drain {node}`"
+    ),
     "older_release": RUN_CHECK,
     "pages_unserved": RUN_CHECK,
     "resting": "the backoff ends by itself. To see what failed, run `active-passive logs {node}`",

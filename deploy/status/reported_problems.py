@@ -303,7 +303,7 @@ def _is_duplicate_of_other_problem(node: NodeView, reason: ReasonFields) -> bool
         return True
     # The progress of a rollout explains why a node waits, but not a backoff after a failure.
     waiting_codes = (collect_reason_codes(reason) & TEMPORARY_REASON_CODES) - {BACKOFF_CODE}
-    if node.rollout_message and waiting_codes:
+    if node.rollout_message and waiting_codes and not node.has_missed_version:
         return True
     # An active node reports an operator's stop of the service as a warning too.
     if code in ("service_ended", "stopped_by_hand") and node.role == "active":

@@ -10,11 +10,17 @@ from types import SimpleNamespace
 import pytest
 
 from agent import __version__
+from agent.application.election import avoid_outdated_node
+from agent.application.state import ApplicationState
+from agent.config.timing import derive_timing
 from agent.features.hidden_files import describe_hidden_files
+from agent.protocol.context import ClusterContext
+from agent.protocol.rollout import RolloutStep
 from agent.util.json_codec import to_json
 from agent.util.reason import Reason, collect_reason_fields
 from deploy.cluster.settings import SERVICE_SETTING_NAMES
 from deploy.operations import rollout_progress
+from deploy.operations.eligibility import list_eligible_nodes
 from deploy.release.edit import serialize_release
 from deploy.release.publish import DirectorySite
 from deploy.release.signing import find_signing_key, run_openssl_enc, sign_data
@@ -289,6 +295,58 @@ def test_publish_expects_no_failback_to_a_node_that_stands_back(app, code):
     fields = {"node1": {"codes": {"reason": {"code": "leaves_role", "cause": {"code": code}}}}}
     app.cluster.extra_status = lambda name: app.get_node_status(name) | fields.get(name, {})
     assert "failback:" not in app.publish()
+
+
+def test_publish_stops_waiting_for_a_failback_after_30_seconds(app, monkeypatch):
+    app.publish()
+    app.cluster.forced_active = "node2"
+    view = fetch_cluster_view(load_cluster_endpoints(app.cluster.state))
+    release = app.cluster.read_release()
+    clock = SimpleNamespace(seconds=1000, monotonic=lambda: clock.seconds)
+    monkeypatch.setattr(rollout_progress, "time", clock)
+    monitor = rollout_progress.RolloutMonitor(SimpleNamespace(echo=print))
+    for elapsed_seconds, is_complete in [(0, False), (29, False), (31, True)]:
+        clock.seconds = 1000 + elapsed_seconds
+        assert monitor.is_complete(view, release) == is_complete
+
+
+def report_node1_outdated(app, published_version, due_code):
+    """Let node1 say what its agent says if it has version one, and version two has passed."""
+    step = RolloutStep(version=published_version, previous_version="two")
+    state = ApplicationState(version=published_version, proven_version="one", rollout_step=step)
+    context = ClusterContext("node1", ("node1", "node2", "node3"), (), derive_timing(20, 2, 5))
+    published = app.application._replace(version=published_version)
+    cause = avoid_outdated_node(context, state, published).problems.avoid_reason
+    reasons = {
+        "reason": Reason("leaves_role", f"node1 stays passive because {cause}", cause=cause),
+        "application_due": Reason(due_code, "the rollout is unfinished", node="node3"),
+    }
+    status = {key: str(reason) for key, reason in reasons.items()}
+    fields = {"node1": status | {"codes": collect_reason_fields(reasons)}}
+    app.cluster.forced_active = "node2"
+    app.cluster.extra_status = lambda name: app.get_node_status(name) | fields.get(name, {})
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize("due_code", ["application_failed", "application_waits"])
+def test_undrain_and_status_say_that_an_outdated_node_is_a_last_resort(app, due_code):
+    app.publish()
+    app.cluster.run_checked("drain", "node1")
+    report_node1_outdated(app, "three", due_code)
+    output = app.cluster.run_checked("undrain", "node1")
+    assert_names(output, "(two)", "last resort", "active-passive drain node1")
+    assert "Waiting up to" not in output
+    output = app.cluster.run_checked("status")
+    assert re.search("node1 .* passive +last resort", output)
+    assert_names(output, "(two)", "active-passive drain node1")
+
+
+def test_node_that_is_catching_up_is_a_last_resort_whose_failback_is_awaited(app):
+    app.publish()
+    report_node1_outdated(app, "two", "application_waits")
+    assert re.search("node1 .* passive +last resort", app.cluster.run_checked("status"))
+    view = fetch_cluster_view(load_cluster_endpoints(app.cluster.state))
+    assert list_eligible_nodes(view, app.cluster.read_release())[0] == "node1"
 
 
 def test_slow_start_after_the_failback_does_not_fail_the_rollout(app):
