@@ -11,6 +11,7 @@ A node downloads these files into one directory, and runs the first of them. The
 
 import functools
 
+from agent import __version__
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.installer.apache import APACHE_UNIT
 from agent.installer.description import (
@@ -33,12 +34,16 @@ from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.files import expand_user_path, format_json
 
 GENERATED_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME, DESCRIPTION_NAME)
+FROZEN_VERSION_LINE = '__version__ = "0.13.1"'
+"""The installer contains this line, but never reads it. Changing it would roll out each service."""
 
 
 @functools.cache
 def build_program(entry_module: str) -> bytes:
     """Return a module with all that it imports, as one executable file."""
-    return f"#!/usr/bin/python3 -I\n{bundle_modules(CHECKOUT_DIR, entry_module)}".encode()
+    code = bundle_modules(CHECKOUT_DIR, entry_module)
+    code = code.replace(f'__version__ = "{__version__}"', FROZEN_VERSION_LINE)
+    return f"#!/usr/bin/python3 -I\n{code}".encode()
 
 
 def validate_service_settings(service: Service, settings: Settings) -> None:

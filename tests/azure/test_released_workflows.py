@@ -4,122 +4,29 @@ Each workflow calls `upgrade` where the operator installs today's command. It en
 must have received a later release, and that must be able to decrypt it.
 """
 
-import json
 import shutil
-from hashlib import sha256
 
 import pytest
 
-from agent.update.release_client import ReleaseClient
-from deploy.release.application_files import (
-    decrypt_checksums,
-    get_application_file_path,
-    parse_checksums,
+from tests.azure.support.story import (
+    ADDRESSES,
+    COMMITS,
+    CONFIG,
+    LATER_PAUSE_SECONDS,
+    NODES,
+    RECOVER_OPTIONS,
+    download_service,
+    sources,
+    story,
 )
-from deploy.release.signing import run_openssl_enc
-from tests.azure.support.hints import build_endpoint_options
-from tests.docs.support.documents import CHECKOUT
 from tests.support.messages import assert_names
-from tests.support.released import COMMIT_0_12_1, COMMIT_0_13, extract_release, read_released_file
-from tests.support.routes import CLUSTER, add_operator, make_nodes, open_network
+from tests.support.routes import CLUSTER, add_operator, make_nodes
+
+__all__ = ["sources", "story"]  # Makes the fixtures available here.
 
 OLD = "0.12.1"
 NEW = "0.13.0"
-COMMITS = {OLD: COMMIT_0_12_1, NEW: COMMIT_0_13}
-ADDRESSES = {"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.13"}
 STAGING = {"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "127.41.0.13"}
-NODES = "--nodes-info nodes_info.json"
-CONFIG = "--config cluster.toml"
-RECOVER_OPTIONS = "127.40.0.11 --load-balancer 127.40.0.9"
-SERVICE = '[service]\nunits = ["web.service"]\nfiles = { "/srv/web/index.html" = "index.html" }\n'
-LATER_PAUSE_SECONDS = 6
-
-
-class Story:
-    """An operator with a small web service, who begins with a released command."""
-
-    def __init__(self, network, cloud, version, source):
-        self.network = network
-        self.cloud = cloud
-        self.version = version
-        self.www = network.served.path
-        self.ann = self.add_computer("ann")
-        self.ann.type("active-passive init")
-        head = self.ann.read("cluster.toml").partition("\n[service]")[0]
-        self.write("cluster.toml", f"{head}\n{SERVICE}")
-        self.write("web.service", "[Service]\nExecStart=/usr/bin/python3 -m http.server 8090\n")
-        self.write("index.html", "first\n")
-        self.ann.set(name=CLUSTER, ssh_from=["10.77.0.0/24"], **network.settings)
-        self.ann.environment["PYTHONPATH"] = str(source)
-        assert version in self.run("--version")
-
-    def add_computer(self, name):
-        options = " ".join(build_endpoint_options(self.cloud))
-        return self.network.add_computer(name, self.cloud.environment | {"AZURE_OPTIONS": options})
-
-    def run(self, line, code=0):
-        return self.ann.type(f"active-passive {line}", code)
-
-    def write(self, name, text):
-        (self.ann.project / name).write_text(text)
-
-    def copy(self, source, target):
-        shutil.copytree(self.ann.project / source, self.ann.project / target, dirs_exist_ok=True)
-
-    def upgrade(self):
-        """Install today's command, and edit a setting and the service for a later release."""
-        self.ann.environment["PYTHONPATH"] = str(CHECKOUT)
-        self.ann.set(pause_seconds=LATER_PAUSE_SECONDS)
-        self.write("index.html", "later\n")
-
-    def write_user_data(self, options="", *, stage="", addresses=ADDRESSES, names=("db-a",)):
-        self.ann.write_nodes(make_nodes(addresses))
-        url = f"{self.network.web_site}{stage}/bootstrap"
-        for name in names:
-            self.run(f"user-data {name} {NODES} --bootstrap-url {url} {options} > {name}.yaml")
-
-    def boot(self, names=("db-a",)):
-        for name in names:
-            self.network.boot(name, ADDRESSES[name], self.ann.read(f"{name}.yaml"))
-
-    def join(self):
-        self.ann.set(web_site=self.network.web_site)
-        self.ann.write_nodes(make_nodes(ADDRESSES))
-        self.run("join nodes_info.json --load-balancer 127.40.0.9")
-        self.www = self.network.served.path = self.ann.state / "site"
-        for name, address in ADDRESSES.items():
-            self.network.boot(name, address, (self.ann.state / f"join/{name}.sh").read_text())
-
-    def create_on_azure(self):
-        self.run("azure up --yes")
-        for name, entry in json.loads((self.ann.state / "nodes_info.json").read_text()).items():
-            text = self.cloud.azure.get_custom_data(name)
-            self.network.boot(name, entry["public_ip"], text, str(self.cloud.certificate))
-
-    def drain(self, name):
-        self.ann.change(f"active-passive drain {name}")
-        assert name in self.network.read_release().drained
-
-    def assert_page(self, text):
-        for node in self.network.nodes.values():
-            assert f"{text}\n".encode() in download_service(node)
-
-
-def download_service(node):
-    """Return the service's files as the node gets them, and assert that its key decrypts them."""
-    application = node.sync().application
-    if not application:  # The node runs the service from its custom data.
-        return []
-    _, checksums = decrypt_checksums(application, node.paths.cluster_key)
-    assert checksums, f"{node.name} cannot decrypt its release"
-    site = node.settings["bootstrap_url"].removesuffix("/bootstrap")
-    files = []
-    for name, digest in parse_checksums(checksums).items():
-        url = f"{site}/{get_application_file_path(application, name)}"
-        encrypted = node.session.get(url, timeout=30).content
-        files.append(run_openssl_enc("-d", node.paths.cluster_key, encrypted).stdout)
-        assert sha256(files[-1]).hexdigest() == digest, f"{node.name} cannot decrypt {name}"
-    return files
 
 
 # ---- Where releases go
@@ -324,24 +231,6 @@ def list_cases():
             yield pytest.param(workflow, version, marks=marks)
 
 
-@pytest.fixture(scope="module")
-def sources(tmp_path_factory):
-    directories = {version: tmp_path_factory.mktemp("release") for version in COMMITS}
-    for version, directory in directories.items():
-        extract_release(COMMITS[version], directory)
-        sample = read_released_file(COMMITS[version], "nodes_info.json")
-        (directory / "nodes_info.json").write_text(sample)
-    return directories
-
-
-@pytest.fixture
-def story(version, sources, operator, tmp_path, monkeypatch):
-    # The self-check of another agent version would read this computer's /etc/bootstrap.
-    monkeypatch.setattr(ReleaseClient, "run_self_check_of", lambda *_: None)
-    with open_network(tmp_path / "network") as network:
-        yield Story(network, operator, version, sources[version])
-
-
 @pytest.mark.parametrize(("workflow", "version"), list(list_cases()))
 def test_nodes_receive_and_decrypt_later_release(story, workflow):
     workflow(story)
@@ -349,3 +238,16 @@ def test_nodes_receive_and_decrypt_later_release(story, workflow):
     for node in story.network.nodes.values():
         download_service(node)
         assert node.sync().settings.by_name["pause_seconds"] == LATER_PAUSE_SECONDS
+
+
+@pytest.mark.parametrize("version", ["0.13.1"])
+def test_upgrade_with_unchanged_files_rolls_out_no_version(story):
+    story.join()
+    story.run(f"publish {CONFIG}")
+    before = story.network.read_release()
+    story.upgrade()
+    story.write("index.html", "first\n")
+    story.run(f"publish {CONFIG}")
+    after = story.network.read_release()
+    assert after.build != before.build
+    assert after.application == before.application
