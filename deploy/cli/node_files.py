@@ -23,6 +23,7 @@ from deploy.release.edit import (
     require_node,
     validate_key_is_current,
 )
+from deploy.release.key_evidence import depends_on_key
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir, get_state_dir
@@ -163,7 +164,6 @@ def validate_cluster_key_file(release: Release | None, key_file: Path) -> None:
     """Raise `CommandError` if a new node would get another cluster key than the release uses."""
     if not release:
         return
-    is_encrypted = release.application or release.encrypted_webhook_url
-    if is_encrypted and not key_file.exists():
+    if depends_on_key(release) and not key_file.exists():
         raise CommandError(f"The cluster key file {key_file} does not exist. {RECOVER_HINT}")
     validate_key_is_current(release, key_file)

@@ -47,9 +47,7 @@ class NamedCluster:
         """
         if nodes_file:
             nodes = read_nodes_info(nodes_file)
-            if self.release:
-                with self.explain_recorded_nodes():
-                    validate_same_members(list(self.release.nodes), list(nodes))
+            self.validate_node_names(nodes)
             return nodes
         if recorded_nodes := self.read_recorded_nodes():
             return recorded_nodes
@@ -74,6 +72,12 @@ class NamedCluster:
                 err=True,
             )
         return nodes
+
+    def validate_node_names(self, nodes: NodesInfo) -> None:
+        """Raise `CommandError` if the cluster's release has other node names than `nodes`."""
+        if self.release:
+            with self.explain_recorded_nodes():
+                validate_same_members(list(self.release.nodes), list(nodes))
 
     def read_recorded_nodes(self) -> NodesInfo | None:
         """Return the published nodes, or else those that `user-data` was given, or None."""

@@ -1,0 +1,122 @@
+"""Test what reaches the nodes after `publish --to` has written to a directory that none reads."""
+
+import json
+import shutil
+
+import pytest
+
+from tests.azure.support.story import CONFIG, RECOVER_OPTIONS, sources, story
+from tests.support.messages import assert_names
+from tests.support.routes import CLUSTER
+
+__all__ = ["sources", "story"]  # Makes the fixtures available here.
+
+pytestmark = pytest.mark.parametrize("version", ["0.13.1"])
+
+EXPORT = f"publish --to preview --cluster {CLUSTER} {CONFIG}"
+DRAIN = f"drain db-c --cluster {CLUSTER}"
+
+
+@pytest.fixture
+def preview(story):
+    """Create a cluster on the operator's web server, and return where an export's files will be."""
+    story.join()
+    story.run(f"publish {CONFIG}")
+    story.upgrade()
+    return story.ann.project / "preview/bootstrap"
+
+
+def read_files(directory):
+    return {path: path.read_bytes() for path in directory.rglob("[!.]*") if path.is_file()}
+
+
+@pytest.mark.parametrize("change", ["service", "agent"])
+def test_deleted_export_is_refused_with_a_remedy_that_works(story, preview, change):
+    if change == "service":
+        story.run("publish")
+    else:
+        story.write("index.html", "first\n")
+    before = story.network.read_release()
+    story.run(EXPORT)
+    shutil.rmtree(preview)
+    served = read_files(story.www)
+    cache = story.ann.state / "release.json"
+    assert_names(story.run(DRAIN, code=2), f"delete {cache}", "`recover ADDRESS`")
+    assert read_files(story.www) == served
+    cache.unlink()
+    story.run(f"recover {RECOVER_OPTIONS}")
+    story.drain("db-c")
+    story.assert_page("first")
+    after = story.network.read_release()
+    assert (after.build, after.settings) == (before.build, before.settings)
+
+
+def test_export_may_be_deleted_once_it_has_been_copied(story, preview):
+    story.run(EXPORT)
+    story.copy("preview", story.www)
+    shutil.rmtree(preview)
+    story.drain("db-c")
+    story.assert_page("later")
+
+
+@pytest.mark.wording
+@pytest.mark.usefixtures("preview")
+def test_export_that_stays_is_announced_and_delivered(story):
+    assert_names(story.run(EXPORT), "no dry run", "`drain`")
+    story.assert_page("first")
+    warning = next(line for line in story.run(DRAIN).splitlines() if line.startswith("warning"))
+    application = story.network.read_release().application
+    assert_names(warning, str(story.www), application.version, "pause_seconds")
+    story.assert_page("later")
+
+
+def test_one_directory_under_two_paths_is_no_second_operator(story, preview):
+    # As with a bind mount, the two sites' paths do not show that they have the same files.
+    preview.parent.mkdir()
+    preview.symlink_to(story.www / "bootstrap")
+    story.run(EXPORT)
+    story.drain("db-c")
+    story.run(f"keys replace --cluster {CLUSTER}")
+    story.network.assert_only_key(story.ann.read_cluster_key())
+    story.assert_page("later")
+
+
+def test_stray_files_and_links_in_an_export_stay_off_the_web_site(story, preview):
+    story.run(EXPORT)
+    private_key = story.ann.key.read_bytes()
+    (preview / "notes.txt").write_bytes(private_key)
+    (preview / "key").symlink_to(story.ann.key)
+    (preview / "releases/ssh").symlink_to(story.ann.key.parent)
+    (next(preview.glob("application/*")) / "key").symlink_to(story.ann.key)
+    story.drain("db-c")
+    assert private_key not in read_files(story.www).values()
+    story.assert_page("later")
+
+
+def test_unsigned_release_in_a_remembered_directory_changes_nothing(story, preview):
+    story.run(EXPORT)
+    story.drain("db-b")
+    story.run(f"publish --to {story.www}")
+    release = json.loads((preview / "release.json").read_text())
+    release["generation"] += 1
+    (preview / "release.json").write_text(json.dumps(release))
+    before = read_files(story.ann.state)
+    assert_names(story.run(DRAIN, code=2), str(preview), "signature")
+    assert read_files(story.ann.state) == before
+
+
+def test_export_beside_azure_up_is_refused_with_a_remedy_that_works(story):
+    story.create_on_azure()
+    story.upgrade()
+    before = story.network.read_release()
+    story.run(EXPORT)
+    preview = story.ann.project / "preview"
+    cache = story.ann.state / "release.json"
+    for command in (f"drain node3 --cluster {CLUSTER}", "azure up --yes"):
+        output = story.run(command, code=2)
+        assert_names(output, f"from {preview}", f"{preview}/bootstrap", str(cache), "recover")
+    shutil.rmtree(preview / "bootstrap")
+    cache.unlink()
+    story.run(f"recover {before.nodes['node1']['public_ip']}")
+    story.drain("node3")
+    assert story.network.read_release().application == before.application
