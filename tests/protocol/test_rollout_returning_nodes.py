@@ -105,10 +105,10 @@ def test_earlier_crash_does_not_fail_the_version_when_a_node_catches_up(cluster)
 
 
 def test_earlier_crash_does_not_fail_the_version_when_a_vm_is_replaced(cluster):
-    cluster.roll_out("two")
+    cluster.roll_out("two", failback="never")
     cluster.crash_server()
     cluster.run_for(30)
-    cluster.replace_vm("node3", "two")
+    cluster.replace_vm("node3", "one")
     assert_all_nodes_get_version_two(cluster)
 
 
@@ -167,7 +167,7 @@ def test_another_problem_still_stops_a_node_with_a_failed_version(problem, faile
 
 def test_going_back_to_the_version_of_a_drained_node_takes_a_trial(cluster):
     cluster.roll_out("two", drained=["node3"])
-    cluster.roll_out("one", "fails")
+    cluster.roll_out("one", "ends after a minute")
     assert cluster.step.state == "failed"
     assert cluster.list_serving_versions() == ["two"]
 
