@@ -68,6 +68,7 @@ from deploy.release.publish import (
 )
 from deploy.release.published_secrets import compare_applications
 from deploy.release.signing import compute_key_fingerprint
+from deploy.release.site_directories import validate_files_not_deleted
 
 CONCURRENT_CHANGE_MESSAGE = (
     "Another `azure up` changed the resource group at the same time. Run `$ azure up` again."
@@ -569,6 +570,7 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
         # A draft is expected here, because earlier steps have assigned all addresses.
         if draft:
             agent_code = build_agent()
+            validate_files_not_deleted(site, state_path, draft.release, agent_code, draft.files)
             publication = publish_release(
                 site,
                 cluster.latest_release,

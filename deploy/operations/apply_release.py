@@ -45,6 +45,7 @@ from deploy.release.publish import (
     upload_changed_files,
 )
 from deploy.release.published_secrets import compare_applications
+from deploy.release.site_directories import validate_files_not_deleted
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import (
     ClusterView,
@@ -199,6 +200,8 @@ def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
 def require_latest_release(site: ReleaseSite, state_dir: Path, key: Path) -> SignedRelease:
     """Fetch the latest release from the site, or raise `CommandError` if it has none."""
     if release := fetch_and_cache_release(site, state_dir, key):
+        # Some commands change the nodes before they publish, and must be refused before that.
+        validate_files_not_deleted(site, state_dir, release.release)
         return release
     raise CommandError(
         f"The release web site {site.location} has no release yet. Run `publish` to create the"
@@ -225,6 +228,7 @@ def announce_and_publish(
     to upload. See `publish_release`. `has_unapplied_input` means that the operator was warned about
     a file or setting that the release leaves out.
     """
+    validate_files_not_deleted(site, folder, release, code, files)
     now = session.now()
     old_release = previous.release if previous else None
     in_effect = drop_expired_directives(old_release, now) if old_release else None

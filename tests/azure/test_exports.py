@@ -51,6 +51,44 @@ def test_deleted_export_is_refused_with_a_remedy_that_works(story, preview, chan
     assert (after.build, after.settings) == (before.build, before.settings)
 
 
+def test_only_a_command_that_brings_the_files_delivers_a_deleted_export(story, preview):
+    key = story.ann.read_cluster_key()
+    story.run(EXPORT)
+    shutil.rmtree(preview)
+    for command in ("publish", f"keys replace --cluster {CLUSTER}"):
+        assert_names(story.run(command, code=2), f"`publish {CONFIG}`")
+    story.network.assert_only_key(key)
+    story.run(f"publish {CONFIG}")
+    story.drain("db-c")
+    story.assert_page("later")
+
+
+def test_azure_up_brings_the_files_of_a_deleted_export(story):
+    story.ann.set(web_site=story.network.web_site)
+    story.network.served.path = story.ann.state / "site"
+    story.create_on_azure()
+    story.upgrade()
+    story.run(EXPORT)
+    shutil.rmtree(story.ann.project / "preview/bootstrap")
+    story.run("azure up --yes")
+    story.assert_page("later")
+
+
+def test_retiring_a_directory_that_no_node_reads_ends_the_refusal(story, preview):
+    """A pipeline uploads each export to a remote web server, and then cleans up."""
+    story.network.served.path = story.ann.project / "remote"
+    story.run(EXPORT)
+    story.copy("preview", "remote")
+    shutil.rmtree(preview)
+    assert_names(story.run(DRAIN, code=2), f"delete {story.www}/bootstrap")
+    shutil.rmtree(story.www / "bootstrap")
+    wait = "until [ -e preview/bootstrap/releases/4/release.json ]; do sleep 0.2; done"
+    upload = f"{wait}; cp -rT preview remote"
+    story.ann.type(f"timeout 120 sh -c '{upload}' & active-passive {DRAIN}")
+    assert story.network.read_release().drained == ["db-c"]
+    story.assert_page("later")
+
+
 def test_export_may_be_deleted_once_it_has_been_copied(story, preview):
     story.run(EXPORT)
     story.copy("preview", story.www)
