@@ -63,6 +63,7 @@ def test_only_a_command_that_brings_the_files_delivers_a_deleted_export(story, p
     story.assert_page("later")
 
 
+@pytest.mark.long  # The first two tests cover the same rule.
 def test_azure_up_brings_the_files_of_a_deleted_export(story):
     story.ann.set(web_site=story.network.web_site)
     story.network.served.path = story.ann.state / "site"
@@ -74,6 +75,7 @@ def test_azure_up_brings_the_files_of_a_deleted_export(story):
     story.assert_page("later")
 
 
+@pytest.mark.long  # The first two tests cover the same rule.
 def test_retiring_a_directory_that_no_node_reads_ends_the_refusal(story, preview):
     """A pipeline uploads each export to a remote web server, and then cleans up."""
     story.network.served.path = story.ann.project / "remote"

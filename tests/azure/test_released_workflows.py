@@ -47,9 +47,9 @@ def export_overtakes_azure_cluster(story):
     story.ann.set(pause_seconds=7)
     story.run("publish --to out")
     story.create_on_azure()
-    story.run("publish --to out")  # Version 0.13.0 takes the export for the latest release.
+    story.run("publish --to out")  # From 0.13.0 on, this takes the export for the latest release.
     story.upgrade()
-    if story.version == NEW:
+    if story.version != OLD:
         cache = story.ann.state / "release.json"
         assert_names(story.run("publish", code=2), f"delete {cache}", "`recover ADDRESS`")
         cache.unlink()
