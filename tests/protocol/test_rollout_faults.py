@@ -304,8 +304,8 @@ def test_failed_version_is_retried_only_when_republished(make_rollout_cluster):
     assert simulation.active() == ["node1"]
 
 
-def test_vm_replaced_during_failed_version_may_serve_with_it_until_corrected(make_rollout_cluster):
-    """This is a limit that the manual states: a new VM trusts the files of its first boot."""
+def test_vm_replaced_during_failed_version_stays_passive_until_corrected(make_rollout_cluster):
+    """The new VM never sees the step that failed the version of its first boot."""
     simulation = make_rollout_cluster(1)
     simulation.version_faults["bad"] = "hangs"
     simulation.publish_all(2, "bad")
@@ -313,8 +313,11 @@ def test_vm_replaced_during_failed_version_may_serve_with_it_until_corrected(mak
     simulation.replace_vm("node1", "bad")
     simulation.version_faults["worse"] = "setup"
     simulation.publish_all(3, "worse")
-    run_until_active(simulation, "node1")
-    assert simulation.installed_version("node1") == "bad"
+    for _ in range(300):
+        simulation.run_for(1)
+        assert "node1" not in simulation.active()
+    assert simulation.active() == ["node3"]
+    assert simulation.installed_versions() == ["bad", "worse", "one"]
     simulation.publish_all(4, "two")
     simulation.run_for(900)
     assert simulation.installed_versions() == ALL_TWO, simulation.rollout_log
