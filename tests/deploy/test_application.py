@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import signal
+import threading
 from itertools import count
 from types import SimpleNamespace
 
@@ -263,16 +264,19 @@ def test_short_outage_during_rollout_is_not_reported_as_fault(monkeypatch):
     assert "403" in lines[-1]
 
 
-def test_publish_waits_for_the_failback_after_the_rollout(app):
+def test_publish_waits_for_the_failback_after_the_rollout(app, monkeypatch):
     app.cluster.forced_active = "node2"
     polls = count()
+    lock = threading.Lock()
 
-    def fail_back_soon(name):
-        if name == "node3" and next(polls) == 4:
-            app.cluster.forced_active = None
-        return app.get_node_status(name)
+    def fail_back_between_polls(*args):
+        # Fake nodes hand over without a pause, so a poll in progress could see both as active.
+        with lock:
+            if next(polls) == 4:
+                app.cluster.forced_active = None
+            return fetch_cluster_view(*args)
 
-    app.cluster.extra_status = fail_back_soon
+    monkeypatch.setattr("deploy.status.cluster_view.fetch_cluster_view", fail_back_between_polls)
     assert "served by node1" in app.publish().splitlines()[-1]
 
 
