@@ -1,5 +1,6 @@
 """An operator who creates a cluster with a released command, and then installs today's."""
 
+import compileall
 import json
 import shutil
 from hashlib import sha256
@@ -125,6 +126,7 @@ def sources(tmp_path_factory):
     directories = {version: tmp_path_factory.mktemp("release") for version in COMMITS}
     for version, directory in directories.items():
         extract_release(COMMITS[version], directory)
+        compileall.compile_dir(directory, quiet=1)  # Otherwise each command would compile it again.
         sample = read_released_file(COMMITS[version], "nodes_info.json")
         (directory / "nodes_info.json").write_text(sample)
     return directories

@@ -18,6 +18,15 @@ from tests.protocol.support.releases import make_release
 from tests.support.contexts import with_status
 
 SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_seconds=0.5)
+CIPHERTEXTS = {}
+
+
+def encrypt_once(text, key_file):
+    """Return the result of `encrypt_text`, which is slow and the same for each cluster."""
+    inputs = (text, key_file.read_text())
+    if inputs not in CIPHERTEXTS:
+        CIPHERTEXTS[inputs] = encrypt_text(text, key_file)
+    return CIPHERTEXTS[inputs]
 
 
 class ImmediateWorker:
@@ -68,7 +77,7 @@ class RolloutCluster(PatchingCluster):
         """Return the release's `Application` entry for a version."""
         if text not in self.versions:
             digest = sha256(text.encode()).hexdigest()
-            secret = encrypt_text(f"# salt\n{digest}  setup.sh", self.key)
+            secret = encrypt_once(f"# salt\n{digest}  setup.sh", self.key)
             self.versions[text] = AGENT.Application(digest[:8], secret)
         return self.versions[text]
 
