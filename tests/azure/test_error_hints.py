@@ -114,6 +114,7 @@ def find_setups(pattern):
         for number in range(len(find_setups(pattern)))
     ],
 )
+@pytest.mark.rotating
 def test_following_hint_resolves_azure_error(newcomer, pattern, number):
     options = find_setups(pattern)[number](newcomer)
     (error,) = follow_hints_until_created(newcomer, *(options or []))
@@ -132,6 +133,7 @@ POLICY_ERROR_SETUPS = {
 
 
 @pytest.mark.parametrize("message", POLICY_ERROR_SETUPS)
+@pytest.mark.rotating
 def test_following_hint_resolves_policy_error(newcomer, message):
     POLICY_ERROR_SETUPS[message](newcomer)
     (error,) = follow_hints_until_created(newcomer)
@@ -212,6 +214,7 @@ PREFLIGHT_ERRORS = {
 
 
 @pytest.mark.parametrize(("provoke", "facts"), PREFLIGHT_ERRORS.values(), ids=PREFLIGHT_ERRORS)
+@pytest.mark.rotating
 def test_following_hint_resolves_preflight_error(newcomer, provoke, facts):
     options = provoke(newcomer)
     (error,) = follow_hints_until_created(newcomer, *(options or []))

@@ -144,6 +144,7 @@ def running(operator):
 
 
 @pytest.mark.parametrize("definition", PUBLISHED_POLICIES)
+@pytest.mark.rotating
 def test_cluster_can_be_created_by_following_hint_for_known_azure_policy(newcomer, definition):
     policy, expected, _ = PUBLISHED_POLICIES[definition]
     add_existing_network(newcomer)
@@ -333,6 +334,7 @@ def test_policy_that_allows_only_unsuitable_sizes_suggests_exemption(newcomer):
         "OverconstrainedAllocationRequest",
     ],
 )
+@pytest.mark.rotating
 def test_allocation_error_suggests_another_size(newcomer, code, kind):
     def is_default_size(request):
         return match_put("virtualMachines/node2")(request) and b"B2als_v2" in request.data

@@ -134,6 +134,7 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
+@pytest.mark.rotating
 def test_advice_of_prove_command_works_for_next_run(user, obstacle):
     vars(user.azure).update(OBSTACLES[obstacle])
     argv = user.build_arguments("prove", "--yes")

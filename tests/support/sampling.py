@@ -2,7 +2,8 @@
 
 With `--sample=COMMIT`, these cases run:
 
-- A third of the cases of each simulation, of those that are not `long`.
+- A third of the cases of each simulation and of each test that is marked `rotating`, of those that
+  are not `long`.
 - Three of the `long` seeds of a test, for each combination of its other parameters.
 - As many `long` seeds as `@pytest.mark.sample(count)` says, or all of them for None. In a test
   without seeds, the marker limits the number of `long` cases.
@@ -55,10 +56,11 @@ def group_cases(items):
             continue
         test = item.nodeid.partition("[")[0]
         parameters = item.callspec.params
+        is_simulation = test.startswith("tests/protocol/") and SIMULATION_PARAMETERS & {*parameters}
         if item.get_closest_marker("long"):
             variant = repr(parameters | {"seed": None}) if "seed" in parameters else ""
             groups[test, variant].append(item)
-        elif test.startswith("tests/protocol/") and SIMULATION_PARAMETERS & parameters.keys():
+        elif is_simulation or item.get_closest_marker("rotating"):
             groups[test].append(item)
     return groups.values()
 
