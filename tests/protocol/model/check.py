@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 
 MODEL = Path(__file__).with_name("protocol.pml")
+TIMEOUT_SECONDS = 900  # Beside two labs, a program may wait minutes for a processor.
 TOOLS = ("spin", "gcc")  # spin runs gcc as its preprocessor
 
 HOLDS = "holds"
@@ -55,7 +56,7 @@ class Variant:
     expected: str
     depth: int = 3_000_000  # steps; the longest run without a repetition at D = 2 has 470,000
     memory_mb: int = 7_500
-    limit_seconds: int = 300
+    limit_seconds: int = TIMEOUT_SECONDS
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,6 @@ FULL = SHORT + make_variants(
         ("D=3", "SHORTEST_PROMISES"),
         HOLDS,
         depth=20_000_000,
-        limit_seconds=900,
     ),
 )
 
@@ -113,7 +113,9 @@ def build(variant, directory):
         ["spin", "-a", *macros, MODEL.name],
         ["gcc", *options, "-o", "pan", "pan.c"],
     ):
-        subprocess.run(command, cwd=directory, check=True, capture_output=True, timeout=120)
+        subprocess.run(
+            command, cwd=directory, check=True, capture_output=True, timeout=TIMEOUT_SECONDS
+        )
 
 
 def search(variant, directory):

@@ -7,10 +7,12 @@ import time
 from dataclasses import replace
 from hashlib import sha256
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from deploy.release.signing import encrypt_text
+from tests.protocol.simulator.agents import OPENSSL_TIMEOUT_SECONDS
 from tests.protocol.simulator.services import LIMIT_STARTS
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, patch_clock_and_systemd
 from tests.protocol.support.patching import PatchingCluster, with_start_seconds
@@ -25,7 +27,8 @@ def encrypt_once(text, key_file):
     """Return the result of `encrypt_text`, which is slow and the same for each cluster."""
     inputs = (text, key_file.read_text())
     if inputs not in CIPHERTEXTS:
-        CIPHERTEXTS[inputs] = encrypt_text(text, key_file)
+        with patch("deploy.release.signing.TOOL_TIMEOUT_SECONDS", OPENSSL_TIMEOUT_SECONDS):
+            CIPHERTEXTS[inputs] = encrypt_text(text, key_file)
     return CIPHERTEXTS[inputs]
 
 
