@@ -43,6 +43,7 @@ def cut_power(simulation):
 )
 @pytest.mark.parametrize("state", ["active", "activating"])
 @LISTED_OR_NOT
+@pytest.mark.rotating
 def test_recovery_ends(*, is_listed, state, application, restart, units, start_seconds):
     database = Database(is_listed, 90, state, application)
     simulation = start_application(

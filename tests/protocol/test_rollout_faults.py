@@ -400,6 +400,7 @@ def test_bad_version_stays_on_one_node_despite_partial_partition(make_rollout_cl
 
 @pytest.mark.parametrize("text", ["two", "bad"])
 @pytest.mark.parametrize("number", range(1, 8))
+@pytest.mark.rotating
 def test_rollout_survives_coordinator_crash_after_any_step(number, text, make_rollout_cluster):
     simulation = make_rollout_cluster(1)
     simulation.version_faults["bad"] = "hangs"
