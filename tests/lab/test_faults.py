@@ -24,6 +24,7 @@ from tests.lab.support.maintenance import (
 )
 from tests.lab.support.marks import demo_lab, make_lab_spec, parametrize_lab
 from tests.lab.support.slow_service import (
+    START_SECONDS,
     install_slow_service,
     list_writers,
     wait_for_preferred_writer,
@@ -92,6 +93,15 @@ def restart_service_and_expect_passive_node_to_refuse_start(cluster):
 
 
 def force_start_on_passive_node_and_expect_stop(cluster):
+    """Forge the start guard as root, so that only the agent can stop the unit before it writes.
+
+    A busy node reads systemd's answer one cycle late, and needs two cycles. The start takes four.
+    """
+    units = cluster.get_root("node3") / "etc/systemd/system"
+    drop_in = units / f"{demo.DEMO_UNIT_NAME}.d/slower.conf"
+    extra_seconds = 4 * cluster.look_seconds - START_SECONDS
+    drop_in.write_text(f"[Service]\nExecStartPre=/bin/sleep {extra_seconds}\n")
+    cluster.shell("node3", "systemctl", "daemon-reload")
     cluster.shell("node3", "touch", "/run/bootstrap/starts")
     cluster.shell("node3", "systemctl", "start", "--no-block", demo.DEMO_UNIT_NAME)
     state = (
@@ -103,6 +113,8 @@ def force_start_on_passive_node_and_expect_stop(cluster):
         "active.target",
     )
     cluster.wait_for("gone", lambda: set(cluster.shell("node3", *state).split()) == {"inactive"})
+    drop_in.unlink()
+    cluster.shell("node3", "systemctl", "daemon-reload")
 
 
 def restart_services_by_libc_upgrade(cluster):
