@@ -125,10 +125,21 @@ def downgrade_agent(journey):
     change_agent(journey, journey.released)
 
 
-def change_agent(journey, checkout):
+def upgrade_agent_and_installer(journey):
+    change_agent(journey, journey.current, with_service=True)
+
+
+def downgrade_agent_and_installer(journey):
+    change_agent(journey, journey.released, with_service=True)
+
+
+def change_agent(journey, checkout, *, with_service=False):
     """Publish the agent of a checkout, and wait until it has passed its trial on all nodes."""
     old_builds = journey.list_status_values("generation")
-    publish_from(checkout)
+    if with_service:
+        journey.run("publish", "--config=cluster.toml", checkout=checkout)
+    else:
+        publish_from(checkout)
 
     def is_changed():
         repeat_slow_self_checks(journey.lab)
@@ -267,6 +278,19 @@ def test_mariadb_loses_no_write_through_upgrade_crash_and_updates(tmp_path, monk
 @with_no_lab
 def test_mariadb_loses_no_write_when_it_goes_back_to_released_version(tmp_path, monkeypatch):
     run_journey(DOWNGRADE_STEPS, tmp_path, monkeypatch)
+
+
+@pytest.mark.long
+@skip_without_commit(PREVIOUS_RELEASE)
+@with_no_lab
+def test_mariadb_loses_no_write_when_one_publish_changes_agent_and_installer(tmp_path, monkeypatch):
+    steps = (
+        start_released_version,
+        upgrade_agent_and_installer,
+        downgrade_agent_and_installer,
+        check_status,
+    )
+    run_journey(steps, tmp_path, monkeypatch)
 
 
 def run_journey(steps, tmp_path, monkeypatch):
