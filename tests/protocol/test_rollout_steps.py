@@ -77,6 +77,8 @@ def parse_step(text, agent):
     version = "three" if "another version" in (more or "") else "two"
     reason = agent.decode_rollout_reason(reason)
     step = agent.RolloutStep(term, 4, version, 0, state, node, reason, 1, switchover)
+    if "complete" in text:
+        step = step._replace(previous_version=version)
     if "long ago" in text:
         return step, 10_000.0
     return step, 70.0 if "a minute ago" in text else 5.0
@@ -128,8 +130,15 @@ def describe_next_step(last, situation, agent=AGENT):
     assert after[:2] == ((TERM, step.number + 1) if step.term == TERM else (TERM, 1))
     # A switchover requests only one attempt.
     assert after.switchover_until == (SWITCHOVER if prefer else 0)
-    reason = agent.encode_rollout_reason(after.reason)
-    return f"{after.state} {after.node or ''}".strip() + (reason and f": {reason}")
+    return format_step(after, agent)
+
+
+def format_step(step, agent):
+    reason = agent.encode_rollout_reason(step.reason)
+    text = f"{step.state} {step.node or ''}".strip()
+    if step.is_rolled_out:
+        text += ", complete"
+    return text + (reason and f": {reason}")
 
 
 ROWS = [
@@ -297,13 +306,29 @@ ROWS = [
         "proven: setup.sh has not ended on node2 node3",
     ),
     ("proven node2, another version", "node3 has two", "proven node2"),  # A rollback.
-    ("proven, late node2", "I have two, node2 is at it, node3 has two", "-"),
-    ("proven, late node2", "I have two, node2 has two, node3 has two", "-"),
-    ("proven node3", "I have two, node2 has two, node3 has two", "proven"),
-    ("proven", "I have two, node2 has two, node3 has two", "-"),
     ("proven", "I have two, node2 has two", "proven node3"),  # node3 was offline.
     ("proven node3", "I failed with it, node2 has two", "failed node1: web.service failed"),
     ("proven node3", "node2 failed with it", "failed node2: web.service failed"),
+    # One final step records that the rollout is complete, also if an older agent has ended it.
+    ("proven node3", "I have two, node2 has two, node3 has two", "proven, complete"),
+    ("proven", "I have two, node2 has two, node3 has two", "proven, complete"),
+    ("proven node2", "I have two, node2 has two, node3 is drained", "proven, complete"),
+    ("proven node2", "I have two, node2 has two, node3 is away", "proven, complete"),
+    (
+        "proven, late node2",
+        "I have two, node2 is at it, node3 has two",
+        "proven, complete: setup.sh has not ended on node2",
+    ),
+    ("proven, complete, late node2", "I have two, node2 is at it, node3 has two", "-"),
+    ("proven, complete, late node2", "I have two, node2 has two, node3 has two", "-"),
+    ("proven, complete", "I have two, node2 has two, node3 has two", "-"),
+    ("proven, complete, in an earlier term", "I have two, node2 has two, node3 has two", "-"),
+    ("proven, complete", "I have two, node2 has two", "proven node3, complete"),
+    # A pause does not complete it.
+    ("proven node2", "I have two, node2 has two, maintenance is on", "proven"),
+    ("proven node2", "I have two, node2 has two, node3 is on trial with its agent", "proven"),
+    ("proven node2", "I have two, node2 is away, node3 has two", f"proven: {AWAITS}"),
+    ("proven node3", "node2 has two, node3 has two", "proven"),
     # The last installation may have cut its node off, so no other node is put at risk.
     ("sets up node2, another version", "node2 is away", f"waits: {AWAITS}"),
     ("failed node2, another version", "node2 is away", f"waits: {AWAITS}"),

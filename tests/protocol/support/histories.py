@@ -44,6 +44,11 @@ class AgedCluster(RolloutCluster):
             assert self.now < deadline, self.rollout_log
             self.run_for(1)
 
+    def wait_for_next_installation(self):
+        """Run until a node is told to install the proven version, and return its name."""
+        self.wait_for(lambda: self.step.state == "proven" and self.step.node)
+        return self.step.node
+
     def rest(self):
         """Run until the rollout has ended or is blocked, and no node begins to catch up."""
 
@@ -66,6 +71,13 @@ class AgedCluster(RolloutCluster):
         """Crash the server on the active node once. systemd restarts it."""
         (name,) = self.active()
         self.fail_service(name)
+
+    def break_published_version(self):
+        """Crash the server, and let each further start of its version fail."""
+        self.version_faults[self.published] = "fails"
+        names = [name for name in self.order if self.installed_version(name) == self.published]
+        self.set_service_fault(names, "fails")
+        self.crash_server()
 
     def _build_context(self, node):
         context = self.contexts[node.name]
