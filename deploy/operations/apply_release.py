@@ -151,6 +151,8 @@ class ChangeRequest:
     unfulfilled_message: str = ""
     # The messages to print once, at the start of the wait.
     list_notices: Callable[[ClusterView, Release], Iterable[str]] = lambda _view, _release: ()
+    # The warnings to look for in every poll. Each is printed once.
+    list_warnings: Callable[[ClusterView, Release], Iterable[str]] = lambda _view, _release: ()
     extra_timeout_seconds: float = 0.0  # This is added to the usual timeout for a release.
     # Whether further waiting is pointless.
     should_stop_waiting: Callable[[ClusterView, Release], bool] = lambda _view, _release: False
@@ -386,7 +388,7 @@ def wait_until_applied(
 
     announced_nodes: set[str] = set()
     announced_delay = None
-    known_kills = set(describe_killed_stops(initial_view))
+    known_warnings = set(describe_killed_stops(initial_view))
     awaited_move = request.unfulfilled_message if request.moves_role else ""
     announcer = WaitAnnouncer(session.echo, release, timeout, awaited_move)
     completed_at = None
@@ -394,7 +396,8 @@ def wait_until_applied(
     with console.status(spinner_text) if console.file.isatty() else nullcontext():
         for poll_count, view in enumerate(poll_cluster_views(cluster, timeout), start=1):
             lagging_nodes = find_lagging_nodes(view, release.generation)
-            announce_new_kills(session, view, known_kills)
+            warnings = [*describe_killed_stops(view), *request.list_warnings(view, release)]
+            announce_new_warnings(session, warnings, known_warnings)
             if poll_count == 1:
                 for notice in request.list_notices(view, release):
                     session.echo(notice)
@@ -468,11 +471,11 @@ def describe_killed_stops(view: ClusterView) -> list[str]:
     return [f"{node.node}: {node.killed_stop}." for node in view.nodes if node.killed_stop]
 
 
-def announce_new_kills(session: ClusterSession, view: ClusterView, known_kills: set[str]) -> None:
-    """Print each killed stop that is not in `known_kills`, and add it there."""
-    for message in describe_killed_stops(view):
-        if message not in known_kills:
-            known_kills.add(message)
+def announce_new_warnings(session: ClusterSession, warnings: list[str], known: set[str]) -> None:
+    """Print each warning that is not in `known`, and add it there."""
+    for message in warnings:
+        if message not in known:
+            known.add(message)
             session.echo(f"warning: {message}")
 
 
