@@ -12,6 +12,7 @@ from typing import Any
 
 from deploy import CommandError
 
+STAGED_SUFFIX = ".staged"  # This tells the remains of a killed command from a file such as `.env`.
 UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 """The byte order marks with which editors begin a UTF-16 file."""
 
@@ -113,7 +114,7 @@ def stage_file(path: Path, content: bytes, *, mode: int, directory_mode: int) ->
     it is still there.
     """
     ensure_directory(path.parent, mode=directory_mode)
-    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    descriptor, name = tempfile.mkstemp(STAGED_SUFFIX, prefix=f".{path.name}.", dir=path.parent)
     staged = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -1,0 +1,60 @@
+"""Test how a directory that lags behind an export gets that export's release."""
+
+import pytest
+
+from deploy import CommandError
+from deploy.release.mirrored_site import MirroredSite
+from deploy.release.publish import CURRENT_RELEASE_PATH, DirectorySite
+from deploy.util.files import stage_file
+
+VERSION_DIR = "bootstrap/application/5f3a9c01"
+
+
+@pytest.fixture
+def export(tmp_path):
+    site = DirectorySite(tmp_path / "export")
+    site.write(CURRENT_RELEASE_PATH, b"release 2")
+    return site
+
+
+@pytest.fixture
+def served(tmp_path):
+    site = DirectorySite(tmp_path / "www")
+    site.write(CURRENT_RELEASE_PATH, b"release 1")
+    return site
+
+
+def deliver(export, served):
+    """Write to both directories, and return the contents of the served files."""
+    MirroredSite([export, served], [export, served]).write("bootstrap/loader.py", b"agent")
+    return {path.read_bytes() for path in served.path.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("directory", [VERSION_DIR, "bootstrap/setup/9c015f3a"])
+@pytest.mark.parametrize("name", [".env", ".env.defaults"])
+def test_hidden_file_of_the_operator_is_delivered(export, served, directory, name):
+    export.write(f"{directory}/{name}", b"settings")
+    deliver(export, served)
+    assert (served.path / directory / name).read_bytes() == b"settings"
+
+
+def test_half_written_file_is_not_delivered(export, served):
+    path = export.path / VERSION_DIR / "setup.sh"
+    with stage_file(path, b"half", mode=0o644, directory_mode=0o755):
+        assert b"half" not in deliver(export, served)
+
+
+def test_other_hidden_files_stay_private(export, served):
+    export.write("home/.netrc", b"private")
+    export.write("bootstrap/releases/2/.netrc", b"private")
+    export.write(f"{VERSION_DIR}/setup.sh", b"script")
+    (export.path / "bootstrap/application/home").symlink_to(export.path / "home")
+    assert b"private" not in deliver(export, served)
+
+
+def test_operator_who_loses_the_race_for_a_lagging_directory_is_refused(export, served):
+    site = MirroredSite([export, served], [export, served])
+    served.write(CURRENT_RELEASE_PATH, b"release of a colleague")
+    with pytest.raises(CommandError):
+        site.write("bootstrap/loader.py", b"agent")
+    assert (served.path / CURRENT_RELEASE_PATH).read_bytes() == b"release of a colleague"
