@@ -49,7 +49,8 @@ class Group(NamedTuple):
     command_prefix: tuple[str, ...] = ()
 
 
-SIMULATIONS = Group("long and not lab and not vm", 5, ("sh", "-c", LOWER_PRIORITY_SCRIPT, "sh"))
+SIMULATIONS = Group("long and simulation", 5, ("sh", "-c", LOWER_PRIORITY_SCRIPT, "sh"))
+OTHER_TESTS = Group("long and not simulation and not lab and not vm", 20)
 LABS = Group("long and lab and not vm", 120)
 VIRTUAL_MACHINES = Group("long and vm", 300)
 
@@ -220,6 +221,8 @@ def run_groups(tests_by_group, directory, max_workers, isolation):
     for wanted in (first_attempts, repetitions):
         # Labs mostly wait, which leaves time for the simulations. Emulated VMs leave none.
         run_together([SIMULATIONS, LABS], wanted, max_workers)
+        # These have real timeouts, which would expire at a low priority beside the labs.
+        run_together([OTHER_TESTS], wanted, max_workers)
         run_together([VIRTUAL_MACHINES], wanted, workers=1)
 
 
@@ -276,7 +279,7 @@ def main(argv, isolation):
     options = parser.parse_args(argv)
     directory = (options.results or find_default_directory()).absolute()
     commit = pin_sample_commit(directory)
-    groups = (SIMULATIONS, LABS, VIRTUAL_MACHINES)
+    groups = (SIMULATIONS, LABS, OTHER_TESTS, VIRTUAL_MACHINES)
     tests_by_group = {group: collect_tests(group, options.paths, commit) for group in groups}
     tests = list(chain(*tests_by_group.values()))
     if not tests:

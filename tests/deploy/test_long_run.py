@@ -17,6 +17,7 @@ markers =
     lab
     vm
     sample
+    simulation
 """
 SAMPLED_TESTS = """
 import os, pytest
@@ -35,8 +36,9 @@ def test_lab(service): pass
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("pace", "ab")
-def test_scripted(pace, seed): pass
+def test_scripted(pace, seed): assert os.nice(0) == os.getpriority(os.PRIO_PROCESS, os.getppid())
 
+@pytest.mark.simulation
 @pytest.mark.sample(None)
 @pytest.mark.parametrize("seed", range(4))
 def test_random(seed): assert os.nice(0) == 19
@@ -111,7 +113,7 @@ def test_next_run_continues_and_then_repeats_what_has_not_passed(run):
     assert "4 passed, 1 skipped" in lines[-1]
 
 
-def test_sample_runs_simulations_at_low_priority_and_virtual_machines_last(run):
+def test_sample_runs_only_simulations_at_low_priority_and_virtual_machines_last(run):
     Path("test_lab.py").write_text(SAMPLED_TESTS)
     assert run()[0] == 0
     names = [test.partition("::test_")[2] for test in long_run.read_results(Path("results"))]
@@ -120,6 +122,7 @@ def test_sample_runs_simulations_at_low_priority_and_virtual_machines_last(run):
         *(f"random[{seed}]" for seed in range(4)),
         "lab[b]",
     }
+    assert all(name.startswith("scripted") for name in names[-8:-2])
     assert names[-2:] == ["vm[a]", "vm[b]"]
 
 

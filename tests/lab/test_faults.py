@@ -101,20 +101,20 @@ def force_start_on_passive_node_and_expect_stop(cluster):
     drop_in = units / f"{demo.DEMO_UNIT_NAME}.d/slower.conf"
     extra_seconds = 4 * cluster.look_seconds - START_SECONDS
     drop_in.write_text(f"[Service]\nExecStartPre=/bin/sleep {extra_seconds}\n")
-    cluster.shell("node3", "systemctl", "daemon-reload")
-    cluster.shell("node3", "touch", "/run/bootstrap/starts")
-    cluster.shell("node3", "systemctl", "start", "--no-block", demo.DEMO_UNIT_NAME)
-    state = (
-        "systemctl",
-        "show",
-        "--property=ActiveState",
-        "--value",
-        demo.DEMO_UNIT_NAME,
-        "active.target",
-    )
-    cluster.wait_for("gone", lambda: set(cluster.shell("node3", *state).split()) == {"inactive"})
-    drop_in.unlink()
-    cluster.shell("node3", "systemctl", "daemon-reload")
+
+    def is_stopped():
+        show_state = ("systemctl", "show", "--property=ActiveState", "--value")
+        states = cluster.shell("node3", *show_state, demo.DEMO_UNIT_NAME, "active.target")
+        return set(states.split()) == {"inactive"}
+
+    try:
+        cluster.shell("node3", "systemctl", "daemon-reload")
+        cluster.shell("node3", "touch", "/run/bootstrap/starts")
+        cluster.shell("node3", "systemctl", "start", "--no-block", demo.DEMO_UNIT_NAME)
+        cluster.wait_for("gone", is_stopped)
+    finally:
+        drop_in.unlink()
+        cluster.shell("node3", "systemctl", "daemon-reload")
 
 
 def restart_services_by_libc_upgrade(cluster):

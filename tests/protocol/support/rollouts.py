@@ -12,12 +12,12 @@ from unittest.mock import patch
 import pytest
 
 from deploy.release.signing import encrypt_text
-from tests.protocol.simulator.agents import OPENSSL_TIMEOUT_SECONDS
 from tests.protocol.simulator.services import LIMIT_STARTS
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, patch_clock_and_systemd
 from tests.protocol.support.patching import PatchingCluster, with_start_seconds
 from tests.protocol.support.releases import make_release
 from tests.support.contexts import with_status
+from tests.support.low_priority import PROGRAM_TIMEOUT_SECONDS
 
 SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_seconds=0.5)
 CIPHERTEXTS = {}
@@ -27,7 +27,7 @@ def encrypt_once(text, key_file):
     """Return the result of `encrypt_text`, which is slow and the same for each cluster."""
     inputs = (text, key_file.read_text())
     if inputs not in CIPHERTEXTS:
-        with patch("deploy.release.signing.TOOL_TIMEOUT_SECONDS", OPENSSL_TIMEOUT_SECONDS):
+        with patch("deploy.release.signing.TOOL_TIMEOUT_SECONDS", PROGRAM_TIMEOUT_SECONDS):
             CIPHERTEXTS[inputs] = encrypt_text(text, key_file)
     return CIPHERTEXTS[inputs]
 
