@@ -69,6 +69,27 @@ def test_going_back_during_a_pause_waits_neither_for_its_end_nor_for_a_trial(pau
     assert cluster.watch_versions(30) == {"one"}
 
 
+def test_crash_while_only_the_canary_goes_back_does_not_fail_the_old_version(cluster):
+    pause_by_maintenance(cluster)
+    cluster.change("one", maintenance_until=None)
+    cluster.wait_for(lambda: cluster.installed_version("node2") == "one")
+    cluster.run_for(5)
+    cluster.crash_server()
+    cluster.rest()
+    assert cluster.step.state == "proven"
+    assert cluster.installed_versions() == ["one"] * 3
+
+
+def test_going_back_on_several_nodes_halts_if_the_old_version_no_longer_works(cluster):
+    """Version two may have migrated the data during its trial."""
+    cluster.change("two")
+    cluster.wait_for(lambda: cluster.installed_versions() == ["two", "two", "one"])
+    cluster.set_service_fault(["node3"], "fails")
+    cluster.roll_out("one", "fails")
+    assert cluster.step.state == "failed"
+    assert cluster.list_serving_versions() == ["two"]
+
+
 def test_crash_while_a_failed_node_goes_back_does_not_fail_the_proven_version(cluster):
     cluster.roll_out("two")
     cluster.roll_out("three", "fails")
