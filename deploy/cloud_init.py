@@ -26,6 +26,7 @@ from deploy.cluster.setup_files import (
     build_write_files_entries,
     format_checksums,
     map_setup_files_to_site_paths,
+    may_fit_into,
 )
 from deploy.util.files import format_json
 
@@ -132,8 +133,11 @@ def render_user_data(
         boot_commands = ENABLE_DISK_COMMANDS + FIRST_BOOT_COMMANDS
     # Check the size first, because dumping a very large document as YAML takes minutes.
     if sum(map(len, files.values())) < MAX_USER_DATA_BYTES:
-        for setup_entries in (build_write_files_entries(setup), []):
-            document = render_cloud_config(node, files, setup_entries, boot_commands)
+        for embedded in (setup, {}):
+            if not may_fit_into(embedded, MAX_USER_DATA_BYTES):
+                continue
+            entries = build_write_files_entries(embedded)
+            document = render_cloud_config(node, files, entries, boot_commands)
             if len(document.encode()) <= MAX_USER_DATA_BYTES:
                 return document
     limit_kb = (MAX_USER_DATA_BYTES + 1) // 1024

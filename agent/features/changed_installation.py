@@ -4,25 +4,31 @@ The node then differs from its peers, which only a failover would show.
 """
 
 import contextlib
+import json
+import os
 import shlex
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent.features.periodic_check import PeriodicCheck
+from agent.installer.installed_paths import find_installed_entry
 from agent.packages.inventory import (
     read_database_version,
     read_listed_packages,
     read_service_packages,
 )
 from agent.rules.effects import CycleResult
-from agent.util.files import hash_file
-from agent.util.json_codec import read_json
+from agent.util.files import read_optional_text, try_write_atomic
+from agent.util.json_codec import read_json, to_json
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 from agent.util.state_file import StateFile
 
 MAX_EDITED_FILES = 3
+MAX_REMEMBERED_EDITS = 1000  # The list is kept in /run, which is small.
+CTIME_LAG_SECONDS = 1.0  # The kernel stamps files with a clock that ticks less often.
 REPEAT_INSTALLATION = (
     "run `rm /etc/bootstrap/setup.done; systemctl start setup`. If the node is active, that moves"
     " the service"
@@ -46,26 +52,58 @@ def read_installation_time(paths: Paths) -> float | None:
     return None
 
 
-def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
-    """Return the service's files that were edited or deleted since their installation.
+class FileScan(NamedTuple):
+    """The result of the last search for edited files. The times are on the wall clock."""
 
-    The installer records the hashes of each file that it writes. `installed_at` is when the whole
-    installation ended, including the operator's setup script.
+    installed_at: Annotated[float, "installed_at"] = 0.0
+    started_at: Annotated[float, "started_at"] = 0.0
+    edited: Annotated[tuple[str, ...], "edited"] = ()
+
+
+def list_edited_files(
+    paths: Paths, checked_at: float, known_edits: Collection[str] = ()
+) -> list[str]:
+    """Return the service's files and links that were edited or deleted since their installation.
+
+    All paths except the `known_edits` were as they should be at the time `checked_at`.
     """
-    record_path = paths.config_dir / "installer/files.json"
-    hashes_by_file = read_json(record_path, Mapping[str, tuple[str, ...]]) or {}
+    # A build has thousands of files, for which `read_json` and pathlib would take most of the time.
+    records = {}
+    with contextlib.suppress(ValueError, TypeError):
+        text = read_optional_text(paths.config_dir / "installer/files.json")
+        records = dict(json.loads(text or "{}"))
+    root = str(paths.root).rstrip("/")
     edited = []
-    for file, installed_hashes in hashes_by_file.items():
+    for recorded_path, record in records.items():
+        file = recorded_path.replace("/./", "/")  # The path of a link is spelled like this.
         # The agent has a private /var/tmp, so files in the real one would seem to be deleted.
         if file.startswith("/var/tmp/"):  # noqa: S108
             continue
-        path = Path(paths.root, file.removeprefix("/"))
-        # A change before the end of the installation is the setup script's, and is intended.
-        if path.exists() and path.lstat().st_ctime <= installed_at:
-            continue
-        if hash_file(path) not in installed_hashes:
+        try:
+            has_changed = os.lstat(root + file).st_ctime > checked_at or file in known_edits
+        except OSError:
+            has_changed = True
+        if has_changed and find_installed_entry(Path(root + file), record) is None:
             edited.append(file)
     return sorted(edited)
+
+
+def scan_installed_files(paths: Paths, installed_at: float) -> list[str]:
+    """Return the edited files. One that was only touched, as by `chown -R`, is read only once."""
+    scan_path = paths.runtime_dir / "edited_files.json"
+    last_scan = read_json(scan_path, FileScan) or FileScan()
+    started_at = time.time() - CTIME_LAG_SECONDS
+    # A change before the end of the installation is the setup script's, and is intended.
+    checked_at = installed_at
+    known_edits: set[str] = set()
+    if last_scan.installed_at == installed_at and installed_at < last_scan.started_at <= started_at:
+        checked_at = last_scan.started_at
+        known_edits = set(last_scan.edited)
+    edited = list_edited_files(paths, checked_at, known_edits)
+    scan = FileScan(installed_at, started_at, tuple(edited))
+    if len(edited) <= MAX_REMEMBERED_EDITS:
+        try_write_atomic(scan_path, json.dumps(to_json(scan)))
+    return edited
 
 
 def find_restore_command(paths: Paths, edited_file: str) -> str | None:
@@ -76,8 +114,10 @@ def find_restore_command(paths: Paths, edited_file: str) -> str | None:
     service = read_json(paths.config_dir / "setup/service.json", Mapping[str, Any]) or {}
     source = service.get("files", {}).get(edited_file)
     is_deleted = not Path(paths.root, edited_file.removeprefix("/")).exists()
+    if not source or source in service.get("parts", {}):
+        return None
     # `cp` would not restore a deleted file's mode, nor what a setup script has changed in the file.
-    if not source or is_deleted or service.get("script"):
+    if is_deleted or service.get("script"):
         return None
     return shlex.join(["cp", f"/etc/bootstrap/setup/{source}", edited_file])
 
@@ -132,7 +172,7 @@ class ChangedInstallationFeature(PeriodicCheck):
                 blocks_takeover=True,
                 is_disruptive=True,
             )
-        if edited := list_edited_files(self.paths, installed_at):
+        if edited := scan_installed_files(self.paths, installed_at):
             names = ", ".join(edited[:MAX_EDITED_FILES])
             if len(edited) > MAX_EDITED_FILES:
                 names += " and more"

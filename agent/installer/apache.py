@@ -49,8 +49,9 @@ def restore_apache_on_failure(root: Path, new_paths: Iterable[str]) -> Iterator[
     The nodes may exchange their heartbeats through Apache, so a broken configuration must not stay.
     This covers the files that the block will install, and those that were installed earlier.
     """
-    installed_paths = load_state_file(root, FILES_STATE_FILE).keys()
-    previous_contents = read_apache_files(root, {*new_paths, *installed_paths})
+    previous_contents = read_apache_files(
+        root, {*new_paths, *load_state_file(root, FILES_STATE_FILE)}
+    )
     with contextlib.ExitStack() as rollback:
         rollback.callback(restore_apache_files, root, previous_contents)
         yield

@@ -1,5 +1,6 @@
 """The description of a service, as the command passes it to the installer."""
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 INSTALLER_NAME = "service-installer.py"
@@ -29,7 +30,7 @@ class NodeService(NamedTuple):
     files: dict[str, str]
     """The source of each path on the node."""
     archives: dict[str, str]
-    """The ZIP archive with the content of each directory on the node."""
+    """The ZIP archive with the files and links of each directory on the node."""
     script: str
     uses_apache: bool
     """Whether the node's Apache serves pages of the service."""
@@ -37,3 +38,5 @@ class NodeService(NamedTuple):
     """Whether the node's Apache has to make way for the service."""
     silence_seconds: int = DEFAULT_SILENCE_SECONDS
     """How long the check of a running service may go without a success."""
+    parts: Mapping[str, list[str]] = {}
+    """The parts of each source, archive or setup file that is too large for one download."""

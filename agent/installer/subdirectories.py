@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from agent.installer.description import NodeService
+from agent.installer.files import list_parent_directories
 from agent.installer.state_files import load_state_file, save_state_file
 
 SUBDIRECTORIES_STATE_FILE = "subdirectories.json"
@@ -20,7 +21,7 @@ def update_subdirectories(root: Path, service: NodeService, files: Iterable[str]
 
     They are recorded before they exist, so that a power cut cannot make them look like a package's.
     """
-    needed = {str(parent) for name in files for parent in Path(name).parents}
+    needed = set(list_parent_directories(files))
     recorded = set(load_state_file(root, SUBDIRECTORIES_STATE_FILE).get("created", ()))
     obsolete = recorded - needed - set(service.directories)
     for name in sorted(obsolete, reverse=True):  # A directory comes before its parent.

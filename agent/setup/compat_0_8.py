@@ -4,11 +4,12 @@ import contextlib
 import re
 from pathlib import Path
 
+from agent.installer.parts import is_part
 from agent.setup.downloads import list_obsolete_files
 from agent.setup.enabled_units import list_service_symlinks, read_symlink_list, write_symlink_list
 from agent.setup.state import SetupPaths, read_checksums
 
-MAX_SCRIPT_BYTES = 16 << 20
+MAX_SCRIPT_BYTES = 16 << 20  # Those agents received no larger file.
 ENABLING_COMMAND_PATTERN = re.compile(
     r"systemctl.*\s(enable|reenable|add-wants|add-requires)\s"
     r"|\bln\s.*\.(wants|requires)"
@@ -23,7 +24,7 @@ def list_enabling_commands(paths: SetupPaths) -> list[str]:
     """
     lines = []
     for path in paths.work_dir.rglob("*"):
-        if path.is_symlink() or not path.is_file():
+        if path.is_symlink() or not path.is_file() or is_part(path.name):
             continue
         with contextlib.suppress(OSError), path.open("rb") as file:
             content = file.read(MAX_SCRIPT_BYTES)

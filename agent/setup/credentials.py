@@ -21,8 +21,10 @@ from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PR
 from agent.config.keys import read_keys
 from agent.setup.compat_0_9 import remove_temporary_file_of_agent_0_9
 from agent.setup.state import (
+    VERSION_HASH_CHARS,
     SetupError,
     SetupPaths,
+    read_application_entries,
     read_checksums,
     read_lines,
     read_version,
@@ -32,32 +34,21 @@ from agent.util.files import sync_directory, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.refusal import RefusalError, format_refusal
 
-VERSION_HASH_CHARS = 8
 FIRST_RELEASE_WAIT_SECONDS = 90  # A new node's agent starts within 60 s.
 DECRYPTION_TIMEOUT_SECONDS = 60
 SECRETS_PATTERN = re.compile(rb'\{"[ -~]+"\}\n')
 PUBLISH_HINT = "Run `active-passive publish --config FILE` on a computer that has the secret files"
 
 
-def read_application_entries(paths: SetupPaths) -> list[dict[str, Any]]:
-    """Return the "application" entry of each downloaded release.json, newest first.
-
-    An entry has the "version" of the operator's service and its encrypted "secrets". On a new node,
-    this waits for the agent's first download, and raises `RefusalError` if that takes too long.
-    """
+def wait_for_first_release(paths: SetupPaths) -> None:
+    """Wait until a new node's agent has downloaded a release, or raise `RefusalError`."""
     deadline = time.monotonic() + FIRST_RELEASE_WAIT_SECONDS
-    while not (release_files := list(paths.releases_dir.glob("*/release.json"))):
+    while not any(paths.releases_dir.glob("*/release.json")):
         if time.monotonic() > deadline:
             raise RefusalError(
                 "no_release", f"the node has not received a release yet. {PUBLISH_HINT}"
             )
         time.sleep(0.5)
-    releases = []
-    for path in release_files:
-        with contextlib.suppress(FileNotFoundError, ValueError):  # The agent deletes old releases.
-            releases.append(json.loads(path.read_bytes()))
-    releases.sort(key=lambda release: release["generation"], reverse=True)
-    return [release["application"] for release in releases if release.get("application")]
 
 
 def find_released_version(paths: SetupPaths) -> dict[str, Any] | None:
@@ -65,6 +56,7 @@ def find_released_version(paths: SetupPaths) -> dict[str, Any] | None:
 
     The files with which a cluster is created have no version, so they go with the newest secrets.
     """
+    wait_for_first_release(paths)
     wanted_version = read_version(paths)
     for application in read_application_entries(paths):
         if application.get("secrets") and application["version"].endswith(wanted_version):
@@ -158,7 +150,6 @@ def install_secrets_from_release(paths: SetupPaths) -> None:
                 "secret_missing", f"the release does not contain the secret {name}. {PUBLISH_HINT}"
             )
     write_credential_files(paths, secrets)
-    # The name of a version ends with its hash, as in "1.2 38a37baa".
     version_hash = released["version"][-VERSION_HASH_CHARS:]
     write_lines(paths.secrets_version, [version_hash])
 

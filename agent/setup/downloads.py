@@ -7,12 +7,24 @@ later versions. All must match the SHA-256 that `setup.sha256` lists.
 import hashlib
 import shutil
 import sys
+import time
+from collections.abc import Collection
 
 from agent import ConfigError
 from agent.config.decryption import decrypt_bytes
 from agent.config.keys import read_keys
-from agent.setup.state import SetupError, SetupPaths, read_checksums, read_version
-from agent.util.files import EXECUTABLE_PREFIXES, hash_file, write_atomic
+from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME, PROBLEM_FILE_NAME
+from agent.installer.parts import PART_BYTES, get_whole_name, is_part
+from agent.setup.state import (
+    VERSION_HASH_CHARS,
+    SetupError,
+    SetupPaths,
+    read_application_entries,
+    read_checksums,
+    read_version,
+)
+from agent.util.files import EXECUTABLE_PREFIXES, hash_file, try_write_atomic, write_atomic
+from agent.util.free_space import validate_free_space
 from agent.util.http_types import RequestError
 from agent.util.programs import (
     PROGRAM_TIMEOUT_SECONDS,
@@ -20,6 +32,9 @@ from agent.util.programs import (
     ProgramTimeoutError,
     run_program,
 )
+from agent.util.refusal import RefusalError, format_refusal
+
+DOWNLOAD_PAUSES_SECONDS = (1, 2, 4, 8, 15, 30)
 
 
 def list_obsolete_files(paths: SetupPaths) -> set[str]:
@@ -27,7 +42,7 @@ def list_obsolete_files(paths: SetupPaths) -> set[str]:
     return read_checksums(paths.earlier_checksums).keys() - read_checksums(paths.setup_checksums)
 
 
-def verify_and_save_download(paths: SetupPaths, name: str, sha256: str) -> None:
+def verify_and_save_download(paths: SetupPaths, name: str, sha256: str, version: str) -> None:
     """Decrypt the file that was just downloaded, check its SHA-256, and save it under its name.
 
     Raises `ValueError` if the checksum is wrong. Decryption may raise `ConfigError` or
@@ -39,36 +54,86 @@ def verify_and_save_download(paths: SetupPaths, name: str, sha256: str) -> None:
 
     download = paths.download.read_bytes()
     content: bytes | None = download
-    # The files with which a cluster is created have no version, and are not encrypted.
-    if read_version(paths):
+    if version:
         keys = read_keys(paths)
         content = decrypt_bytes(download, keys, has_expected_checksum, PROGRAM_TIMEOUT_SECONDS)
     if content is None or not has_expected_checksum(content):
-        raise ValueError(f"The downloaded file {name} does not have the expected SHA-256 checksum.")
+        raise ValueError(
+            f"The downloaded file {get_whole_name(name)} does not have the expected SHA-256"
+            " checksum."
+        )
     # Only programs are executable, because systemd warns about executable unit files.
     is_program = content.startswith(EXECUTABLE_PREFIXES)
     write_atomic(paths.files_dir / name, content, mode=0o755 if is_program else 0o644)
 
 
-def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> None:
-    """Download and verify one file of the version that is being installed. Raises `SetupError`."""
-    version = read_version(paths)
-    # The files with which a cluster is created have no version, so their URL has their checksum.
+def download_from_version(
+    paths: SetupPaths, site_url: str, name: str, sha256: str, version: str
+) -> int:
+    """Download and verify one file of a published version, and return an exit code.
+
+    The `version` "" selects the site's unencrypted copy for the first boot.
+    """
     site_dir = f"application/{version}" if version else f"setup/{sha256}"
     url = f"{site_url}/{site_dir}/{name}"
     downloader = str(paths.config_dir / "download.py")
     try:
         run_program(sys.executable, downloader, "file", url, str(paths.download))
-        verify_and_save_download(paths, name, sha256)
+        verify_and_save_download(paths, name, sha256, version)
     except ProgramError as error:
         if isinstance(error, ProgramTimeoutError):  # Otherwise download.py has printed the reason.
             print(error, flush=True)
-        raise SetupError(f"fetching {name} failed (exit code {error.exit_code})") from None
+        return error.exit_code
     except (ValueError, ConfigError, RequestError, OSError) as error:
         print(error, flush=True)
-        raise SetupError(f"fetching {name} failed (exit code 1)") from None
+        return 1
     finally:
         paths.download.unlink(missing_ok=True)
+    return 0
+
+
+def list_source_versions(paths: SetupPaths) -> list[str]:
+    """Return the published versions that may have the files to install, the likeliest first.
+
+    The files in a VM's custom data have no version, but the newest release usually has them too.
+    """
+    if version := read_version(paths):
+        return [version]
+    newest = read_application_entries(paths)[:1]
+    return [*(entry["version"][-VERSION_HASH_CHARS:] for entry in newest), ""]
+
+
+def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> None:
+    """Download and verify one file of the version that is being installed. Raises `SetupError`.
+
+    A rollout soon gives up on a reported failure, so the download is first retried here.
+    """
+    for pause_seconds in (*DOWNLOAD_PAUSES_SECONDS, None):
+        for version in list_source_versions(paths):
+            exit_code = download_from_version(paths, site_url, name, sha256, version)
+            if exit_code == 0:
+                paths.failure.unlink(missing_ok=True)  # The installation is making progress again.
+                return
+        if pause_seconds:
+            time.sleep(pause_seconds)
+    raise SetupError(f"fetching {get_whole_name(name)} failed (exit code {exit_code})")
+
+
+def validate_room_for_parts(paths: SetupPaths, names: Collection[str]) -> None:
+    """Raise `SetupError` if the node cannot hold the parts of a version and their working copy."""
+    # The list of a version's files has no sizes, but all parts except a file's last one are full.
+    part_names = list(filter(is_part, names))
+    if not part_names:
+        return
+    reusable = (paths.files_dir / name for name in {*part_names, *list_obsolete_files(paths)})
+    reusable_bytes = sum(path.stat().st_size for path in reusable if path.is_file())
+    try:
+        validate_free_space(paths.config_dir, 2 * PART_BYTES * len(part_names) - reusable_bytes)
+    except RefusalError as refusal:
+        print(format_refusal(refusal), flush=True)
+        # Only `[service]` has parts, and every agent publishes the explanation of its installer.
+        try_write_atomic(paths.config_dir / PROBLEM_FILE_NAME, f"{refusal}\n")
+        raise SetupError(f"{INSTALLER_NAME} failed (exit code {EXIT_EXPLAINED})") from None
 
 
 def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:
@@ -81,10 +146,12 @@ def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:
         shutil.rmtree(paths.work_dir)
     paths.files_dir.mkdir(exist_ok=True)
     paths.work_dir.mkdir()
+    checksums = read_checksums(paths.setup_checksums)
+    validate_room_for_parts(paths, checksums)
     for name in list_obsolete_files(paths):
         if not (paths.files_dir / name).is_dir():  # A directory is not one of our downloads.
             (paths.files_dir / name).unlink(missing_ok=True)
-    for name, sha256 in read_checksums(paths.setup_checksums).items():
+    for name, sha256 in checksums.items():
         if hash_file(paths.files_dir / name) != sha256:
             download_file(paths, site_url, name, sha256)
         shutil.copy2(paths.files_dir / name, paths.work_dir)

@@ -18,7 +18,8 @@ from agent.util.paths import Paths
 
 HIDDEN_CHANGES_FILE = "setup.hidden"
 MAX_HIDDEN_CHANGES = 1000  # The active node checks all of them in every pass.
-MAX_HASHED_BYTES = 16 << 20  # No file that a version ships is larger.
+MAX_HASHED_BYTES = 16 << 20  # Reading a database's files to their end would take too long.
+HASHED_TAIL_BYTES = 1 << 20  # An archive such as a jar ends with the checksums of its content.
 FILE_PROPERTIES = ("content", "owner", "mode")
 
 FileState = dict[str, str]
@@ -42,7 +43,10 @@ def describe_content(path: Path, status: os.stat_result) -> str:
     if not stat.S_ISREG(status.st_mode):
         return f"type {stat.filemode(status.st_mode)[0]}"
     with os.fdopen(open_regular_file(path, os.O_RDONLY), "rb") as file:
-        return f"{status.st_size} bytes {hashlib.sha256(file.read(MAX_HASHED_BYTES)).hexdigest()}"
+        digest = hashlib.sha256(file.read(MAX_HASHED_BYTES))
+        file.seek(max(MAX_HASHED_BYTES, status.st_size - HASHED_TAIL_BYTES))
+        digest.update(file.read(HASHED_TAIL_BYTES))
+    return f"{status.st_size} bytes {digest.hexdigest()}"
 
 
 def read_file_state(path: Path, *, with_content: bool = True) -> FileState:

@@ -4,11 +4,16 @@ After a rollback, an older version of this program continues from these files. S
 formats and the order in which they are written must not change.
 """
 
+import contextlib
+import json
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from agent.util.files import write_atomic
 from agent.util.paths import Paths
+
+VERSION_HASH_CHARS = 8  # The name of a version ends with its hash, as in "1.2 38a37baa".
 
 
 class SetupError(Exception):
@@ -84,3 +89,16 @@ def read_checksums(path: Path) -> dict[str, str]:
 def read_version(paths: SetupPaths) -> str:
     """Return the hash of the version to install, or "" if the files came in the custom data."""
     return "".join(read_lines(paths.version))
+
+
+def read_application_entries(paths: SetupPaths) -> list[dict[str, Any]]:
+    """Return the "application" entry of each downloaded release.json, newest first.
+
+    An entry has the "version" of the operator's service and its encrypted "secrets".
+    """
+    releases = []
+    for path in paths.releases_dir.glob("*/release.json"):
+        with contextlib.suppress(FileNotFoundError, ValueError):  # The agent deletes old releases.
+            releases.append(json.loads(path.read_bytes()))
+    releases.sort(key=lambda release: release["generation"], reverse=True)
+    return [release["application"] for release in releases if release.get("application")]

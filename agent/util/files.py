@@ -6,11 +6,14 @@ import io
 import os
 import stat
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import IO
 
 from agent import ConfigError
 
 EXECUTABLE_PREFIXES = (b"#!", b"\x7fELF")  # A script or a compiled program begins like this.
+READ_BLOCK_BYTES = 1 << 18
 
 
 def read_required_text(path: Path, hint: str) -> str:
@@ -35,10 +38,25 @@ def read_optional_text(path: Path) -> str | None:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
+def read_blocks(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the content of an open file in blocks, and close the file."""
+    with file:
+        while block := file.read(READ_BLOCK_BYTES):
+            yield block
+
+
+def hash_blocks(blocks: Iterable[bytes]) -> str:
+    """Return the SHA-256 of the concatenated blocks in hexadecimal."""
+    digest = hashlib.sha256()
+    for block in blocks:
+        digest.update(block)
+    return digest.hexdigest()
+
+
 def hash_file(path: Path) -> str:
     """Return the SHA-256 of a file in hexadecimal, or "" if the file cannot be read."""
     with contextlib.suppress(OSError):
-        return hashlib.sha256(path.read_bytes()).hexdigest()
+        return hash_blocks(read_blocks(io.FileIO(path)))
     return ""
 
 
@@ -84,7 +102,7 @@ def _create_staged_file(path: str, mode: int) -> int:
 
 def write_atomic(
     path: Path,
-    content: str | bytes,
+    content: str | bytes | Iterable[bytes],
     *,
     sync: bool = False,
     mode: int = 0o644,
@@ -106,8 +124,10 @@ def write_atomic(
             if owner:
                 os.fchown(descriptor, *owner)  # This comes first, because it clears setuid bits.
             os.fchmod(descriptor, mode)  # The umask must not restrict the mode.
-            while data:
-                data = data[os.write(descriptor, data) :]
+            for block in [data] if isinstance(data, bytes) else data:
+                rest = block
+                while rest:
+                    rest = rest[os.write(descriptor, rest) :]
             if sync:
                 os.fsync(descriptor)
         finally:

@@ -10,7 +10,7 @@ from azure.storage.blob import ContainerClient, ContentSettings, ExponentialRetr
 
 from deploy import CommandError
 from deploy.azure.client import retry_transient_errors
-from deploy.release.publish import SiteFile, compute_md5
+from deploy.release.publish import SiteFile, UploadReporter, compute_md5, ignore_progress
 
 WEB_CONTAINER_NAME = "$web"
 """The container that a static website serves.
@@ -24,6 +24,13 @@ BLOB_API_VERSION = "2025-11-05"
 NOT_FOUND_CODES = ("BlobNotFound", "ContainerNotFound")
 """The error codes for a missing file. Any other 404 means that the account is missing."""
 
+BLOCK_BYTES = 1 << 20
+"""`connection_timeout` also limits the time to send a request, so this size needs 1 Mbit/s."""
+
+MAX_RETRIES = 6
+UPLOAD_RETRIES = dict.fromkeys(("retry_connect", "retry_read", "retry_status"), MAX_RETRIES)
+"""The SDK allows three retries of each kind. That stays for reads, which begin every command."""
+
 
 def create_container_client(endpoint: str, credential: Any) -> ContainerClient:
     """Return a client for the blob container that holds the static website's files.
@@ -35,9 +42,11 @@ def create_container_client(endpoint: str, credential: Any) -> ContainerClient:
         WEB_CONTAINER_NAME,
         credential=credential,
         api_version=BLOB_API_VERSION,
-        retry_policy=ExponentialRetry(initial_backoff=1, increment_base=2, retry_total=6),
+        retry_policy=ExponentialRetry(initial_backoff=1, increment_base=2, retry_total=MAX_RETRIES),
         connection_timeout=10,
         read_timeout=60,
+        max_single_put_size=BLOCK_BYTES,
+        max_block_size=BLOCK_BYTES,
         max_single_get_size=1 << 20,  # At most 1 MiB is downloaded before the size is checked.
     )
 
@@ -84,9 +93,14 @@ class BlobSite:
             return current is not None and current.data == data
         return True
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes, report: UploadReporter = ignore_progress) -> None:
         """Upload a file, overwriting any existing version."""
-        upload_file(self.container, name, data, overwrite=True)
+        if name.endswith("."):
+            raise CommandError(
+                f"Azure Storage cannot hold the setup file {name.rpartition('/')[2]}, because it"
+                " drops the dot at the end of a name. Rename the file."
+            )
+        upload_file(self.container, name, data, overwrite=True, progress_hook=report)
 
     def list_checksums(self) -> dict[str, bytes]:
         """Return the MD5 digest of each file by name, or nothing if the website is not enabled."""
@@ -105,6 +119,5 @@ def upload_file(container: ContainerClient, name: str, data: bytes, **options: A
         cache_control="no-cache",
         content_md5=bytearray(compute_md5(data)),
     )
-    retry_transient_errors(
-        lambda: container.upload_blob(name, data, content_settings=settings, **options)
-    )
+    options |= {"content_settings": settings, **UPLOAD_RETRIES}
+    retry_transient_errors(lambda: container.upload_blob(name, data, **options))

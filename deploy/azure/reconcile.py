@@ -57,6 +57,7 @@ from deploy.release.edit import (
     describe_release_changes,
     drop_expired_directives,
 )
+from deploy.release.parts import describe_site_paths
 from deploy.release.publish import (
     cache_release,
     collect_companion_files,
@@ -510,14 +511,15 @@ def enable_static_website(cluster: AzureCluster) -> None:
 
 def plan_setup_change(cluster: AzureCluster) -> Change:
     """Return a change that lists the service's setup files which need to be uploaded."""
-    outdated = tuple(find_outdated_files(cluster.get_hosted_setup_files(), cluster.served_digests))
-    return Change(Action.UPLOAD if outdated else Action.LEAVE, outdated)
+    outdated = find_outdated_files(cluster.get_hosted_setup_files(), cluster.served_digests)
+    return Change(Action.UPLOAD if outdated else Action.LEAVE, describe_site_paths(outdated))
 
 
 def upload_setup_files(cluster: AzureCluster) -> None:
     """Upload the service's changed setup files if they are too large for cloud-init user data."""
     with translate_decode_errors(cluster.blob_endpoint):
-        upload_changed_files(cluster.open_site(), cluster.get_hosted_setup_files())
+        files = cluster.get_hosted_setup_files()
+        upload_changed_files(cluster.open_site(), files, cluster.report_upload)
 
 
 def plan_release_change(cluster: AzureCluster) -> Change:
@@ -537,9 +539,10 @@ def plan_release_change(cluster: AzureCluster) -> Change:
     details += compare_applications(
         current_release, draft.release, cluster.state_dir.key_file
     ).lines
-    files = draft.files | collect_companion_files(latest, build_agent())
     if not details:
-        details = find_outdated_files(files, cluster.served_digests)
+        files = draft.encrypt_files(cluster.state_dir.key_file)
+        files |= collect_companion_files(latest, build_agent())
+        details += describe_site_paths(find_outdated_files(files, cluster.served_digests))
     return Change(Action.CHANGE if details else Action.LEAVE, tuple(details))
 
 
@@ -570,7 +573,8 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
         # A draft is expected here, because earlier steps have assigned all addresses.
         if draft:
             agent_code = build_agent()
-            validate_files_not_deleted(site, state_path, draft.release, agent_code, draft.files)
+            files = draft.encrypt_files(cluster.state_dir.key_file)
+            validate_files_not_deleted(site, state_path, draft.release, agent_code, files)
             publication = publish_release(
                 site,
                 cluster.latest_release,
@@ -578,7 +582,8 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
                 key=cluster.signing_key,
                 now=time.time(),
                 code=agent_code,
-                files=draft.files,
+                files=files,
                 folder=state_path,
+                report=cluster.report_upload,
             )
             cluster.latest_release = publication.after

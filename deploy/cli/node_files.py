@@ -1,7 +1,9 @@
 """The `agent` and `user-data` commands, which print the files that a node is installed from."""
 
 import re
+from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -86,7 +88,7 @@ def user_data_command(
     state = cluster.state or get_state_dir(cluster.settings.name)
     release = cluster.release
     settings = build_plan(load_node_settings(overrides, state, release)).settings
-    setup_files = build_application_files(settings)
+    setup_files = build_application_files(settings, partial(click.echo, err=True))
     validate_cluster_key_file(release, key_file or state.key_file)
     for message in review_secrets(settings, release, key_file or state.key_file):
         click.echo(message, err=True)
@@ -122,15 +124,23 @@ def user_data_command(
     if key_file is None:
         click.echo(f"The user data contains the cluster key from {state.key_file}.", err=True)
     if omitted_paths := find_omitted_setup_files([user_data], setup_files):
-        base_url = bootstrap_url.rstrip("/")
-        urls = [base_url + path.removeprefix("bootstrap") for path in omitted_paths]
-        click.echo(
-            "The setup files are too large to include in the user data. Make them available for"
-            f" the node to download at {', '.join(urls)}.",
-            err=True,
-        )
+        click.echo(describe_omitted_files(settings, omitted_paths, bootstrap_url), err=True)
     # Write bytes, because Windows would translate the line endings of text.
     click.echo(user_data.encode(), nl=False)
+
+
+def describe_omitted_files(settings: Settings, paths: Iterable[str], bootstrap_url: str) -> str:
+    """Return how a node gets the files that do not fit, given their paths on the release site."""
+    if settings.service:  # The operator has no copy of the generated files and the archives.
+        return (
+            "The service's files are too large to include in the user data, so the node downloads"
+            " them with the newest release. Publish these same files before you create the VM."
+        )
+    urls = [bootstrap_url.rstrip("/") + path.removeprefix("bootstrap") for path in paths]
+    return (
+        "The setup files are too large to include in the user data. Make them available for the"
+        f" node to download at {', '.join(urls)}."
+    )
 
 
 def validate_bootstrap_url(url: str | None) -> None:

@@ -1,6 +1,7 @@
 """The `plan` command, which previews a cluster without creating it."""
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ def plan_command(
         validate_shared_disk_size(plan)
         validate_subnet_group(plan)
     # The files are read only to validate them.
-    build_application_files(plan.settings)
+    build_application_files(plan.settings, partial(click.echo, err=True))
     state = get_state_dir(settings.name)
     release = load_cached_release(state.path) if settings.secrets else None
     for message in review_secrets(settings, release, state.key_file):

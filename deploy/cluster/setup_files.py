@@ -5,14 +5,18 @@ if they fit. Otherwise nodes download them from the release site and verify thei
 """
 
 import codecs
+import functools
 import gzip
+import os
 import re
+import zlib
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
 from agent.installer.description import INSTALLER_NAME
+from agent.installer.parts import PART_BYTES
 from agent.util.files import EXECUTABLE_PREFIXES
 from deploy import CommandError
 from deploy.util.files import UTF16_BOMS, expand_user_path
@@ -25,21 +29,25 @@ CHECKSUM_FILE_NAME = "setup.sha256"
 """The file that lists the checksums of the setup files, in `sha256sum` format."""
 
 FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
-MAX_SETUP_FILE_BYTES = 16 << 20  # agent/scripts/download.py has the same limit.
 
 
-def read_setup_files(paths: Iterable[str], *, has_script: bool = True) -> dict[str, bytes]:
+def read_setup_files(
+    paths: Iterable[str], *, has_script: bool = True, has_installer: bool = False
+) -> dict[str, bytes]:
     """Read the application's setup files and return their contents by file name.
 
-    Raise `CommandError` if a file is unreadable, badly named or too large, or could not run on a
-    node.
+    Only the installer of `[service]` can join the parts of a large file. Raise `CommandError` if a
+    file is unreadable, badly named or too large, or could not run on a node.
     """
     setup: dict[str, bytes] = {}
     for raw_path in paths:
         path = expand_user_path(raw_path)
         try:
             with path.open("rb") as file:
-                content = file.read(MAX_SETUP_FILE_BYTES + 1)
+                limit_bytes = PART_BYTES
+                if has_installer:
+                    limit_bytes = max(limit_bytes, os.fstat(file.fileno()).st_size)
+                content = file.read(limit_bytes + 1)
         except OSError as error:
             raise CommandError(f"Cannot read the setup file {path}: {error.strerror}.") from error
         if not FILE_NAME_PATTERN.fullmatch(path.name):
@@ -52,10 +60,11 @@ def read_setup_files(paths: Iterable[str], *, has_script: bool = True) -> dict[s
                 f"Two setup files are named {path.name}. Rename {path} or the other file, because"
                 " the nodes store all setup files in one directory."
             )
-        if len(content) > MAX_SETUP_FILE_BYTES:
+        if len(content) > limit_bytes:
             raise CommandError(
-                f"The setup file {path} is larger than the limit of {MAX_SETUP_FILE_BYTES >> 20}"
-                " MB. Make your setup script download the file instead."
+                f"The setup file {path} is larger than the limit of {PART_BYTES >> 20} MB. Add a"
+                " [service] table to the settings file, even an empty one. Regular files may then"
+                " have 1024 MB in all."
             )
         encoding_error = find_script_encoding_error(content)
         if encoding_error:
@@ -79,22 +88,40 @@ def find_script_encoding_error(content: bytes) -> str | None:
         return "the file is encoded as UTF-16"
     if content.startswith(codecs.BOM_UTF8 + b"#!"):
         return "the file begins with a byte-order mark"
-    first_line = content.partition(b"\n")[0]
-    if first_line.startswith(b"#!") and b"\r" in first_line:
+    if re.match(rb"#![^\n\r]*\r", content):
         return "the file has Windows line endings"
     return None
 
 
+@functools.cache
+def compute_sha256(content: bytes) -> str:
+    """Return a file's checksum. `azure up` needs it for each node and for each draft release."""
+    return sha256(content).hexdigest()
+
+
 def format_checksums(setup: SetupFiles) -> str:
     """Format the SHA-256 checksums of the files as `sha256sum` prints them."""
-    return "".join(f"{sha256(data).hexdigest()}  {name}\n" for name, data in setup.items())
+    return "".join(f"{compute_sha256(data)}  {name}\n" for name, data in setup.items())
 
 
 def map_setup_files_to_site_paths(setup: SetupFiles) -> dict[str, bytes]:
     """Return the files keyed by their paths on the release site, which contain their SHA-256."""
-    return {
-        f"bootstrap/setup/{sha256(data).hexdigest()}/{name}": data for name, data in setup.items()
-    }
+    return {f"bootstrap/setup/{compute_sha256(data)}/{name}": data for name, data in setup.items()}
+
+
+def may_fit_into(setup: SetupFiles, limit_bytes: int) -> bool:
+    """Return False if the files alone exceed a limit, without compressing more than that shows."""
+    if INSTALLER_NAME not in setup:
+        return sum(map(len, setup.values())) <= limit_bytes
+    total_bytes = 0
+    for content in setup.values():
+        compressor = zlib.compressobj(zlib.Z_BEST_COMPRESSION)
+        for start in range(0, len(content), limit_bytes):
+            total_bytes += len(compressor.compress(content[start : start + limit_bytes]))
+            if total_bytes > limit_bytes:
+                return False
+        total_bytes += len(compressor.flush())
+    return total_bytes <= limit_bytes
 
 
 def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:

@@ -18,6 +18,7 @@ from agent.config.release import Release
 from deploy import CommandError
 from deploy.cluster.settings import SETTINGS_FILE
 from deploy.display.console import create_plain_console
+from deploy.display.upload import show_upload_progress
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
 from deploy.operations.azure_import import import_azure_operations
 from deploy.operations.job_notices import describe_job_wait
@@ -189,7 +190,8 @@ def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
             session, site, previous, release, key=key, folder=session.state_dir
         )
         encrypted_files = encrypt_application_files(files, application, cluster_key_file)
-        upload_changed_files(site, encrypted_files)
+        with show_upload_progress() as report:
+            upload_changed_files(site, encrypted_files, report)
         if not files:
             session.echo(
                 "warning: your service's files on the release web site could not be encrypted"
@@ -251,17 +253,19 @@ def announce_and_publish(
     if code is not None and is_agent_downgrade(site, previous, code):
         click.echo(AGENT_DOWNGRADE_WARNING, err=True)
 
-    publication = publish_release(
-        site,
-        previous,
-        release,
-        key=key,
-        now=now,
-        code=code,
-        files=files,
-        folder=folder,
-        installed_signer=installed_signer,
-    )
+    with show_upload_progress() as report:
+        publication = publish_release(
+            site,
+            previous,
+            release,
+            key=key,
+            now=now,
+            code=code,
+            files=files,
+            folder=folder,
+            installed_signer=installed_signer,
+            report=report,
+        )
     cache_release(folder, publication.after)
 
     current = publication.after.release

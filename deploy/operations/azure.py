@@ -66,6 +66,7 @@ from deploy.cluster.ports import format_ports
 from deploy.cluster.settings import Settings
 from deploy.display.production import describe_permanent_settings, describe_production_gaps
 from deploy.display.status import create_progress_display
+from deploy.display.upload import draw_upload_bar
 from deploy.release.application import build_application_files
 from deploy.release.edit import format_key_label, validate_key_is_current
 from deploy.release.publish import AGENT_DOWNGRADE_WARNING, cache_release, load_cached_release
@@ -104,7 +105,7 @@ def deploy_cluster(
             click.confirm("Apply these changes?", abort=True)
             # The resources may have changed while the prompt was waiting.
             cluster, current_changes = compare_with_azure(
-                target, plan, adopt=adopt, storage_account_suffix=cluster.storage_account_suffix
+                target, plan, adopt=adopt, earlier=cluster
             )
             if current_changes != changes:
                 raise CommandError(
@@ -143,6 +144,7 @@ def apply_changes(
             console.print("Assigning the storage role. Azure takes up to ten minutes to apply it.")
             return True
 
+        cluster.report_upload = partial(draw_upload_bar, progress)
         tracker = StepTracker(report=partial(show_step, progress), confirm=confirm_role)
         try:
             with translate_decode_errors(cluster.client.target.arm_endpoint):
@@ -237,18 +239,20 @@ def compare_with_azure(
     plan: Plan,
     *,
     adopt: bool,
-    storage_account_suffix: str | None = None,
+    earlier: AzureCluster | None = None,
     is_confirmed: bool = True,
 ) -> tuple[AzureCluster, dict[str, Change]]:
     """Read the cluster from Azure, and return it with the changes that `azure up` would make.
 
+    An `earlier` comparison supplies the service's files and the name for a new storage account.
     Raise `CommandError` if a preflight check fails. Nothing on Azure is modified.
     """
     settings = plan.settings
     signing_key = find_signing_key(settings.signing_key)
     read_public_key(signing_key)  # This fails early if the key is unusable.
     ssh_key = read_login_key(settings.ssh_key)
-    setup = build_application_files(settings)
+    file_warnings: list[str] = []
+    setup = earlier.setup if earlier else build_application_files(settings, file_warnings.append)
     client = connect_to_azure(target, settings.name)
     state_dir = get_state_dir(settings.name)
     cluster = AzureCluster(
@@ -258,7 +262,8 @@ def compare_with_azure(
         state_dir=state_dir,
         signing_key=signing_key,
         setup=setup,
-        storage_account_suffix=storage_account_suffix or secrets.token_hex(8),
+        file_warnings=file_warnings,
+        storage_account_suffix=earlier.storage_account_suffix if earlier else secrets.token_hex(8),
         is_confirmed=is_confirmed,
     )
     for node in plan.nodes:
@@ -508,7 +513,7 @@ def print_changes(cluster: AzureCluster, changes: Mapping[str, Change], console:
                 console.print(f"          {prefix}{line}")
     if unchanged_count:
         console.print(f"Unchanged resources: {unchanged_count}.")
-    for message in (*cluster.secret_messages, *cluster.node_messages):
+    for message in (*cluster.file_warnings, *cluster.secret_messages, *cluster.node_messages):
         console.print(message)
     if cluster.deferral_message:
         console.print(cluster.deferral_message)

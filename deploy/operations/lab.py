@@ -221,7 +221,9 @@ def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
             "--demo installs its own service, so it cannot be combined with --setup or"
             " --secrets, or with [service]."
         )
-    return demo.build_setup_files() if with_demo else build_application_files(settings)
+    if with_demo:
+        return demo.build_setup_files()
+    return build_application_files(settings, console.print)
 
 
 def provide_packages(lab: Lab, names: Sequence[str]) -> None:
@@ -303,9 +305,8 @@ def publish_lab_release(lab: Lab) -> Release:
         release = set_agent_and_addresses(previous.release, nodes, now)
     names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "setup"}
     settings = replace(settings, explicit_names=names)
-    release, files, _ = build_next_release(
-        release, settings, lab.setup, LAB_STATE_DIR / "cluster.key"
-    )
+    draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key")
+    release = draft.release
     if previous:
         current = drop_expired_directives(previous.release, now)
         for name, change in find_release_changes(current, release).items():
@@ -316,6 +317,7 @@ def publish_lab_release(lab: Lab) -> Release:
         for change in compare_applications(current, release, LAB_STATE_DIR / "cluster.key").lines:
             console.print(change)
 
+    files = draft.encrypt_files(LAB_STATE_DIR / "cluster.key")
     published = publish_release(
         site, previous, release, key=key, now=now, code=build_agent(), files=files
     )

@@ -179,12 +179,13 @@ def apply_config_file(
         settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
         click.echo(MISSING_CLUSTER_KEY_WARNING, err=True)
     setup_files: SetupFiles = {}
+    messages: list[str] = []
     if "setup" in settings.explicit_names or settings.secrets:
-        setup_files = build_application_files(settings)
+        setup_files = build_application_files(settings, messages.append)
     state = StateDir(state_dir or Path())
     key_file = state.key_file
     if not is_quiet:
-        messages = review_secrets(settings, release, key_file)
+        messages += review_secrets(settings, release, key_file)
         balancer = get_balancer_address(state.read_endpoints_or_empty())
         for message in (*messages, *review_service(settings.service, [balancer])):
             click.echo(message, err=True)
@@ -274,9 +275,12 @@ def prepare_config_change(
     if installed:
         validate_setup_may_be_skipped(settings)
     validate_agents_support_application(view, settings)
-    release, files, deferred = apply_config_file(
+    draft = apply_config_file(
         release, config, settings, session.state_dir, list_unsupported_settings(view)
     )
+    release = draft.release
+    deferred = draft.deferred_changes
+    files = draft.encrypt_files(StateDir(session.state_dir).key_file)
     if settings.service and is_lab:
         provide_service_packages(require_lab(), settings.service)
     has_setup = files or (deferred and settings.has_application)

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from agent.config.release import MAX_RELEASE_BYTES, Release, parse_cluster_id
 from agent.config.settings import AgentSettings, build_agent_settings, parse_conf_text
+from agent.installer.parts import PART_BYTES
 from deploy import CommandError
-from deploy.cluster.setup_files import MAX_SETUP_FILE_BYTES
 from deploy.operations import node_program
 from deploy.operations.apply_release import (
     ChangeRequest,
@@ -34,6 +34,7 @@ from deploy.release.edit import (
     format_key_label,
     is_same_cluster,
 )
+from deploy.release.parts import describe_site_paths
 from deploy.release.publish import (
     CACHED_RELEASE_FILE,
     CURRENT_RELEASE_PATH,
@@ -183,8 +184,9 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
     for path in paths:
         data = download(f"{cluster.web_site}/{path}")
         if data is None:
+            (name,) = describe_site_paths([f"{cluster.web_site}/{path}"])
             session.echo(
-                f"warning: could not download {cluster.web_site}/{path}. To write the missing files"
+                f"warning: could not download {name}. To write the missing files"
                 " again, run `active-passive publish --config cluster.toml`."
             )
             # Without this file, the next command publishes the release again under a new number.
@@ -209,7 +211,7 @@ def download(url: str) -> bytes | None:
             response.raise_for_status()
             for chunk in response.iter_content(1 << 20):
                 content += chunk
-                if len(content) > MAX_SETUP_FILE_BYTES + ENCRYPTION_OVERHEAD_BYTES:
+                if len(content) > PART_BYTES + ENCRYPTION_OVERHEAD_BYTES:
                     return None
     except requests.RequestException:
         return None

@@ -5,11 +5,13 @@ A node downloads these files into one directory, and runs the first of them. The
 - The files of the setting `setup`, of which the first is the operator's setup script.
 - With a `[service]` table, three generated files: the installer from agent/installer/, which runs
   first and calls the setup script, the program of the service check, and the table as JSON.
-- With that table, also the unit files and the `files` that it names.
+- With that table, also the unit files and the `files` that it names. A large file travels in parts.
 - With the setting `secrets`, a list of their names. The secrets themselves are in the release.
 """
 
 import functools
+from collections.abc import Callable, Mapping
+from pathlib import Path
 
 from agent import __version__
 from agent.config.installed_secrets import SECRET_NAMES_FILE
@@ -28,6 +30,8 @@ from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, read_setup_files
 from deploy.release.application_files import VERSION_FILE_NAME
 from deploy.release.bundle import CHECK_ENTRY_MODULE, INSTALLER_ENTRY_MODULE, bundle_modules
+from deploy.release.likely_mistakes import LikelyMistakes
+from deploy.release.parts import cut_into_parts
 from deploy.release.service_files import ServiceFiles
 from deploy.release.service_ports import choose_service_check, needs_port_80, uses_apache
 from deploy.util.checkout import CHECKOUT_DIR
@@ -86,7 +90,9 @@ def read_extra_setup_files(settings: Settings) -> tuple[dict[str, bytes], str]:
         path for path in settings.setup if expand_user_path(path).name == VERSION_FILE_NAME
     ]
     others = [path for path in settings.setup if path not in version_files]
-    contents = read_setup_files([*others, *version_files], has_script=bool(others))
+    contents = read_setup_files(
+        [*others, *version_files], has_script=bool(others), has_installer=True
+    )
     if reserved_names := contents.keys() & GENERATED_NAMES:
         raise CommandError(
             f"The file name {min(reserved_names)} is reserved for [service]. Rename that file in"
@@ -96,18 +102,30 @@ def read_extra_setup_files(settings: Settings) -> tuple[dict[str, bytes], str]:
     return contents, script_name
 
 
-def build_service_files(service: Service, settings: Settings) -> SetupFiles:
+def check_setup_files(
+    settings: Settings, contents: Mapping[str, bytes], mistakes: LikelyMistakes
+) -> None:
+    """Look for likely mistakes in the files of the setting `setup`, given their contents."""
+    for path in filter(Path.is_file, map(expand_user_path, settings.setup)):
+        mistakes.check_file("setup", str(path), path.name, path.stat().st_mode, contents[path.name])
+
+
+def build_service_files(
+    service: Service, settings: Settings, mistakes: LikelyMistakes
+) -> SetupFiles:
     """Return all files that a node needs to install a `[service]` table, by file name.
 
     The installer comes first, because a node runs the first file. It reads the table from a JSON
     description, which refers to the operator's own files by name.
     """
     validate_service_settings(service, settings)
+    operator_files = ServiceFiles(service, settings, mistakes)
     setup_files, script_name = read_extra_setup_files(settings)
+    check_setup_files(settings, setup_files, mistakes)
     # The secrets are read only to refuse a public file that has the same content as one of them.
     secrets = {name: text for name, text in read_secret_files(settings.secrets).items() if text}
-    reserved_names = {*setup_files, *GENERATED_NAMES, SECRET_NAMES_FILE}
-    operator_files = ServiceFiles(service, settings, secrets, reserved_names)
+    operator_files.read_sources(secrets, {*setup_files, *GENERATED_NAMES, SECRET_NAMES_FILE})
+    parts = cut_into_parts(operator_files.contents) | cut_into_parts(setup_files)
     description = NodeService(
         packages=list(service.packages),
         units=list(service.units),
@@ -120,6 +138,7 @@ def build_service_files(service: Service, settings: Settings) -> SetupFiles:
         uses_apache=uses_apache(service),
         needs_port_80=needs_port_80(service, settings),
         silence_seconds=service.silence_seconds,
+        parts=parts,
     )
     return {
         INSTALLER_NAME: build_program(INSTALLER_ENTRY_MODULE),
@@ -130,13 +149,21 @@ def build_service_files(service: Service, settings: Settings) -> SetupFiles:
     }
 
 
-def build_application_files(settings: Settings) -> SetupFiles:
-    """Return the files of a version of the service by name. Nodes run the first file.
+def build_application_files(
+    settings: Settings, warn: Callable[[str], None] = lambda _message: None
+) -> SetupFiles:
+    """Return the files of a version of the service by name, and `warn` of likely mistakes.
 
-    Raises `CommandError` if a file is missing, or the settings contradict each other.
+    Nodes run the first file. Raises `CommandError` if a file is missing, or the settings contradict
+    each other.
     """
+    mistakes = LikelyMistakes()
     if settings.service:
-        files = build_service_files(settings.service, settings)
+        files = build_service_files(settings.service, settings, mistakes)
     else:
         files = read_setup_files(settings.setup)
-    return add_secret_names(files, settings.secrets)
+        check_setup_files(settings, files, mistakes)
+    files = add_secret_names(files, settings.secrets)
+    for warning in mistakes.list_warnings():
+        warn(warning)
+    return files

@@ -289,8 +289,12 @@ class ReleaseDraft(NamedTuple):
     """An unpublished release, with the files to upload for it and any postponed changes."""
 
     release: Release
-    files: dict[str, bytes]  # These are the encrypted application files, by site path.
+    setup: SetupFiles  # This is empty if the application's files are not to be uploaded.
     deferred_changes: str  # This describes the postponed changes to the operator.
+
+    def encrypt_files(self, key_file: Path) -> dict[str, bytes]:
+        """Return the encrypted files to upload, by site path. That is slow for a large build."""
+        return encrypt_application_files(self.setup, self.release.application, key_file)
 
 
 def build_next_release(
@@ -311,10 +315,9 @@ def build_next_release(
         release, settings, names.intersection(deferred_settings), key_file, setup
     )
     derive_timing(*with_deferred.settings.base_timing)
-    files = {}
-    if "setup" in names and release.application == with_deferred.application:
-        files = encrypt_application_files(setup, release.application, key_file)
-    return ReleaseDraft(release, files, "; ".join(describe_release_changes(release, with_deferred)))
+    is_setup_applied = "setup" in names and release.application == with_deferred.application
+    deferred_changes = "; ".join(describe_release_changes(release, with_deferred))
+    return ReleaseDraft(release, setup if is_setup_applied else {}, deferred_changes)
 
 
 def list_settings_to_apply(release: Release, settings: Settings) -> set[str]:

@@ -14,7 +14,7 @@ from deploy import CommandError
 from deploy.cluster.secret_files import find_secret_encoding_problem, read_secret_files
 from deploy.cluster.settings import Settings
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets, parse_checksums
-from deploy.release.private_keys import describe_private_keys
+from deploy.release.parts import merge_digests_of_parts
 from deploy.release.signing import RECOVER_HINT
 
 
@@ -52,12 +52,12 @@ def load_secrets(paths: Iterable[str], release: Release | None, key_file: Path) 
 
 
 def review_secrets(settings: Settings, release: Release | None, key_file: Path) -> list[str]:
-    """Return messages on misplaced, missing and oddly encoded secrets.
+    """Return messages on missing and oddly encoded secrets.
 
     Raise `CommandError` as `load_secrets` does.
     """
     load_secrets(settings.secrets, release, key_file)
-    messages = list(describe_private_keys(settings))
+    messages = []
     for name, content in read_secret_files(settings.secrets).items():
         if content is None:
             messages.append(f"The secret {name} keeps its published value, as its file is missing.")
@@ -97,7 +97,7 @@ def compare_applications(
 def read_file_digests(application: Application | None, key_file: Path) -> dict[str, str]:
     """Return the digests of the operator's setup files by name, or {} if they are unreadable."""
     _, checksums = decrypt_checksums(application, key_file)
-    digests = parse_checksums(checksums)
+    digests = merge_digests_of_parts(parse_checksums(checksums))
     digests.pop(SECRET_NAMES_FILE, None)
     return digests
 

@@ -2,24 +2,31 @@
 
 import codecs
 import io
-import os
 import re
+import stat
 import zipfile
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from agent.disk.path_rules import MOUNT_POINT
+from agent.installer.files import list_parent_directories
 from agent.installer.units import UNIT_DIR
 from agent.update.render_files import render_node_files
 from deploy import CommandError
 from deploy.cluster.secret_files import SecretFiles
-from deploy.cluster.service import Service
+from deploy.cluster.service import SERVICE_TABLE, Service
 from deploy.cluster.settings import Settings
-from deploy.cluster.setup_files import MAX_SETUP_FILE_BYTES
+from deploy.release.likely_mistakes import LikelyMistakes
+from deploy.release.source_directory import LocalFile, inspect_file, scan_directory
 from deploy.util.files import UTF16_BOMS, expand_user_path
 
-SKIPPED_NAMES = (".git", "__pycache__")
+MAX_SOURCE_BYTES = 1 << 30
+MAX_SOURCE_FILES = 100_000
+"""These two limits apply to all sources of a version together."""
+
+MAX_NAMED_SOURCES = 3
 MAX_FILE_STEM_CHARS = 80
 UNIX_ZIP_SYSTEM = 3
 
@@ -33,63 +40,84 @@ CLUSTER_TREES = (
 )
 
 
+class Source(NamedTuple):
+    """A unit file, or an entry of `files`, with the local files that it ships."""
+
+    key: str  # This key of `[service]` names the source.
+    target: str  # This is the path on the node, as the operator has written it.
+    path: Path
+    files: dict[str, LocalFile]  # These are by their paths on the node.
+
+    @property
+    def destination(self) -> str:
+        """The path on the node in its normal form."""
+        return str(PurePosixPath(self.target))
+
+
 def convert_to_unix_text(content: bytes, target: str) -> bytes:
     """Undo what a Windows editor does to a script or to a text file in /etc, and keep all else."""
-    encoding = "utf-16" if content.startswith(UTF16_BOMS) else "utf-8"
+    is_utf16 = content.startswith(UTF16_BOMS)
+    may_be_converted = target.startswith("/etc/") or b"#!" in content[:5]
+    if not is_utf16 and (not may_be_converted or b"\0" in content):
+        return content  # Decoding a large file would take several times its size in memory.
     with suppress(UnicodeDecodeError):
-        text = content.decode(encoding).removeprefix(codecs.BOM_UTF8.decode())
+        text = content.decode("utf-16" if is_utf16 else "utf-8")
+        text = text.removeprefix(codecs.BOM_UTF8.decode())
         if "\0" not in text and (target.startswith("/etc/") or text.startswith("#!")):
             return text.replace("\r\n", "\n").encode()
     return content
 
 
-def pack_directory(contents: dict[str, bytes]) -> bytes:
-    """Return a ZIP archive of files. The same files give the same bytes on every computer."""
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as archive:
-        for name in sorted(contents):
-            entry = zipfile.ZipInfo(name)
-            entry.create_system = UNIX_ZIP_SYSTEM
-            archive.writestr(entry, contents[name])
-    return buffer.getvalue()
+def format_prefixes(*directories: str) -> tuple[str, ...]:
+    """Return the texts with which a path begins if it is in one of the directories."""
+    return tuple(f"{directory}/" for directory in directories)
 
 
-def raise_walk_error(error: OSError) -> None:
-    """Keep `os.walk` from silently skipping a directory that it cannot read."""
-    raise error
-
-
-def walk_source_directory(directory: Path) -> Iterator[Path]:
-    """Yield the files in a directory, and its links to directories, which cannot be read."""
-    for parent, subdirectories, names in os.walk(directory, onerror=raise_walk_error):
-        subdirectories[:] = [name for name in subdirectories if name not in SKIPPED_NAMES]
-        links = [name for name in subdirectories if Path(parent, name).is_symlink()]
-        yield from (Path(parent, name) for name in (*names, *links) if name not in SKIPPED_NAMES)
+def validate_total_size(service: Service, sources: Mapping[str, Collection[LocalFile]]) -> None:
+    """Raise `CommandError` if the files of all sources, by name, are too much for one version."""
+    sizes = {name: sum(file.size_bytes for file in files) for name, files in sources.items()}
+    counts = {name: len(files) for name, files in sources.items()}
+    if sum(counts.values()) > MAX_SOURCE_FILES:
+        limit = f"{MAX_SOURCE_FILES:,} files"
+        amounts = counts
+        labels = {name: f"{count:,}" for name, count in counts.items()}
+        labels |= {name: "too many" for name in counts if counts[name] > MAX_SOURCE_FILES}
+    elif sum(sizes.values()) > MAX_SOURCE_BYTES:
+        limit = f"{MAX_SOURCE_BYTES >> 20} MB"
+        amounts = sizes
+        labels = {name: f"{size / 2**20:.1f} MB" for name, size in sizes.items()}
+    else:
+        return
+    largest = sorted(amounts, key=lambda name: -amounts[name])[:MAX_NAMED_SOURCES]
+    raise service.config.make_error(
+        f"a version may have {limit} in `files` and `setup` together. The largest sources are"
+        f" {', '.join(f'{name} ({labels[name]})' for name in largest)}. Leave out what the service"
+        " does not need to run, such as development dependencies, caches and data.",
+        "files" if service.files else SERVICE_TABLE,
+    )
 
 
 class ServiceFiles:
     """The application files that carry the unit files and the `files` of a service."""
 
-    def __init__(
-        self,
-        service: Service,
-        settings: Settings,
-        secrets: SecretFiles,
-        reserved_names: Collection[str],
-    ) -> None:
-        """Read the files. Raise `CommandError` if one is missing or cannot be installed."""
+    def __init__(self, service: Service, settings: Settings, mistakes: LikelyMistakes) -> None:
+        """List the files without reading them. Raise `CommandError` if they cannot be installed."""
         self.service = service
-        self.secrets = secrets
-        self.reserved_names = reserved_names
+        self.mistakes = mistakes
         node_files = render_node_files(settings.period_seconds, settings.cluster_port, "", ())
-        self.cluster_paths = (*CLUSTER_TREES, *node_files)
+        self.cluster_prefixes = format_prefixes(*CLUSTER_TREES, *node_files)
         self.contents: dict[str, bytes] = {}  # These are by the name of the application file.
         self.files: dict[str, str] = {}
         self.archives: dict[str, str] = {}
-        for path in self.list_unit_files():
-            self.add_entry(f"{UNIT_DIR}/{path.name}", path, "units")
-        for target, source in service.files.items():
-            self.add_entry(target, service.config.path.parent / expand_user_path(source), "files")
+        self.sources = [
+            self.scan_source("units", f"{UNIT_DIR}/{path.name}", path)
+            for path in self.list_unit_files()
+        ]
+        for target, name in service.files.items():
+            path = service.config.path.parent / expand_user_path(name)
+            self.sources.append(self.scan_source("files", target, path))
+        self.validate_size([expand_user_path(name) for name in settings.setup])
+        self.resolve_overlapping_links()
 
     def list_unit_files(self) -> list[Path]:
         """Return the files next to cluster.toml of the units, their templates and their jobs."""
@@ -103,18 +131,11 @@ class ServiceFiles:
         paths = (self.service.config.path.parent / name for name in sorted(names))
         return [path for path in paths if path.is_file()]
 
-    def add_entry(self, target: str, source: Path, key: str) -> None:
-        """Add a local file or directory, or raise `CommandError` with the line that names it."""
+    @contextmanager
+    def locate_errors(self, key: str, target: str) -> Iterator[None]:
+        """Turn an error in the block into a `CommandError` with the line that names a source."""
         try:
-            if source.is_dir():
-                self.add_directory(str(PurePosixPath(target)), source)
-            elif target.endswith("/") and source.exists():
-                raise CommandError(
-                    f"{target} is a directory. Add the name of the file to the path."
-                )
-            else:
-                path = str(PurePosixPath(target))
-                self.files[path] = self.store(source.name, self.read_file(source, path))
+            yield
         except OSError as error:
             message = (
                 f"cannot read {error.filename}: {error.strerror}. Create the file, or correct its"
@@ -124,68 +145,124 @@ class ServiceFiles:
         except CommandError as error:
             raise self.service.config.make_error(str(error), key, target) from error
 
-    def add_directory(self, target: str, source: Path) -> None:
-        """Add the files in a local directory as one archive."""
-        contents: dict[str, bytes] = {}
-        total_bytes = 0
-        for path in walk_source_directory(source):
-            name = path.relative_to(source).as_posix()
-            if not name.isprintable():
-                raise CommandError(f"the name {name!a} in {source} is not valid text. Rename it.")
-            contents[name] = self.read_file(path, f"{target}/{name}")
-            total_bytes += len(contents[name])
-            validate_size(source, total_bytes)
-        if not contents:
-            raise CommandError(f"the directory {source} has no files. Add some, or remove it here.")
-        archive = pack_directory(contents)
-        validate_size(source, len(archive))
-        self.archives[target] = self.store(f"{PurePosixPath(target).name}.zip", archive)
+    def scan_source(self, key: str, target: str, path: Path) -> Source:
+        """List what a local file or directory ships, or raise `CommandError`."""
+        destination = str(PurePosixPath(target))
+        with self.locate_errors(key, target):
+            if path.is_dir():
+                # In /etc, a link would turn a unit into an alias, and Apache's files could not be
+                # restored after a failure.
+                keeps_links = not f"{destination}/".startswith("/etc/")
+                found = scan_directory(path, MAX_SOURCE_FILES + 1, keeps_links=keeps_links)
+                files = {f"{destination}/{name}": file for name, file in found.items()}
+            elif target.endswith("/") and path.exists():
+                raise CommandError(
+                    f"{target} is a directory. Add the name of the file to the path."
+                )
+            else:
+                files = {destination: inspect_file(str(path))}
+            if not files:
+                raise CommandError(
+                    f"the directory {path} has no files. Add some, or remove it here."
+                )
+            self.validate_targets(files)
+        return Source(key, target, path, files)
 
-    def read_file(self, source: Path, target: str) -> bytes:
-        """Return the content for a path on the node. Raises `CommandError` or `OSError`."""
-        self.validate_target(PurePosixPath(target))
-        if source.exists() and not source.is_file():
-            raise CommandError(f"{source} is not a regular file. Replace it with a copy.")
-        with source.open("rb") as file:
-            content = file.read(MAX_SETUP_FILE_BYTES + 1)
-        validate_size(source, len(content))
-        if content in self.secrets.values():
-            raise CommandError(
-                f"{source} has the same content as a secret, and every user on a node could read"
-                " it. Keep it out of `files`. The nodes have the secrets in /etc/credstore."
-            )
-        return convert_to_unix_text(content, target)
-
-    def validate_target(self, target: PurePosixPath) -> None:
-        """Raise `CommandError` if a file at this path would be hidden, be lost, or do harm."""
-        for directory in (*self.service.directories, MOUNT_POINT):
-            if target.is_relative_to(directory):
+    def validate_targets(self, targets: Collection[str]) -> None:
+        """Raise `CommandError` if a file at one of these paths would be hidden, lost or harmful."""
+        shared_prefixes = format_prefixes(*self.service.directories, MOUNT_POINT)
+        temporary_prefixes = format_prefixes(*TEMPORARY_TREES)
+        for target in targets:
+            prefix = f"{target}/"
+            if prefix.startswith(shared_prefixes):
+                directory = next(filter(prefix.startswith, shared_prefixes)).rstrip("/")
                 raise CommandError(
                     f"{target} is inside {directory}, so the shared disk would hide it. Choose a"
                     " path outside the shared directories, or share only those that hold data."
                 )
-        if any(map(target.is_relative_to, TEMPORARY_TREES)):
-            raise CommandError(f"{target} would be gone after a reboot. Choose another path.")
-        is_health_check = str(target.parent) == HEALTH_CHECKS_DIR
-        if any(map(target.is_relative_to, self.cluster_paths)) and not is_health_check:
-            raise CommandError(f"{target} belongs to the cluster. Choose another path.")
+            if prefix.startswith(temporary_prefixes):
+                raise CommandError(f"{target} would be gone after a reboot. Choose another path.")
+            is_health_check = target.rpartition("/")[0] == HEALTH_CHECKS_DIR
+            if prefix.startswith(self.cluster_prefixes) and not is_health_check:
+                raise CommandError(f"{target} belongs to the cluster. Choose another path.")
 
-    def store(self, name: str, content: bytes) -> str:
+    def validate_size(self, setup_paths: Sequence[Path]) -> None:
+        """Raise `CommandError` if the sources and the setup files exceed a version's limits."""
+        files: dict[str, list[LocalFile]] = {}
+        for source in self.sources:
+            files.setdefault(str(source.path), []).extend(source.files.values())
+        for path in filter(Path.is_file, setup_paths):
+            files.setdefault(str(path), []).append(inspect_file(str(path)))
+        validate_total_size(self.service, files)
+
+    def resolve_overlapping_links(self) -> None:
+        """Drop each link whose path has an entry of its own, and refuse any path below a link."""
+        entries = {source.destination for source in self.sources}
+        paths = [path for source in self.sources for path in source.files]
+        parents = list_parent_directories([*paths, *self.service.directories])
+        for source in self.sources:
+            for path in [path for path, file in source.files.items() if file.link_target]:
+                if path in entries:
+                    del source.files[path]
+                elif path in parents:
+                    raise self.service.config.make_error(
+                        f"{parents[path]} would be below the link {source.files[path].path}. Use"
+                        " the path that the link leads to, or replace the link with a copy.",
+                        source.key,
+                        source.target,
+                    )
+
+    def read_sources(self, secrets: SecretFiles, reserved_names: Collection[str]) -> None:
+        """Read each file once, and fill in `contents`, `files` and `archives`."""
+        for source in self.sources:
+            destination = source.destination
+            with self.locate_errors(source.key, source.target):
+                if destination in source.files:
+                    content = self.read_file(source, destination, secrets)
+                    self.files[destination] = self.store(source.path.name, content, reserved_names)
+                else:
+                    name = f"{PurePosixPath(destination).name}.zip"
+                    content = self.pack_directory(source, secrets)
+                    self.archives[destination] = self.store(name, content, reserved_names)
+
+    def pack_directory(self, source: Source, secrets: SecretFiles) -> bytes:
+        """Return a directory as a ZIP archive, which has the same bytes on every computer."""
+        buffer = io.BytesIO()
+        prefix = f"{source.destination}/"
+        with zipfile.ZipFile(buffer, "w") as archive:
+            for target, file in source.files.items():
+                entry = zipfile.ZipInfo(target.removeprefix(prefix))
+                entry.create_system = UNIX_ZIP_SYSTEM
+                if file.link_target:
+                    entry.external_attr = (stat.S_IFLNK | 0o777) << 16
+                    archive.writestr(entry, file.link_target)
+                else:
+                    archive.writestr(entry, self.read_file(source, target, secrets))
+        return buffer.getvalue()
+
+    def read_file(self, source: Source, target: str, secrets: SecretFiles) -> bytes:
+        """Return the content for a path on the node. Raises `CommandError` or `OSError`."""
+        file = source.files[target]
+        with open(file.path, "rb") as stream:  # noqa: PTH123 - This is faster than pathlib.
+            content = stream.read(file.size_bytes + 1)
+        if len(content) > file.size_bytes:
+            raise CommandError(f"{file.path} is still growing. Try again when it is complete.")
+        if content in secrets.values():
+            raise CommandError(
+                f"{file.path} has the same content as a secret, and every user on a node could read"
+                " it. Keep it out of `files`. The nodes have the secrets in /etc/credstore."
+            )
+        self.mistakes.check_file(source.key, file.path, target, file.mode, content)
+        return convert_to_unix_text(content, target)
+
+    def store(self, name: str, content: bytes, reserved_names: Collection[str]) -> str:
         """Keep an application file under a valid and unused name, and return that name."""
-        stem = re.sub(r"^\W|[^\w.@+~-]", "_", name[-MAX_FILE_STEM_CHARS:], flags=re.ASCII)
+        # Azure Storage drops a dot at the end of a name.
+        stem = re.sub(r"^\W|[^\w.@+~-]|\.$", "_", name[-MAX_FILE_STEM_CHARS:], flags=re.ASCII)
         unique_name = stem
         number = 1
-        while unique_name in self.contents or unique_name in self.reserved_names:
+        while unique_name in self.contents or unique_name in reserved_names:
             number += 1
             unique_name = f"{number}-{stem}"
         self.contents[unique_name] = content
         return unique_name
-
-
-def validate_size(source: Path, size_bytes: int) -> None:
-    """Raise `CommandError` if a file or directory is too large for the nodes to download."""
-    if size_bytes > MAX_SETUP_FILE_BYTES:
-        raise CommandError(
-            f"{source} is larger than the limit of {MAX_SETUP_FILE_BYTES >> 20} MB. Download it in"
-            " a `setup` script instead."
-        )

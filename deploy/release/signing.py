@@ -15,7 +15,9 @@ import os
 import re
 import subprocess
 import tempfile
-from collections.abc import Iterable
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 
@@ -358,6 +360,22 @@ def reencrypt_text(
     return None
 
 
+@contextmanager
+def feed_pipe(data: bytes) -> Iterator[int]:
+    """Yield a descriptor that gives a program the data. `subprocess` writes only 4 KB at a time."""
+    read_end, write_end = os.pipe()
+
+    def write_data() -> None:
+        with suppress(OSError), os.fdopen(write_end, "wb") as pipe:  # The program may end early.
+            pipe.write(data)
+
+    threading.Thread(target=write_data, daemon=True).start()
+    try:
+        yield read_end
+    finally:
+        os.close(read_end)
+
+
 def run_openssl_enc(
     direction: str, key_file: Path, data: bytes, *extra_args: str
 ) -> "subprocess.CompletedProcess[bytes]":
@@ -375,13 +393,14 @@ def run_openssl_enc(
         f"file:{key_file}",
     )
     try:
-        result = subprocess.run(
-            ["openssl", "enc", direction, *cipher_args, *extra_args],
-            input=data,
-            capture_output=True,
-            timeout=TOOL_TIMEOUT_SECONDS,
-            check=False,
-        )
+        with feed_pipe(data) as stdin:
+            result = subprocess.run(
+                ["openssl", "enc", direction, *cipher_args, *extra_args],
+                stdin=stdin,
+                capture_output=True,
+                timeout=TOOL_TIMEOUT_SECONDS,
+                check=False,
+            )
     except FileNotFoundError as error:
         raise CommandError(
             "openssl is required to encrypt and decrypt data with the cluster key, but is not"

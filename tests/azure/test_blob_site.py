@@ -1,5 +1,6 @@
 """Tests of release uploads against Azurite, Microsoft's storage emulator."""
 
+import os
 import shutil
 import socket
 import subprocess
@@ -12,7 +13,8 @@ from azure.core.credentials import AzureNamedKeyCredential
 
 from deploy import CommandError
 from deploy.azure.blob_site import BlobSite, create_container_client
-from deploy.release.publish import find_outdated_files
+from deploy.release.publish import find_outdated_files, upload_changed_files
+from tests.azure.support.block_rules import assert_follows_block_rules
 from tests.support.messages import raises_naming
 
 ACCOUNT = "devstoreaccount1"
@@ -121,3 +123,25 @@ def test_requests_name_a_fixed_api_version_instead_of_the_newest(site):
     site.exists(raw_request_hook=record_version)
     site.get_blob_client("missing").exists(raw_request_hook=record_version)
     assert versions == ["2025-11-05", "2025-11-05"]
+
+
+def test_emulator_follows_the_block_rules_of_the_fake(site):
+    open_blob_site(site)
+    assert_follows_block_rules(site)
+
+
+def test_large_file_is_uploaded_once_and_reports_its_progress(site):
+    account = open_blob_site(site)
+    files = {"bootstrap/large": os.urandom(5 << 20), "bootstrap/small": b"small"}
+    reports = []
+    upload_changed_files(account, files, lambda *report: reports.append(report))
+    assert account.read("bootstrap/large", 5 << 20).data == files["bootstrap/large"]
+    assert find_outdated_files(files, account.list_checksums()) == []
+    total_bytes = (5 << 20) + 5
+    assert reports == sorted(reports)
+    assert {(2 << 20, total_bytes), (total_bytes, total_bytes)} <= set(reports)
+
+
+def test_name_that_azure_would_shorten_is_refused(site):
+    with raises_naming(CommandError, "notes."):
+        open_blob_site(site).write("bootstrap/application/5f3a9c01/notes.", b"text")

@@ -1,8 +1,14 @@
-"""Tests that the fake's blob service answers conditional uploads as Azure does."""
+"""Tests that the fake's blob service answers uploads as Azure does."""
+
+import time
+from types import SimpleNamespace
 
 import pytest
 import requests
+from azure.core.credentials import AccessToken
+from azure.storage.blob import ContainerClient
 
+from tests.azure.support.block_rules import assert_follows_block_rules
 from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN
 from tests.azure.support.helpers import IMMUTABLE_SETTINGS
 
@@ -39,6 +45,17 @@ def test_conditional_upload_returns_azure_status_and_error_code(
     assert response.headers.get("x-ms-error-code", "") == code
     if status == 201:
         assert response.headers["ETag"] != tag  # Even a write of the same bytes changes the ETag.
+
+
+def test_block_uploads_follow_the_rules_of_azure(standing):
+    token = AccessToken(STORAGE_TOKEN, int(time.time()) + 3600)
+    container = ContainerClient(
+        f"{standing.azure.url}/blob/{IMMUTABLE_SETTINGS.storage_account}",
+        "$web",
+        credential=SimpleNamespace(get_token=lambda *_, **__: token),
+        connection_verify=str(standing.certificate),
+    )
+    assert_follows_block_rules(container)
 
 
 def upload_blob(operator, name, headers):

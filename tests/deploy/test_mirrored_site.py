@@ -1,10 +1,12 @@
 """Test how a directory that lags behind an export gets that export's release."""
 
+from pathlib import Path
+
 import pytest
 
 from deploy import CommandError
 from deploy.release.mirrored_site import MirroredSite
-from deploy.release.publish import CURRENT_RELEASE_PATH, DirectorySite
+from deploy.release.publish import CURRENT_RELEASE_PATH, DirectorySite, upload_changed_files
 from deploy.util.files import stage_file
 
 VERSION_DIR = "bootstrap/application/5f3a9c01"
@@ -58,3 +60,19 @@ def test_operator_who_loses_the_race_for_a_lagging_directory_is_refused(export, 
     with pytest.raises(CommandError):
         site.write("bootstrap/loader.py", b"agent")
     assert (served.path / CURRENT_RELEASE_PATH).read_bytes() == b"release of a colleague"
+
+
+def test_only_the_files_of_the_current_version_are_read_and_compared(export, served, monkeypatch):
+    """`keys rotate` changes those files, and the site keeps every earlier version."""
+    export.write(CURRENT_RELEASE_PATH, b"release with version 5f3a9c01")
+    for site, key in ((export, b"new key"), (served, b"old key")):
+        site.write(f"{VERSION_DIR}/app.jar", key)
+        site.write("bootstrap/application/00000000/earlier.jar", b"earlier")
+    names = []
+    read_bytes = Path.read_bytes
+    monkeypatch.setattr(
+        Path, "read_bytes", lambda path: names.append(path.name) or read_bytes(path)
+    )
+    upload_changed_files(MirroredSite([export, served], [export, served]), {"bootstrap/a": b""})
+    assert "earlier.jar" not in names
+    assert (served.path / VERSION_DIR / "app.jar").read_bytes() == b"new key"

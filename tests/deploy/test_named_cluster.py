@@ -493,7 +493,7 @@ def exported(run, joined):
 
 def test_command_without_a_change_delivers_release_that_was_only_exported(exported):
     change(exported, lambda release: release)
-    served = DirectorySite(exported.default_site_dir).list_checksums()
+    served = dict(DirectorySite(exported.default_site_dir).list_checksums())
     assert DirectorySite(Path("build")).list_checksums().items() <= served.items()
 
 

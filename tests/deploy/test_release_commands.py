@@ -507,7 +507,7 @@ def test_drain_command_fails_if_no_cluster_config_is_published(cluster):
 def test_only_authorized_keys_can_sign_cluster_config(cluster, tmp_path):
     other_key = make_operators_key(tmp_path / "her", "her@work")
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
-    before = site.list_checksums()
+    before = dict(site.list_checksums())
     refused = cluster.run("drain", "node2", "--key", str(other_key))
     (owner,) = parse_allowed_signers(cluster.read_release().allowed_signers)
     assert_names(refused.exception, edit.format_key_label(owner), "`keys add`")
@@ -544,7 +544,7 @@ def test_publish_command_repairs_damaged_published_files(cluster):
     cluster.run("order", "node2", "node3", "node1")
     cluster.run("failback", "never")
     site = DirectorySite(cluster.state / SITE_DIR_NAME)
-    before = site.list_checksums()
+    before = dict(site.list_checksums())
     folder = site.path / "bootstrap"
     (folder / "loader.py").write_bytes(b"somebody else's")
     for name in ("nodes_info.json", "release.json.sig"):

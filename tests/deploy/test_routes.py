@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from tests.support.builds import add_large_build, assert_node_installs
 from tests.support.routes import (
     CLUSTER,
     add_operator,
@@ -109,6 +110,47 @@ def test_join_route(network):
     shutil.copytree(bob.state / "site", ann.state / "site", dirs_exist_ok=True)
     network.served.path = ann.state / "site"
     replace_key(network, ann)
+
+
+def test_own_tools_route_carries_a_large_build(network):
+    ann = prepare_operator(network, ADDRESSES)
+    tree = add_large_build(ann.project)
+    output = ""
+    for name in ADDRESSES:
+        output += ann.type(f"active-passive user-data {name} > {name}.yaml")
+    output += ann.type(f"active-passive publish --to {network.served.path}")
+    for name, address in ADDRESSES.items():
+        network.boot(name, address, ann.read(f"{name}.yaml"))
+    assert_node_installs(network.nodes["db-a"], tree, is_first_boot=True)
+
+    # The next command delivers an export to the served directory.
+    output += ann.type(f"active-passive recover {ADDRESSES['db-a']} --load-balancer {BALANCER}")
+    tree = add_large_build(ann.project, seed=2)
+    changes = ann.type("active-passive publish --to export")
+    assert [line for line in changes.splitlines() if "file " in line] == [
+        "file ledger.zip: changed"
+    ]
+    output += ann.change("active-passive drain db-c")
+    assert_node_installs(network.nodes["db-a"], tree)
+    assert "ledger.zip" in output
+    assert "-ledger.zip" not in output
+
+
+def test_join_route_and_key_commands_carry_a_large_build(network):
+    ann = prepare_operator(network, ADDRESSES)
+    tree = add_large_build(ann.project)
+    ann.type(f"active-passive join nodes_info.json --load-balancer {BALANCER}")
+    run_join_scripts(network, ann, ADDRESSES)
+    ann.type(PUBLISH)
+    assert_node_installs(network.nodes["db-a"], tree)
+
+    bob = network.add_computer("bob")
+    add_operator(ann, bob, f"{ADDRESSES['db-a']} --load-balancer {BALANCER}")
+    network.served.path = bob.state / "site"
+    assert "warning" not in bob.change("active-passive keys rotate")
+    assert_node_installs(network.nodes["db-b"], tree)
+    replace_key(network, bob)
+    assert_node_installs(network.nodes["db-c"], tree)
 
 
 def test_route_for_several_regions(network):

@@ -35,12 +35,22 @@ from tests.protocol.support.recent_releases import (
     Agent0121,
     Agent013,
     Agent0131,
+    Agent0132,
     PreviousAgent,
 )
 from tests.protocol.support.releases import make_release
 
 PACE = replace(DEFAULT_PACE, pause_seconds=5)
-RECENT_RELEASES = (Agent010, Agent011, Agent012, Agent0121, Agent013, Agent0131, PreviousAgent)
+RECENT_RELEASES = (
+    Agent010,
+    Agent011,
+    Agent012,
+    Agent0121,
+    Agent013,
+    Agent0131,
+    Agent0132,
+    PreviousAgent,
+)
 RELEASES = pytest.mark.parametrize(
     "release", [Agent02, Agent03, Agent04, Agent05, Agent07, AgentD6d4057b, *RECENT_RELEASES]
 )
@@ -174,6 +184,8 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         pytest.param(Agent013, 10, marks=pytest.mark.long),
         (Agent0131, 0),
         (Agent0131, 10),
+        (Agent0132, 0),
+        (Agent0132, 10),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],

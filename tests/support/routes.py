@@ -19,12 +19,13 @@ import requests
 import yaml
 
 from agent import __version__
+from agent.application.installation import schedule_removal_of_old_files
 from agent.config.keys import read_keys
 from agent.config.release import load_current_release
 from agent.protocol.marker import compute_key_id
 from agent.update.release_client import sync_release
 from agent.util.paths import Paths
-from deploy.release.application_files import decrypt_secrets
+from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.edit import build_agent
 from tests.docs.support.documents import CHECKOUT, read_document
 from tests.support.http_server import NOT_FOUND, Page, make_status_page, open_web_servers
@@ -187,6 +188,40 @@ class StandInNode:
             for peer in json.loads(self.files["nodes_info.json"]):
                 (self.pages / f"{peer}.html").write_text(key_ids)
             return self.release
+
+    def prepare_setup(self, *, is_first_boot):
+        """Give setup.py what a node has, to install its custom data or the published version."""
+        config_dir = self.paths.config_dir
+        shutil.copy(CHECKOUT / "agent/scripts/download.py", config_dir)
+        if is_first_boot:
+            return
+        application = self.sync().application
+        decrypted = []
+        for key in self.read_keys():
+            (config_dir / "one.key").write_text(key)
+            decrypted.append(decrypt_checksums(application, config_dir / "one.key")[1])
+        if self.paths.setup_checksums.exists():
+            schedule_removal_of_old_files(self.paths)
+        self.paths.setup_checksums.write_text(max(decrypted))
+        (config_dir / "setup.version").write_text(application.version[-8:])
+
+    def build_setup_command(self, step):
+        """Return the command for one step of tests/support/installation.py on this node."""
+        arguments = [step, str(self.paths.root), self.settings["bootstrap_url"]]
+        return [sys.executable, "-m", "tests.support.installation", *arguments]
+
+    def install_files(self, *, is_first_boot=False):
+        """Download and install the service's `files`, and return the node's root directory."""
+        self.prepare_setup(is_first_boot=is_first_boot)
+        environment = os.environ | {"no_proxy": "*"}
+        if self.session.verify is not True:
+            environment["SSL_CERT_FILE"] = self.session.verify
+        for step in ("download", "install"):
+            command = self.build_setup_command(step)
+            subprocess.run(
+                command, cwd=CHECKOUT, env=environment, timeout=COMMAND_SECONDS, check=True
+            )
+        return Path(self.paths.root)
 
     def read_keys(self):
         return [key.hex() for key in read_keys(self.paths)]

@@ -1,7 +1,9 @@
 """Test whole runs of the installer of `[service]`: what it decides, and what a refusal leaves."""
 
+import hashlib
 import json
 import os
+import random
 
 import pytest
 
@@ -12,6 +14,7 @@ from agent.installer.units import START_GUARD_DROP_IN, get_drop_in_path
 from tests.agent.support import loader
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
+from tests.support.builds import LARGE_BYTES
 from tests.support.journal import parse_unit_output
 from tests.support.messages import assert_names
 
@@ -167,3 +170,13 @@ def test_refusal_of_the_disk_program_is_passed_on(node, first_line, code):
     node.write("/etc/bootstrap/disk.py", program + "sys.exit(2 if 'bind' in sys.argv else 0)")
     problem = node.refuse(make_table(["mariadb"], ["/var/lib/mysql"]))
     assert (problem.code, str(problem)) == (code, "It overlaps")
+
+
+@pytest.mark.slow
+def test_setup_script_sees_a_large_file_whole(node, tmp_path):
+    package = random.Random(1).randbytes(LARGE_BYTES)
+    (tmp_path / "maker.deb").write_bytes(package)
+    files = {"setup.sh": "#!/bin/sh\nls\nsha256sum maker.deb\n"}
+    output = node.install('units = ["mariadb"]', files, 'setup = ["setup.sh", "maker.deb"]')
+    assert f"{hashlib.sha256(package).hexdigest()}  maker.deb" in output
+    assert "-maker.deb" not in output

@@ -5,6 +5,7 @@ A fake `sleep` records the retry delays and ends the program after a given numbe
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from typing import NamedTuple
 import pytest
 import yaml
 
+from agent.util.refusal import parse_refusal
 from deploy import CommandError
 from deploy.cluster.setup_files import (
     format_checksums,
@@ -77,6 +79,7 @@ class Node:
             ("/usr/bin/python3", sys.executable),
             ("/etc/bootstrap", str(self.etc)),
             ("SetupPaths()", f"SetupPaths({str(self.root)!r})"),
+            ("time.sleep(pause_seconds)", "print(f'pause of {pause_seconds} s', flush=True)"),
             ("time.sleep(delay_seconds)", "subprocess.run(['sleep', str(delay_seconds)])"),
         ):
             program = program.replace(original, replacement)
@@ -316,6 +319,37 @@ def test_missing_or_corrupt_download_is_not_executed(node, page, fact):
     node.serve_files({"setup.sh": ONCE})
     assert node.run_setup().code == 0
     assert (node.etc / "ran").read_text() == "once\n"
+
+
+def test_download_that_fails_for_a_while_is_not_reported_as_a_failure(node):
+    node.write_first_boot_files({"setup.sh": ONCE}, room=False)
+    (name,) = map_setup_files_to_site_paths({"setup.sh": ONCE})
+    pages = iter([NOT_FOUND, Page(ONCE[:20], promised_bytes=len(ONCE)), Page(b"other"), Page(ONCE)])
+    node.site.pages[f"/{name}"] = lambda _: next(pages)
+    assert node.run_setup().slept == []
+    assert node.is_done
+
+
+def test_failure_is_no_longer_reported_once_the_downloads_go_on(node):
+    setup = {"setup.sh": b"#!/bin/sh\ntest ! -e ../setup.failed\n", "@1-app.jar": b"part"}
+    node.write_first_boot_files(setup, room=False)
+    node.serve_files({"setup.sh": setup["setup.sh"]})
+    node.run_setup()
+    assert node.failed.startswith("fetching app.jar failed (exit code 1)\n")
+    node.serve_files(setup)
+    assert node.run_setup().slept == []
+
+
+def test_node_without_room_for_the_parts_says_so_and_keeps_its_files(node):
+    node.install_version({"setup.sh": ONCE, "old.conf": b"old\n"})
+    node.switch_version({"setup.sh": ONCE})
+    disk_bytes = shutil.disk_usage(node.etc).total
+    names = [f"@{number}-app.jar" for number in range(disk_bytes // (16 << 20))]
+    (node.etc / "setup.sha256").write_text(format_checksums(dict.fromkeys(names, b"")))
+    assert parse_refusal(node.run_setup().output).code == "no_room"
+    problem = loader.find_setup_problem(loader.Paths(str(node.root)))
+    assert_names(problem.message, node.etc, "MB")
+    assert (node.etc / "setup/old.conf").exists()
 
 
 @pytest.mark.parametrize("key", ["cluster.key", "cluster.key.next", "another"])

@@ -83,11 +83,12 @@ class InstallerNode:
         for name, text in (files or {}).items():
             config.with_name(name).write_text(text)
         for name, content in build_application_files(load_settings(config, {})).items():
-            path = self.get_path(f"/etc/bootstrap/setup/{name}")
-            path.parent.mkdir(exist_ok=True)
-            path.write_bytes(content)
-            path.chmod(0o755)
-        return self.shell(f"cd /etc/bootstrap/setup; python3 {INSTALLER_NAME}", code)
+            for directory in ("setup", "setup.run"):
+                path = self.get_path(f"/etc/bootstrap/{directory}/{name}")
+                path.parent.mkdir(exist_ok=True)
+                path.write_bytes(content)
+                path.chmod(0o755)
+        return self.shell(f"cd /etc/bootstrap/setup.run; python3 {INSTALLER_NAME}", code)
 
     def refuse(self, table, files=None, settings=""):
         """Expect the installation to be refused, and return the refusal that `status` shows."""

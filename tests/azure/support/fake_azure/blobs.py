@@ -1,8 +1,10 @@
 """The data plane of storage accounts: the blob API and the anonymous static web site."""
 
 import base64
+import binascii
 import datetime
 import hashlib
+import re
 import time
 import uuid
 from collections import Counter
@@ -26,6 +28,10 @@ class Account:
     writes: Counter[str] = field(
         default_factory=Counter
     )  # Counted so that each write changes the ETag.
+    # The uncommitted blocks of each blob, by block ID.
+    blocks: dict[str, dict[str, bytes]] = field(default_factory=dict)
+    # Azure computes no MD5 for a block list. This has its content, and what the client has claimed.
+    claimed_md5s: dict[str, tuple[bytes, str]] = field(default_factory=dict)
     web_site: dict[str, object] = field(default_factory=lambda: {"enabled": False})
     web_site_at: float = 0.0  # The monotonic time at which $web appears.
     is_public: bool = True  # Whether the account is reachable from the Internet.
@@ -82,26 +88,66 @@ def handle_blob_request(accounts, request, is_allowed, *, inside):
         )
     files = account.containers[container]
     if request.method == "GET" and request.query.get("comp") == "list":
-        return Response(
-            200, render_blob_list(container, files), {"Content-Type": "application/xml"}
-        )
-    return handle_file_request(account, files, "/".join(rest), request)
+        listing = render_blob_list(account, container, files)
+        return Response(200, listing, {"Content-Type": "application/xml"})
+    return handle_file_request(account, files, "/".join(rest).rstrip("."), request)
 
 
 def handle_file_request(account, files, file, request):
-    """Handle Put Blob and Get Blob."""
-    if request.method == "PUT" and request.headers.get("x-ms-blob-type") == "BlockBlob":
-        if error := check_preconditions(compute_etag(account, files, file), request):
-            return error
-        files[file] = request.data
-        account.kinds[file] = request.headers["x-ms-blob-content-type"]
-        account.writes[file] += 1
-        return Response(
-            201, b"", {"ETag": str(compute_etag(account, files, file)), "Last-Modified": DATE}
-        )
-    if request.method == "GET" and file:
+    """Handle Put Blob, Put Block, Put Block List and Get Blob."""
+    operation = (request.method, request.query.get("comp"))
+    if operation == ("PUT", "block"):
+        return put_block(account.blocks.setdefault(file, {}), request)
+    if operation == ("PUT", "blocklist"):
+        return put_block_list(account, files, file, request)
+    if operation == ("PUT", None) and request.headers.get("x-ms-blob-type") == "BlockBlob":
+        return commit_blob(account, files, file, request.data, request)
+    if operation == ("GET", None) and file:
         return get_blob(files.get(file), compute_etag(account, files, file), request)
     raise AzureError(400, "UnsupportedOperation", f"{request.method} {request.path}")
+
+
+def commit_blob(account, files, file, data, request):
+    """Give a blob new content if the request's conditions hold, and drop its uncommitted blocks."""
+    if error := check_preconditions(compute_etag(account, files, file), request):
+        return error
+    files[file] = data
+    account.kinds[file] = request.headers["x-ms-blob-content-type"]
+    account.writes[file] += 1
+    account.blocks.pop(file, None)
+    headers = {"ETag": str(compute_etag(account, files, file)), "Last-Modified": DATE}
+    return Response(201, b"", headers)
+
+
+def put_block(blocks, request):
+    """Handle https://learn.microsoft.com/rest/api/storageservices/put-block."""
+    block_id = request.query.get("blockid", "")
+    try:
+        id_bytes = len(base64.b64decode(block_id, validate=True))
+    except binascii.Error:
+        id_bytes = 0
+    if not 0 < id_bytes <= 64:
+        return build_storage_error(400, "InvalidQueryParameterValue", "The block ID is invalid.")
+    if not request.data:
+        return build_storage_error(400, "InvalidHeaderValue", "A block cannot be empty.")
+    if any(len(other) != len(block_id) for other in blocks):
+        return build_storage_error(400, "InvalidBlobOrBlock", "The IDs differ in length.")
+    blocks[block_id] = request.data
+    return Response(201)
+
+
+def put_block_list(account, files, file, request):
+    """Handle https://learn.microsoft.com/rest/api/storageservices/put-block-list."""
+    blocks = account.blocks.get(file, {})
+    entries = re.findall(r"<(Latest|Uncommitted|Committed)>(.*?)</", request.data.decode())
+    # The fake forgets which blocks a blob was made of, so none can be used again.
+    if any(kind == "Committed" or block_id not in blocks for kind, block_id in entries):
+        return build_storage_error(400, "InvalidBlockList", "The specified block list is invalid.")
+    data = b"".join(blocks[block_id] for _, block_id in entries)
+    response = commit_blob(account, files, file, data, request)
+    if response.status == 201:
+        account.claimed_md5s[file] = (data, request.headers.get("x-ms-blob-content-md5", ""))
+    return response
 
 
 def compute_etag(account, files, file):
@@ -144,11 +190,19 @@ def get_blob(data, tag, request):
     return Response(206, data[first : last + 1], {**headers, **content_range})
 
 
-def render_blob_list(container, files):
+def get_md5(account, name, data):
+    """Return the Content-MD5 property of a blob."""
+    committed, claimed = account.claimed_md5s.get(name, (None, ""))
+    if committed is data:
+        return claimed
+    return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+
+
+def render_blob_list(account, container, files):
     """Return the XML list of a container's blobs with their MD5 hashes."""
     blobs = "".join(
         f"<Blob><Name>{escape(name)}</Name><Properties><Content-MD5>"
-        f"{base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()}"
+        f"{get_md5(account, name, data)}"
         f"</Content-MD5><Content-Length>{len(data)}</Content-Length>"
         "<BlobType>BlockBlob</BlobType></Properties></Blob>"
         for name, data in sorted(files.items())

@@ -1,0 +1,158 @@
+"""Test how a node installs a large build with links, and notices later edits."""
+
+import json
+import os
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from agent.features import changed_installation
+from agent.features.changed_installation import find_restore_command, scan_installed_files
+from agent.installer import installed_paths
+from agent.installer.files import install_files, uninstall_all_files_except
+from agent.setup.hidden_changes import read_file_state
+from agent.util.paths import Paths
+from deploy.cluster.settings import load_settings
+from deploy.release.application import build_application_files
+from tests.support.builds import LARGE_BYTES, describe_tree, write_tree
+from tests.support.installation import install_operator_files
+from tests.support.messages import raises_refusal
+
+MB = 1 << 20
+
+
+class Node:
+    """A root directory that installs the directory `dist` at /opt/app."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.root = directory / "root"
+        self.app = self.root / "opt/app"
+        self.paths = Paths(str(self.root))
+        self.paths.runtime_dir.mkdir(parents=True)
+        self.work_dir = self.paths.config_dir / "setup.run"
+
+    def install(self, tree, files='"/opt/app" = "dist"'):
+        write_tree(self.directory / "dist", tree)
+        config = self.directory / "cluster.toml"
+        config.write_text(f'[service]\nunits = "app"\nfiles = {{ {files} }}')
+        version = build_application_files(load_settings(config, {}))
+        write_tree(self.work_dir, version)
+        write_tree(self.paths.config_dir / "setup", version)
+        os.chdir(self.work_dir)
+        install_operator_files(self.root)
+        self.installed_at = wait_for_new_ctime(self.directory)
+
+    def list_edits(self):
+        return scan_installed_files(self.paths, self.installed_at)
+
+
+def wait_for_new_ctime(directory):
+    """Return a time that no earlier change exceeds, and that every later change does."""
+    directory.touch()
+    earlier = directory.stat().st_ctime
+    while directory.stat().st_ctime == earlier:
+        directory.touch()
+    return earlier
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return Node(tmp_path)
+
+
+def test_large_program_is_whole_and_executable_and_has_no_third_copy(node):
+    program = b"\x7fELF" + random.Random(1).randbytes(LARGE_BYTES)
+    node.install({"server": program}, '"/opt/app/server" = "dist/server"')
+    assert (node.app / "server").read_bytes() == program
+    assert (node.app / "server").stat().st_mode & 0o777 == 0o755
+    assert sum(path.stat().st_size for path in node.work_dir.iterdir()) < MB
+    # /etc/bootstrap/setup has only the parts, which `cp` cannot restore.
+    assert find_restore_command(node.paths, "/opt/app/server") is None
+
+
+def test_modes_and_empty_directories_are_not_taken_from_the_source(node):
+    write_tree(node.directory / "dist", {"run": "#!/bin/sh\n", "worker": "exec php\n", "tmp": None})
+    (node.directory / "dist/worker").chmod(0o700)
+    node.install({})
+    modes = {path.name: path.stat().st_mode & 0o777 for path in node.app.iterdir()}
+    assert modes == {"run": 0o755, "worker": 0o644}
+
+
+@pytest.mark.parametrize(("old_mb", "new_mb", "fits"), [(0, 3, 1), (0, 5, 0), (3, 3, 1), (3, 5, 0)])
+def test_version_without_room_is_refused_before_any_change(node, monkeypatch, old_mb, new_mb, fits):
+    node.install({"app.jar": b"1" * old_mb * MB, "lib/a.js": "old", "link": "-> lib"})
+    before = describe_tree(node.app)
+    four_mb_free = os.statvfs_result((4096, 4096, 9999, 1024, 1024, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: four_mb_free)
+    new_files = {"app.jar": b"2" * new_mb * MB, "lib/a.js": "new"}
+    if fits:
+        node.install(new_files)
+        assert describe_tree(node.app) == describe_tree(node.directory / "dist")
+        return
+    with raises_refusal("no_room", "4 MB"):
+        node.install(new_files)
+    assert describe_tree(node.app) == before
+
+
+@pytest.mark.parametrize("new_target", [None, "other"])
+@pytest.mark.parametrize("name", ["to-file", "to-directory"])
+def test_deleted_or_redirected_link_counts_as_an_edit(node, name, new_target):
+    node.install({"lib/a": "a", "other/a": "a", "to-file": "-> lib/a", "to-directory": "-> lib"})
+    assert node.list_edits() == []
+    (node.app / name).unlink()
+    if new_target:
+        (node.app / name).symlink_to(new_target)
+    assert node.list_edits() == [f"/opt/app/{name}"]
+
+
+def test_touched_file_is_read_once_and_an_edit_stays_reported(node, monkeypatch):
+    node.install({"touched": "a", "edited": "b", "later": "c"})
+    (node.app / "touched").touch()
+    (node.app / "edited").write_text("edit")
+    wait_for_new_ctime(node.directory)
+    monkeypatch.setattr(changed_installation, "CTIME_LAG_SECONDS", 0)
+    assert node.list_edits() == ["/opt/app/edited"]
+
+    names = []
+    hash_file = installed_paths.hash_file
+    monkeypatch.setattr(
+        installed_paths, "hash_file", lambda path: names.append(path.name) or hash_file(path)
+    )
+    wait_for_new_ctime(node.directory)
+    wait_for_new_ctime(node.directory)
+    (node.app / "later").write_text("edit")
+    assert node.list_edits() == ["/opt/app/edited", "/opt/app/later"]
+    assert "touched" not in names
+
+
+def test_edit_is_found_after_the_clock_was_set_back(node, monkeypatch):
+    node.install({"a": "a"})
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: node.installed_at + 3600)
+        assert node.list_edits() == []
+    (node.app / "a").write_text("edit")
+    assert node.list_edits() == ["/opt/app/a"]
+
+
+def test_existing_tree_is_backed_up_and_comes_back(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.installer.files.BACKUPS_PER_COMMAND", 2)
+    write_tree(tmp_path / "opt", {f"lib {number % 2}/-{number}": "theirs" for number in range(5)})
+    before = describe_tree(tmp_path / "opt")
+    install_files(tmp_path, {f"/opt/{name}": b"ours" for name in before})
+    assert len(json.loads((tmp_path / "etc/bootstrap/installer/files.json").read_text())) == 5
+    assert set(describe_tree(tmp_path / "opt").values()).isdisjoint(before.values())
+    uninstall_all_files_except(tmp_path, ())
+    assert describe_tree(tmp_path / "opt") == before
+
+
+def test_hidden_change_at_the_end_of_a_large_archive_is_noticed(tmp_path):
+    path = Path(tmp_path, "app.jar")
+    contents = set()
+    for end in (b"1", b"2"):
+        path.write_bytes(bytes(20 * MB) + end)
+        contents.add(read_file_state(path)["content"])
+    assert len(contents) == 2

@@ -1,0 +1,277 @@
+"""Test how the command packs what a build tool has written, and what it says about it."""
+
+import io
+import json
+import os
+import random
+import stat
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+import yaml
+from rich.console import Console
+
+from deploy import cloud_init
+from deploy.cluster.settings import load_settings
+from deploy.display.status import create_progress_display
+from deploy.display.upload import draw_upload_bar
+from deploy.release import service_files
+from deploy.release.application import build_application_files
+from tests.deploy.support.user_data import make_user_data
+from tests.support.builds import LARGE_BYTES, write_tree
+from tests.support.messages import assert_names
+
+pytestmark = pytest.mark.usefixtures("home")
+
+MB = 1 << 20
+README_OF_DOTENV = """\
+PRIVATE_KEY="-----BEGIN RSA PRIVATE KEY-----
+...
+Kh9NV...
+...
+-----END RSA PRIVATE KEY-----"
+
+PRIVATE_KEY="-----BEGIN RSA PRIVATE KEY-----\\nKh9NV...\\n-----END RSA PRIVATE KEY-----\\n"
+"""
+
+
+@pytest.fixture(autouse=True)
+def enter_project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+
+
+def write_project(tree, files=None, settings=""):
+    write_tree(Path(), tree)
+    entries = "".join(f'"{a}" = "{b}"\n' for a, b in (files or {"/opt/app": "dist"}).items())
+    text = f'{settings}\n[service]\nunits = "app"\n[service.files]\n{entries}'
+    Path("cluster.toml").write_text(text)
+
+
+def build():
+    return build_application_files(load_settings(Path("cluster.toml"), {}))
+
+
+def read_archive(name="app.zip"):
+    """Return the content of each file in an archive, and the target of each link after "-> "."""
+    archive = zipfile.ZipFile(io.BytesIO(build()[name]))
+    return {
+        entry.filename: ("-> " if stat.S_ISLNK(entry.external_attr >> 16) else "")
+        + archive.read(entry).decode()
+        for entry in archive.infolist()
+    }
+
+
+def create_sparse_file(name, size_bytes):
+    Path(name).parent.mkdir(exist_ok=True)
+    with Path(name).open("wb") as file:
+        file.truncate(size_bytes)
+
+
+# ---- Size
+
+
+def test_size_limit_covers_files_and_setup_and_names_the_largest(expect_error, monkeypatch):
+    create_sparse_file("dist/app.jar", 600 * MB)
+    create_sparse_file("maker.deb", 425 * MB)
+    tree = {"setup.sh": "#!/bin/sh\n", "a": "a", "b": "b", "c": ""}
+    files = {"/opt/app": "dist", "/a": "a", "/b": "b", "/c": "c"}
+    write_project(tree, files, 'setup = ["setup.sh", "maker.deb"]')
+    monkeypatch.setattr(service_files.ServiceFiles, "read_sources", None)
+    error = expect_error("plan")
+    assert_names(error, "cluster.toml", "1024 MB", "dist (600.0 MB)", "maker.deb (425.0 MB)")
+
+
+@pytest.mark.parametrize(("count", "code"), [(10, 0), (11, 2), (30, 2)])
+def test_file_limit_covers_all_sources(run_cli, monkeypatch, count, code):
+    monkeypatch.setattr(service_files, "MAX_SOURCE_FILES", 10)
+    tree = {f"dist/lib/{number}": "" for number in range(count - 2)}
+    write_project(tree | {"dist/link": "-> lib", "a": ""}, {"/opt/app": "dist", "/a": "a"})
+    exit_code, _, errors = run_cli("plan")
+    assert exit_code == code
+    assert ("10 files" in errors and "dist (" in errors) == bool(code)
+
+
+def test_large_setup_file_needs_a_service_table(expect_error, run_cli):
+    create_sparse_file("maker.deb", LARGE_BYTES)
+    settings = 'setup = ["setup.sh", "maker.deb"]\n'
+    write_tree(Path(), {"setup.sh": "#!/bin/sh\n", "cluster.toml": settings})
+    assert_names(expect_error("plan"), "maker.deb", "16 MB", "[service]")
+    Path("cluster.toml").write_text(f"{settings}[service]\n")
+    assert run_cli("plan")[0] == 0
+
+
+@pytest.mark.parametrize("size_bytes", [16 * MB, 16 * MB + 1])
+def test_no_file_of_a_version_is_larger_than_older_agents_accept(size_bytes):
+    content = random.Random(1).randbytes(size_bytes)
+    write_project({"app.jar": content}, {"/opt/app.jar": "app.jar"})
+    files = build()
+    assert max(map(len, files.values())) == 16 * MB
+    names = json.loads(files["service.json"])["parts"].get("app.jar", ["app.jar"])
+    assert b"".join(files[name] for name in names) == content
+
+
+def test_name_of_a_source_may_end_with_a_dot():
+    write_project({"notes.": "text"}, {"/opt/notes.": "notes."})
+    assert not [name for name in build() if name.endswith(".")]  # Azure Storage would drop it.
+
+
+@pytest.mark.parametrize(
+    ("content", "fits"),
+    [(bytes(15 * MB), True), (random.Random(1).randbytes(MB), False)],
+    ids=["zeros", "noise"],
+)
+def test_user_data_embeds_all_that_fits_and_renders_nothing_else(monkeypatch, content, fits):
+    lengths = []
+    dump = yaml.safe_dump
+    monkeypatch.setattr(
+        yaml, "safe_dump", lambda data, **more: lengths.append(len(str(data))) or dump(data, **more)
+    )
+    user_data = make_user_data(setup={"service-installer.py": b"#!", "data": content})
+    assert ("/etc/bootstrap/setup/data" in user_data) == fits
+    assert max(lengths) < 2 * cloud_init.MAX_USER_DATA_BYTES
+
+
+# ---- Links
+
+
+def test_link_stays_only_if_the_same_directory_ships_its_target():
+    tree = {
+        "dist/store/knex/cli.js": "cli",
+        "dist/.git/HEAD": "1234",
+        "outside": "outside",
+        "dist/knex": "-> store/knex",
+        "dist/bin/knex": "-> ../knex/cli.js",
+        "dist/bin/absolute": f"-> {Path.cwd()}/dist/store/knex/cli.js",
+        "dist/bin/top": "-> ..",
+        "dist/REVISION": "-> .git/HEAD",
+        "dist/copy": "-> ../outside",
+    }
+    write_project(tree)
+    assert read_archive() == {
+        "store/knex/cli.js": "cli",
+        "knex": "-> store/knex",
+        "bin/knex": "-> ../store/knex/cli.js",
+        "bin/absolute": "-> ../store/knex/cli.js",
+        "bin/top": "-> ..",
+        "REVISION": "1234",
+        "copy": "outside",
+    }
+
+
+def test_link_below_etc_becomes_a_copy():
+    write_project({"dist/a.conf": "a", "dist/b.conf": "-> a.conf"}, {"/etc/app": "dist"})
+    assert read_archive() == {"a.conf": "a", "b.conf": "a"}
+
+
+@pytest.mark.parametrize("target", ["empty", "../outside", "missing", "link"])
+def test_link_that_can_be_neither_kept_nor_copied_is_refused(expect_error, target):
+    write_project({"dist/a": "", "dist/empty": None, "outside/a": "", "dist/link": f"-> {target}"})
+    assert_names(expect_error("plan"), "cluster.toml", "dist/link")
+
+
+@pytest.mark.parametrize("source", ["prod/app.yml", "prod"])
+def test_entry_of_its_own_wins_over_a_link(source):
+    tree = {"dist/dev.yml": "dev", "dist/config": "-> dev.yml", "prod/app.yml": "prod"}
+    write_project(tree, {"/opt/app/config": source, "/opt/app": "dist"})
+    assert read_archive() == {"dev.yml": "dev"}
+
+
+@pytest.mark.parametrize(
+    ("entry", "path"),
+    [('"/opt/app/current/prod.yml" = "prod.yml"', "prod.yml"), ("", "uploads")],
+    ids=["file", "shared directory"],
+)
+def test_path_below_a_link_is_refused(expect_error, entry, path):
+    write_project({"dist/1/main": "", "dist/current": "-> 1", "prod.yml": ""}, None, "disk_gib = 1")
+    text = Path("cluster.toml").read_text() + entry
+    if not entry:
+        text = text.replace("units =", 'directories = "/opt/app/current/uploads"\nunits =')
+    Path("cluster.toml").write_text(text)
+    assert_names(expect_error("plan"), f"/opt/app/current/{path}", "dist/current")
+
+
+# ---- Warnings
+
+
+def list_warnings(run_cli):
+    code, _, errors = run_cli("plan")
+    assert code == 0
+    return errors.splitlines()
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o600], ids=oct)
+@pytest.mark.parametrize("name", [".env", "config/.env.production"])
+def test_env_file_gets_one_warning(run_cli, name, mode):
+    write_project({f"dist/{name}": "PASSWORD=of nobody"})
+    Path("dist", name).chmod(mode)
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, f"dist/{name}", "`secrets`")
+    assert "of nobody" not in warning
+
+
+def test_files_that_only_their_owner_may_read_get_one_warning(run_cli):
+    tree = {f"dist/{number}.yml": "" for number in range(50)} | {"setup.sh": "#!/bin/sh\n"}
+    write_project(tree, settings='setup = "setup.sh"')
+    for name in tree:
+        Path(name).chmod(0o600)
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, "setup.sh", "dist/0.yml", "`secrets`")
+    assert len(warning) < 600
+
+
+def test_virtual_environment_gets_one_warning(run_cli):
+    write_project({"dist/app.py": ""})
+    subprocess.run(["python3", "-m", "venv", "--without-pip", "dist/venv"], check=True)
+    (next(Path("dist/venv/lib").glob("*/site-packages")) / "library.py").touch()
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, "dist/venv", "pip install --target")
+
+
+@pytest.mark.parametrize("options", ["genpkey -algorithm ed25519", "genrsa -aes128 -traditional"])
+def test_private_key_gets_one_warning(run_cli, options):
+    write_project({"dist": None})
+    arguments = [*options.split(), "-out", "dist/tls.key"]
+    if "-aes128" in options:
+        arguments += ["-passout", "pass:of-nobody", "1024"]
+    subprocess.run(["openssl", *arguments], check=True, capture_output=True)
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, "dist/tls.key", "/etc/credstore")
+
+
+def test_libraries_and_samples_get_no_warning(run_cli):
+    tree = {"vendor/README.md": README_OF_DOTENV, ".env.example": "", "node_modules/psl/.env": ""}
+    write_project({f"dist/{name}": text for name, text in tree.items()})
+    assert list_warnings(run_cli) == []
+
+
+def test_each_source_is_read_once(run_cli, monkeypatch):
+    write_project({"dist/app.js": "", "app.conf": ""}, {"/opt/app": "dist", "/etc/a": "app.conf"})
+    names = []
+    open_file = io.open
+    for function in ("io.open", "builtins.open"):
+        monkeypatch.setattr(
+            function,
+            lambda file, *more, **options: names.append(file) or open_file(file, *more, **options),
+        )
+    assert list_warnings(run_cli) == []
+    paths = [os.fspath(name) for name in names if not isinstance(name, int)]
+    assert (paths.count("dist/app.js"), paths.count("app.conf")) == (1, 1)
+
+
+# ---- Progress
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_upload_shows_a_bar_only_on_a_terminal(is_terminal):
+    console = Console(file=io.StringIO(), force_terminal=is_terminal, _environ={})
+    progress = create_progress_display(console)
+    draw_upload_bar(progress, 100 * MB, 200 * MB)
+    progress.refresh()
+    draw_upload_bar(progress, 200 * MB, 200 * MB)
+    assert progress.tasks == []
+    progress.stop()
+    assert ("#-" in console.file.getvalue()) == is_terminal
+    assert ("100.0 of 200.0 MB" in console.file.getvalue()) == is_terminal
