@@ -1,6 +1,7 @@
 """Check VM size availability and quotas before creating a cluster, and suggest alternatives."""
 
 import math
+import re
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -35,6 +36,22 @@ in a new subscription.
 
 MIN_MEMORY_GIB = 2
 """VM sizes with less memory than this are never suggested."""
+
+RETIRING_SIZE_PATTERN = re.compile(
+    r"""Standard_(
+        A\d+m?_v2 | B\d+[lm]?s
+        | DS?[\d-]+i?(_v2)? | [DE][\d-]+i?s?_v3
+        | DC\d+d?s?_v[23] | [DE]C\d+ad?s_cc_v5
+        | F\d+s?(_v2)? | GS?[\d-]+ | L\d+s(_v2)? | M192id?m?s_v2
+        | N[CV]\d+r?s_v3 | NV\d+as_v4 | NP\d+s | HC[\d-]+rs | HB[\d-]+rs_v2
+    )(_Promo)?""",
+    re.VERBOSE,
+)
+"""Matches the VM sizes for which Azure had announced a retirement by September 2026.
+
+They are never suggested, because Azure deallocates such VMs on that date. See
+https://learn.microsoft.com/azure/virtual-machines/sizes/lifecycle/retirements-and-capacity-restrictions
+"""
 
 FALLBACK_REGIONS = (Settings.region, "northeurope", "francecentral")
 """The regions that are checked as alternatives if no policy lists the allowed ones."""
@@ -117,6 +134,7 @@ class Capacity(NamedTuple):
         """Return the names of other VM sizes that the pending nodes could use, smallest first.
 
         If the operator chose the current size, or other nodes have it, smaller sizes come last.
+        Sizes that Azure retires are left out.
         """
         current_names = {node.size for node in self.nodes}
         is_explicit = "size" in self.cluster.settings.explicit_names
@@ -133,7 +151,9 @@ class Capacity(NamedTuple):
         candidates = [
             name
             for name, size in self.sizes.items()
-            if name not in current_names and self.is_usable_size(size)
+            if name not in current_names
+            and self.is_usable_size(size)
+            and not RETIRING_SIZE_PATTERN.fullmatch(name)
         ]
         return sorted(candidates, key=rank_size)
 

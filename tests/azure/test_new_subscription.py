@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from deploy.azure.capacity import QUOTA_INCREASE_HINT
+from deploy.azure.capacity import QUOTA_INCREASE_HINT, RETIRING_SIZE_PATTERN
 from tests.azure.support.credentials import SIGN_IN, install_az
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.model import Fault
@@ -123,6 +123,30 @@ def test_smaller_vm_size_is_suggested_only_as_last_resort(newcomer):
     assert f"--size {SMALLEST_SIZE}`" in run_azure(newcomer, "up").output
     refused = run_azure(newcomer, "up", "--size", "Standard_B2als_v2")
     assert "--size Standard_D2s_v5`" in refused.output
+
+
+def test_vm_size_that_azure_retires_is_not_suggested(newcomer):
+    """An older subscription may still use Standard_B1ms, which would be the first choice."""
+    newcomer.azure.restricted_sizes = ("Standard_B2als_v2",)
+    assert f"--size {SMALLEST_SIZE}`" in run_azure(newcomer, "up").output
+
+
+@pytest.mark.parametrize(
+    ("retiring", "current"),
+    [
+        ("A1_v2 A2m_v2 B1ls B1ms B2s", "B2s_v2 B2ls_v2 B2als_v2 B2pts_v2"),
+        ("D1 DS11 D2_v2 DS11-1_v2 D15i_v2 DS2_v2_Promo D2_v3 D2s_v3", "D2_v4 D2s_v5 D2as_v7"),
+        ("E2_v3 E4-2s_v3 E64is_v3 G1 GS4-8 M192idms_v2", "E2s_v4 E4-2s_v5 M208s_v2 M8ms"),
+        ("DC1s_v2 DC8_v2 DC1ds_v3 DC4as_cc_v5 EC4ads_cc_v5", "DC2as_v5 EC2ads_v5"),
+        ("F1 F2s F2s_v2 L4s L8s_v2", "F1als_v7 F2as_v6 FX4mds L8s_v3 L8as_v3"),
+        ("NC24rs_v3 NV12s_v3 NV4as_v4 NP10s", "NC4as_T4_v3 NV6ads_A10_v5"),
+        ("HC44-16rs HB120rs_v2", "HB120rs_v3 HX176rs"),
+    ],
+)
+def test_retiring_vm_sizes_are_told_from_current_ones_with_similar_names(retiring, current):
+    names = f"{retiring} {current}".split()
+    matches = [name for name in names if RETIRING_SIZE_PATTERN.fullmatch(f"Standard_{name}")]
+    assert matches == retiring.split()
 
 
 def test_error_suggests_alternative_if_vm_size_of_tiebreaker_node_is_unavailable(newcomer):
