@@ -42,13 +42,16 @@ def write(address, number):
 
 
 def check(cluster):
-    """Check that the example's settings apply, and that the README's command loads a dump."""
+    """Check the example's settings, the README's command that loads a dump, and the log."""
     assert run_sql(LOAD_BALANCER_IP, "SHOW recovery_init_sync_method", 20).strip() == "syncfs"
     cluster.wait_for("node1 active", cluster.try_fail_back)
     Path("dump.sql").write_text(DUMP)
     (command,) = re.findall(r"^active-passive (shell .*)", Path("README.md").read_text(), re.M)
     run(["sh", "-c", f"PYTHONPATH={CHECKOUT} {sys.executable} -m deploy {command}"], seconds=60)
     assert run_sql(LOAD_BALANCER_IP, "SELECT count(*) FROM customer", 20).strip() == "1000"
+    # The service check runs as root. The server may refuse it only while it starts or stops.
+    log = cluster.shell("node1", "sh", "-c", "cat /var/log/postgresql/*.log")
+    assert not re.findall("root@root (?!.*the database system is)(?:FATAL|LOG).*", log)
 
 
 def read(address):
