@@ -51,7 +51,8 @@ def check(cluster):
     assert run_sql(LOAD_BALANCER_IP, "SELECT count(*) FROM customer", 20).strip() == "1000"
     # The service check runs as root. The server may refuse it only while it starts or stops.
     log = cluster.shell("node1", "sh", "-c", "cat /var/log/postgresql/*.log")
-    assert not re.findall("root@root (?!.*the database system is)(?:FATAL|LOG).*", log)
+    complaints = re.findall("root@root (?!.*the database system is)(?:FATAL|LOG).*", log)
+    assert not complaints, f"PostgreSQL logs the service check: {complaints[0]}"
 
 
 def read(address):
