@@ -3,8 +3,9 @@
 #
 #   sh tests/own_machine.sh COMMAND [ARGUMENT...]
 #
-# The command gets its own network, processes, mounts, /run and cgroups. Several labs can therefore run side by side,
-# and no test can reach another host. Everything that the command started ends with it, or with this script's parent.
+# The command gets its own network, processes, mounts, /run, /dev/shm and cgroups. Several labs can therefore run side
+# by side, and no test can reach another host. Everything that the command started ends with it, or with this script's
+# parent.
 set -eu
 # Re-execute once, in order to receive SIGTERM when the parent exits.
 if [ "${watched_parent-}" != $PPID ]; then
@@ -29,8 +30,10 @@ trap 'exit 143' TERM HUP
 inner_script='
     # Unmount everything below /run first, because the new tmpfs would hide those mounts for good.
     sed -n "s,^[^ ]* \(/run/[^ ]*\) .*,\1,p" /proc/mounts | tac | xargs -r umount --lazy
-    mount -t tmpfs -o mode=755 none /run
+    # Debian and Ubuntu mount /run like this on a computer with 4 GB.
+    mount -t tmpfs -o mode=755,size=400m,nr_inodes=500k,noexec,nosuid,nodev none /run
     mkdir -m 1777 /run/lock
+    mount -t tmpfs none /dev/shm
     umount -R /sys/fs/cgroup
     mount -t cgroup2 none /sys/fs/cgroup
     ip link set lo up
