@@ -74,6 +74,7 @@ def run_cli() -> int:
         import click  # noqa: PLC0415
 
         from agent import ConfigError  # noqa: PLC0415
+        from deploy.lab.memory import explain_failed_lab_writes  # noqa: PLC0415
         from deploy.root_command import root_command  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise CommandError(
@@ -81,7 +82,8 @@ def run_cli() -> int:
             f" {format_install_hint()}."
         ) from error
     try:
-        exit_code: int = root_command(standalone_mode=False) or 0
+        with explain_failed_lab_writes():
+            exit_code: int = root_command(standalone_mode=False) or 0
         sys.stdout.flush()
         return exit_code
     except RootRequiredError as error:

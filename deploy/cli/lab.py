@@ -23,6 +23,7 @@ from deploy.lab import (
     node,
     rootfs,
 )
+from deploy.lab.memory import explain_failed_lab_start
 from deploy.lab.state import (
     LAB_SETTINGS,
     Lab,
@@ -153,7 +154,8 @@ def up_command(**options: Any) -> None:
         if load_running_lab() is None:
             tear_down_lab()  # A crashed `lab up` may have left parts behind.
             cleanup_on_failure.callback(tear_down_lab)
-        bring_up_lab(lab)
+        with explain_failed_lab_start():
+            bring_up_lab(lab)
         cleanup_on_failure.pop_all()
     console.print(f"The lab is up after {time.monotonic() - started_at:.1f} s ({lab}).")
     _print_lab_notes(lab)

@@ -41,6 +41,7 @@ from deploy.lab import (
     process,
     rootfs,
 )
+from deploy.lab.memory import mount_lab_memory
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.state import (
     LAB_SETTINGS,
@@ -250,6 +251,7 @@ def bring_up_lab(lab: Lab) -> None:
     """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
+    mount_lab_memory()
     if lab.packages:
         provide_packages(lab, lab.packages)
     if lab.plan.settings.service:

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Iterator
 
+from deploy.lab.memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.operations.rollout_progress import (
     ProgressLog,
     describe_hidden_changes,
@@ -126,6 +127,8 @@ def follow_rollout(
     last_progress_at = time.monotonic()
     hidden_changes = None
     for view in views:
+        if is_lab_full():
+            break  # The nodes may be unable even to report a failure.
         now = time.monotonic()
         for node in view.nodes:
             progress.report(node.node, describe_node_progress(node, version))
@@ -159,6 +162,10 @@ def describe_node_failure(node: NodeView, version: str | None) -> str | None:
 
 def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:
     """Yield the lines that say why a rollout did not succeed, and what to do next."""
+    if is_lab_nearly_full():
+        yield f"The rollout of version {version} failed."
+        yield describe_memory_shortage()
+        return
     nodes_by_message: dict[str, list[str]] = {}
     failed_node = view.active or view.nodes[0].node
     for node in view.nodes:

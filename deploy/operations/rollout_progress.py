@@ -6,6 +6,8 @@ from collections.abc import Callable
 from agent.config.release import Application, Release
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.operations.eligibility import describe_imminent_failback
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
@@ -51,6 +53,11 @@ class RolloutMonitor:
         self.last_served_at: float | None = None
         self.failback_due_at: float | None = None
 
+    @property
+    def is_lab(self) -> bool:
+        """Whether the rollout is in the lab, which may also run beside another cluster."""
+        return self.session.state_dir == LAB_STATE_DIR
+
     def build_request(self) -> ChangeRequest:
         """Return a request that changes nothing, but waits for the rollout to finish or fail."""
         return ChangeRequest(
@@ -61,8 +68,14 @@ class RolloutMonitor:
             ),
             extra_timeout_seconds=ROLLOUT_TIMEOUT_SECONDS,
             should_stop_waiting=self.has_failed,
-            explain_failure=explain_failed_version,
+            explain_failure=self.explain_failure,
         )
+
+    def explain_failure(self, view: ClusterView, release: Release) -> str | None:
+        """Return why the rollout has failed and what to do, or None if that is not known."""
+        if is_lab_nearly_full() and self.is_lab and not self.is_complete(view, release):
+            return f"The rollout has stopped. {describe_memory_shortage()}"
+        return explain_failed_version(view, release)
 
     def is_complete(self, view: ClusterView, release: Release) -> bool:
         """Print progress, and return whether the new version is installed and clients are served.
@@ -124,6 +137,8 @@ class RolloutMonitor:
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether a node rejected the new version or agent, or a long outage followed it."""
+        if is_lab_full() and self.is_lab:
+            return True  # The nodes may be unable even to report a failure.
         limit_seconds = MAX_OUTAGE_SECONDS
         if self.failback_due_at:
             limit_seconds += max(node.start_seconds or 0 for node in view.nodes)

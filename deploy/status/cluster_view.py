@@ -17,6 +17,7 @@ from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json
+from deploy.lab.memory import MEMORY_MESSAGE, is_lab_full
 from deploy.status.compat_0_10 import list_all_warnings
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import (
@@ -229,7 +230,9 @@ def build_cluster_view(
         if not is_service_port_tested(cluster):
             address += " (service port not tested)"
         summary = f"Clients are served by {active.node} at {address}."
-        if any(warning.code == "disk_full" for warning in list_all_warnings(active)):
+        if cluster.is_lab and is_lab_full():
+            summary = f"Clients reach {active.node} at {address}. {MEMORY_MESSAGE}."
+        elif any(warning.code == "disk_full" for warning in list_all_warnings(active)):
             summary = (
                 f"Clients reach {active.node} at {address}, but the shared disk is full, so writes"
                 " may fail."

@@ -139,7 +139,8 @@ def _select_causes(
             if fault.priority == Priority.CLUSTER_FAULT or active_names.intersection(fault.nodes)
         ]
     elif not _has_quorum(nodes):
-        suspects = lost_contacts
+        cluster_faults = [fault for fault in faults if fault.priority == Priority.CLUSTER_FAULT]
+        suspects = lost_contacts or cluster_faults
     elif not any(node.can_take_over for node in nodes) and not _is_outage_uncertain(nodes):
         # The remaining nodes have a quorum, so their own faults matter more than a lost node.
         suspects = faults + lost_contacts

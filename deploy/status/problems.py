@@ -3,8 +3,9 @@
 import math
 from collections.abc import Iterator, Sequence
 
+from deploy.lab.memory import MEMORY_MESSAGE, choose_memory_remedy, is_lab_full, is_lab_nearly_full
 from deploy.status.compat_0_12 import correct_legacy_advice
-from deploy.status.contact_problems import find_contact_problems
+from deploy.status.contact_problems import SYSTEM_DISK_CODES, find_contact_problems
 from deploy.status.fetch import ClusterEndpoints
 from deploy.status.hints import (
     NODE_COMMAND_PATTERN,
@@ -18,6 +19,7 @@ from deploy.status.reported_problems import find_quorum_problems, find_reported_
 from deploy.status.trial import describe_trial
 
 LOG_MARGIN_HOURS = 0.25  # An error precedes the failover, and the operator needs time to react.
+DISK_SPACE_CODES = {"disk_full", "disk_nearly_full", *SYSTEM_DISK_CODES}
 
 
 def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:
@@ -25,6 +27,30 @@ def find_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[
 
     If several nodes report the same problem and need the same commands, it is listed once.
     """
+    if cluster.is_lab and is_lab_nearly_full():
+        return _find_problems_of_full_lab(cluster, nodes)
+    return _find_node_problems(cluster, nodes)
+
+
+def _find_problems_of_full_lab(
+    cluster: ClusterEndpoints, nodes: Sequence[NodeView]
+) -> list[Problem]:
+    """Return the problems of a lab that is short of memory, which its nodes take for full disks."""
+    problems = _find_node_problems(cluster, [_omit_disk_space_warnings(node) for node in nodes])
+    shortage = Problem(Priority.WARNING, MEMORY_MESSAGE, choose_memory_remedy())
+    if is_lab_full() or any(problem.priority == Priority.NODE_FAULT for problem in problems):
+        # The other problems are probably consequences, whose remedies would not help.
+        return [shortage._replace(priority=Priority.CLUSTER_FAULT)]
+    return sorted([shortage, *problems], key=lambda problem: problem.priority)
+
+
+def _omit_disk_space_warnings(node: NodeView) -> NodeView:
+    warnings = tuple(warning for warning in node.warnings if warning.code not in DISK_SPACE_CODES)
+    return node._replace(warnings=warnings)
+
+
+def _find_node_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:
+    """Return the problems that the nodes report or have, merged, sorted and worded."""
     current_nodes = [node for node in nodes if node.has_fresh_status]
     reports = [*find_contact_problems(cluster, nodes), *find_reported_problems(current_nodes)]
     # A missing quorum or standby is worth its own paragraph only if nothing else explains it.

@@ -1,0 +1,85 @@
+"""Keep the lab's files in this computer's memory, and tell when they have used up their share."""
+
+import errno
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from agent.util.disk_usage import (
+    FULL_DISK_PERCENT,
+    NEARLY_FULL_DISK_PERCENT,
+    measure_disk_usage_percent,
+)
+from deploy import CommandError
+from deploy.lab import LAB_STATE_DIR
+from deploy.lab.process import run_checked
+from deploy.util.files import ensure_directory
+
+MEMORY_MESSAGE = "This computer has too little memory for the lab, which keeps all files in memory"
+
+
+def mount_lab_memory() -> None:
+    """Create the state directory as a tmpfs, unless a running lab already has its files there.
+
+    Debian and Ubuntu limit /run to a tenth of the memory, and mount it with noexec and nosuid. By
+    default, a tmpfs of this size has one inode for each of its pages.
+    """
+    if not LAB_STATE_DIR.exists():
+        ensure_directory(LAB_STATE_DIR)
+        run_checked(["mount", "-t", "tmpfs", "-o", "size=50%,mode=755", "lab", str(LAB_STATE_DIR)])
+
+
+def measure_free_lab_bytes() -> int:
+    """Return how many more bytes the running lab can store, on all its nodes together."""
+    return shutil.disk_usage(LAB_STATE_DIR).free
+
+
+def is_lab_full(percent: int = FULL_DISK_PERCENT) -> bool:
+    """Return whether a lab exists, and has used at least `percent` of its space or its inodes."""
+    try:
+        return measure_disk_usage_percent(LAB_STATE_DIR) >= percent
+    except FileNotFoundError:
+        return False
+
+
+def is_lab_nearly_full() -> bool:
+    """Return whether a lack of space may explain a failure, which often frees some space again."""
+    return is_lab_full(NEARLY_FULL_DISK_PERCENT)
+
+
+def choose_memory_remedy() -> str:
+    """Return how to give the lab more space, as a sentence without its final period."""
+    if LAB_STATE_DIR.exists() and not LAB_STATE_DIR.is_mount():
+        return (
+            "An older version started this lab in /run. A new lab may use half of the memory, so"
+            " start the lab again after `active-passive lab down`"
+        )
+    return "The lab may use half of the memory. Use a computer with more, or store less in the lab"
+
+
+def describe_memory_shortage() -> str:
+    """Return the message that the lab is short of memory, followed by the remedy."""
+    return f"{MEMORY_MESSAGE}. {choose_memory_remedy()}."
+
+
+@contextmanager
+def explain_failed_lab_writes() -> Iterator[None]:
+    """Raise `CommandError` with the real cause if a file in the lab finds no space."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.ENOSPC and str(error.filename).startswith(f"{LAB_STATE_DIR}/"):
+            message = f"Could not write {error.filename}. {describe_memory_shortage()}"
+            raise CommandError(message) from error
+        raise
+
+
+@contextmanager
+def explain_failed_lab_start() -> Iterator[None]:
+    """Add the lack of memory to a `CommandError`, before the cleanup frees that memory."""
+    try:
+        yield
+    except CommandError as error:
+        if is_lab_nearly_full():
+            raise CommandError(f"{error}\n{describe_memory_shortage()}") from error
+        raise
