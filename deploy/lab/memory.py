@@ -16,6 +16,8 @@ from deploy.lab.process import run_checked
 from deploy.util.files import ensure_directory
 
 MEMORY_MESSAGE = "This computer has too little memory for the lab, which keeps all files in memory"
+LOW_SPACE_BYTES = 256 << 20
+"""A write that fails often frees its space again. MariaDB, for example, asks for 96 MiB at once."""
 
 
 def mount_lab_memory() -> None:
@@ -43,8 +45,11 @@ def is_lab_full(percent: int = FULL_DISK_PERCENT) -> bool:
 
 
 def is_lab_nearly_full() -> bool:
-    """Return whether a lack of space may explain a failure, which often frees some space again."""
-    return is_lab_full(NEARLY_FULL_DISK_PERCENT)
+    """Return whether a lab exists, and has so little space left that this may explain a failure."""
+    try:
+        return measure_free_lab_bytes() < LOW_SPACE_BYTES or is_lab_full(NEARLY_FULL_DISK_PERCENT)
+    except FileNotFoundError:
+        return False
 
 
 def choose_memory_remedy() -> str:

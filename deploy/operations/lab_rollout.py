@@ -162,10 +162,6 @@ def describe_node_failure(node: NodeView, version: str | None) -> str | None:
 
 def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:
     """Yield the lines that say why a rollout did not succeed, and what to do next."""
-    if is_lab_nearly_full():
-        yield f"The rollout of version {version} failed."
-        yield describe_memory_shortage()
-        return
     nodes_by_message: dict[str, list[str]] = {}
     failed_node = view.active or view.nodes[0].node
     for node in view.nodes:
@@ -179,4 +175,7 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
     for message, names in nodes_by_message.items():
         yield f"Reported by {format_name_list(names)}: {message}."
     yield f"To see the logs, run: {get_program_command()} logs {failed_node}"
+    if is_lab_nearly_full():
+        yield describe_memory_shortage()
+        return
     yield "Correct your files or restore the previous ones, and run `publish --config` with them."

@@ -74,7 +74,7 @@ class RolloutMonitor:
     def explain_failure(self, view: ClusterView, release: Release) -> str | None:
         """Return why the rollout has failed and what to do, or None if that is not known."""
         if is_lab_nearly_full() and self.is_lab and not self.is_complete(view, release):
-            return f"The rollout has stopped. {describe_memory_shortage()}"
+            return f"The rollout has not finished. {describe_memory_shortage()}"
         return explain_failed_version(view, release)
 
     def is_complete(self, view: ClusterView, release: Release) -> bool:

@@ -38,9 +38,11 @@ def _find_problems_of_full_lab(
     """Return the problems of a lab that is short of memory, which its nodes take for full disks."""
     problems = _find_node_problems(cluster, [_omit_disk_space_warnings(node) for node in nodes])
     shortage = Problem(Priority.WARNING, MEMORY_MESSAGE, choose_memory_remedy())
-    if is_lab_full() or any(problem.priority == Priority.NODE_FAULT for problem in problems):
+    faults = [problem for problem in problems if problem.priority == Priority.NODE_FAULT]
+    if faults or is_lab_full():
         # The other problems are probably consequences, whose remedies would not help.
-        return [shortage._replace(priority=Priority.CLUSTER_FAULT)]
+        cause = shortage._replace(priority=Priority.CLUSTER_FAULT)
+        return [cause, *(fault._replace(remedy="") for fault in faults)]
     return sorted([shortage, *problems], key=lambda problem: problem.priority)
 
 

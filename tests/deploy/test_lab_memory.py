@@ -1,0 +1,132 @@
+"""Test that the commands name this computer's memory as the cause when the lab is full."""
+
+import errno
+import os
+from itertools import repeat
+from types import SimpleNamespace
+
+import pytest
+
+from agent.util.disk_usage import list_shared_disk_warnings
+from agent.util.json_codec import to_json
+from deploy import CommandError
+from deploy.lab import LAB_STATE_DIR, memory
+from deploy.lab.memory import MEMORY_MESSAGE
+from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
+from deploy.operations.rollout_progress import RolloutMonitor
+from tests.deploy.support import fake_nodes
+from tests.deploy.support.fake_nodes import NODES
+from tests.deploy.test_lab_rollout import make_failed_view, make_view
+from tests.deploy.test_status_screen import fail_units, read_headline, read_status
+
+cluster = fake_nodes.cluster
+
+MIB = 1 << 20
+RELEASE = SimpleNamespace(application=SimpleNamespace(version="v2"), generation=2)
+
+
+@pytest.fixture
+def set_free_space(monkeypatch):
+    """Return a function that makes the kernel report a lab with this much free space."""
+    real_statvfs = os.statvfs
+
+    def set_space(free_mib, *, total_mib=2000, free_inodes=900):
+        fields = (MIB, MIB, total_mib, free_mib, free_mib, 1000, free_inodes, free_inodes, 0, 255)
+        stats = os.statvfs_result(fields)
+        monkeypatch.setattr(
+            os, "statvfs", lambda path: stats if path == LAB_STATE_DIR else real_statvfs(path)
+        )
+
+    return set_space
+
+
+def report_disk_usage(cluster, percent):
+    warnings = [to_json(warning) for warning in list_shared_disk_warnings(percent)]
+    cluster.set_status("node1", "active", warnings=warnings)
+
+
+@pytest.mark.parametrize("space", [{"free_mib": 0}, {"free_mib": 1000, "free_inodes": 0}])
+def test_status_of_full_lab_blames_memory_and_not_the_disk(cluster, set_free_space, space):
+    set_free_space(**space)
+    report_disk_usage(cluster, 100)
+    assert MEMORY_MESSAGE in read_headline(cluster)
+    assert MEMORY_MESSAGE in cluster.fetch_view()["sentence"]
+    assert "disk" not in read_status(cluster)
+    assert cluster.run_status().exit_code == 0
+
+
+def test_nearly_full_lab_that_serves_gets_only_a_warning(cluster, set_free_space):
+    set_free_space(600, total_mib=8000)
+    report_disk_usage(cluster, 92)
+    assert MEMORY_MESSAGE not in read_headline(cluster)
+    assert MEMORY_MESSAGE in read_status(cluster)
+    assert "disk" not in read_status(cluster)
+
+
+def test_failed_service_is_blamed_on_memory_after_it_has_freed_some(cluster, set_free_space):
+    set_free_space(95, total_mib=790)
+    for name in NODES:
+        cluster.set_status(name, "passive", **fail_units("mariadb.service"))
+    assert MEMORY_MESSAGE in read_headline(cluster)
+    assert "mariadb.service" in read_headline(cluster)
+
+
+def test_agents_that_cannot_write_their_status_are_blamed_on_memory(cluster, set_free_space):
+    set_free_space(0)
+    for name in NODES:
+        cluster.set_status(name, "passive", age_seconds=300)
+    assert MEMORY_MESSAGE in read_headline(cluster)
+
+
+@pytest.mark.parametrize(("free_mib", "stats"), [(700, {}), (0, {"load_balancer_stats": None})])
+def test_full_disk_is_not_blamed_on_a_roomy_or_unrelated_lab(
+    cluster, set_free_space, free_mib, stats
+):
+    set_free_space(free_mib)
+    cluster.set_endpoints(**stats)
+    report_disk_usage(cluster, 100)
+    assert "shared disk is full" in read_headline(cluster)
+    assert MEMORY_MESSAGE not in read_status(cluster)
+
+
+def test_lab_up_stops_waiting_when_the_lab_is_full(set_free_space):
+    set_free_space(0)
+    views = repeat(make_view("nobody"), 10)
+    follow_rollout(views, "v2", print)
+    assert list(views)
+
+
+@pytest.mark.parametrize(("free_mib", "is_blamed"), [(200, True), (700, False)])
+def test_failed_lab_up_blames_either_memory_or_the_files(set_free_space, free_mib, is_blamed):
+    set_free_space(free_mib)
+    text = " ".join(describe_rollout_failure(make_failed_view("v2"), "v2"))
+    assert (MEMORY_MESSAGE in text) == is_blamed
+    assert ("publish --config" in text) != is_blamed
+
+
+def test_publish_stops_waiting_only_if_the_full_lab_is_its_cluster(set_free_space, tmp_path):
+    set_free_space(0)
+    view = make_view(application="v1", age_seconds=1)
+    to_lab, to_other = (
+        RolloutMonitor(SimpleNamespace(echo=print, state_dir=path)).build_request()
+        for path in (LAB_STATE_DIR, tmp_path)
+    )
+    assert to_lab.should_stop_waiting(view, RELEASE)
+    assert MEMORY_MESSAGE in to_lab.explain_failure(view, RELEASE)
+    assert not to_other.should_stop_waiting(view, RELEASE)
+    assert to_other.explain_failure(view, RELEASE) is None
+
+
+@pytest.mark.parametrize(
+    ("path", "raised"), [(LAB_STATE_DIR / "site/file", CommandError), ("/srv/file", OSError)]
+)
+def test_failed_write_is_blamed_on_memory_only_inside_the_lab(path, raised):
+    with pytest.raises(raised) as caught, memory.explain_failed_lab_writes():
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
+    assert (MEMORY_MESSAGE in str(caught.value)) == (raised is CommandError)
+
+
+def test_failed_boot_of_full_lab_is_blamed_on_memory(set_free_space):
+    set_free_space(0)
+    with pytest.raises(CommandError, match=MEMORY_MESSAGE), memory.explain_failed_lab_start():
+        raise CommandError("node1 did not finish booting.")
