@@ -90,7 +90,7 @@ def read_log_tail(log: Path) -> str:
 
 def is_running(group: str) -> bool:
     """Return whether any process in the cgroup is alive."""
-    events = _find_parent_cgroup() / group / "cgroup.events"
+    events = find_parent_cgroup() / group / "cgroup.events"
     try:
         return "populated 1" in events.read_text(encoding="utf-8")
     except OSError as error:
@@ -102,14 +102,14 @@ def is_running(group: str) -> bool:
 
 def iter_pids(group: str) -> Iterator[int]:
     """Yield the PIDs in the cgroup and in its descendants."""
-    for directory, _, _ in os.walk(_find_parent_cgroup() / group):
+    for directory, _, _ in os.walk(find_parent_cgroup() / group):
         with contextlib.suppress(OSError):  # The cgroup may have been removed in the meantime.
             yield from map(int, Path(directory, "cgroup.procs").read_text(encoding="utf-8").split())
 
 
 def set_frozen(group: str, frozen: bool) -> None:
     """Suspend or resume all processes in the cgroup."""
-    (_find_parent_cgroup() / group / "cgroup.freeze").write_text(
+    (find_parent_cgroup() / group / "cgroup.freeze").write_text(
         "1" if frozen else "0", encoding="ascii"
     )
 
@@ -119,7 +119,7 @@ def kill_cgroup(group: str) -> None:
 
     Raises `CommandError` if a process survives the timeout, for example because of a stuck disk.
     """
-    path = _find_parent_cgroup() / group
+    path = find_parent_cgroup() / group
     if not path.exists():
         return
     (path / "cgroup.kill").write_text("1", encoding="ascii")
@@ -143,7 +143,7 @@ def kill_all_cgroups() -> None:
 
 def _wrap_in_cgroup(group: str, command: Sequence[str]) -> list[str]:
     """Create the cgroup, and return a command line that runs `command` inside it."""
-    path = _find_parent_cgroup() / group
+    path = find_parent_cgroup() / group
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -155,7 +155,7 @@ def _wrap_in_cgroup(group: str, command: Sequence[str]) -> list[str]:
     return ["/bin/sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(path), *command]
 
 
-def _find_parent_cgroup() -> Path:
+def find_parent_cgroup() -> Path:
     """Return the directory of the lab's cgroups. Raises `CommandError` without cgroup2."""
     for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines():
         _, mount_point, fs_type, *_ = line.split()

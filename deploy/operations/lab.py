@@ -40,6 +40,7 @@ from deploy.lab import (
     packages,
     process,
     rootfs,
+    shutdown,
 )
 from deploy.lab.memory import mount_lab_memory
 from deploy.lab.mounts import unmount_and_remove
@@ -252,6 +253,7 @@ def bring_up_lab(lab: Lab) -> None:
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
     mount_lab_memory()
+    shutdown.start_shutdown_unit()
     if lab.packages:
         provide_packages(lab, lab.packages)
     if lab.plan.settings.service:
@@ -486,6 +488,7 @@ def set_node_power(name: str, *, is_on: bool) -> None:
 def tear_down_lab() -> None:
     """Remove the lab's processes, network and files, even if it was only partly created."""
     container.stop_all_containers()
+    shutdown.stop_shutdown_unit()
     network.remove_network()
     unmount_and_remove(LAB_STATE_DIR)
     if LAB_STATE_DIR.parent.exists():

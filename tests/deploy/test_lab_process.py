@@ -14,7 +14,7 @@ def fail_reads(tmp_path, monkeypatch):
     """Return a function that makes the kernel refuse to read the cgroup of a running node1."""
     (tmp_path / "node1").mkdir()
     (tmp_path / "node1/cgroup.events").write_text("populated 1\nfrozen 0\n")
-    monkeypatch.setattr(process, "_find_parent_cgroup", lambda: tmp_path)
+    monkeypatch.setattr(process, "find_parent_cgroup", lambda: tmp_path)
     assert process.is_running("node1")
 
     def set_error(number):
