@@ -1,7 +1,12 @@
 """The operator's command, which creates and manages clusters on Azure and in a local lab."""
 
+from pathlib import Path
+
 PROJECT_NAME = "azure-active-passive-cluster"
 """The name that identifies this project's directories, control groups, tags and pages."""
+
+LAB_STATE_DIR = Path(f"/run/{PROJECT_NAME}/lab")
+"""Holds all files of a running lab. `lab down` removes it."""
 
 
 class CommandError(Exception):

@@ -23,7 +23,6 @@ from deploy.lab import (
     node,
     rootfs,
 )
-from deploy.lab.memory import explain_failed_lab_start
 from deploy.lab.state import (
     LAB_SETTINGS,
     Lab,
@@ -44,6 +43,7 @@ from deploy.operations.lab import (
     wait_for_application,
 )
 from deploy.operations.lab_advice import fetch_local_data_advice
+from deploy.status.lab_memory import explain_failed_lab_start
 from deploy.util.environment import get_program_command
 
 AGENT_LOG_PATH = "/var/log/bootstrap/logfile.log"

@@ -7,13 +7,11 @@ needs. If one of them is already in use, change it below, or in nodes_info.json 
 
 from pathlib import Path
 
+from deploy import LAB_STATE_DIR as LAB_STATE_DIR
 from deploy import PROJECT_NAME
 
 LAB_CLUSTER_NAME = "lab"
 """The cluster name in the lab's signed releases."""
-
-LAB_STATE_DIR = Path(f"/run/{PROJECT_NAME}/lab")
-"""Holds all files of a running lab. `lab down` removes it."""
 
 LAB_CACHE_DIR = Path(f"/var/cache/{PROJECT_NAME}")
 """Holds the root file systems, which are built once. `lab down` keeps it."""

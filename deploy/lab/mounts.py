@@ -1,11 +1,23 @@
-"""Mount overlay file systems, and safely remove directories that may contain mounts."""
+"""Mount the lab's file systems, and safely remove directories that may contain mounts."""
 
 import shutil
 from pathlib import Path
 
 from deploy import CommandError
+from deploy.lab import LAB_STATE_DIR
 from deploy.lab.process import run_checked
 from deploy.util.files import ensure_directory
+
+
+def mount_lab_memory() -> None:
+    """Create the state directory as a tmpfs, unless a running lab already has its files there.
+
+    Debian and Ubuntu limit /run to a tenth of the memory, and mount it with noexec and nosuid. By
+    default, a tmpfs of this size has one inode for each of its pages.
+    """
+    if not LAB_STATE_DIR.exists():
+        ensure_directory(LAB_STATE_DIR)
+        run_checked(["mount", "-t", "tmpfs", "-o", "size=50%,mode=755", "lab", str(LAB_STATE_DIR)])
 
 
 def mount_overlay(lower: Path, directory: Path) -> None:

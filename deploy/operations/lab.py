@@ -42,8 +42,7 @@ from deploy.lab import (
     rootfs,
     shutdown,
 )
-from deploy.lab.memory import mount_lab_memory
-from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.mounts import mount_lab_memory, unmount_and_remove
 from deploy.lab.state import (
     LAB_SETTINGS,
     VARIANT_OPTIONS,

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from deploy.lab.memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.operations.rollout_progress import (
     ProgressLog,
     describe_hidden_changes,
@@ -17,6 +16,7 @@ from deploy.status.hints import (
     format_hint,
     format_name_list,
 )
+from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.status.node_view import NodeView
 from deploy.util.environment import get_program_command
 

@@ -7,11 +7,11 @@ from agent.config.release import Application, Release
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.lab import LAB_STATE_DIR
-from deploy.lab.memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.operations.eligibility import describe_imminent_failback
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import find_remedy, format_hint
+from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.status.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
@@ -48,6 +48,7 @@ class RolloutMonitor:
         self.progress = ProgressLog(session.echo)
         self.is_on_all_nodes = False
         self.has_seen_outage = False
+        self.has_seen_full_lab = False
         self.has_printed_hidden_changes = False
         # This stays None if the load balancer cannot be reached from this computer.
         self.last_served_at: float | None = None
@@ -73,7 +74,8 @@ class RolloutMonitor:
 
     def explain_failure(self, view: ClusterView, release: Release) -> str | None:
         """Return why the rollout has failed and what to do, or None if that is not known."""
-        if is_lab_nearly_full() and self.is_lab and not self.is_complete(view, release):
+        lacks_memory = self.has_seen_full_lab or (is_lab_nearly_full() and self.is_lab)
+        if lacks_memory and not self.is_complete(view, release):
             return f"The rollout has not finished. {describe_memory_shortage()}"
         return explain_failed_version(view, release)
 
@@ -138,6 +140,7 @@ class RolloutMonitor:
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether a node rejected the new version or agent, or a long outage followed it."""
         if is_lab_full() and self.is_lab:
+            self.has_seen_full_lab = True
             return True  # The nodes may be unable even to report a failure.
         limit_seconds = MAX_OUTAGE_SECONDS
         if self.failback_due_at:

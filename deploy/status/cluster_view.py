@@ -17,7 +17,6 @@ from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json
-from deploy.lab.memory import MEMORY_MESSAGE, is_lab_full
 from deploy.status.compat_0_10 import list_all_warnings
 from deploy.status.dns import probe_dns_frontend
 from deploy.status.fetch import (
@@ -30,6 +29,7 @@ from deploy.status.fetch import (
     sanitize_text,
 )
 from deploy.status.hints import format_hint, format_name_list, restore_backticks
+from deploy.status.lab_memory import MEMORY_MESSAGE, is_lab_full
 from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
 from deploy.status.outage import explain_outage
 from deploy.status.port_probe import PortProbe, is_service_port_tested

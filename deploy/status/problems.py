@@ -3,7 +3,6 @@
 import math
 from collections.abc import Iterator, Sequence
 
-from deploy.lab.memory import MEMORY_MESSAGE, choose_memory_remedy, is_lab_full, is_lab_nearly_full
 from deploy.status.compat_0_12 import correct_legacy_advice
 from deploy.status.contact_problems import SYSTEM_DISK_CODES, find_contact_problems
 from deploy.status.fetch import ClusterEndpoints
@@ -12,6 +11,12 @@ from deploy.status.hints import (
     capitalize,
     format_name_list,
     wrap_node_commands,
+)
+from deploy.status.lab_memory import (
+    MEMORY_MESSAGE,
+    choose_memory_remedy,
+    is_lab_full,
+    is_lab_nearly_full,
 )
 from deploy.status.node_view import NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem

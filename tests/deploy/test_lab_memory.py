@@ -10,10 +10,14 @@ import pytest
 from agent.util.disk_usage import list_shared_disk_warnings
 from agent.util.json_codec import to_json
 from deploy import CommandError
-from deploy.lab import LAB_STATE_DIR, memory
-from deploy.lab.memory import MEMORY_MESSAGE
+from deploy.lab import LAB_STATE_DIR
 from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
 from deploy.operations.rollout_progress import RolloutMonitor
+from deploy.status.lab_memory import (
+    MEMORY_MESSAGE,
+    explain_failed_lab_start,
+    explain_failed_lab_writes,
+)
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.test_lab_rollout import make_failed_view, make_view
@@ -112,21 +116,22 @@ def test_publish_stops_waiting_only_if_the_full_lab_is_its_cluster(set_free_spac
         for path in (LAB_STATE_DIR, tmp_path)
     )
     assert to_lab.should_stop_waiting(view, RELEASE)
-    assert MEMORY_MESSAGE in to_lab.explain_failure(view, RELEASE)
     assert not to_other.should_stop_waiting(view, RELEASE)
     assert to_other.explain_failure(view, RELEASE) is None
+    set_free_space(1000)  # The failed write has freed its space.
+    assert MEMORY_MESSAGE in to_lab.explain_failure(view, RELEASE)
 
 
 @pytest.mark.parametrize(
     ("path", "raised"), [(LAB_STATE_DIR / "site/file", CommandError), ("/srv/file", OSError)]
 )
 def test_failed_write_is_blamed_on_memory_only_inside_the_lab(path, raised):
-    with pytest.raises(raised) as caught, memory.explain_failed_lab_writes():
+    with pytest.raises(raised) as caught, explain_failed_lab_writes():
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
     assert (MEMORY_MESSAGE in str(caught.value)) == (raised is CommandError)
 
 
 def test_failed_boot_of_full_lab_is_blamed_on_memory(set_free_space):
     set_free_space(0)
-    with pytest.raises(CommandError, match=MEMORY_MESSAGE), memory.explain_failed_lab_start():
+    with pytest.raises(CommandError, match=MEMORY_MESSAGE), explain_failed_lab_start():
         raise CommandError("node1 did not finish booting.")

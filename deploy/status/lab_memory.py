@@ -1,4 +1,4 @@
-"""Keep the lab's files in this computer's memory, and tell when they have used up their share."""
+"""Tell when the lab's files have used up their share of this computer's memory."""
 
 import errno
 import shutil
@@ -10,25 +10,11 @@ from agent.util.disk_usage import (
     NEARLY_FULL_DISK_PERCENT,
     measure_disk_usage_percent,
 )
-from deploy import CommandError
-from deploy.lab import LAB_STATE_DIR
-from deploy.lab.process import run_checked
-from deploy.util.files import ensure_directory
+from deploy import LAB_STATE_DIR, CommandError
 
 MEMORY_MESSAGE = "This computer has too little memory for the lab, which keeps all files in memory"
 LOW_SPACE_BYTES = 256 << 20
 """A write that fails often frees its space again. MariaDB, for example, asks for 96 MiB at once."""
-
-
-def mount_lab_memory() -> None:
-    """Create the state directory as a tmpfs, unless a running lab already has its files there.
-
-    Debian and Ubuntu limit /run to a tenth of the memory, and mount it with noexec and nosuid. By
-    default, a tmpfs of this size has one inode for each of its pages.
-    """
-    if not LAB_STATE_DIR.exists():
-        ensure_directory(LAB_STATE_DIR)
-        run_checked(["mount", "-t", "tmpfs", "-o", "size=50%,mode=755", "lab", str(LAB_STATE_DIR)])
 
 
 def measure_free_lab_bytes() -> int:
