@@ -3,6 +3,8 @@
 Most of these tests are long, because they protect only the lab, which every other test here uses.
 """
 
+import os
+import shutil
 import signal
 import subprocess
 from contextlib import suppress
@@ -10,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from deploy.lab import process
+from deploy.lab import LAB_STATE_DIR, process
+from deploy.lab.shutdown import SHUTDOWN_UNIT
 from deploy.operations.lab import NETWORK_STEP, SERVICES_STEP
+from deploy.status.lab_memory import MEMORY_MESSAGE
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
 from tests.lab.support.host import CURL, build_shell_command, find_lab_leftovers, start_lab_up
 from tests.lab.support.marks import with_no_lab, with_running_lab
@@ -46,7 +50,7 @@ NO_MOUNT = (
 @with_no_lab
 @pytest.mark.parametrize(
     ("prepare", "message"),
-    [(NO_CGROUP, "cgroup2"), (NO_MOUNT, "Operation not permitted")],
+    [(NO_CGROUP, "cgroup2"), (NO_MOUNT, "permission denied")],
     ids=["cgroup", "mount"],
 )
 def test_starting_local_cluster_reports_missing_host_privileges(prepare, message):
@@ -59,6 +63,43 @@ def test_starting_local_cluster_reports_missing_host_privileges(prepare, message
     assert message in result.stderr
     assert "Traceback" not in result.stderr
     assert find_lab_leftovers() == []
+
+
+def run_lab_up_with_fakes(directory, **scripts):
+    """Run a `lab up` that is expected to fail, with shell scripts in place of some programs."""
+    for name, script in scripts.items():
+        (directory / name).write_text(f"#!/bin/bash\n{script}\n")
+        (directory / name).chmod(0o755)
+    up = build_shell_command(f"PATH={directory}:$PATH", "up")
+    result = subprocess.run(
+        up, cwd=CHECKOUT, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 2, result.stderr
+    return result.stderr
+
+
+@with_no_lab
+def test_start_without_enough_memory_says_so_and_leaves_nothing_behind(tmp_path):
+    small_mount = f'exec {shutil.which("mount")} "${{@/size=50%/size=64k}}"'
+    assert MEMORY_MESSAGE in run_lab_up_with_fakes(tmp_path, mount=small_mount)
+    assert find_lab_leftovers() == []
+
+
+@with_no_lab
+def test_systemd_gets_a_unit_that_kills_the_lab_for_as_long_as_the_lab_exists(tmp_path):
+    record = f'echo "${{0##*/}} $*" >>{tmp_path}/calls'
+    fakes = {"systemd-run": record, "systemctl": record, "ssh-keygen": "exit 1"}
+    run_lab_up_with_fakes(tmp_path, **fakes)
+    *_, start, stop = (tmp_path / "calls").read_text().splitlines()
+    assert_names(start, SHUTDOWN_UNIT, f"{process.find_parent_cgroup()}/cgroup.kill")
+    assert stop == f"systemctl stop {SHUTDOWN_UNIT}"
+
+
+@with_running_lab
+def test_lab_has_half_of_the_memory_and_can_run_programs():
+    stats = os.statvfs(LAB_STATE_DIR)
+    assert stats.f_blocks == pytest.approx(os.sysconf("SC_PHYS_PAGES") / 2, rel=0.01)
+    assert not stats.f_flag & (os.ST_NOEXEC | os.ST_NOSUID | os.ST_NODEV)
 
 
 @pytest.mark.long
