@@ -68,6 +68,7 @@ from deploy.operations.lab_rollout import (
     follow_rollout,
     is_rollout_complete,
 )
+from deploy.operations.lab_room import validate_lab_has_room
 from deploy.operations.undelivered_settings import KEPT_APPLICATION_WARNING
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
@@ -253,6 +254,9 @@ def bring_up_lab(lab: Lab) -> None:
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
     mount_lab_memory()
     shutdown.start_shutdown_unit()
+    if "setup" in lab.plan.settings.explicit_names:
+        # The state directory gets a copy. The web site gets one, and another for the first boot.
+        validate_lab_has_room(lab.setup, len(lab.plan.nodes), saved_copies=3)
     if lab.packages:
         provide_packages(lab, lab.packages)
     if lab.plan.settings.service:

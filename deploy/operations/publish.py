@@ -36,6 +36,7 @@ from deploy.operations.apply_release import (
 )
 from deploy.operations.lab import provide_service_packages
 from deploy.operations.lab_differences import describe_lab_differences, omit_patch_window
+from deploy.operations.lab_room import validate_lab_has_room
 from deploy.operations.release_site import open_release_site
 from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
 from deploy.operations.signing_key import resolve_signing_key
@@ -282,6 +283,7 @@ def prepare_config_change(
     deferred = draft.deferred_changes
     files = draft.encrypt_files(StateDir(session.state_dir).key_file)
     if settings.service and is_lab:
+        validate_lab_has_room(draft.setup, len(release.nodes), saved_copies=1)
         provide_service_packages(require_lab(), settings.service)
     has_setup = files or (deferred and settings.has_application)
     if installed and not has_setup:

@@ -2,6 +2,7 @@
 
 import errno
 import os
+from contextlib import nullcontext
 from itertools import repeat
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from agent.util.disk_usage import list_shared_disk_warnings
 from agent.util.json_codec import to_json
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
+from deploy.operations import lab_room
 from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
 from deploy.operations.rollout_progress import RolloutMonitor
 from deploy.status.lab_memory import (
@@ -22,6 +24,7 @@ from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.test_lab_rollout import make_failed_view, make_view
 from tests.deploy.test_status_screen import fail_units, read_headline, read_status
+from tests.support.messages import raises_naming
 
 cluster = fake_nodes.cluster
 
@@ -135,3 +138,14 @@ def test_failed_boot_of_full_lab_is_blamed_on_memory(set_free_space):
     set_free_space(0)
     with pytest.raises(CommandError, match=MEMORY_MESSAGE), explain_failed_lab_start():
         raise CommandError("node1 did not finish booting.")
+
+
+@pytest.mark.parametrize(("size_mib", "free_mib", "fits"), [(20, 250, 1), (20, 230, 0), (1, 0, 1)])
+def test_large_build_is_refused_before_it_fills_a_new_lab(
+    set_free_space, monkeypatch, size_mib, free_mib, fits
+):
+    """Each of the three nodes needs three copies, and so does the command."""
+    monkeypatch.setattr(lab_room, "load_cached_release", lambda _: None)  # A lab may be running.
+    set_free_space(free_mib)
+    with nullcontext() if fits else raises_naming(CommandError, MEMORY_MESSAGE, "240 MB"):
+        lab_room.validate_lab_has_room({"app.jar": bytes(size_mib * MIB)}, 3, saved_copies=3)

@@ -126,7 +126,7 @@ def test_own_tools_route_carries_a_large_build(network):
     # The next command delivers an export to the served directory.
     output += ann.type(f"active-passive recover {ADDRESSES['db-a']} --load-balancer {BALANCER}")
     tree = add_large_build(ann.project, seed=2)
-    changes = ann.type("active-passive publish --to export")
+    changes = ann.change("active-passive publish --to export")
     assert [line for line in changes.splitlines() if "file " in line] == [
         "file ledger.zip: changed"
     ]

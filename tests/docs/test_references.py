@@ -186,8 +186,9 @@ def test_documented_pip_commands_install_checkout_into_virtualenv():
         code for name in DOCUMENT_NAMES for code in extract_code(name) if "pip install" in code
     ]
     expected = ".venv/bin/python -m pip install -e '.[azure]'"
+    own_libraries = "pip install --target vendor -r requirements.txt"  # These are the operator's.
     assert lines
-    assert [line for line in lines if expected not in line] == []
+    assert [line for line in lines if expected not in line and line != own_libraries] == []
 
 
 def test_readme_shows_quick_start_commands():

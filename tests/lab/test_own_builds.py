@@ -44,8 +44,8 @@ require("express")().get("/", (_, response) => response.send(`express on ${name}
 [Service]
 User=api
 WorkingDirectory=/opt/api
-Environment=PYTHONPATH=/opt/api/vendor
-ExecStart=/usr/bin/python3 -m gunicorn --bind :8081 api:app
+Environment=PYTHONPATH=vendor
+ExecStart=/usr/bin/python3 vendor/bin/gunicorn --bind :8081 api:app
 """,
     "api/api.py": """\
 import socket, bottle
